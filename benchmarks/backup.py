@@ -27,7 +27,7 @@ from systems import SETTLED_S, Etcd, etcd_program
 
 import kvclient
 from kvapi.v1 import backup_pb2, backup_pb2_grpc, cluster_pb2, cluster_pb2_grpc, kv_pb2
-from kvcommon.backup_format import encoded
+from kvcommon.backup_format import encode_backup
 from kvcommon.transport import async_channel
 from kvctl.playground.cluster import Playground, free_base_port
 
@@ -180,7 +180,9 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as directory:
         work_dir = Path(directory)
         file = Path(directory, "backup")
-        file.write_bytes(b"".join(encoded(backup_pb2.BackupHeader(cut=[1]), chunks(options.keys, 2_000))))
+        file.write_bytes(
+            b"".join(encode_backup(backup_pb2.BackupHeader(cut=[1]), chunks(options.keys, 2_000)))
+        )
         with restored(file, work_dir / "first") as playground:
             with timed("start of the restored cluster until it is fully replicated"):
                 kvctl(playground, "health", "--wait", 300)

@@ -23,7 +23,7 @@ from kvctl.bench.operations import Operations
 from kvctl.bench.plan import Plan
 from kvctl.bench.precise_loop import precise_loop
 from kvctl.bench.runner import Runner
-from kvctl.bench.samples import Notes
+from kvctl.bench.samples import SampleBuffer
 from kvctl.bench.schedule import ClosedLoop, OpenLoop, poisson
 from kvctl.bench.workload import Workload
 
@@ -104,7 +104,7 @@ async def closed_loop(distribution: str) -> float:
     """Return the CPU microseconds per operation in a closed loop."""
     planned = plan(distribution)
     callers = runner(planned, CALLERS)
-    samples = Notes(planned.mix)
+    samples = SampleBuffer(planned.mix)
     began = time.process_time()
     await callers.run(ClosedLoop(asyncio.get_running_loop(), math.inf, OPERATIONS), samples)
     return (time.process_time() - began) / OPERATIONS * 1e6
@@ -115,12 +115,12 @@ async def open_loop(rate: int, operations: int) -> tuple[float, str]:
     planned = plan("uniform")
     loop = asyncio.get_running_loop()
     callers = runner(planned, 1_024)
-    samples = Notes(planned.mix)
+    samples = SampleBuffer(planned.mix)
     schedule = OpenLoop(loop, itertools.islice(poisson(loop.time(), rate, random.Random(1)), operations))
     began = time.process_time()
     await callers.run(schedule, samples)
     spent = (time.process_time() - began) / operations * 1e6
-    late = sorted(schedule.wakes_late_s)
+    late = sorted(schedule.wakeup_delays_s)
     return spent, f"wakes {late[len(late) // 2] * 1e6:.0f} µs late (p50)" if late else "never idle"
 
 

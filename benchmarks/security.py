@@ -45,7 +45,7 @@ from systems import KEYS, SETTLED_S
 import kvclient
 from kvapi.v1 import kv_pb2
 from kvclient._backend.channels import OPTIONS
-from kvcommon.credentials import PLAIN, Credentials
+from kvcommon.credentials import NO_CREDENTIALS, Credentials
 from kvcommon.transport import async_channel
 from kvctl.ca import CertificateAuthority
 from kvctl.playground.cluster import Playground, free_base_port
@@ -133,7 +133,8 @@ async def measure(plain: Playground, secure: Playground, user: Credentials, roun
     claims = {}
     for method in ("Put", "Get"):
         pairs = [
-            (await burst(plain, PLAIN, method), await burst(secure, user, method)) for _ in range(rounds)
+            (await burst(plain, NO_CREDENTIALS, method), await burst(secure, user, method))
+            for _ in range(rounds)
         ]
         for name, side in zip(("plaintext", "TLS"), zip(*pairs, strict=True), strict=True):
             rates, cpu_us = zip(*side, strict=True)

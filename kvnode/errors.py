@@ -167,7 +167,7 @@ class DeadlineExpired(KvnodeError):
     definite = True
 
 
-RESTORE = (
+RESTORE_ADVICE = (
     "restore the whole data directory from a copy made after this node last ran; never start the node from "
     "an older copy, which lacks votes and writes that it has acknowledged"
 )
@@ -182,7 +182,7 @@ class Corrupt(KvnodeError):
     definite = True
 
 
-class DamagedRow(Corrupt):
+class CorruptRow(Corrupt):
     """One stored row is corrupt. The replica serves its other rows until the scrubber has repaired it."""
 
 
@@ -228,7 +228,7 @@ class WrongCluster(KvnodeError):
     definite = True
 
 
-class OldCopy(WrongCluster):
+class StaleDataDir(WrongCluster):
     """A node was started from a stale copy of its data directory, which lacks data it has acknowledged."""
 
     reason = "OLD_COPY"

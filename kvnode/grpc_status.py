@@ -53,7 +53,9 @@ async def abort(
     await context.abort(CODES[error.code], error.message, ((DETAILS_KEY, details), *trailing))
 
 
-async def answer(context: grpc.aio.ServicerContext[Any, Any], outcome: Awaitable[Response]) -> Response:
+async def await_or_abort(
+    context: grpc.aio.ServicerContext[Any, Any], outcome: Awaitable[Response]
+) -> Response:
     """Return the result of `outcome`, or abort the call if it raises a `KvnodeError`."""
     try:
         return await outcome
@@ -87,11 +89,11 @@ def from_rpc_error(error: grpc.RpcError) -> KvnodeError | None:
     for detail in status.details:
         info = error_details_pb2.ErrorInfo()
         if detail.Unpack(info) and info.domain == DOMAIN:
-            return rebuilt(info.reason, status.message, info.metadata)
+            return rebuild_error(info.reason, status.message, info.metadata)
     return None
 
 
-def rebuilt(reason: str, message: str, metadata: Mapping[str, str]) -> KvnodeError:
+def rebuild_error(reason: str, message: str, metadata: Mapping[str, str]) -> KvnodeError:
     """Reconstruct an error from the reason, message and metadata that a peer sent."""
     cls = _CLASSES.get(reason, KvnodeError)
     if cls is InvalidRequest:

@@ -78,7 +78,7 @@ TRANSACTION_RANGES_PER_SHARD_MAX = 256
 
 Every write checks all of them. Exceeding this gives OVERLOADED.
 """
-TRANSACTIONS_ENDED_PER_SHARD_MAX = 16_384
+TRANSACTION_OUTCOMES_PER_SHARD_MAX = 16_384
 """The transaction outcomes that a shard remembers in order to handle late messages.
 
 Dropping an older one advances the shard's GC threshold for transactions.
@@ -91,7 +91,7 @@ Above this size or the count above, the leader sequences no more eventual writes
 """
 LOCK_WAITERS_PER_SHARD_MAX = 1_024
 """The requests on one node that wait for locks of one shard. Exceeding this gives OVERLOADED."""
-TURNS_PER_KEY_MAX: Final = 4_096
+RESERVATIONS_PER_KEY_MAX: Final = 4_096
 """The transactions that queue for a reservation on one key. Exceeding this gives OVERLOADED."""
 TRANSACTIONS_COORDINATED_MAX = 8_192
 """The transactions that one node coordinates, and its shard requests for them, including those that resolve
@@ -195,9 +195,9 @@ EVENTUAL_BATCH_SIZE_BYTES_MAX: Final = 1024 * 1024
 RANGE_ROWS_SCANNED_MAX = 20_000
 """The rows, including tombstones, that one page of a range may scan. The page then ends, even if it is empty.
 """
-SUPERSEDED_KEPT_PER_SHARD = 1_024
+SUPERSEDED_WRITES_PER_SHARD_MAX = 1_024
 """The number of recent superseded eventual writes for which clients can still query the reason."""
-PLACED_KEPT_PER_SHARD = 8_192
+SEQUENCED_WRITES_PER_SHARD_MAX = 8_192
 """The number of recent eventual writes whose log index can still be queried.
 
 Older ones are reported as SETTLED.
@@ -226,7 +226,7 @@ SEQUENCE_ENTRIES_IN_FLIGHT_MAX: Final = 4
 """The full log entries of eventual writes that a shard may have proposed but not applied, or the same amount
 in smaller entries.
 """
-COLLECT_TOMBSTONES_MAX = 1_000
+GC_TOMBSTONES_MAX = 1_000
 """The tombstones that one log entry garbage-collects. This bounds the time to apply the entry."""
 APPLY_ENTRIES_MAX: Final = 256
 """The entries applied per event loop iteration, so that a shard that is catching up leaves time for
@@ -243,7 +243,7 @@ WATCHES_RESERVED_PER_USER = 100
 """A user with fewer watches may exceed the two limits above by a tenth, so that one user cannot lock out
 others.
 """
-WATCH_FILTERS_ALIKE_MAX = 1_024
+WATCH_FILTERS_PER_PREFIX_MAX = 1_024
 """The distinct filters of a shard that share a key or the common prefix of their bounds.
 
 A write to such a key checks all of them.
@@ -255,7 +255,7 @@ WATCH_STALENESS_MS_MIN: Final = 1_000
 """Staleness is measured by heartbeats, so a bound near the heartbeat interval would fail watches constantly.
 """
 WATCH_STALENESS_MS_DEFAULT: Final = 5_000
-WATCH_MARK_MS_MIN: Final = 100
+WATCH_PROGRESS_INTERVAL_MS_MIN: Final = 100
 
 KEY_TTL_MS_MIN = 100
 KEY_TTL_MS_MAX = 100 * 366 * 86_400_000

@@ -103,7 +103,7 @@ class Node:
         return [
             # These two come first, because the others read the views that they update.
             OnClusterMap(self.core.on_cluster_map),
-            OnClusterMap(peers.headers.follow),
+            OnClusterMap(peers.headers.apply_cluster_map),
             peers.liveness,
             membership.addresses,
             storage.space,
@@ -119,7 +119,7 @@ class Node:
             peers.scrubber,
             storage.shard_gc,
             peers.status_publisher,
-            OnTick(partial(storage.driver.watch_disk, self.config.election.timeout_ms_min / 1000)),
+            OnTick(partial(storage.driver.check_disk_stall, self.config.election.timeout_ms_min / 1000)),
             storage.clock_bound,
             storage.flusher,
             peers.balancer,
@@ -178,8 +178,8 @@ class Node:
         self.lifecycle.start()
 
     async def drain(self) -> None:
-        """Transfer the node's leaderships, within `LEAVE_MAX`, and then turn clients away."""
-        await self.peers.transfer.leave(self.storage.status.mark_stopping)
+        """Transfer the node's leaderships, within `DRAIN_TIMEOUT`, and then turn clients away."""
+        await self.peers.transfer.drain(self.storage.status.mark_stopping)
         self.serving.local.stop_serving()
         self.serving.watches.end_streams()
 

@@ -151,7 +151,7 @@ def build_cluster_service(node: Node, authenticator: Authenticator, metrics: Met
             shard_map=core.shard_map,
             replicas=node.replicas,
             locks=serving.local.locks,
-            contention=serving.local.turns,
+            contention=serving.local.contention,
             pushes=serving.two_phase.pushes,
         ),
         diagnostics=DiagnosticsHandlers(
@@ -189,8 +189,11 @@ def add_services(
     access_pb2_grpc.add_AccessServicer_to_server(access, safe)
     backup_pb2_grpc.add_BackupServicer_to_server(BackupService(node.serving.backups), safe)
     peer.add_to(safe)
-    for service, prompts in (*peer.prompts().items(), (KV_SERVICE, FastPath(node.kv).prompts())):
-        server.add_prompts(service, prompts)
+    for service, prompts in (
+        *peer.inline_handlers().items(),
+        (KV_SERVICE, FastPath(node.kv).inline_handlers()),
+    ):
+        server.add_inline_handlers(service, prompts)
 
 
 class Server:
@@ -209,7 +212,7 @@ class Server:
         self._peer = peer
         self.health = HealthService()
         health_pb2_grpc.add_HealthServicer_to_server(self.health, port.services)
-        add_services(port.door, node, peer, authenticator, metrics)
+        add_services(port.interceptor, node, peer, authenticator, metrics)
         if faults is not None:
             fault_pb2_grpc.add_FaultServicer_to_server(faults, port.services)
         files = (kv_pb2, cluster_pb2, access_pb2, backup_pb2, *((fault_pb2,) if faults is not None else ()))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import socket
 
-from kvnode.errors import DamagedRow
+from kvnode.errors import CorruptRow
 from kvnode.storage.disk import OutOfSpace
 
 DOCTOR = "Run `kvnode doctor` with the same configuration for details"
@@ -58,7 +58,7 @@ def cannot_start(error: BaseException) -> str:
             ". Free space on that file system, raise storage.quota_bytes, or set node.data_dir to a larger "
             "disk"
         )
-    elif isinstance(error, DamagedRow):
+    elif isinstance(error, CorruptRow):
         message += (
             ". The node cannot start without that row. Check the disk, move the data directory aside, and "
             "run: kvctl node replace"

@@ -22,7 +22,7 @@ from kvnode.environment import Environment
 from kvnode.leases.lessor import Lessor
 from kvnode.leases.router import LeaseRouter
 from kvnode.membership.addresses import Addresses
-from kvnode.membership.bootstrap import founding
+from kvnode.membership.bootstrap import bootstrap_settings
 from kvnode.membership.controller import ClusterMapController
 from kvnode.membership.identity import load_cluster_map, next_incarnation
 from kvnode.membership.replica_manager import ReplicaManager, ReplicaSet
@@ -92,8 +92,8 @@ class Core:
 
     def on_cluster_map(self, cluster_map: ClusterMap) -> None:
         """Update the shared state that is derived from the cluster map."""
-        self.shard_map.follow(cluster_map)
-        self.wal.level = cluster_map.level
+        self.shard_map.update(cluster_map)
+        self.wal.format_version = cluster_map.level
 
 
 def recover(config: Config, env: Environment, first_map: ClusterMap | None) -> tuple[Core, Recovered]:
@@ -110,7 +110,7 @@ def recover(config: Config, env: Environment, first_map: ClusterMap | None) -> t
     clock = NodeClock(config.clock.skew_ms_max, env.wall_ms, recovered.clock_bound, wal)
     shard_map = ShardMap.of(cluster_map)
     replica_set = ReplicaSet(me, config, env.store, clock.now, env.rng, env.loop, recovered, shard_map)
-    wal.level = cluster_map.level
+    wal.format_version = cluster_map.level
     replica_set.open_recovered(cluster_map, recovered, wal)
     detection = FailureDetectionSettings(**config.failure_detection.model_dump())
     core = Core(
@@ -166,7 +166,7 @@ def build_storage(
         on_space_wanted=lambda: flusher.on_space_wanted(),
         on_watched=lambda shard: watches().on_watched(shard),
         on_settled=core.tracer.on_settled,
-        on_disk_stall_ended=core.tracer.on_disk_moves_again,
+        on_disk_stall_ended=core.tracer.on_disk_stall_ended,
     )
     event_log = ClusterEventLog(core.me, driver, env.store, recovered, env.wall_ms)
     space = Space(
@@ -249,7 +249,7 @@ def build_peers(
     transport = CheckedTransport(
         env.transport,
         headers,
-        validator.answer,
+        validator.check_response,
         fetch_map=lambda peer, epoch: membership().controller.fetch(peer, epoch),
     )
     liveness = _build_liveness(core, storage, headers, transport)
@@ -290,7 +290,7 @@ def build_peers(
         transport=transport,
         replicate_interval=config.eventual.replicate_interval_ms / 1000,
         times=times,
-        on_peer_stored=lambda shard: serving().local.on_held(shard),
+        on_peer_stored=lambda shard: serving().local.on_eventual_ack(shard),
         on_replicated=core.tracer.on_replicated,
     )
     outbox = PeerOutbox(make_client, peers, heartbeats, snapshots, env.loop)
@@ -336,7 +336,7 @@ def _build_headers(
     def save_incarnations() -> None:
         driver.write_node_record(NodeRecord(PEERS_RECORD, incarnations.encode()))
 
-    incarnations = IncarnationTracker(recovered.lives, save_incarnations)
+    incarnations = IncarnationTracker(recovered.incarnations, save_incarnations)
     return PeerHeaders(
         me=core.me.node,
         cluster_id=core.config.cluster.id,
@@ -346,7 +346,9 @@ def _build_headers(
         clock=core.clock.now,
         observe=core.clock.observe,
         incarnations=incarnations,
-        check_start=lambda peer, boot_id, address: membership().addresses.check_start(peer, boot_id, address),
+        check_incarnation=lambda peer, boot_id, address: membership().addresses.check_incarnation(
+            peer, boot_id, address
+        ),
     )
 
 
@@ -413,7 +415,7 @@ def build_serving(
         storage.space,
         core.replica_set.proposal_bytes,
         peers.heartbeats.is_rejected,
-        env.store.damaged,
+        env.store.corrupt_shards,
     )
     local: LocalReplicas = LocalReplicas(
         me,
@@ -504,7 +506,7 @@ def build_membership(
     )
     controller: ClusterMapController = ClusterMapController(
         core.first_map,
-        founding(core.config),
+        bootstrap_settings(core.config),
         driver=driver,
         local=serving.local,
         proposer=serving.proposer,
@@ -513,8 +515,8 @@ def build_membership(
         detector=core.detector,
         leaders=leaders,
         wall_ms=env.wall_ms,
-        refusing=lambda: heartbeats.refusing,
-        prepare_version=partial(data_format.raise_to, env.disk),
+        refusing=lambda: heartbeats.rejecting_peers,
+        prepare_version=partial(data_format.upgrade_to, env.disk),
         on_map=on_map,
     )
     return Membership(
@@ -559,7 +561,7 @@ def build_peer_handler(
             members_pb2.IntroduceRequest: membership.controller.on_introduce,
             members_pb2.ChangeRequest: membership.controller.on_change,
         },
-        check=peers.validator.request,
+        check=peers.validator.check_request,
     )
 
 

@@ -10,7 +10,7 @@ import pytest
 import structlog
 from hypothesis import HealthCheck, settings
 
-from tests.support.loggers import forget_configured_loggers
+from tests.support.loggers import reset_loggers
 
 settings.register_profile(
     "tests", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
@@ -43,7 +43,7 @@ def _clear_kvnode_environment(monkeypatch: pytest.MonkeyPatch) -> None:
 def _reset_logging() -> Iterator[None]:
     yield
     if structlog.is_configured():
-        forget_configured_loggers()
+        reset_loggers()
 
 
 def pytest_collection_finish() -> None:

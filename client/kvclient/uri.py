@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 from urllib.parse import parse_qsl
 
 from kvclient._requests import invalid, quoted, timeout_seconds
-from kvcommon.addresses import InvalidAddress, host_and_port, meant, redact_address
-from kvcommon.credentials import DIRECTORY_VARIABLE, PLAIN, TOKEN_FORM, TOKEN_VARIABLE, Credentials
+from kvcommon.addresses import InvalidAddress, host_and_port, redact_address, suggest_addresses
+from kvcommon.credentials import DIRECTORY_VARIABLE, NO_CREDENTIALS, TOKEN_FORM, TOKEN_VARIABLE, Credentials
 from kvcommon.transport import TRANSPORT_DEFAULT, TRANSPORTS
 
 SCHEME = "kv://"
@@ -31,7 +31,7 @@ class ClusterUri(NamedTuple):
     """
     transport: str = TRANSPORT_DEFAULT
     """The gRPC implementation: "kvwire" or "grpcio"."""
-    credentials: Credentials = PLAIN
+    credentials: Credentials = NO_CREDENTIALS
     """The certificates and the token. A URI names their directory."""
 
 
@@ -65,7 +65,9 @@ def parse_uri(uri: str, credentials: Credentials | None = None) -> ClusterUri:
     if not uri.isprintable():  # This also rejects lone surrogates.
         raise invalid("uri", f"{quoted(uri)} contains unprintable characters")
     if not uri.startswith(SCHEME):
-        raise invalid("uri", f"{quoted(uri)} does not begin with {SCHEME}; write {SCHEME}{meant(uri)}")
+        raise invalid(
+            "uri", f"{quoted(uri)} does not begin with {SCHEME}; write {SCHEME}{suggest_addresses(uri)}"
+        )
     hosts, _, query = uri[len(SCHEME) :].partition("?")
     try:
         endpoints = tuple(host_and_port(part.strip()) for part in hosts.rstrip("/").split(","))

@@ -64,7 +64,7 @@ class InvalidAddress(ValueError):
             description for mistake, description in _MISTAKES if re.fullmatch(mistake, text, re.DOTALL)
         )
         self.why = f"{shown} {description.format(port_min=port_min)}"
-        self.instead = f"write {meant(text)}"
+        self.instead = f"write {suggest_addresses(text)}"
         super().__init__(f"{self.why}; {self.instead}")
 
 
@@ -85,7 +85,7 @@ def reject_password(text: str) -> None:
         raise InvalidAddress(text, port_min=1)
 
 
-def meant(text: str) -> str:
+def suggest_addresses(text: str) -> str:
     """Guess the addresses that the user intended, and return them separated by commas."""
     _, _, rest = text.rpartition("://")
     return ",".join(_likely(part) for part in re.split(r"[\s;,]+", rest.strip("/ ,;")))

@@ -16,11 +16,11 @@ from typing import Any
 import grpc
 
 from kvcommon.addresses import is_loopback
-from kvcommon.credentials import PLAIN, Credentials
+from kvcommon.credentials import NO_CREDENTIALS, Credentials
 from kvcommon.errors import InvalidArgument
 from kvcommon.x509 import chain_with_root
 
-LOOK_INTERVAL_S = 1.0
+RELOAD_INTERVAL_S = 1.0
 """The minimum interval at which RPCs cause the credential files to be read again."""
 CALLS_END_WITHIN_S = 60.0
 
@@ -34,12 +34,12 @@ def authenticated(open_with: Callable[[Credentials], Any], target: str, credenti
         raise InvalidArgument(
             f"credentials: a token can be sent to {target} only with TLS; also give a directory with ca.crt"
         )
-    return open_with(PLAIN) if credentials == PLAIN else _Channel(open_with, credentials)
+    return open_with(NO_CREDENTIALS) if credentials == NO_CREDENTIALS else _Channel(open_with, credentials)
 
 
 def credentials_of(channel: Any) -> Credentials:
     """Return the credentials that a channel from `authenticated` currently uses."""
-    return channel.credentials if isinstance(channel, _Channel) else PLAIN
+    return channel.credentials if isinstance(channel, _Channel) else NO_CREDENTIALS
 
 
 class _Channel:
@@ -47,7 +47,7 @@ class _Channel:
         self._open_with = open_with
         self._reloader = _reloader_of(credentials)
         self._inner, self.credentials = self._open_renewed(None) or (open_with(credentials), credentials)
-        self._reload_at = time.monotonic() + LOOK_INTERVAL_S
+        self._reload_at = time.monotonic() + RELOAD_INTERVAL_S
         self._former: list[Any] = []
         self._closing: set[asyncio.Task[None]] = set()
 
@@ -59,7 +59,7 @@ class _Channel:
 
     def inner(self) -> Any:
         if (now := time.monotonic()) >= self._reload_at:
-            self._reload_at = now + LOOK_INTERVAL_S
+            self._reload_at = now + RELOAD_INTERVAL_S
             if renewed := self._open_renewed(self.credentials):
                 done = self._former
                 self._former = [self._inner]

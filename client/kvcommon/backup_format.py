@@ -26,7 +26,7 @@ class InvalidBackup(Exception):
     """A backup file is invalid. The message continues a sentence about the file: "is truncated at byte 7"."""
 
 
-def encoded(header: BackupHeader, chunks: Iterable[BackupChunk]) -> Iterator[bytes]:
+def encode_backup(header: BackupHeader, chunks: Iterable[BackupChunk]) -> Iterator[bytes]:
     """Yield the bytes of a backup file, one record at a time."""
     beginning = FIRST_LINE + _framed(BackupRecord(header=header))
     keys = 0

@@ -17,11 +17,11 @@ from kvcommon.addresses import redact_message
 from kvcommon.errors import InvalidArgument
 from kvcommon.x509 import GRPCIO_KEY_TYPES, KEY_TYPES, RSA_BITS_MIN, describe_certificates
 
-AUTHORITIES = "ca.crt"
+CA_CERTS_FILE = "ca.crt"
 CERTIFICATE = "tls.crt"
 KEY = "tls.key"
 TOKEN = "token"
-FILES = (AUTHORITIES, CERTIFICATE, KEY, TOKEN)
+FILES = (CA_CERTS_FILE, CERTIFICATE, KEY, TOKEN)
 DIRECTORY_VARIABLE = "KVCLIENT_CREDENTIALS"
 TOKEN_VARIABLE = "KVCLIENT_TOKEN"
 ANY_NODE = "node.kvnode"
@@ -118,7 +118,7 @@ class Credentials:
         try:
             kvwire.ssl_channel_credentials(self.ca_certs, self.private_key or None, self.cert_chain or None)
         except ssl.SSLError as error:
-            why = f"OpenSSL cannot use {AUTHORITIES}, {CERTIFICATE} or {KEY}: {error}"
+            why = f"OpenSSL cannot use {CA_CERTS_FILE}, {CERTIFICATE} or {KEY}: {error}"
             if "MISMATCH" in str(error) or "NO_CERTIFICATE_ASSIGNED" in str(error):
                 why = (
                     f"{KEY} is not the key of {CERTIFICATE}, whose first certificate must be the holder's own"
@@ -173,7 +173,7 @@ class Credentials:
             InvalidArgument: A file or the token is invalid.
         """
         directory = directory or os.environ.get(DIRECTORY_VARIABLE, "")
-        found = cls.read(directory) if directory else PLAIN
+        found = cls.read(directory) if directory else NO_CREDENTIALS
         token = os.environ.get(TOKEN_VARIABLE, "").strip()
         return replace(found, token=token) if token and not found.token else found
 
@@ -192,7 +192,7 @@ class Credentials:
         if not authorities or (self.cert_chain and not certificate):
             raise _unusable(
                 self.directory,
-                f"{CERTIFICATE if authorities else AUTHORITIES} is missing; `kvctl cert` writes it",
+                f"{CERTIFICATE if authorities else CA_CERTS_FILE} is missing; `kvctl cert` writes it",
             )
         texts = _normalize(self.directory, authorities, certificate, key)
         found = *texts, token.decode("utf-8-sig", "replace").strip() or self.token
@@ -229,9 +229,9 @@ def _normalize(
     if not key and b"PRIVATE KEY-----" in certificate:
         key = certificate
     if (certificate or key) and not (authorities and certificate and key):
-        raise _unusable(directory, f"a certificate requires all of {AUTHORITIES}, {CERTIFICATE} and {KEY}")
+        raise _unusable(directory, f"a certificate requires all of {CA_CERTS_FILE}, {CERTIFICATE} and {KEY}")
     return (
-        read(AUTHORITIES, certificates_pem, authorities),
+        read(CA_CERTS_FILE, certificates_pem, authorities),
         read(CERTIFICATE, certificates_pem, certificate),
         read(KEY, private_key_pem, key),
     )
@@ -251,5 +251,5 @@ def _unusable(directory: Path | None, why: str) -> InvalidArgument:
     return InvalidArgument(f"credentials{where}: {why}", metadata={"field": "credentials"})
 
 
-PLAIN = Credentials()
+NO_CREDENTIALS = Credentials()
 """Empty credentials, with which connections use no TLS and RPCs carry no token."""

@@ -23,7 +23,7 @@ from google.rpc import error_details_pb2, status_pb2
 from kvapi.v1 import kv_pb2
 from kvcommon import errors
 from kvcommon.auth_channel import credentials_of
-from kvcommon.credentials import PLAIN, Credentials
+from kvcommon.credentials import NO_CREDENTIALS, Credentials
 from kvcommon.errors import TLS_ADVICE, KvError, OutcomeUnknown
 from kvcommon.tls_errors import explain_tls_failure
 
@@ -127,7 +127,7 @@ def failure_of_call(
     message: str,
     trailing: Iterable[tuple[str, str | bytes]],
     node: str,
-    credentials: Credentials = PLAIN,
+    credentials: Credentials = NO_CREDENTIALS,
 ) -> Failure:
     """Decode the status of an RPC to `node`, which is "host:port". Ignore details that cannot be decoded.
 

@@ -11,7 +11,7 @@ import re
 from typing import NamedTuple
 
 from kvcommon.cert_chain import cluster_authorities
-from kvcommon.credentials import ANY_NODE, AUTHORITIES, CERTIFICATE, DIRECTORY_VARIABLE, Credentials
+from kvcommon.credentials import ANY_NODE, CA_CERTS_FILE, CERTIFICATE, DIRECTORY_VARIABLE, Credentials
 from kvcommon.x509 import GRPCIO_KEY_TYPES, chain_with_root, describe_certificates
 
 
@@ -32,14 +32,14 @@ _WRONG_NAME = TlsProblem(
     "check the address, and run `kvnode doctor` on the node",
 )
 _UNTRUSTED = TlsProblem(
-    f"the node's certificate is not trusted: no CA in the client's {AUTHORITIES} has issued it",
-    f"use the {AUTHORITIES} of this cluster, and check that the address belongs to it",
+    f"the node's certificate is not trusted: no CA in the client's {CA_CERTS_FILE} has issued it",
+    f"use the {CA_CERTS_FILE} of this cluster, and check that the address belongs to it",
 )
 _OTHER_CLUSTER = TlsProblem(
     "the node's certificate is not trusted: no CA of this cluster has issued it, "
     "and a shared root is not enough",
     "check that the address belongs to this cluster; "
-    f"if it does, add the node's issuer to the client's {AUTHORITIES}",
+    f"if it does, add the node's issuer to the client's {CA_CERTS_FILE}",
 )
 _BY_MESSAGE = {
     r"WRONG_VERSION_NUMBER|RECORD_LAYER_FAILURE|PACKET_LENGTH_TOO_LONG": NO_TLS,
@@ -161,5 +161,5 @@ def _explain_rejection(message: str, credentials: Credentials, is_rejected: bool
         else f"the node closed the TLS connection, and may have rejected {own}"
     )
     return TlsProblem(
-        cause, f"check that the node's {AUTHORITIES} contains the CA that issued it; {_SEE_LOG}"
+        cause, f"check that the node's {CA_CERTS_FILE} contains the CA that issued it; {_SEE_LOG}"
     )

@@ -16,7 +16,7 @@ import grpc.aio
 
 from kvcommon.addresses import as_target
 from kvcommon.cert_chain import cluster_authorities, own_authorities
-from kvcommon.credentials import PLAIN, Credentials, node_dns_name
+from kvcommon.credentials import NO_CREDENTIALS, Credentials, node_dns_name
 from kvcommon.errors import InvalidArgument
 from kvcommon.x509 import describe_certificates
 
@@ -26,7 +26,7 @@ UNLISTED_ISSUER = (
     "CERTIFICATE_VERIFY_FAILED: an unlisted intermediate authority has issued the node's certificate"
 )
 
-STRAIGHT: tuple[tuple[str, Any], ...] = (
+COMMON_OPTIONS: tuple[tuple[str, Any], ...] = (
     # Never use a proxy. grpcio obeys http_proxy, which is meant for the web, but nodes are on a private
     # network.
     ("grpc.enable_http_proxy", 0),
@@ -42,7 +42,7 @@ def async_channel(
     transport: str,
     target: str,
     options: Sequence[tuple[str, Any]] = (),
-    credentials: Credentials = PLAIN,
+    credentials: Credentials = NO_CREDENTIALS,
     node: str = "",
 ) -> grpc.aio.Channel:
     """Return an asyncio channel to "host:port", which connects at its first RPC.
@@ -60,7 +60,7 @@ def async_channel(
 def blocking_channel(
     target: str,
     options: Sequence[tuple[str, Any]] = (),
-    credentials: Credentials = PLAIN,
+    credentials: Credentials = NO_CREDENTIALS,
     transport: str = TRANSPORT_DEFAULT,
 ) -> grpc.Channel:
     """Return a blocking channel to "host:port". The arguments are those of `async_channel`.
@@ -93,7 +93,7 @@ def _open(
     node: str,
 ) -> Any:
     target = as_target(target)
-    options = (*STRAIGHT, *options)
+    options = (*COMMON_OPTIONS, *options)
     if not credentials.ca_certs:
         return channels.insecure_channel(target, options=options)
     name = ("grpc.ssl_target_name_override", node_dns_name(node, credentials.required_trust_domain))

@@ -22,7 +22,7 @@ from kvcommon import errors
 from kvcommon.errors import KvError
 from kvcommon.status import error_from, failure_of_operation
 
-MARK_MS = 1_000
+PROGRESS_INTERVAL_MS = 1_000
 SILENCE_S_MAX = 3.0
 """A stream is dropped after three missed progress notifications, or after being unused for as long."""
 STEP_S = 0.1
@@ -226,7 +226,7 @@ class WatchMultiplexer:
         request.resume = watch.token
         request.resync = watch.needs_resync
         request.credit = watch.credit - watch.unread
-        request.mark_ms = MARK_MS
+        request.mark_ms = PROGRESS_INTERVAL_MS
         request.combine = True
         request.direct = nodes[node]
         link.stream.send(request)

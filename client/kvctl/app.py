@@ -24,7 +24,7 @@ from kvctl.cli.options import (
     TimeoutOption,
     app,
 )
-from kvctl.cli.options import report as report_failure
+from kvctl.cli.options import report_error as report_failure
 from kvctl.cli.output import Output
 from kvctl.cli.stdio import discard_output, prepare
 

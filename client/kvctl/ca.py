@@ -30,7 +30,7 @@ from kvcommon.cert_chain import expiries, trust_path
 from kvcommon.certificates import URI, Certificate, read_certificates
 from kvcommon.credential_expiry import DAY_S, Expiry
 from kvcommon.credentials import (
-    AUTHORITIES,
+    CA_CERTS_FILE,
     CERTIFICATE,
     KEY,
     TRUST_DOMAIN,
@@ -222,7 +222,7 @@ class CertificateAuthority:
             for file_name, content in (
                 (CERTIFICATE, certificate),
                 (KEY, _key_pem(key)),
-                (AUTHORITIES, self._bundle()),
+                (CA_CERTS_FILE, self._bundle()),
             ):
                 file = stack.enter_context(atomic_write(directory / file_name, 0o600))
                 file.write(content)
@@ -292,7 +292,7 @@ class CertificateAuthority:
         return b"".join(cert.parsed.public_bytes(_PEM) for cert in self.trusted)
 
     def _write_bundles(self) -> None:
-        for path in self.directory.glob(f"*/{AUTHORITIES}"):
+        for path in self.directory.glob(f"*/{CA_CERTS_FILE}"):
             _write(path, self._bundle())
 
 

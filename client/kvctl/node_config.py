@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 
-def config_of(
+def render_config(
     name: str,
     cluster_id: str,
     shards: int,

@@ -16,10 +16,10 @@ import typer
 from kvctl.cli.errors import CliError, check_name, usage
 from kvctl.cli.options import Context
 from kvctl.cli.output import note, spinner
-from kvctl.cli.time_args import moment_ms
+from kvctl.cli.time_args import parse_time_ms
 
 if TYPE_CHECKING:
-    from kvctl.traces.read import Reading
+    from kvctl.traces.read import ReadStatus
     from kvctl.traces.store import TraceStore
 
 _ID = re.compile(r"[0-9a-fA-F]{1,32}")
@@ -44,7 +44,7 @@ def split(arguments: Iterable[str]) -> tuple[list[str], list[Path]]:
     return ids, paths
 
 
-def none_found(store: TraceStore, *, errors: bool = False) -> str:
+def empty_result_message(store: TraceStore, *, errors: bool = False) -> str:
     """Return the message for an empty result, which says whether any requests were traced at all."""
     if known := store.count("not background"):
         return f"none of the {known:,} traced requests {'failed' if errors else 'matches the filter'}"
@@ -54,11 +54,11 @@ def none_found(store: TraceStore, *, errors: bool = False) -> str:
     )
 
 
-def notes(reading: Reading) -> Iterator[str]:
+def notes(reading: ReadStatus) -> Iterator[str]:
     """Yield warnings about corrupt lines and unreachable nodes."""
-    if reading.damaged_lines:
-        yield f"skipped {reading.damaged_lines:,} corrupt line{'s' if reading.damaged_lines > 1 else ''}"
-    for node, reason in sorted(reading.silent.items()):
+    if reading.corrupt_lines:
+        yield f"skipped {reading.corrupt_lines:,} corrupt line{'s' if reading.corrupt_lines > 1 else ''}"
+    for node, reason in sorted(reading.unreachable.items()):
         yield f"the spans of {node} are missing: {reason}"
 
 
@@ -80,7 +80,7 @@ class Filter:
         return " and ".join(self.conditions) or "true"
 
 
-def filter_of(
+def build_filter(
     *,
     operation: str = "",
     sampled_by: str = "",
@@ -104,15 +104,15 @@ def filter_of(
     if min_ms:
         found.add("duration_ns >= ?", int(min_ms * 1e6))
     if since:
-        found.add("start_ns >= ?", moment_ms("--since", since, time.time()) * 1_000_000)
+        found.add("start_ns >= ?", parse_time_ms("--since", since, time.time()) * 1_000_000)
     if errors:
         found.add("error <> ''")
     if where:
-        found.add(*where_of(where))
+        found.add(*parse_condition(where))
     return found
 
 
-def where_of(text: str) -> tuple[str, ...]:
+def parse_condition(text: str) -> tuple[str, ...]:
     """Parse SQL, or comma-separated name=value pairs, into a SQL condition followed by its parameters."""
     if not _PAIRS.fullmatch(text):
         return (text,)
@@ -138,7 +138,9 @@ FilesArgument = Annotated[
 
 
 @contextmanager
-def opened(call: Context, paths: list[Path], *, operation: str = "", node: str = "") -> Iterator[TraceStore]:
+def open_store(
+    call: Context, paths: list[Path], *, operation: str = "", node: str = ""
+) -> Iterator[TraceStore]:
     """Yield a store with the spans in `paths` or, if there are no paths, the spans that the nodes hold.
 
     Warnings about missing data go to standard error.
@@ -147,10 +149,10 @@ def opened(call: Context, paths: list[Path], *, operation: str = "", node: str =
         CliError: `operation` or `node` is not a known name.
     """
     from kvctl.traces.latency import OPERATIONS
-    from kvctl.traces.read import Reading, read_files
+    from kvctl.traces.read import ReadStatus, read_files
     from kvctl.traces.store import TraceStore
 
-    reading = Reading()
+    reading = ReadStatus()
     with TraceStore() as store:
         with spinner("Reading traces …", call.as_json):
             if paths:
@@ -161,11 +163,11 @@ def opened(call: Context, paths: list[Path], *, operation: str = "", node: str =
         for text in notes(reading):
             note(text)
         check_name("operation", operation.lower(), [*OPERATIONS, *store.names("operation")])
-        check_name("node", node, [*reading.nodes, *reading.silent, *store.names("node")])
+        check_name("node", node, [*reading.nodes, *reading.unreachable, *store.names("node")])
         yield store
 
 
-def _add_live(call: Context, store: TraceStore, reading: Reading) -> None:
+def _add_live(call: Context, store: TraceStore, reading: ReadStatus) -> None:
     from kvctl.traces.read import read_live
 
     try:

@@ -34,7 +34,7 @@ class TxnStatus(NamedTuple):
     """Either "committed" or "aborted", or empty while the transaction is undecided."""
     waits_for: list[int]
     """The shards that still have to vote, decide, or apply the decision."""
-    sentence: str
+    summary: str
     """A human-readable summary."""
 
 
@@ -43,7 +43,7 @@ def state_name(state: int) -> str:
     return enum_name(pb.TransactionState, state)
 
 
-def started(transaction_id: str) -> int:
+def start_hlc(transaction_id: str) -> int:
     """Return the HLC start timestamp that begins a transaction id, or 0 if the id has none."""
     start = transaction_id.partition(".")[0]
     return int(start) if start.isascii() and start.isdigit() else 0
@@ -71,7 +71,7 @@ def one_per_shard(reports: Iterable[ReplicaTxnStatus], leaders: Mapping[int, str
     return list(chosen.values())
 
 
-def in_order(reports: Iterable[ReplicaTxnStatus]) -> list[ReplicaTxnStatus]:
+def sort_reports(reports: Iterable[ReplicaTxnStatus]) -> list[ReplicaTxnStatus]:
     """Sort reports: in-flight transactions oldest first, then finished transactions newest first.
 
     Within a transaction the anchor shard comes first, and within a shard the leader comes first.
@@ -82,14 +82,14 @@ def in_order(reports: Iterable[ReplicaTxnStatus]) -> list[ReplicaTxnStatus]:
     def sort_key(report: ReplicaTxnStatus) -> tuple[object, ...]:
         info = report.info
         ended = info.transaction_id not in in_flight
-        start = started(info.transaction_id)
+        start = start_hlc(info.transaction_id)
         age = (ended, -start if ended else start, info.transaction_id)
         return (*age, info.shard != info.anchor, info.shard, not info.leader, report.node)
 
     return sorted(reports, key=sort_key)
 
 
-def standing(reports: Sequence[ReplicaTxnStatus], leaders: Mapping[int, str]) -> TxnStatus:
+def merge_reports(reports: Sequence[ReplicaTxnStatus], leaders: Mapping[int, str]) -> TxnStatus:
     """Merge the replicas' reports on one transaction. `reports` must not be empty."""
     infos = {report.info.shard: report.info for report in one_per_shard(reports, leaders)}
     infos = infos or {report.info.shard: report.info for report in reports}

@@ -7,7 +7,7 @@ from typing import Any
 
 from kvapi.v1 import access_pb2, access_pb2_grpc, members_pb2
 from kvnode.api.members_admin import MapChangeClient
-from kvnode.grpc_status import answer
+from kvnode.grpc_status import await_or_abort
 from kvnode.membership.controller import ClusterMapController
 from kvnode.routing.proposer import Proposer
 from kvnode.security.principal import CALLER
@@ -27,7 +27,7 @@ class AccessService(access_pb2_grpc.AccessServicer):
     async def WhoAmI(self, request: access_pb2.WhoAmIRequest, context: Any) -> access_pb2.WhoAmIResponse:
         """Return the caller's identity and permissions."""
         caller = CALLER.get()
-        rights = caller.rights
+        rights = caller.permissions
         expires_ms = int(caller.expires * 1000) if caller.expires < math.inf else 0
         may = access_pb2.AccessRole(
             read=rights.read, write=rights.write, operate=rights.operate, admin=rights.admin
@@ -50,7 +50,7 @@ class AccessService(access_pb2_grpc.AccessServicer):
         self, request: access_pb2.ChangeAccessRequest, context: Any
     ) -> access_pb2.ChangeAccessResponse:
         """Change the access rules through the leader of shard 0."""
-        return await answer(context, self._change(request))
+        return await await_or_abort(context, self._change(request))
 
     async def _change(self, request: access_pb2.ChangeAccessRequest) -> access_pb2.ChangeAccessResponse:
         self._proposer.check_not_split()

@@ -24,7 +24,7 @@ from kvnode.types import NodeName, Seconds
 
 WAIT_S_MAX: Seconds = 0.4
 """The target queueing delay. It is less than half of the shortest timeout that clients commonly use."""
-UNDER_WAY_MIN = 1_024
+IN_FLIGHT_LIMIT_MIN = 1_024
 """The lowest limit. It also applies after an idle period, when the node has no measure of its throughput."""
 RESERVED_PER_USER = 16
 """A user with fewer requests in flight is admitted up to twice the limit, so that others cannot starve it."""
@@ -39,7 +39,7 @@ class AdmissionController:
     """
 
     def __init__(self, me: NodeName, waiting_per_user_max: Callable[[], int]) -> None:
-        self.under_way = 0
+        self.in_flight = 0
         """The number of admitted requests that have not finished."""
         self.parked = 0
         """The number of those requests that are parked, and so do not count against the limit."""
@@ -51,8 +51,8 @@ class AdmissionController:
         self._waiting_by_user: dict[str, int] = {}
         self.parked_bytes = limits.SharedLimit("bytes are held by waiting requests", node=me)
         self._renewals_by_caller: dict[str, int] = {}
-        self.refused = 0
-        self._limit = UNDER_WAY_MIN
+        self.rejected = 0
+        self._limit = IN_FLIGHT_LIMIT_MIN
         self._done = 0
         self._window_ends: Seconds = 0.0
         self._rates: deque[int] = deque(maxlen=WINDOWS_KEPT)
@@ -65,13 +65,13 @@ class AdmissionController:
 
     def begin(self, user: str = "") -> None:
         """Count an admitted request."""
-        self.under_way += 1
+        self.in_flight += 1
         if user:
             _add(self._by_user, user, 1)
 
     def end(self, user: str = "") -> None:
         """Count a finished request."""
-        self.under_way -= 1
+        self.in_flight -= 1
         self._done += 1
         if user:
             _add(self._by_user, user, -1)
@@ -120,7 +120,9 @@ class AdmissionController:
         """Stop counting a lease renewal."""
         _add(self._renewals_by_caller, caller, -weight)
 
-    def refuses(self, now: Seconds, waiting: int = 0, *, is_flood: bool = False, user: str = "") -> bool:
+    def should_reject(
+        self, now: Seconds, waiting: int = 0, *, is_flood: bool = False, user: str = ""
+    ) -> bool:
         """Return True, and count the rejection, if one more request would exceed the limit.
 
         `waiting` is the number of admitted requests that have not started. `is_flood` means that a request on
@@ -130,15 +132,15 @@ class AdmissionController:
         if now >= self._window_ends:
             if self._window_ends:
                 self._rates.append(int(self._done / (now - self._window_ends + WINDOW)))
-                self._limit = max(UNDER_WAY_MIN, int(sum(self._rates) / len(self._rates) * WAIT_S_MAX))
+                self._limit = max(IN_FLIGHT_LIMIT_MIN, int(sum(self._rates) / len(self._rates) * WAIT_S_MAX))
             self._window_ends = now + WINDOW
             self._done = 0
-        active = self.under_way - self.parked + waiting
+        active = self.in_flight - self.parked + waiting
         if active < (self._limit // 2 if is_flood else self._limit):
             return False
         if user and active < 2 * self._limit and self._by_user.get(user, 0) < RESERVED_PER_USER:
             return False
-        self.refused += 1
+        self.rejected += 1
         return True
 
 

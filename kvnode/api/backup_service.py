@@ -6,7 +6,7 @@ from typing import Any
 
 from kvapi.v1 import backup_pb2, backup_pb2_grpc
 from kvnode.backup.coordinator import BackupCoordinator
-from kvnode.grpc_status import answer
+from kvnode.grpc_status import await_or_abort
 
 
 class BackupService(backup_pb2_grpc.BackupServicer):
@@ -19,22 +19,22 @@ class BackupService(backup_pb2_grpc.BackupServicer):
         self, request: backup_pb2.BeginBackupRequest, context: Any
     ) -> backup_pb2.BeginBackupResponse:
         """Take a consistent snapshot of all shards."""
-        return await answer(context, self._backups.begin(request))
+        return await await_or_abort(context, self._backups.begin(request))
 
     async def ReadBackup(
         self, request: backup_pb2.ReadBackupRequest, context: Any
     ) -> backup_pb2.ReadBackupResponse:
         """Read the next part of the snapshot."""
-        return await answer(context, self._backups.read(request))
+        return await await_or_abort(context, self._backups.read(request))
 
     async def KeepBackup(
         self, request: backup_pb2.KeepBackupRequest, context: Any
     ) -> backup_pb2.KeepBackupResponse:
         """Keep the snapshot alive while the client is still reading it."""
-        return await answer(context, self._backups.keep(request))
+        return await await_or_abort(context, self._backups.keep(request))
 
     async def EndBackup(
         self, request: backup_pb2.EndBackupRequest, context: Any
     ) -> backup_pb2.EndBackupResponse:
         """Release the snapshot."""
-        return await answer(context, self._backups.end(request))
+        return await await_or_abort(context, self._backups.end(request))

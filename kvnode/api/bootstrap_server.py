@@ -64,7 +64,7 @@ class BootstrapServer(grpc.GenericRpcHandler):
 
     async def _reject(self, request: bytes, context: Any) -> bytes:
         try:
-            self.port.guard.identify(
+            self.port.authenticator.authenticate(
                 context.auth_context(), context.invocation_metadata() or (), context.peer()
             )
             why = self._why()

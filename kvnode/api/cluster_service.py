@@ -127,17 +127,17 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
     ) -> Response:
         calls = self.calls
         headers = headers_of(context.invocation_metadata())  # type: ignore[arg-type]
-        timeline = calls.arrive(
+        timeline = calls.start(
             "cluster." + type(request).__name__.removesuffix("Request"), 0, headers, context
         )
         try:
             response = await operation(request)
         except KvnodeError as error:
-            await abort(context, error, calls.leave(timeline, error, headers))
+            await abort(context, error, calls.finish(timeline, error, headers))
             raise
         except BaseException as error:
-            calls.leave(timeline, error, headers)
+            calls.finish(timeline, error, headers)
             raise
-        if trailing := calls.leave(timeline, None, headers):
+        if trailing := calls.finish(timeline, None, headers):
             context.set_trailing_metadata(trailing)
         return response

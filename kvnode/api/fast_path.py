@@ -65,21 +65,21 @@ class FastPath:
         self._service = service
         self._router = service.router
         self._calls = service.calls
-        self._admission = service.overload
+        self._admission = service.admission
         self.local = self._router.local
         self._driver = self.local.driver
         self.times = self.local.driver.times
         self._map = self._router.map
         self._replicas = self.local.replicas
-        self._lock_queues = self.local.locks.lines
-        self._proposer = self.local.intake
+        self._lock_queues = self.local.locks.queues
+        self._proposer = self.local.proposer
         self.responses = self.local.responses
         self._waiting: dict[_Request, None] = {}
         self._is_sweep_scheduled = False
         self._queue: deque[tuple[str, Responder, bytes]] = deque()
         self._started_in_iteration = 0
 
-    def prompts(self) -> dict[str, Callable[..., bool]]:
+    def inline_handlers(self) -> dict[str, Callable[..., bool]]:
         """Return the inline handlers by method name."""
         return {"Put": self.put, "Get": self.get, "Batch": self.batch}
 
@@ -101,13 +101,13 @@ class FastPath:
         Queueing lets the event loop keep reading, which matters because it cannot reject unread requests.
         """
         now = self._driver.time()
-        if self._admission.refuses(now, len(self._queue), user=user):
+        if self._admission.should_reject(now, len(self._queue), user=user):
             error = self._admission.error
             call.finish(error.code, error.message, self._admission.trailers)
             # Never shed a peer's connection, which carries the forwarded requests of all its clients.
-            if self._calls.is_plain(call.head.metadata):
-                call.shed_alike(self._admission.trailers, partial(self._should_shed, name))
-            self._calls.refuse(name, error)
+            if self._calls.has_default_headers(call.head.metadata):
+                call.shed_connection(self._admission.trailers, partial(self._should_shed, name))
+            self._calls.count_rejected(name, error)
             return True
         until = self._deadline_of(call, now)
         if until is None:
@@ -122,9 +122,9 @@ class FastPath:
         return True
 
     def _should_shed(self, name: str, now: Seconds) -> bool:
-        if not self._admission.refuses(now, len(self._queue), is_flood=True):
+        if not self._admission.should_reject(now, len(self._queue), is_flood=True):
             return False
-        self._calls.refuse(name, self._admission.error)
+        self._calls.count_rejected(name, self._admission.error)
         return True
 
     def _start_queued(self) -> None:
@@ -135,8 +135,8 @@ class FastPath:
         for _ in range(self._started_in_iteration):
             name, caller, message = self._queue.popleft()
             self._admission.count_queued(caller.user, -1)
-            if not caller.call.is_over and not self._begin(name, caller, message):
-                caller.serve()
+            if not caller.call.done and not self._begin(name, caller, message):
+                caller.fall_back()
 
     def _begin(self, name: str, caller: Responder, message: bytes) -> bool:
         try:
@@ -168,7 +168,7 @@ class FastPath:
         if request.consistency == EVENTUAL:
             write = _EventualPut(self, caller, request, replica, self._timeline("put", EVENTUAL, caller))
             ttl = NO_TTL if full is None else Ttl(full.ttl_ms, full.keep_ttl)
-            self._proposer.start_eventual(
+            self._proposer.accept_eventual(
                 replica, request.key, request.value, 1, request.session, write, write.timeline, ttl
             )
             self._track(write)
@@ -186,10 +186,10 @@ class FastPath:
                 return False
         put = _Put(self, caller, request, replica, self._timeline("put", STRONG, caller))
         if full is None:
-            put.index = self._proposer.start_plain(replica, request, put, put.timeline)
+            put.index = self._proposer.propose_put(replica, request, put, put.timeline)
         else:
             put.is_sequential = full.sequential
-            put.index = self._proposer.start(
+            put.index = self._proposer.propose(
                 replica, self._router.command(full, request.value), put, put.timeline
             )
         self._track(put)
@@ -210,10 +210,12 @@ class FastPath:
             return False
         if request.consistency == EVENTUAL:
             timeline = self._timeline("get", EVENTUAL, caller)
-            caller.answer(self.responses.shown(replica, request.session, request.key, EVENTUAL))
-            self._calls.end(timeline)
+            caller.respond(self.responses.encode_get(replica, request.session, request.key, EVENTUAL))
+            self._calls.finish_fast(timeline)
             return True
-        if not replica.is_leader or (turn is not None and self.local.turns.concerns(request.key, turn)):
+        if not replica.is_leader or (
+            turn is not None and self.local.contention.applies_to(request.key, turn)
+        ):
             return False
         limits.admit(len(replica.raft.reads) + 1, limits.READS_PER_SHARD_MAX, "strong reads are waiting")
         read = _Get(self, caller, request, replica, self._timeline("get", STRONG, caller))
@@ -226,7 +228,7 @@ class FastPath:
 
     def _replica(self, request: kv.SimpleRequest) -> Replica | None:
         """Validate the request, and return the local replica of its key's shard, if there is one."""
-        validation_kv.check_plain(request)
+        validation_kv.check_simple(request)
         if len(request.session) or self._proposer.refusal:
             self.local.check_generation(request.session)
         return self._replicas.get(self._map.shard_of(request.key))
@@ -234,8 +236,8 @@ class FastPath:
     def _batch(self, message: bytes, caller: Responder) -> bool:
         request = kv_pb2.BatchRequest.FromString(message)
         validation_kv.check_batch(request)
-        timeline = self._backdate(caller, self._calls.begin("batch", 0, caller.call))
-        timeline.describe("db.operation.batch.size", len(request.operations))
+        timeline = self._backdate(caller, self._calls.start_fast("batch", 0, caller.call))
+        timeline.set_attribute("db.operation.batch.size", len(request.operations))
         timeline.enter(BATCH_OPS)
         batch = BatchCollector(self._service, caller, timeline, len(request.operations), len(message))
         for number, operation in enumerate(request.operations):
@@ -247,15 +249,15 @@ class FastPath:
                     continue
             except KvnodeError:
                 pass  # The slow path reports the error.
-            part.serve()
+            part.fall_back()
         return True
 
     def _timeline(self, operation: str, consistency: int, caller: Responder) -> Timeline:
         if isinstance(caller, BatchItemResponder):
-            return self._calls.part(
+            return self._calls.start_operation(
                 operation, consistency, caller.batch.timeline, caller.operation.traceparent, caller.number
             )
-        return self._backdate(caller, self._calls.begin(operation, consistency, caller.call))
+        return self._backdate(caller, self._calls.start_fast(operation, consistency, caller.call))
 
     @staticmethod
     def _backdate(caller: Responder, timeline: Timeline) -> Timeline:
@@ -266,7 +268,7 @@ class FastPath:
 
     def _deadline_of(self, call: kvwire.ServerCall, now: Seconds) -> Seconds | None:
         """Return the loop time by which to respond, or None if the headers or timeout need the slow path."""
-        if not self._calls.is_plain(call.head.metadata):
+        if not self._calls.has_default_headers(call.head.metadata):
             return None
         remaining = limits.REQUEST_TIMEOUT_S_DEFAULT if call.deadline is None else call.deadline - now
         if not REMAINING_MIN <= remaining <= limits.DEADLINE_S_MAX:
@@ -289,7 +291,7 @@ class FastPath:
         expired = []
         interval = SWEEP_INTERVAL
         for request in self._waiting:
-            if request.caller.until <= now or request.caller.call.is_over:
+            if request.caller.until <= now or request.caller.call.done:
                 expired.append(request)
             else:
                 interval = min(interval, request.caller.until - now)
@@ -311,22 +313,24 @@ class FastPath:
         self.untrack(request)
         caller = request.caller
         timeline = request.timeline
-        if caller.call.is_over:  # The call was cancelled or has timed out.
-            self._calls.end(timeline, self._service.cause(asyncio.CancelledError(), caller.until))
+        if caller.call.done:  # The call was cancelled or has timed out.
+            self._calls.finish_fast(
+                timeline, self._service.classify_cancellation(asyncio.CancelledError(), caller.until)
+            )
             return
         if error is None:
-            caller.answer(response)
+            caller.respond(response)
         else:
             caller.fail(error)
-        self._calls.end(timeline, error)
+        self._calls.finish_fast(timeline, error)
 
     def fall_back(self, request: _Request) -> None:
         """Restart a request on the slow path, because it must wait for a lock or another leader."""
-        if request.caller.call.is_over:
+        if request.caller.call.done:
             self.end(request, b"", None)
             return
         self.untrack(request)
-        request.caller.serve()
+        request.caller.fall_back()
 
 
 def _unexpected(error: Exception) -> KvnodeError:
@@ -358,7 +362,7 @@ class _Request:
 
     def deadline_error(self) -> KvnodeError:
         """Return the error for an expired deadline."""
-        return self.path.local.late_write(self.replica)
+        return self.path.local.write_timeout_error(self.replica)
 
     def _response(self, outcome: Any) -> bytes | None:
         """Encode the response to the outcome, or return None to fall back to the slow path."""
@@ -394,7 +398,9 @@ class _Put(_Request):
         if type(outcome) is Locked:
             return None
         prefix = self.request.key if self.is_sequential else b""
-        return self.path.responses.written(self.replica, self.request.session, write_result(outcome), prefix)
+        return self.path.responses.encode_put(
+            self.replica, self.request.session, write_result(outcome), prefix
+        )
 
     def set_exception(self, error: KvnodeError, /) -> None:
         """Record the proposal's stages and send the error."""
@@ -406,7 +412,7 @@ class _EventualPut(_Request):
     def _response(self, outcome: Any) -> bytes | None:
         """Encode the response to an eventual put that is durable on this node."""
         self.timeline.accepted(self.path.times, self.replica.shard, outcome.sequence)
-        return self.path.responses.accepted(self.replica, self.request.session, outcome, 1)
+        return self.path.responses.encode_eventual_put(self.replica, self.request.session, outcome, 1)
 
 
 class _Get(_Request):
@@ -417,17 +423,17 @@ class _Get(_Request):
         ):
             return None
         self.timeline.enter(REPLY)
-        return self.path.responses.shown(self.replica, self.request.session, self.request.key, STRONG)
+        return self.path.responses.encode_get(self.replica, self.request.session, self.request.key, STRONG)
 
     def set_exception(self, error: KvnodeError, /) -> None:
         """Send the error, or fall back to the slow path if another leader may serve the read."""
         self.is_answered = True
-        if isinstance(error, NoLeader) and not self.caller.call.is_over:
+        if isinstance(error, NoLeader) and not self.caller.call.done:
             self.path.fall_back(self)
         else:
             super().set_exception(error)
 
     def deadline_error(self) -> KvnodeError:
         """Stop waiting for the read index, and return the error for an expired deadline."""
-        self.replica.waits.forget(self)
-        return self.path.local.late_read(self.replica)
+        self.replica.waiters.forget(self)
+        return self.path.local.read_timeout_error(self.replica)

@@ -30,7 +30,7 @@ class FaultService(fault_pb2_grpc.FaultServicer):
         self, request: fault_pb2.ListFaultsRequest, context: Any
     ) -> fault_pb2.ListFaultsResponse:
         """List the active faults."""
-        return fault_pb2.ListFaultsResponse(faults=self._injector.lasting())
+        return fault_pb2.ListFaultsResponse(faults=self._injector.active_faults())
 
     async def Heal(self, request: fault_pb2.HealRequest, context: Any) -> fault_pb2.HealResponse:
         """End one fault, or all faults."""

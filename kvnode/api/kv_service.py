@@ -89,12 +89,12 @@ class KvService(kv_pb2_grpc.KVServicer):
         self._leases = leases
         self._watches = watches
         self._loop = local.driver.loop
-        self.overload = overload
+        self.admission = overload
 
     @property
     def in_flight(self) -> int:
         """The number of admitted requests that have not finished."""
-        return self.overload.under_way
+        return self.admission.in_flight
 
     async def Put(self, request: kv_pb2.PutRequest, context: Any) -> kv_pb2.PutResponse:
         """Write one key."""
@@ -147,11 +147,11 @@ class KvService(kv_pb2_grpc.KVServicer):
         leases = request.leases[: limits.RENEW_LEASES_MAX]  # Validation rejects a longer list.
         shards = min(len(set(map(shard_of_lease, leases))), self.router.map.shards)
         weight = 1 + len(leases) + limits.RENEW_CALL_WEIGHT * shards
-        self.overload.begin_renewal(caller, weight)
+        self.admission.begin_renewal(caller, weight)
         try:
             return await self.renew(request, context)
         finally:
-            self.overload.end_renewal(caller, weight)
+            self.admission.end_renewal(caller, weight)
 
     async def Revoke(self, request: kv_pb2.RevokeRequest, context: Any) -> kv_pb2.RevokeResponse:
         """Revoke a lease."""
@@ -175,31 +175,31 @@ class KvService(kv_pb2_grpc.KVServicer):
     ) -> Response:
         user = CALLER.get().user
         is_renewal = name == "renew"
-        if not is_renewal and self.overload.refuses(self._loop.time(), user=user):
-            self.calls.refuse(name, self.overload.error)
-            await abort(call, self.overload.error)
+        if not is_renewal and self.admission.should_reject(self._loop.time(), user=user):
+            self.calls.count_rejected(name, self.admission.error)
+            await abort(call, self.admission.error)
         headers = headers_of(call.invocation_metadata())  # type: ignore[arg-type]
-        timeline = self.calls.arrive(name, consistency, headers, call)
-        admitted = None if is_renewal else Admitted(self.overload, user, request.ByteSize())
+        timeline = self.calls.start(name, consistency, headers, call)
+        admitted = None if is_renewal else Admitted(self.admission, user, request.ByteSize())
         context = self._context_of(headers, timeline, call, admitted or UNACCOUNTED, user)
         try:
             response = await operation(request, context)
         except KvnodeError as error:
-            await abort(call, error, self.calls.leave(timeline, error, headers))
+            await abort(call, error, self.calls.finish(timeline, error, headers))
             raise
         except BaseException as error:
             if isinstance(error, InvariantViolated):
                 self._local.driver.fatal(error)
-            self.calls.leave(timeline, self.cause(error, context.deadline), headers)
+            self.calls.finish(timeline, self.classify_cancellation(error, context.deadline), headers)
             raise
         finally:
             if admitted is not None:
                 admitted.end()
-        if trailing := self.calls.leave(timeline, None, headers):
+        if trailing := self.calls.finish(timeline, None, headers):
             call.set_trailing_metadata(trailing)
         return response
 
-    def cause(self, error: BaseException, deadline: Seconds) -> BaseException:
+    def classify_cancellation(self, error: BaseException, deadline: Seconds) -> BaseException:
         """Return the error to record for a failed request.
 
         A cancellation at the deadline counts as a timeout.
@@ -217,7 +217,7 @@ class KvService(kv_pb2_grpc.KVServicer):
         hops = _HOPS.get(str(headers.hops), 0)
         if hops:
             timeline.hops = hops
-            timeline.describe("kvnode.hops", hops)
+            timeline.set_attribute("kvnode.hops", hops)
         now = self._loop.time()
         deadline = now + time_to_serve(remaining)
         return RequestContext(
@@ -276,7 +276,7 @@ class KvService(kv_pb2_grpc.KVServicer):
         self._local.check_generation(request.session)
         response = await self._transactions.txn(request, context)
         if request.text:
-            validation_txn.show_text(request, response)
+            validation_txn.encode_text_results(request, response)
         return response
 
     def grant(self, request: kv_pb2.GrantRequest, context: RequestContext) -> Awaitable[kv_pb2.GrantResponse]:
@@ -310,7 +310,7 @@ class KvService(kv_pb2_grpc.KVServicer):
     async def batch(self, request: kv_pb2.BatchRequest, context: RequestContext) -> kv_pb2.BatchResponse:
         """Serve independent operations concurrently. Each one succeeds or fails separately."""
         kv.check_batch(request)
-        context.timeline.describe("db.operation.batch.size", len(request.operations))
+        context.timeline.set_attribute("db.operation.batch.size", len(request.operations))
         context.timeline.enter(BATCH_OPS)
         budget = ReadBudget(context.parked)
         results = await asyncio.gather(
@@ -322,7 +322,7 @@ class KvService(kv_pb2_grpc.KVServicer):
         context.timeline.enter(REPLY)
         return kv_pb2.BatchResponse(results=results)
 
-    def start(
+    def start_batch_item(
         self,
         operation: kv_pb2.BatchOperation,
         context: RequestContext,
@@ -367,16 +367,18 @@ class KvService(kv_pb2_grpc.KVServicer):
         if not kind or not context.timeline.is_recorded:
             return await self._run(kind, operation, context, budget)
         consistency = getattr(operation, kind).consistency or STRONG
-        timeline = self.calls.operation(kind, consistency, context.timeline, operation.traceparent, number)
+        timeline = self.calls.start_operation_task(
+            kind, consistency, context.timeline, operation.traceparent, number
+        )
         try:
             result = await self._run(kind, operation, context.with_timeline(timeline), budget)
         except BaseException as error:
-            self.calls.fail(timeline, self.cause(error, context.deadline))
+            self.calls.fail_operation(timeline, self.classify_cancellation(error, context.deadline))
             raise
         if result.HasField("error"):
-            self.calls.end_operation(timeline, result.error.reason, result.error.code)
+            self.calls.finish_operation(timeline, result.error.reason, result.error.code)
         else:
-            self.calls.end_operation(timeline)
+            self.calls.finish_operation(timeline)
         return result
 
     async def _run(

@@ -51,20 +51,20 @@ class Listener:
         self.wire: kvwire.Server | None = self.server if isinstance(self.server, kvwire.Server) else None
         """The same server if it is a kvwire server, which has statistics, or None with grpcio."""
         self._listen = listen
-        self.guard = authenticator
+        self.authenticator = authenticator
         self._tls = authenticator.tls
-        self.door = AuthInterceptor(self.server, authenticator)
-        self.services: Any = DecodingServer(self.door)
+        self.interceptor = AuthInterceptor(self.server, authenticator)
+        self.services: Any = DecodingServer(self.interceptor)
         # Always accept plaintext connections, for health checks and to tell clients that they need TLS.
-        self._credentials = kvwire.ServerCredentials(None, takes_plain=True)
+        self._credentials = kvwire.ServerCredentials(None, allow_plaintext=True)
 
     async def start(self) -> int:
         """Start listening and return the port number. Raise `OSError` if the address cannot be bound."""
         target = as_target(self._listen)
-        tls = self.guard.tls
+        tls = self.authenticator.tls
         try:
             if self.wire is not None:
-                self.renew()
+                self.reload_tls()
                 number = self.wire.add_secure_port(target, self._credentials)
             elif tls is None:
                 number = self.server.add_insecure_port(target)
@@ -79,13 +79,13 @@ class Listener:
         await self.server.start()
         return int(number)
 
-    def renew(self) -> None:
+    def reload_tls(self) -> None:
         """Use the authenticator's current TLS settings for new connections. This works only with kvwire."""
         before = self._tls
-        tls = self.guard.tls
+        tls = self.authenticator.tls
         if self.wire is not None:
             self._tls = tls
             self._credentials.context = tls.context if tls else None
-            self.wire.gate = self.door.gate if tls else None
+            self.wire.header_filter = self.interceptor.header_filter if tls else None
             if tls and before and tls.trusts_less_than(before):
-                self.wire.evict(tls.doubts, EVICTION_GRACE)
+                self.wire.evict(tls.needs_new_handshake, EVICTION_GRACE)

@@ -86,7 +86,7 @@ class MembersAdmin:
             epoch=cluster_map.epoch,
             copies=cluster_map.copies,
             moving=_moving(cluster_map),
-            waits_for=self.controller.waits_for(),
+            waits_for=self.controller.wait_reason(),
             level=cluster_map.level,
             level_max=cluster_version.newest(),
         )
@@ -109,7 +109,7 @@ class MembersAdmin:
             entry.leads.extend(number for number, name in enumerate(leaders) if name == member.name)
             if not member.uid:
                 entry.waits_for = "it was added but has not joined yet: start it"
-        for name, candidate in self.controller.waiting().items():
+        for name, candidate in self.controller.join_candidates().items():
             state = message_pb2.NODE_STATE_INACTIVE
             info = cluster_pb2.Member(name=name, address=candidate.address, uid=candidate.uid, state=state)
             is_replacement = any(member.name == name and member.uid for member in cluster_map.members)

@@ -23,7 +23,7 @@ class PeerService:
 
     def __init__(self, endpoint: PeerEndpoint) -> None:
         self._endpoint = endpoint
-        self._inline = PeerStreams(endpoint.inbound) if isinstance(endpoint, PeerHandler) else None
+        self._inline = PeerStreams(endpoint.fast_handler) if isinstance(endpoint, PeerHandler) else None
         self._streams: dict[asyncio.Task[Any], None] = {}
         self._ended = False
 
@@ -42,7 +42,7 @@ class PeerService:
             server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, handlers),))
             server.add_registered_method_handlers(service, handlers)
 
-    def prompts(self) -> dict[str, dict[str, Any]]:
+    def inline_handlers(self) -> dict[str, dict[str, Any]]:
         """Return the kvwire inline handlers for heartbeats and appends, by service and method."""
         if self._inline is None:
             return {}  # Injected faults make requests wait.
@@ -50,7 +50,7 @@ class PeerService:
         for rpc in PEER_RPCS.values():
             if rpc.shape == "stream_stream":
                 found.setdefault(rpc.service, {})[rpc.name] = partial(
-                    self._inline.take, rpc.request.FromString
+                    self._inline.handle, rpc.request.FromString
                 )
         return found
 

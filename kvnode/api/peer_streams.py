@@ -10,18 +10,18 @@ from google.protobuf.message import DecodeError
 import kvwire
 from kvnode.errors import InvalidRequest, KvnodeError
 from kvnode.grpc_status import finish
-from kvnode.peer.fast_handler import Inbound
+from kvnode.peer.fast_handler import FastPeerHandler
 
 
 class PeerStreams:
     """Tracks the open peer streams, and sends each stream's responses in the order of its requests."""
 
-    def __init__(self, inbound: Inbound) -> None:
+    def __init__(self, inbound: FastPeerHandler) -> None:
         self._inbound = inbound
         self._pending: dict[kvwire.ServerCall, list[_ResponseSlot]] = {}
         self._ended = False
 
-    def take(self, parse: Callable[[bytes], Any], call: kvwire.ServerCall, message: Any) -> bool:
+    def handle(self, parse: Callable[[bytes], Any], call: kvwire.ServerCall, message: Any) -> bool:
         """Handle one request of a stream. `message` is the parsed request, or bytes for `parse` to decode."""
         if self._ended:
             call.finish(0)
@@ -29,7 +29,7 @@ class PeerStreams:
         pending = self._pending.get(call)
         slot = _ResponseSlot(call, self._open(call) if pending is None else pending)
         try:
-            self._inbound.take(parse(message) if isinstance(message, bytes) else message, slot.fill)
+            self._inbound.handle(parse(message) if isinstance(message, bytes) else message, slot.fill)
         except KvnodeError as error:
             slot.fill(error)
         except DecodeError as error:

@@ -33,7 +33,7 @@ class Responder:
         self.arrived = arrived
         """The arrival time of a queued request on the stage clock, or 0 if the request was not queued."""
 
-    def answer(self, response: bytes) -> None:
+    def respond(self, response: bytes) -> None:
         """Send an encoded response."""
         self.call.respond(response)
 
@@ -41,7 +41,7 @@ class Responder:
         """Send an error."""
         finish(self.call, error)
 
-    def serve(self) -> None:
+    def fall_back(self) -> None:
         """Pass the request to the slow path."""
         self.call.serve()
 
@@ -59,7 +59,7 @@ class BatchItemResponder(Responder):
         self.get = reader.nested(GET)
         """The encoded request if the operation is a get, or else None. `put` is the same for a put."""
 
-    def answer(self, response: bytes) -> None:
+    def respond(self, response: bytes) -> None:
         """Store an encoded response. A get fails instead if it exceeds the batch's read budget."""
         result = BytesWriter()
         protobuf.write_message(result, GET if self.put is None else PUT, response)
@@ -76,10 +76,10 @@ class BatchItemResponder(Responder):
         """Store an error as the operation's result."""
         self._store(kv_pb2.BatchResult(error=to_operation_error(error)))
 
-    def serve(self) -> None:
+    def fall_back(self) -> None:
         """Pass this operation to the slow path."""
         context = RequestContext(self.until, 0, self.batch.timeline, self.batch.admitted, user=self.user)
-        self.batch.service.start(
+        self.batch.service.start_batch_item(
             self.operation, context, self.number, self.batch.budget, self.call, self._store
         )
 
@@ -98,7 +98,7 @@ class BatchCollector:
         self.timeline = timeline
         self._results = [b""] * count
         self._missing = count
-        self.admitted = Admitted(service.overload, caller.user, size_bytes)
+        self.admitted = Admitted(service.admission, caller.user, size_bytes)
         self.budget = ReadBudget(self.admitted)
         caller.call.add_done_callback(self._on_call_done)
         if not count:
@@ -117,13 +117,13 @@ class BatchCollector:
         out = BytesWriter()
         for result in self._results:
             protobuf.write_message(out, 1, result)
-        self.caller.answer(out.getvalue())
-        self.service.calls.end(self.timeline)
+        self.caller.respond(out.getvalue())
+        self.service.calls.finish_fast(self.timeline)
 
     def _on_call_done(self, _: object) -> None:
         if self._missing:
             self.admitted.end()
             self._missing = -1  # Ignore any results that arrive later.
-            self.service.calls.end(
-                self.timeline, self.service.cause(asyncio.CancelledError(), self.caller.until)
+            self.service.calls.finish_fast(
+                self.timeline, self.service.classify_cancellation(asyncio.CancelledError(), self.caller.until)
             )

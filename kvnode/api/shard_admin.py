@@ -79,7 +79,9 @@ class ShardAdmin:
         self.driver.wake(request.shard)
         until = now + TRANSFER_WAIT_MAX
         while self.loop.time() < until and not (replica.raft.leader and replica.raft.leader != self.me.node):
-            await wait_for_change(self.loop.create_future(), until, [replica.waits], ShardWaiters.for_leader)
+            await wait_for_change(
+                self.loop.create_future(), until, [replica.waiters], ShardWaiters.for_leader
+            )
             if replica.is_leader and replica.raft.transfer is None:
                 raise NoLeader(
                     f"shard {request.shard}: {to} did not take over, and {self.me.node} is still the leader; "

@@ -82,7 +82,7 @@ class StatusHandlers:
             memory_bytes=_memory_bytes(),
             out_of_space=self.driver.out_of_space,
             transport=self.transport_name,
-            damaged_shards=self.scrubber.damaged,
+            damaged_shards=self.scrubber.corrupt_shards,
             restoring=self.shard_map.is_restoring,
             split_restore=self.split_restore.problem,
             certificate_expires_s=int(min(certificate.expires for certificate in tls.path) - now)
@@ -106,7 +106,7 @@ class StatusHandlers:
             flushed_index=replica.flushed,
             first_index=raft.log.first_index,
             state_hash=machine.state_hash,
-            pending_eventual=replica.holder.size,
+            pending_eventual=replica.pending_writes.size,
             superseded=machine.superseded_total,
             keys=machine.keys,
             lag={peer: raft.log.last_index - progress.match for peer, progress in raft.progress.items()},

@@ -69,7 +69,7 @@ class TransactionAdmin:
             for key, count in self.locks.waited_for(replica.shard).items():
                 found[replica.shard, key] = cluster_pb2.HotKey(shard=replica.shard, key=key, for_locks=count)
         shards = [replica.shard for replica in replicas]
-        for shard, key, count, hold_time in self.contention.lines():
+        for shard, key, count, hold_time in self.contention.queues():
             if shard in shards and count:
                 hot = found.setdefault((shard, key), cluster_pb2.HotKey(shard=shard, key=key))
                 hot.in_line = count
@@ -94,11 +94,12 @@ class TransactionAdmin:
                     read_keys=locks.reads[:KEYS_SHOWN_MAX],
                     read_prefixes=[interval.start for interval in locks.ranges[:KEYS_SHOWN_MAX]],
                     waiting_eventual=sum(
-                        len(replica.machine.waiting.at_key(key)) for key in (*locks.writes, *locks.reads)
+                        len(replica.machine.blocked_writes.at_key(key))
+                        for key in (*locks.writes, *locks.reads)
                     ),
                     leader=replica.is_leader,
                 )
-        for txn, outcome in transactions.spreading.items():
+        for txn, outcome in transactions.unresolved_commits.items():
             if only in (None, txn):
                 yield cluster_pb2.TransactionInfo(
                     transaction_id=str(txn),
@@ -130,7 +131,7 @@ class TransactionAdmin:
         states = [replica.machine.transactions.state_of(txn) for replica in self.replicas.values()]
         anchor = self._anchor_of(txn)
         if anchor is not None:
-            committed = await self.pushes.end(txn, anchor)
+            committed = await self.pushes.resolve(txn, anchor)
         elif State.COMMITTED in states or any(
             txn in r.machine.transactions.ended for r in self.replicas.values()
         ):
@@ -146,6 +147,6 @@ class TransactionAdmin:
             transactions = replica.machine.transactions
             if txn in transactions.prepared:
                 return transactions.prepared[txn].command.anchor
-            if txn in transactions.spreading:
+            if txn in transactions.unresolved_commits:
                 return shard
         return None

@@ -18,7 +18,7 @@ ENDS_UNREAD_MAX = 10_000
 """A stream is closed when its client keeps starting watches while this many final responses are unread."""
 
 
-class RefusedWatch(NamedTuple):
+class DeniedWatch(NamedTuple):
     """A placeholder for an unauthorized watch request. Only that watch fails, and the stream continues."""
 
     watch: int
@@ -68,7 +68,7 @@ async def _listen(stream: Stream, shards: int, requests: AsyncIterator[kv_pb2.Wa
     stream.half_close()
 
 
-def _handle(stream: Stream, shards: int, request: kv_pb2.WatchRequest | RefusedWatch) -> None:
+def _handle(stream: Stream, shards: int, request: kv_pb2.WatchRequest | DeniedWatch) -> None:
     """Handle one request. An error that is raised from here closes the whole stream."""
     if isinstance(request, kv_pb2.WatchRequest) and request.stop:
         stream.end(request.watch)
@@ -83,7 +83,7 @@ def _handle(stream: Stream, shards: int, request: kv_pb2.WatchRequest | RefusedW
             f"the client has not read the final responses of {stream.ends_unread} watches on this stream; "
             "read the responses before starting more watches"
         )
-    elif isinstance(request, RefusedWatch):
+    elif isinstance(request, DeniedWatch):
         stream.end(request.watch, request.error)
     else:
         try:

@@ -19,7 +19,13 @@ from typing import Any
 
 from kvapi.v1 import backup_pb2, cuts_pb2
 from kvnode import __version__, limits
-from kvnode.backup.participant import CONFIRM_WITHIN, HOLD_MS_DEFAULT, HOLD_MS_MAX, KEPT, BackupParticipant
+from kvnode.backup.participant import (
+    CONFIRM_TIMEOUT,
+    HOLD_MS_DEFAULT,
+    HOLD_MS_MAX,
+    SNAPSHOT_TTL,
+    BackupParticipant,
+)
 from kvnode.errors import InvalidRequest, KvnodeError, Unavailable
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.failure_detection import FailureDetector
@@ -88,12 +94,12 @@ class BackupCoordinator(Subsystem):
 
     def tick(self) -> None:
         """Keep the snapshots of active backups alive, and release those of idle backups."""
-        self._participant.step()
+        self._participant.tick()
         now = self._loop.time()
         for backup_id, backup in list(self._running.items()):
             if now >= backup.read_at + IDLE_MAX:
                 self._renew_or_release(backup_id, self._running.pop(backup_id).leaders.values(), False)
-            elif now >= backup.renewed_at + KEPT / 4:
+            elif now >= backup.renewed_at + SNAPSHOT_TTL / 4:
                 backup.renewed_at = now
                 self._renew_or_release(backup_id, backup.leaders.values(), True)
 
@@ -218,7 +224,7 @@ class BackupCoordinator(Subsystem):
             request = cuts_pb2.KeepCutRequest(cut=backup_id, keep=keep, client_alive=client_alive)
             self._tasks.start(self._call(name, request), f"renew or release a backup on {name}")
 
-    async def _call(self, name: NodeName, request: Any, timeout: Seconds = 2 * CONFIRM_WITHIN) -> Any:
+    async def _call(self, name: NodeName, request: Any, timeout: Seconds = 2 * CONFIRM_TIMEOUT) -> Any:
         if name == self._me:
             return await self._participant.handlers[type(request)](request)
         try:

@@ -26,13 +26,13 @@ from kvnode.types import NodeName, Seconds, Shard, Term
 
 HOLD_MS_DEFAULT = 50
 HOLD_MS_MAX = 300
-CUTS_MAX = 4
+BACKUPS_MAX = 4
 """The limit on concurrent backups. Each pins a copy of the memtables and the store's old pages."""
-KEPT: Seconds = 60.0
+SNAPSHOT_TTL: Seconds = 60.0
 """The time for which snapshots are kept after the coordinator's last renewal."""
 EVICTABLE_AFTER: Seconds = 5.0
 """A new backup may evict one whose client has sent neither a read nor a heartbeat for this long."""
-CONFIRM_WITHIN: Seconds = 1.0
+CONFIRM_TIMEOUT: Seconds = 1.0
 CHUNK_SLICES = 16
 CHUNK_SIZE_BYTES = 256 * 1024
 
@@ -80,7 +80,7 @@ class BackupParticipant:
     def __len__(self) -> int:
         return len(self._readers)
 
-    def step(self) -> None:
+    def tick(self) -> None:
         """Release the snapshots that their coordinator has stopped renewing."""
         for backup_id in [
             backup_id for backup_id, until in self._expires_at.items() if until <= self._loop.time()
@@ -94,9 +94,9 @@ class BackupParticipant:
         await self._tasks.stop()
 
     async def _on_hold(self, request: cuts_pb2.HoldRequest) -> cuts_pb2.HoldResponse:
-        self._local.intake.check_serving()
+        self._local.proposer.check_serving()
         self._maybe_evict()
-        limits.admit(len(self._readers) + 1, CUTS_MAX, "backups run", node=self._me)
+        limits.admit(len(self._readers) + 1, BACKUPS_MAX, "backups run", node=self._me)
         if self._pause is not None:
             raise Unavailable(f"{self._me} has paused commits for another backup; retry the backup")
         terms = {
@@ -105,14 +105,14 @@ class BackupParticipant:
             if self._can_snapshot(replica)
         }
         for replica in terms:
-            replica.raft.holds_commit = True
+            replica.raft.commits_paused = True
         until = self._loop.time() + min(request.hold_ms, HOLD_MS_MAX) / 1000
         self._pause = _CommitPause(
             request.cut, terms, self._clock(), self._loop.call_at(until, self._resume_commits)
         )
         for replica in terms:
             if replica.applied < replica.raft.commit:
-                replica.waits.for_applied(replica.raft.commit, applied := self._loop.create_future())
+                replica.waiters.for_applied(replica.raft.commit, applied := self._loop.create_future())
                 await wait_for_outcome(
                     applied,
                     until,
@@ -124,14 +124,14 @@ class BackupParticipant:
 
     def _maybe_evict(self) -> None:
         """At the limit of concurrent backups, evict the one whose client has been idle the longest."""
-        if len(self._readers) >= CUTS_MAX:
+        if len(self._readers) >= BACKUPS_MAX:
             backup_id = min(self._readers, key=self._client_seen_at.__getitem__)
             if self._loop.time() >= self._client_seen_at[backup_id] + EVICTABLE_AFTER:
                 self._release(backup_id)
 
     def _can_snapshot(self, replica: Replica) -> bool:
         """Return True if the replica is an intact leader that knows all commits of earlier leaders."""
-        is_intact = replica.machine.torn_by is None and not replica.installing
+        is_intact = replica.machine.corruption is None and not replica.installing
         return replica.is_leader and leader.has_committed_in_term(replica.raft) and is_intact
 
     def _resume_commits(self) -> None:
@@ -140,7 +140,7 @@ class BackupParticipant:
         if pause is not None:
             pause.timer.cancel()
             for replica in pause.terms:
-                replica.raft.holds_commit = False
+                replica.raft.commits_paused = False
                 if replica.is_leader:
                     leader.maybe_commit(replica.raft, self._loop.time())
                 self._local.driver.wake(replica.shard)
@@ -164,17 +164,17 @@ class BackupParticipant:
             response.applied[replica.shard] = replica.applied
             response.sequence_offset = max(response.sequence_offset, replica.machine.sequences.offset)
             response.commits.extend(commits_of(replica.machine))
-            response.pending_eventual += replica.holder.size + len(replica.machine.waiting)
+            response.pending_eventual += replica.pending_writes.size + len(replica.machine.blocked_writes)
         response.held_us = min(int((self._clock() - pause.since) * 1e6), (1 << 32) - 1)
         self._readers[request.cut] = readers
-        self._expires_at[request.cut] = self._loop.time() + KEPT
+        self._expires_at[request.cut] = self._loop.time() + SNAPSHOT_TTL
         self._client_seen_at[request.cut] = self._loop.time()
         await self._confirm(pause.terms)
         return response
 
     async def _confirm(self, terms: Mapping[Replica, Term]) -> None:
         """Confirm leadership with a quorum, which proves that there was no other leader during the pause."""
-        context = RequestContext(self._loop.time() + CONFIRM_WITHIN)
+        context = RequestContext(self._loop.time() + CONFIRM_TIMEOUT)
 
         async def confirm(replica: Replica) -> None:
             self._check_leads(terms)
@@ -195,7 +195,7 @@ class BackupParticipant:
                 )
 
     async def _on_read(self, request: cuts_pb2.ReadCutRequest) -> cuts_pb2.ReadCutResponse:
-        self._local.intake.check_serving()
+        self._local.proposer.check_serving()
         read = request.read
         reader = self._readers.get(read.backup, {}).get(read.shard)
         if reader is None:
@@ -234,7 +234,7 @@ class BackupParticipant:
                 return response
             began = self._clock()
         if reader.snapshot.missing:
-            reason = self._local.intake.damaged[shard] = (
+            reason = self._local.proposer.corrupt_shards[shard] = (
                 f"{reader.snapshot.missing} keys are missing from the store of {self._me}"
             )
             raise Corrupt(f"shard {shard}: {reason}", shard=shard)
@@ -245,7 +245,7 @@ class BackupParticipant:
         if not request.keep:
             self._release(request.cut)
         elif request.cut in self._expires_at:
-            self._expires_at[request.cut] = self._loop.time() + KEPT
+            self._expires_at[request.cut] = self._loop.time() + SNAPSHOT_TTL
             if request.client_alive:
                 self._client_seen_at[request.cut] = self._loop.time()
         return cuts_pb2.KeepCutResponse()

@@ -16,7 +16,7 @@ from kvcommon.hashing import shard_of
 from kvcommon.lease_ids import OWNER_SHIFT
 from kvnode.config.settings import Config, ConfigError
 from kvnode.membership import generation
-from kvnode.membership.bootstrap import found_alone
+from kvnode.membership.bootstrap import single_node_map
 from kvnode.protocol.lease_clock import expiry
 from kvnode.protocol.placement.cluster_map import ClusterMap, take_name
 from kvnode.protocol.raft.configuration import Configuration
@@ -80,7 +80,7 @@ def first_map(
     trust_users: bool,
 ) -> ClusterMap:
     """Return the initial map of the restored cluster, in which the other configured nodes are invited."""
-    cluster_map = found_alone(config, uid, generation_id)
+    cluster_map = single_node_map(config, uid, generation_id)
     barred = barred_nodes(config, header)
     for name, address in sorted(config.cluster.members.items()):
         if name != config.node.name and name not in barred:
@@ -111,7 +111,7 @@ def restore(
     """
     me = cluster_map.members[0]
     shards = range(config.cluster.shards)
-    data_format.raise_to(disk, cluster_map.level)
+    data_format.upgrade_to(disk, cluster_map.level)
     wal = Wal(disk, config.storage.segment_size_bytes)
     list(wal.recover())
     wal.write(
@@ -125,16 +125,16 @@ def restore(
     for state in states:
         state.applied = index
         state.applied_term = TERM
-        state.horizon = index
+        state.gc_threshold = index
         # A write that started earlier may be in the backup, so its retry must not be executed.
         state.clients.horizon = clock
         # Clients take their time from this node, which may be ahead of the other leaders.
         state.clients.time = clock
         state.sequences.raise_offset(header.sequence_offset)
         state.table.put(HISTORY, generation_hlc.to_bytes(8, "big"))
-        state.place.configure(Configuration((me.name,)).to_command())
+        state.placement.configure(Configuration((me.name,)).to_command())
         state.before_freeze()
-    states[0].place.change_map(ClusterCommand(map=cluster_map))
+    states[0].placement.change_map(ClusterCommand(map=cluster_map))
     store.commit({shard: tables[shard].freeze().items() for shard in shards})
     hard_states = [HardStateRecord(shard, TERM, me.name, index) for shard in shards]
     wal.write(

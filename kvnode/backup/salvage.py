@@ -43,9 +43,9 @@ class SurvivingDataDir(NamedTuple):
     cluster_map: members_pb2.ClusterMap
     recovered: Recovered
     store: Store
-    damaged: dict[Shard, dict[bytes, None]]
+    corrupt_rows: dict[Shard, dict[bytes, None]]
     """The keys of the corrupt rows in each shard. The store treats these rows as absent."""
-    troubles: Sequence[str] = ()
+    problems: Sequence[str] = ()
     """Other problems found in the directory, as sentences for the loss report."""
 
 
@@ -55,7 +55,7 @@ class _Replayed:
     def __init__(self, shard: Shard, source: SurvivingDataDir, log: RaftLog) -> None:
         self.source = source
         self.table = Table(shard, source.store)
-        self.lost = [row[1:] for row in source.damaged.get(shard, ()) if row.startswith(DATA)]
+        self.lost = [row[1:] for row in source.corrupt_rows.get(shard, ()) if row.startswith(DATA)]
         for space in (EXPIRING, LEASED) if self.lost else ():
             for row, _ in source.store.scan(shard, space, successor(space)):
                 if self.table.get(DATA + row[9:]) is None:  # Drop the expiry index entries of lost keys.
@@ -64,7 +64,7 @@ class _Replayed:
         self.votes = {txn: vote.command for txn, vote in machine.transactions.prepared.items()}
         self.outcomes: dict[Txn, TxnOutcome] = {
             **machine.transactions.ended,
-            **machine.transactions.spreading,
+            **machine.transactions.unresolved_commits,
         }
         self.hlc: Hlc = 0
         for index in range(log.first_index, log.last_index + 1):
@@ -81,7 +81,7 @@ class _Replayed:
         if command.HasField("decide") or command.HasField("resolve"):
             txn = txn_of((command.decide if command.HasField("decide") else command.resolve).transaction)
             if not self.machine.transactions.is_forgotten(txn) and (
-                outcome := self.machine.transactions.end_of(txn)
+                outcome := self.machine.transactions.outcome_of(txn)
             ):
                 self.outcomes[txn] = outcome
 
@@ -97,14 +97,14 @@ class Salvage:
                 f"the data directories belong to different clusters, or to different generations: {nodes}"
             )
         self._map = max((source.cluster_map for source in sources), key=lambda cluster_map: cluster_map.epoch)
-        self._problems = [problem for source in sources for problem in source.troubles]
+        self._problems = [problem for source in sources for problem in source.problems]
         numbers = range(len(self._map.shards))
         self._shards = {
             shard: best for shard in numbers if (best := self._replay_best_log(shard, sources)) is not None
         }
         if (
             0 in self._shards
-            and (logged := self._shards[0].machine.place.cluster_map)
+            and (logged := self._shards[0].machine.placement.cluster_map)
             and logged.epoch > self._map.epoch
         ):
             self._map = logged
@@ -138,7 +138,7 @@ class Salvage:
                     f"Shard {shard} of {source.identity.node} cannot be replayed: it is corrupt."
                 )
         logs.sort(
-            key=lambda found: (found[0].last_term, found[0].last_index, not found[1].damaged.get(shard)),
+            key=lambda found: (found[0].last_term, found[0].last_index, not found[1].corrupt_rows.get(shard)),
             reverse=True,
         )
         for log, source in logs:
@@ -188,7 +188,7 @@ class Salvage:
             written = f"; its last entry was written at {_format_time(replayed.hlc >> 16)}" if is_date else ""
             ran = _format_time(replayed.source.recovered.alive_ms)
             yield f"Shard {shard}: from {replayed.source.identity.node}, which ran until {ran}{written}."
-            if others := len(replayed.source.damaged.get(shard, ())) - len(replayed.lost):
+            if others := len(replayed.source.corrupt_rows.get(shard, ())) - len(replayed.lost):
                 yield (
                     f"Shard {shard}: {others} other rows are corrupt and were left out. "
                     "They may have held transactions, expiry data or keys."

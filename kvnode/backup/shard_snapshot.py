@@ -25,7 +25,7 @@ def commits_of(state: StateMachine) -> list[CutCommit]:
     """Return the commits that this shard anchors and that a participant may still lack (invariant 10)."""
     return [
         CutCommit(transaction=id_of(txn), succeeded=end.succeeded, committed_at=end.committed_at)
-        for txn, end in state.transactions.spreading.items()
+        for txn, end in state.transactions.unresolved_commits.items()
     ]
 
 
@@ -45,7 +45,7 @@ class ShardSnapshot:
         """Capture the current state of `state` and its `table`. Raises `CorruptRow`."""
         self._prefix = prefix
         self._age_ms = state.expiry.age_ms
-        self._leases = dict(state.expiry.leases.living)
+        self._leases = dict(state.expiry.leases.active)
         self._rows = table.view(DATA + prefix, successor(DATA + prefix) or b"")
         self.missing = 0 if prefix else state.keys
         """The number of keys not read yet. If it is not 0 at the end, the store has lost rows."""

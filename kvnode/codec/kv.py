@@ -31,7 +31,7 @@ class RequestId:
         self.sequence = reader.number(2)
         self.acknowledged = reader.number(3)
         self.started = reader.fixed(4)
-        self.is_plain = reader.is_done
+        self.is_simple = reader.is_done
 
 
 class SimpleRequest:
@@ -96,7 +96,7 @@ def encode_command(request: SimpleRequest, hlc: Hlc, traceparent: str, age_ms: i
     operation = BytesWriter()
     protobuf.write_bytes(operation, 1, request.key)
     protobuf.write_bytes(operation, 2, request.value)
-    protobuf.fixed(out, 1, hlc)
+    protobuf.write_fixed64(out, 1, hlc)
     protobuf.write_message(out, 3, operation.getvalue())
     if request.request is not None:
         protobuf.write_message(out, 15, request.request.encoded)
@@ -111,4 +111,4 @@ def _request_id(encoded: bytes | None) -> RequestId | None:
 
 
 def _is_simple(request: RequestId | None) -> bool:
-    return request is None or request.is_plain
+    return request is None or request.is_simple

@@ -32,7 +32,7 @@ def write_varint(out: BytesWriter, field: int, value: int, *, optional: bool = F
         varint(out, value)
 
 
-def fixed(out: BytesWriter, field: int, value: int) -> None:
+def write_fixed64(out: BytesWriter, field: int, value: int) -> None:
     """Write a fixed64 field. Zero is omitted."""
     if value:
         varint(out, field << 3 | FIXED)

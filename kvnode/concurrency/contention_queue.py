@@ -28,9 +28,9 @@ from kvnode.shard.replica import Replica
 from kvnode.shard.waiters import ShardWaiters
 from kvnode.types import Seconds, Shard
 
-TURN: Seconds = 0.5
+RESERVATION_TTL: Seconds = 0.5
 """The lifetime of a reservation, which bounds the delay that a dead client causes."""
-WAIT: Seconds = 1.0
+WAIT_MAX: Seconds = 1.0
 """The longest wait of one call in the queue. It lets a client notice a frozen leader quickly.
 
 A client that retries reports how long it has waited, and so keeps its position.
@@ -77,18 +77,18 @@ class ContentionQueue:
         """Return the number of transactions that wait for reservations in the shard."""
         return sum(len(queue.waiters) for queue in self._queues.values() if queue.shard == shard)
 
-    def lines(self) -> list[tuple[Shard, bytes, int, Seconds]]:
+    def queues(self) -> list[tuple[Shard, bytes, int, Seconds]]:
         """Return the shard, key, queue length and hold time of each reserved key, longest queue first."""
         found = [
             (queue.shard, key, len(queue.waiters), queue.hold_time) for key, queue in self._queues.items()
         ]
         return sorted(found, key=lambda item: -item[2])
 
-    def concerns(self, key: bytes, turn: kv_pb2.Turn) -> bool:
+    def applies_to(self, key: bytes, turn: kv_pb2.Turn) -> bool:
         """Return True if a read with this `Turn` must go through the queue."""
         return turn.wait or turn.over or key in self._queues
 
-    async def take(self, replica: Replica, key: bytes, turn: kv_pb2.Turn, context: RequestContext) -> None:
+    async def acquire(self, replica: Replica, key: bytes, turn: kv_pb2.Turn, context: RequestContext) -> None:
         """Wait until the transaction may read the key, and reserve the key if `turn.wait` is set.
 
         Raises:
@@ -125,7 +125,7 @@ class ContentionQueue:
         within = turn.within_ms / 1000 if turn.within_ms else context.deadline - now
         limits.admit(
             len(queue.waiters) + 1,
-            limits.TURNS_PER_KEY_MAX,
+            limits.RESERVATIONS_PER_KEY_MAX,
             f"transactions are queued for key {key!r}",
             shard=shard,
         )
@@ -140,7 +140,10 @@ class ContentionQueue:
         insort(queue.waiters, waiter, key=lambda item: item.since)
         try:
             await wait_for_change(
-                waiter.future, min(context.deadline, now + WAIT), [replica.waits], ShardWaiters.for_leader
+                waiter.future,
+                min(context.deadline, now + WAIT_MAX),
+                [replica.waiters],
+                ShardWaiters.for_leader,
             )
         except BaseException:
             if queue.holder == waiter.transaction:
@@ -166,9 +169,9 @@ class ContentionQueue:
         if queue is not None and queue.holder == transaction:
             if queue.timer is not None:
                 queue.timer.cancel()
-            queue.timer = self._loop.call_later(TURN, self._grant_next, queue, key)
+            queue.timer = self._loop.call_later(RESERVATION_TTL, self._grant_next, queue, key)
 
-    def end(self, transaction: bytes, shard: Shard | None = None) -> None:
+    def release(self, transaction: bytes, shard: Shard | None = None) -> None:
         """Release the transaction's reservations in one shard, or in all shards if `shard` is None."""
         for key in tuple(self._held.get(transaction, ())):
             queue = self._queues[key]

@@ -73,7 +73,7 @@ class _ShardQueue:
                 self.claim(waiter.me, waiter.wanted)
             resolve(waiter.token, None)
         if len(self.queue):
-            self.replica.waits.for_end(self)
+            self.replica.waiters.for_end(self)
 
     def done(self) -> bool:
         """Return False, because the queue always wants to be notified. See `runtime.waiters.Waiter`."""
@@ -103,8 +103,8 @@ class LockWaitQueue:
         self._loop = loop
         self._clock = clock
         self._check_serving = check_serving
-        self.lines: dict[Shard, _ShardQueue] = {}
-        self.pace: Seconds = 0.0
+        self.queues: dict[Shard, _ShardQueue] = {}
+        self.mean_hold_time: Seconds = 0.0
         """The moving average of the time from a transaction's first lock to its decision."""
         self._best_hold_time: Seconds = 0.0
         """An optimistic estimate of the same time."""
@@ -113,17 +113,17 @@ class LockWaitQueue:
 
     def waiting(self, shard: Shard) -> int:
         """Return the number of requests that wait for locks in the shard."""
-        shard_queue = self.lines.get(shard)
+        shard_queue = self.queues.get(shard)
         return shard_queue.waiters.total if shard_queue else 0
 
     def on_decided(self, took: Seconds) -> None:
         """Record the time from a locally coordinated transaction's first lock to its decision."""
-        self.pace += HOLD_TIME_WEIGHT * (took - self.pace)
+        self.mean_hold_time += HOLD_TIME_WEIGHT * (took - self.mean_hold_time)
         self._best_hold_time = estimate_hold_time(self._best_hold_time, took)
 
-    def check_time(self, replica: Replica, wanted: Locks, until: Seconds) -> None:
+    def check_expected_wait(self, replica: Replica, wanted: Locks, until: Seconds) -> None:
         """Raise `Overloaded` with a retry delay if the estimated wait for these locks ends after `until`."""
-        shard_queue = self.lines.get(replica.shard)
+        shard_queue = self.queues.get(replica.shard)
         count = shard_queue.queue.count_ahead(wanted) if shard_queue and len(shard_queue.queue) else 0
         wait = count * self._best_hold_time
         if count and self._loop.time() + wait > until:
@@ -137,32 +137,32 @@ class LockWaitQueue:
 
     def waited_for(self, shard: Shard) -> Counter[bytes]:
         """Return the number of queued writes and transactions for each key of the shard."""
-        shard_queue = self.lines.get(shard)
+        shard_queue = self.queues.get(shard)
         waiters = shard_queue.queue if shard_queue else ()
         return Counter(key for waiter in waiters for key in (*waiter.wanted.writes, *waiter.wanted.reads))
 
     def forget_departed(self, replicas: Mapping[Shard, Replica]) -> None:
         """Drop the queues of replicas that are not in `replicas`, so that those replicas can be freed."""
-        for shard, shard_queue in list(self.lines.items()):
+        for shard, shard_queue in list(self.queues.items()):
             if replicas.get(shard) is not shard_queue.replica:
-                del self.lines[shard]
+                del self.queues[shard]
 
     def _queue_of(self, replica: Replica) -> _ShardQueue:
-        shard_queue = self.lines.get(replica.shard)
+        shard_queue = self.queues.get(replica.shard)
         if shard_queue is None or shard_queue.replica is not replica:
             shard_queue = _ShardQueue(replica)
-            self.lines[replica.shard] = shard_queue
+            self.queues[replica.shard] = shard_queue
         return shard_queue
 
     # ---- strong writes and prepares ------------------------------------------------------------------------
 
-    def age(self) -> Txn:
+    def new_priority(self) -> Txn:
         """Return the wound-wait priority of a request that arrives now and is not a transaction."""
         return Txn(self._clock(), b"")
 
     def are_free(self, replica: Replica, wanted: Locks) -> bool:
         """Return True if no lock or claim conflicts with `wanted`."""
-        shard_queue = self.lines.get(replica.shard)
+        shard_queue = self.queues.get(replica.shard)
         if shard_queue is None:
             return not replica.machine.transactions.locks.conflicts(wanted)
         return not shard_queue.conflicts(wanted, None)
@@ -186,7 +186,7 @@ class LockWaitQueue:
             if me is not None:
                 shard_queue.claim(me, wanted)
             return
-        wound_at = self._loop.time() + max(WOUND_AFTER, WOUND_AFTER_HOLD_TIMES * self.pace)
+        wound_at = self._loop.time() + max(WOUND_AFTER, WOUND_AFTER_HOLD_TIMES * self.mean_hold_time)
         deadline = context.deadline
         context.timeline.enter(LOCK_WAIT)
         hot_key = next(
@@ -199,7 +199,7 @@ class LockWaitQueue:
         )
         context.timeline.wait_for_key(hot_key, len(shard_queue.queue))
         while True:
-            if me is not None and replica.machine.transactions.end_of(me) is not None:
+            if me is not None and replica.machine.transactions.outcome_of(me) is not None:
                 return
             now = self._loop.time()
             if now >= deadline:
@@ -220,9 +220,9 @@ class LockWaitQueue:
                     break
         context.timeline.enter(ADMISSION)
 
-    def give_back(self, replica: Replica, me: Txn) -> None:
+    def release(self, replica: Replica, me: Txn) -> None:
         """Release the transaction's claim, because its prepare was applied or will not be proposed."""
-        shard_queue = self.lines.get(replica.shard)
+        shard_queue = self.queues.get(replica.shard)
         if shard_queue is not None and me in shard_queue.claims:
             shard_queue.claims.release(me)
             shard_queue.wake()
@@ -263,7 +263,7 @@ class LockWaitQueue:
         return tuple(txn for txn in writers if transactions.prepared[txn].index <= index)
 
     @staticmethod
-    def lowest_vote(replica: Replica, wanted: Locks) -> Index | None:
+    def lowest_prepare_index(replica: Replica, wanted: Locks) -> Index | None:
         """Return the lowest prepare index of the transactions with write locks on `wanted`, if any."""
         transactions = replica.machine.transactions
         if not transactions.locks:
@@ -273,7 +273,7 @@ class LockWaitQueue:
             (transactions.prepared[txn].index for txn in transactions.locks.conflicts(reads)), default=None
         )
 
-    async def until_quiet(
+    async def until_unlocked(
         self, replica: Replica, wanted: Locks, rounds_max: int, context: RequestContext
     ) -> bool:
         """Wait until nothing in `wanted` is write-locked.
@@ -299,13 +299,13 @@ class LockWaitQueue:
         future: asyncio.Future[None] = self._loop.create_future()
         waiter = Waiter(age, wanted, me, future)
         shard_queue.queue.add(waiter)
-        replica.waits.for_end(shard_queue)
+        replica.waiters.for_end(shard_queue)
         shard_queue.wake()
         try:
-            await wait_for_change(future, until, [replica.waits], ShardWaiters.for_leader)
+            await wait_for_change(future, until, [replica.waiters], ShardWaiters.for_leader)
         except BaseException:
             if waiter.is_next and me is not None:
-                self.give_back(replica, me)
+                self.release(replica, me)
             raise
         finally:
             shard_queue.queue.remove(waiter)
@@ -317,7 +317,7 @@ class LockWaitQueue:
             await wait_for_change(
                 self._loop.create_future(),
                 context.deadline,
-                [replica.waits],
+                [replica.waiters],
                 ShardWaiters.for_end,
                 ShardWaiters.for_leader,
             )

@@ -79,7 +79,7 @@ def _directory(value: object) -> object:
 
 Size = Annotated[int, BeforeValidator(_size)]
 Address = Annotated[str, AfterValidator(host_and_port)]
-AddressOrNone = Annotated[str, AfterValidator(_address_or_none)]
+OptionalAddress = Annotated[str, AfterValidator(_address_or_none)]
 Endpoint = Annotated[str, AfterValidator(_endpoint)]
 Headers = Annotated[SecretStr, AfterValidator(_headers)]
 Name = Annotated[str, AfterValidator(_name)]

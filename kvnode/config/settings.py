@@ -31,12 +31,12 @@ from kvnode.config.fields import (
     KIB,
     MIB,
     Address,
-    AddressOrNone,
     Directory,
     Endpoint,
     Headers,
     Milliseconds,
     Name,
+    OptionalAddress,
     Size,
 )
 from kvnode.config.sources import (
@@ -445,7 +445,7 @@ class Tracing(Section):
 class Metrics(Section):
     """The HTTP endpoint for Prometheus metrics."""
 
-    listen: AddressOrNone = ""
+    listen: OptionalAddress = ""
     """The "host:port" on which `/metrics` is served.
 
     Port 0 picks a free port, and an empty value disables the endpoint. It has no authentication, so keep it

@@ -6,7 +6,7 @@ import os
 import time
 
 from kvcommon.credential_expiry import Urgency
-from kvcommon.credentials import AUTHORITIES, CERTIFICATE, KEY, PLAIN, Credentials
+from kvcommon.credentials import CA_CERTS_FILE, CERTIFICATE, KEY, NO_CREDENTIALS, Credentials
 from kvcommon.errors import InvalidArgument
 from kvcommon.x509 import GRPCIO_ISSUER_KEY_TYPES, GRPCIO_KEY_TYPES, describe_certificates, issuer_key_types
 from kvnode.config.settings import Config, ConfigError, Security
@@ -24,12 +24,12 @@ def credentials_of(config: Config) -> Credentials:
         credentials = (
             Credentials.read(security.credentials)
             if security.credentials and security.tls_mode != "allow"
-            else PLAIN
+            else NO_CREDENTIALS
         )
         credentials.check_transport(config.node.transport)
     except InvalidArgument:
-        return PLAIN
-    return peer_credentials(credentials, security) if credentials.ca_certs else PLAIN
+        return NO_CREDENTIALS
+    return peer_credentials(credentials, security) if credentials.ca_certs else NO_CREDENTIALS
 
 
 def check_certificates(target: Target) -> list[Finding]:
@@ -57,12 +57,14 @@ def check_certificates(target: Target) -> list[Finding]:
         found = f"{CERTIFICATE_LABELS[kind]} {expiry.describe(now)}"
         urgency = expiry.urgency(now)
         report = problem if urgency is Urgency.CRITICAL else warning
-        findings.append(report(NAME, found, f"Run: {tls.cure(kind)}") if urgency else ok(NAME, found))
+        findings.append(
+            report(NAME, found, f"Run: {tls.renew_command(kind)}") if urgency else ok(NAME, found)
+        )
     findings += _check_trust(tls, config.security)
     findings += _check_key_types(tls.credentials)
     files = [
         path
-        for name in (AUTHORITIES, CERTIFICATE, KEY)
+        for name in (CA_CERTS_FILE, CERTIFICATE, KEY)
         if os.path.exists(path := os.path.join(directory, name))
     ]
     advice = f"As root: chgrp -R {target.user} {directory} && chmod -R u=rwX,g=rX,o= {directory}"
@@ -88,7 +90,7 @@ def _check_trust(tls: Tls, security: Security) -> list[Finding]:
     findings = []
     issuer = tls.issuers[0]
     if above := [ca for ca in tls.authorities if ca not in tls.issuers]:
-        found = f"{AUTHORITIES} contains {above[0].subject!r}, which may also sign for other clusters: "
+        found = f"{CA_CERTS_FILE} contains {above[0].subject!r}, which may also sign for other clusters: "
         if security.trust_domain:
             found += f"every CA below it can issue certificates for the trust domain {security.trust_domain}"
         else:
@@ -100,13 +102,13 @@ def _check_trust(tls: Tls, security: Security) -> list[Finding]:
             warning(
                 NAME,
                 found,
-                f"Replace it with {issuer.subject!r} in the {AUTHORITIES} of all nodes and clients",
+                f"Replace it with {issuer.subject!r} in the {CA_CERTS_FILE} of all nodes and clients",
             )
         )
     siblings = [ca for ca in tls.issuers[1:] if not ca.is_issued_by(ca) and not tls.path[0].is_issued_by(ca)]
     if siblings := [ca for ca in siblings if ca.expires > time.time()]:
         found = (
-            f"{AUTHORITIES} contains another intermediate CA, {siblings[0].subject!r}, whose certificates "
+            f"{CA_CERTS_FILE} contains another intermediate CA, {siblings[0].subject!r}, whose certificates "
             "this node accepts"
         )
         findings.append(
@@ -115,7 +117,7 @@ def _check_trust(tls: Tls, security: Security) -> list[Finding]:
     roots = [ca for ca in tls.issuers[1:] if ca.is_issued_by(ca)]
     if roots and not above and not issuer.is_issued_by(issuer):
         found = (
-            f"{AUTHORITIES} contains the root CA {roots[0].subject!r} in addition to an intermediate CA, "
+            f"{CA_CERTS_FILE} contains the root CA {roots[0].subject!r} in addition to an intermediate CA, "
             "and this node accepts its certificates"
         )
         findings.append(warning(NAME, found, "Remove it, unless the cluster is migrating from or to that CA"))

@@ -19,23 +19,23 @@ from kvnode.doctor.certificates import check_certificates, credentials_of
 from kvnode.doctor.data_dir import check_contents
 from kvnode.doctor.dependencies import check_software
 from kvnode.doctor.filesystem import check_directory, check_file_system, check_space
-from kvnode.doctor.finding import Finding, Severity, attempt, skipped
-from kvnode.doctor.fsync_latency import check_sync_time_bounded
+from kvnode.doctor.finding import Finding, Severity, run_check, skipped
+from kvnode.doctor.fsync_latency import check_fsync_latency_with_timeout
 from kvnode.doctor.kernel_clock import check_kernel_clock
-from kvnode.doctor.membership import check_running, judge_reachability
-from kvnode.doctor.peers import cluster_of, is_member, judge_peers
+from kvnode.doctor.membership import check_reachability, check_running
+from kvnode.doctor.peers import check_peers, cluster_of, is_member
 from kvnode.doctor.ports import check_ports, reachable
-from kvnode.doctor.probe import ProbeFailure, ProbeResult, ask
+from kvnode.doctor.probe import ProbeFailure, ProbeResult, probe_node
 from kvnode.doctor.resources import check_files, check_memory
 from kvnode.doctor.settings import check_invalid, check_readable, check_settings
-from kvnode.doctor.target import Target, look
+from kvnode.doctor.target import Target, inspect_target
 
 HEALTHY = 0
 PROBLEMS = 1
 INTERRUPTED = 130
 
 
-def examine(load: Callable[[], Config], config_path: str, uid: int | None, output: str) -> int:
+def run_doctor(load: Callable[[], Config], config_path: str, uid: int | None, output: str) -> int:
     """Run all checks and print the report.
 
     Args:
@@ -52,7 +52,7 @@ def examine(load: Callable[[], Config], config_path: str, uid: int | None, outpu
     except ConfigError as error:
         findings = [*check_invalid(error), skipped("other checks", "they need a valid configuration")]
         return _print_report(findings, output, {"config": config_path}, config_path or "the configuration")
-    target = look(config, config_path, uid)
+    target = inspect_target(config, config_path, uid)
     try:
         findings = check(target)
     except KeyboardInterrupt:
@@ -71,26 +71,26 @@ def check(target: Target) -> list[Finding]:
     config = target.config
     local = [
         *check_settings(config, target.config_path),
-        *attempt("configuration", check_readable, target),
-        *attempt("certificates", check_certificates, target),
-        *attempt("data directory", check_directory, target),
-        *attempt("disk space", check_space, target),
-        *attempt("file system", check_file_system, target),
+        *run_check("configuration", check_readable, target),
+        *run_check("certificates", check_certificates, target),
+        *run_check("data directory", check_directory, target),
+        *run_check("disk space", check_space, target),
+        *run_check("file system", check_file_system, target),
     ]
     own, answers, others, sync_time = asyncio.run(_probe_all(target))
     is_running = bool(target.pid) or is_member(config, config.node.name, own)
     cluster = cluster_of(config, answers)
     return [
         *local,
-        *attempt("data format", check_contents, target, is_running, cluster),
+        *run_check("data format", check_contents, target, is_running, cluster),
         *check_running(target, own, cluster),
-        *judge_reachability(config, {config.node.name: own, **answers}),
+        *check_reachability(config, {config.node.name: own, **answers}),
         *sync_time,
         *others,
         *check_kernel_clock(config.clock.skew_ms_max),
-        *attempt("open files", check_files, target),
-        *attempt("memory", check_memory, target),
-        *attempt("software", check_software, config.node.transport),
+        *run_check("open files", check_files, target),
+        *run_check("memory", check_memory, target),
+        *run_check("software", check_software, config.node.transport),
     ]
 
 
@@ -106,14 +106,17 @@ async def _probe_all(
     config = target.config
     asked = {**config.cluster.members, config.node.name: reachable(config.node.listen)}
     with _progress(f"probing {len(asked) - 1} peers and measuring fsync latency …"):
-        fsync_check = asyncio.create_task(check_sync_time_bounded(target))
+        fsync_check = asyncio.create_task(check_fsync_latency_with_timeout(target))
         credentials = credentials_of(config)
         answers = await asyncio.gather(
-            *(ask(address, config.node.transport, credentials=credentials) for address in asked.values())
+            *(
+                probe_node(address, config.node.transport, credentials=credentials)
+                for address in asked.values()
+            )
         )
         named = dict(zip(asked, answers, strict=True))
         own = named.pop(config.node.name)
-        others = [*await check_ports(target, own), *judge_peers(config, named)]
+        others = [*await check_ports(target, own), *check_peers(config, named)]
         return own, named, others, await fsync_check
 
 

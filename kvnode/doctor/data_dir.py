@@ -11,10 +11,10 @@ import re
 import time
 from collections.abc import Callable, Iterable, Iterator
 
-from kvnode.doctor.finding import Finding, ok, problem, size_text, skipped, warning
-from kvnode.doctor.membership import judge_addresses, judge_newcomer, judge_way_back, members_of
+from kvnode.doctor.finding import Finding, format_size, ok, problem, skipped, warning
+from kvnode.doctor.membership import check_can_join, check_member_addresses, check_seed_addresses, members_of
 from kvnode.doctor.probe import ProbeResult
-from kvnode.doctor.target import Target, holder
+from kvnode.doctor.target import Target, lock_holder
 from kvnode.errors import KvnodeError, UnknownFormat
 from kvnode.runtime.wal_replay import Recovered, replay
 from kvnode.shard.state import META
@@ -47,7 +47,7 @@ def check_contents(
     responded.
     """
     if not os.path.isdir(target.path):
-        return [skipped(FORMAT, "there is no data directory yet"), *judge_newcomer(target.config, cluster)]
+        return [skipped(FORMAT, "there is no data directory yet"), *check_can_join(target.config, cluster)]
     try:
         disk = ReadOnlyDisk(target.path)
         try:
@@ -58,7 +58,7 @@ def check_contents(
                     skipped(LOG, "the node is running, and checked its WAL and store when it started"),
                 ]
             read = _check_log(target, disk, clock, cluster)
-            if holder(target.path):
+            if lock_holder(target.path):
                 return [*found, skipped(LOG, "the node was started while the doctor was reading its WAL")]
             return [*found, *read]
         except UnknownFormat as error:
@@ -68,12 +68,12 @@ def check_contents(
             disk.close_all()
     except PermissionError as error:
         text = f"{error.filename} is not readable by this user"
-        return [skipped(FORMAT, text, target.who_may_look)]
+        return [skipped(FORMAT, text, target.permission_advice)]
 
 
 def check_format(disk: RealDisk, path: str) -> list[Finding]:
     """Report the data format version. Raise `UnknownFormat` if this release does not support it."""
-    marker = data_format.read_mark(disk, path)
+    marker = data_format.read_format_file(disk, path)
     version = data_format.version_of(disk, path)
     data_format.check(version, path)
     if marker is None:
@@ -94,14 +94,18 @@ def _check_log(
         found, advice = _split_advice(str(error))
         return [problem(LOG, found, advice)]
     if not recovered.records:
-        return [ok(LOG, "empty: this node has not started yet"), *judge_newcomer(target.config, cluster)]
+        return [ok(LOG, "empty: this node has not started yet"), *check_can_join(target.config, cluster)]
     is_new = recovered.identity is not None and not recovered.identity.node
     return [
         *_check_identity(target, recovered),
         *_check_wal_and_store(target, log, recovered, records.exhausted),
-        *(judge_newcomer(target.config, cluster) if is_new else ()),
-        *judge_way_back(target.config, members_of(recovered.cluster_map)),
-        *(judge_addresses(target.config, members_of(recovered.cluster_map)) if cluster is None else ()),
+        *(check_can_join(target.config, cluster) if is_new else ()),
+        *check_seed_addresses(target.config, members_of(recovered.cluster_map)),
+        *(
+            check_member_addresses(target.config, members_of(recovered.cluster_map))
+            if cluster is None
+            else ()
+        ),
     ]
 
 
@@ -151,7 +155,7 @@ def _check_identity(target: Target, recovered: Recovered) -> list[Finding]:
 def _check_wal_and_store(
     target: Target, log: Wal, recovered: Recovered, is_fully_read: bool
 ) -> list[Finding]:
-    size = size_text(log.size_bytes)
+    size = format_size(log.size_bytes)
     if not is_fully_read:
         return [
             ok(
@@ -188,7 +192,7 @@ def _check_store(target: Target, recovered: Recovered) -> Finding:
             recovered.shard(shard).log(
                 shard, flushed.index, flushed.term, target.config.replication.entries_retained
             )
-        return ok(STORE, f"{size_text(store.size_bytes)}; consistent with the WAL in every shard")
+        return ok(STORE, f"{format_size(store.size_bytes)}; consistent with the WAL in every shard")
     finally:
         store.close()
 

@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvnode.config.fields import GIB
-from kvnode.doctor.finding import Finding, ok, problem, size_text, skipped, warning
+from kvnode.doctor.finding import Finding, format_size, ok, problem, skipped, warning
 from kvnode.doctor.target import Target, as_user
 from kvnode.storage.capacity import capacity_of
-from kvnode.storage.directory import STORE_NAME, obstacle, user_name
+from kvnode.storage.directory import STORE_NAME, find_problem, user_name
 from kvnode.storage.disk import BALLAST_NAME, DiskUsage, RealDisk
 from kvnode.storage.store_copy import read_used_bytes
 
@@ -58,14 +58,16 @@ def check_directory(target: Target) -> list[Finding]:
     path = target.path
     if not os.path.lexists(path):
         return [_check_missing_directory(target)]
-    error = as_user(target.uid, lambda: obstacle(path))
+    error = as_user(target.uid, lambda: find_problem(path))
     if error is None:
         found = f"{path} belongs to {target.user}, whose permissions this user cannot check"
-        return [skipped(DIRECTORY, found, target.who_may_look)]
+        return [skipped(DIRECTORY, found, target.permission_advice)]
     if error:
         found, _, advice = error.partition(": ")
         return [problem(DIRECTORY, found, advice[:1].upper() + advice[1:])]
-    users = f"for user {target.user}" + ("" if target.is_mine else f", checked by {user_name(os.geteuid())}")
+    users = f"for user {target.user}" + (
+        "" if target.is_current_user else f", checked by {user_name(os.geteuid())}"
+    )
     use = f"in use by process {target.pid}" if target.pid else "not in use"
     mode = stat.S_IMODE(os.stat(path).st_mode)
     if mode & 0o007:
@@ -76,7 +78,7 @@ def check_directory(target: Target) -> list[Finding]:
 
 def _check_missing_directory(target: Target) -> Finding:
     path = target.path
-    parent = existing(target.path)
+    parent = nearest_existing(target.path)
     what = f"{path} does not exist yet; the first start creates it"
     advice = "If this node has run before, its file system is not mounted: mount it before you start the node"
     can_create = as_user(
@@ -95,7 +97,7 @@ def _check_missing_directory(target: Target) -> Finding:
     return ok(DIRECTORY, f"{what} for user {target.user}", advice)
 
 
-def existing(path: str) -> str:
+def nearest_existing(path: str) -> str:
     """Return `path` if it exists, or else its nearest existing ancestor."""
     while not os.path.exists(path):
         path = os.path.dirname(path)
@@ -105,12 +107,12 @@ def existing(path: str) -> str:
 def check_space(target: Target) -> list[Finding]:
     """Check the free space, the quota and the inodes against what the ballast and the next segments need."""
     storage = target.config.storage
-    path = existing(target.path)
+    path = nearest_existing(target.path)
     try:
         status = os.statvfs(path)
         used, needed = _used_and_needed(target)
     except OSError as error:
-        return [skipped(SPACE, f"{error.filename}: {error.strerror}", target.who_may_look)]
+        return [skipped(SPACE, f"{error.filename}: {error.strerror}", target.permission_advice)]
     size = status.f_blocks * status.f_frsize
     free = status.f_bavail * status.f_frsize
     if status.f_files and not status.f_favail:
@@ -121,15 +123,15 @@ def check_space(target: Target) -> list[Finding]:
                 "Delete files there that do not belong to kvnode",
             )
         ]
-    what = f"{size_text(free)} of {size_text(size)} free"
+    what = f"{format_size(free)} of {format_size(size)} free"
     if storage.quota_bytes:
-        what += f", {size_text(used)} of the quota of {size_text(storage.quota_bytes)} used"
+        what += f", {format_size(used)} of the quota of {format_size(storage.quota_bytes)} used"
         size = min(size, storage.quota_bytes)
         free = min(free, max(0, storage.quota_bytes - used))
     more = "Delete what does not belong to kvnode, enlarge the file system, or raise storage.quota_bytes"
     if free < needed:
         found = (
-            f"{what}; the next WAL segments and the ballast need {size_text(needed)}, and without that "
+            f"{what}; the next WAL segments and the ballast need {format_size(needed)}, and without that "
             "space writes are rejected"
         )
         return [problem(SPACE, found, more)]
@@ -138,7 +140,7 @@ def check_space(target: Target) -> list[Finding]:
     if capacity.is_too_small:
         found = (
             f"{what}; two WAL segments and the ballast leave the store a limit of only "
-            f"{size_text(capacity.limit_bytes)}"
+            f"{format_size(capacity.limit_bytes)}"
         )
         return [
             problem(
@@ -147,8 +149,10 @@ def check_space(target: Target) -> list[Finding]:
         ]
     used_bytes = read_used_bytes(os.path.join(path, STORE_NAME))
     if used_bytes is not None:
-        what += f"; the store uses {size_text(used_bytes)} of its limit of {size_text(capacity.limit_bytes)}"
-        what += f", in a file of {size_text(usage.sizes[STORE_NAME])}"
+        what += (
+            f"; the store uses {format_size(used_bytes)} of its limit of {format_size(capacity.limit_bytes)}"
+        )
+        what += f", in a file of {format_size(usage.sizes[STORE_NAME])}"
         advice = f"Delete keys, or give the store more space: it is limited by {capacity.bound}"
         # This is only a warning, because a full node must be able to start so that keys can be deleted.
         if used_bytes >= NEARLY_FULL_STORE_SHARE * capacity.limit_bytes:
@@ -196,12 +200,12 @@ class Mount(NamedTuple):
 def check_file_system(target: Target, mounts: Path = Path("/proc/self/mountinfo")) -> list[Finding]:
     """Check that the data directory is on a persistent, local file system with a reliable fsync."""
     try:
-        mount = find_mount(mounts.read_text(), os.path.realpath(existing(target.path)))
+        mount = find_mount(mounts.read_text(), os.path.realpath(nearest_existing(target.path)))
     except OSError:
         mount = None
     if mount is None:
         return [skipped(FILE_SYSTEM, "the kernel's list of mounts cannot be read")]
-    return [judge_mount(mount)]
+    return [assess_mount(mount)]
 
 
 def find_mount(mountinfo: str, path: str) -> Mount | None:
@@ -226,7 +230,7 @@ def find_mount(mountinfo: str, path: str) -> Mount | None:
     return found
 
 
-def judge_mount(mount: Mount) -> Finding:
+def assess_mount(mount: Mount) -> Finding:
     """Return the finding for a data directory on this mount."""
     what = f"{mount.kind} on {mount.point}"
     if mount.kind in _IN_MEMORY:

@@ -48,7 +48,7 @@ def skipped(name: str, found: str, advice: str = "") -> Finding:
     return Finding(name, Severity.SKIPPED, found, advice)
 
 
-def attempt(name: str, run: Callable[..., list[Finding]], *arguments: object) -> list[Finding]:
+def run_check(name: str, run: Callable[..., list[Finding]], *arguments: object) -> list[Finding]:
     """Run a check, and report an unexpected exception as a skipped finding so that other checks still run."""
     try:
         return run(*arguments)
@@ -62,7 +62,7 @@ def attempt(name: str, run: Callable[..., list[Finding]], *arguments: object) ->
         ]
 
 
-def size_text(size_bytes: float) -> str:
+def format_size(size_bytes: float) -> str:
     """Format a size for display, such as "64 MiB"."""
     units = ["bytes", "KiB", "MiB", "GiB", "TiB"]
     while size_bytes >= 1024 and len(units) > 1:

@@ -15,8 +15,8 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 
 from kvcommon.histogram import rank
-from kvnode.doctor.filesystem import existing
-from kvnode.doctor.finding import Finding, attempt, ok, problem, skipped, warning
+from kvnode.doctor.filesystem import nearest_existing
+from kvnode.doctor.finding import Finding, ok, problem, run_check, skipped, warning
 from kvnode.doctor.target import Target
 from kvnode.types import Seconds
 
@@ -42,26 +42,28 @@ SYNCS_MIN = 20
 """
 
 
-def check_sync_time(target: Target) -> list[Finding]:
+def check_fsync_latency(target: Target) -> list[Finding]:
     """Measure fsync in the data directory or its nearest existing ancestor.
 
     Block for `PROBE_MAX` plus one sync.
     """
-    where = existing(target.path)
+    where = nearest_existing(target.path)
     try:
-        return [judge(measure(where))]
+        return [assess_latency(measure(where))]
     except OSError as error:
-        return [skipped(NAME, f"cannot write a probe file in {where}: {error.strerror}", target.who_may_look)]
+        return [
+            skipped(NAME, f"cannot write a probe file in {where}: {error.strerror}", target.permission_advice)
+        ]
 
 
-async def check_sync_time_bounded(target: Target) -> list[Finding]:
+async def check_fsync_latency_with_timeout(target: Target) -> list[Finding]:
     """Run `check_fsync_latency` on a daemon thread, which is abandoned if the disk hangs."""
     outcome: Future[list[Finding]] = Future()
 
     def probe() -> None:
         # A running future cannot be cancelled, so setting the result after the timeout does not raise.
         outcome.set_running_or_notify_cancel()
-        outcome.set_result(attempt(NAME, check_sync_time, target))
+        outcome.set_result(run_check(NAME, check_fsync_latency, target))
 
     threading.Thread(target=probe, name="probe", daemon=True).start()
     try:
@@ -95,7 +97,7 @@ def measure(directory: str, clock: Callable[[], float] = time.perf_counter) -> l
     return durations
 
 
-def judge(durations: Sequence[Seconds]) -> Finding:
+def assess_latency(durations: Sequence[Seconds]) -> Finding:
     """Return the finding for the measured fsync durations."""
     p50 = percentile(durations, 50)
     p99 = percentile(durations, 99)

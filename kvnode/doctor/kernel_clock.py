@@ -64,10 +64,10 @@ def check_kernel_clock(skew_ms_max: int) -> list[Finding]:
         clock = read_kernel_clock()
     except (OSError, AttributeError) as error:
         return [skipped(NAME, f"cannot read the synchronisation state from the kernel ({error})")]
-    return [judge_kernel_clock(clock, skew_ms_max)]
+    return [assess_kernel_clock(clock, skew_ms_max)]
 
 
-def judge_kernel_clock(clock: KernelClock, skew_ms_max: int) -> Finding:
+def assess_kernel_clock(clock: KernelClock, skew_ms_max: int) -> Finding:
     """Return the finding for the clock's state.
 
     A wrong clock is only a warning. It loses no data, but peers reject timestamps more than `skew_ms_max`

@@ -32,14 +32,17 @@ def check_running(
         if own.split_restore:
             found, _, repair = own.split_restore.partition(". ")
             return [problem(MEMBERSHIP, found, repair)]
-        return [*judge_way_back(config, own.members), *judge_addresses(config, (cluster or own).members)]
-    findings = judge_addresses(config, cluster.members) if cluster is not None else []
+        return [
+            *check_seed_addresses(config, own.members),
+            *check_member_addresses(config, (cluster or own).members),
+        ]
+    findings = check_member_addresses(config, cluster.members) if cluster is not None else []
     if isinstance(own, ProbeFailure) and own.is_new and target.pid:
-        findings += judge_newcomer(config, cluster)
+        findings += check_can_join(config, cluster)
     return findings
 
 
-def judge_newcomer(config: Config, cluster: ProbeResult | None) -> list[Finding]:
+def check_can_join(config: Config, cluster: ProbeResult | None) -> list[Finding]:
     """Check that this node, whose data directory is empty, can join the cluster.
 
     `cluster` is the probe result of any member, or None if none responded.
@@ -64,7 +67,7 @@ def judge_newcomer(config: Config, cluster: ProbeResult | None) -> list[Finding]
     ]
 
 
-def judge_way_back(config: Config, members: Mapping[str, str]) -> list[Finding]:
+def check_seed_addresses(config: Config, members: Mapping[str, str]) -> list[Finding]:
     """Warn if this node would contact none of the other `members` after losing its disk."""
     me = config.node.name
     others = unconfigured_peers(config, members)
@@ -78,7 +81,7 @@ def judge_way_back(config: Config, members: Mapping[str, str]) -> list[Finding]:
     return [warning(MEMBERSHIP, found, f"Add the other members to [cluster.members]: {lines}")]
 
 
-def judge_addresses(config: Config, members: Mapping[str, str]) -> list[Finding]:
+def check_member_addresses(config: Config, members: Mapping[str, str]) -> list[Finding]:
     """Compare the addresses in `cluster.members` with those in the cluster map, given as `members`."""
     findings = []
     for name, configured in config.cluster.members.items():
@@ -93,7 +96,7 @@ def judge_addresses(config: Config, members: Mapping[str, str]) -> list[Finding]
     return findings
 
 
-def judge_reachability(config: Config, answers: Mapping[str, ProbeResult | ProbeFailure]) -> list[Finding]:
+def check_reachability(config: Config, answers: Mapping[str, ProbeResult | ProbeFailure]) -> list[Finding]:
     """Report nodes that are running but that peers cannot reach. `answers` has the probes by node name."""
     callers: dict[tuple[str, str], list[str]] = {}
     for name, answer in answers.items():

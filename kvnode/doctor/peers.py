@@ -14,12 +14,12 @@ from kvnode import __version__
 from kvnode.config.settings import Config
 from kvnode.doctor.certificates import credentials_of
 from kvnode.doctor.finding import Finding, ok, problem, skipped, warning
-from kvnode.doctor.probe import ProbeFailure, ProbeResult, ask
+from kvnode.doctor.probe import ProbeFailure, ProbeResult, probe_node
 
 CLOCKS = "clocks of peers"
 
 
-def judge_peers(config: Config, answers: Mapping[str, ProbeResult | ProbeFailure]) -> list[Finding]:
+def check_peers(config: Config, answers: Mapping[str, ProbeResult | ProbeFailure]) -> list[Finding]:
     """Return the findings about the peers and their clocks. `answers` has the probes by configured name."""
     if not answers:
         return [skipped("peers", "cluster.members lists no other node")]
@@ -30,7 +30,7 @@ def judge_peers(config: Config, answers: Mapping[str, ProbeResult | ProbeFailure
             f"{config.cluster.members[name]}: the cluster has no member {name}, so nothing depends on it",
         )
         if cluster is not None and name not in cluster.members
-        else judge_peer(config, name, answer)
+        else assess_peer(config, name, answer)
         for name, answer in answers.items()
     ]
     responding = {
@@ -38,7 +38,7 @@ def judge_peers(config: Config, answers: Mapping[str, ProbeResult | ProbeFailure
         for name, answer in answers.items()
         if isinstance(answer, ProbeResult) and is_member(config, name, answer)
     }
-    return [*findings, judge_clocks(config.clock.skew_ms_max, responding)]
+    return [*findings, assess_clocks(config.clock.skew_ms_max, responding)]
 
 
 def cluster_of(config: Config, answers: Mapping[str, ProbeResult | ProbeFailure]) -> ProbeResult | None:
@@ -65,7 +65,10 @@ def running_peers(config: Config) -> list[str]:
 
     async def ask_all() -> list[ProbeResult | ProbeFailure]:
         return await asyncio.gather(
-            *(ask(address, config.node.transport, credentials=credentials) for address in others.values())
+            *(
+                probe_node(address, config.node.transport, credentials=credentials)
+                for address in others.values()
+            )
         )
 
     return [
@@ -75,7 +78,7 @@ def running_peers(config: Config) -> list[str]:
     ]
 
 
-def judge_peer(config: Config, name: str, answer: ProbeResult | ProbeFailure) -> Finding:
+def assess_peer(config: Config, name: str, answer: ProbeResult | ProbeFailure) -> Finding:
     """Return the finding for the probe of the peer `name`."""
     address = config.cluster.members[name]
     title = f"peer {name}"
@@ -127,7 +130,7 @@ def judge_peer(config: Config, name: str, answer: ProbeResult | ProbeFailure) ->
     return ok(title, what)
 
 
-def judge_clocks(skew_ms_max: int, answers: Mapping[str, ProbeResult]) -> Finding:
+def assess_clocks(skew_ms_max: int, answers: Mapping[str, ProbeResult]) -> Finding:
     """Check the peers' clock offsets against `skew_ms_max`, after subtracting the measurement uncertainty."""
     if not answers:
         return skipped(CLOCKS, "no peer responded")

@@ -58,10 +58,10 @@ def check_port(target: Target, answer: ProbeResult | ProbeFailure) -> Finding:
         return _bind_problem(PORT, listen, "node.listen", error)
     if target.pid and isinstance(answer, ProbeFailure) and answer.is_new:
         return ok(PORT, f"{listen} is in use by this node, which has not joined a cluster yet")
-    return judge_holder(target.config, answer, holder_of_port(listen))
+    return assess_port_in_use(target.config, answer, describe_listener(listen))
 
 
-def judge_holder(config: Config, answer: ProbeResult | ProbeFailure, process: str) -> Finding:
+def assess_port_in_use(config: Config, answer: ProbeResult | ProbeFailure, process: str) -> Finding:
     """Return the finding for a port that is in use. `process` describes the listener, if known."""
     listen = config.node.listen
     by = f" by {process}" if process else ""
@@ -94,7 +94,7 @@ async def _check_metrics_port(target: Target) -> Finding:
     found = await metrics_of(reachable(listen))
     if found == target.config.node.name:
         return ok(METRICS_PORT, f"{listen} is in use by this node")
-    process = holder_of_port(listen)
+    process = describe_listener(listen)
     user = f"node {found}" if found else process or "another process"
     return problem(
         METRICS_PORT, f"{listen} is in use by {user}", "Stop it, or set metrics.listen to another port"
@@ -155,7 +155,7 @@ async def metrics_of(address: str) -> str:
     return match[1].decode() if match else ""
 
 
-def holder_of_port(listen: str, proc: Path = Path("/proc")) -> str:
+def describe_listener(listen: str, proc: Path = Path("/proc")) -> str:
     """Describe the process that listens on the port, such as "process 17 (nginx)".
 
     Return "" if it is unknown.

@@ -11,13 +11,13 @@ from collections.abc import Iterator
 
 from kvnode.config.settings import Config, ConfigError
 from kvnode.doctor.data_dir import check_contents
-from kvnode.doctor.filesystem import existing
+from kvnode.doctor.filesystem import nearest_existing
 from kvnode.doctor.finding import Severity
 from kvnode.doctor.ports import bind
-from kvnode.doctor.target import Target, as_user, look
+from kvnode.doctor.target import Target, as_user, inspect_target
 from kvnode.security.tls_loader import load_tls
 from kvnode.startup_errors import cannot_listen
-from kvnode.storage.directory import obstacle
+from kvnode.storage.directory import find_problem
 
 
 def check_host(config: Config, *, with_certificates: bool) -> None:
@@ -32,7 +32,7 @@ def check_host(config: Config, *, with_certificates: bool) -> None:
     """
     # Root checks on behalf of the service, which runs as the owner of the data directory. Other users check
     # for themselves.
-    target = look(config, "", uid=os.geteuid() or None)
+    target = inspect_target(config, "", uid=os.geteuid() or None)
     problems = [
         *_data_directory_problems(target),
         *_address_problems(target),
@@ -50,13 +50,13 @@ def check_host(config: Config, *, with_certificates: bool) -> None:
 def _data_directory_problems(target: Target) -> Iterator[str]:
     path = target.path
     if not os.path.lexists(path):
-        parent = existing(path)
+        parent = nearest_existing(path)
         if not _is_writable_directory(parent):
             yield (
                 f"the data directory {path} cannot be created: {parent} is not a directory that this user "
                 "may write to; create the data directory, or correct node.data_dir"
             )
-    elif problem := as_user(target.uid, lambda: obstacle(path)):
+    elif problem := as_user(target.uid, lambda: find_problem(path)):
         yield problem
     else:
         for finding in check_contents(target, is_running=bool(target.pid)):

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import grpc
 
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc, observability_pb2
-from kvcommon.credentials import PLAIN, Credentials
+from kvcommon.credentials import NO_CREDENTIALS, Credentials
 from kvcommon.tls_errors import explain_tls_failure
 from kvcommon.transport import async_channel
 from kvnode.errors import NotAMember, PermissionDenied, Unauthenticated
@@ -73,8 +73,11 @@ class ProbeFailure(NamedTuple):
     """The fix, if TLS failed or the node rejected the credentials."""
 
 
-async def ask(
-    address: str, transport: str, wall: Callable[[], Seconds] = time.time, credentials: Credentials = PLAIN
+async def probe_node(
+    address: str,
+    transport: str,
+    wall: Callable[[], Seconds] = time.time,
+    credentials: Credentials = NO_CREDENTIALS,
 ) -> ProbeResult | ProbeFailure:
     """Probe "host:port", and return the node's report or the reason for the failure."""
     host, _, port = address.rpartition(":")

@@ -15,7 +15,7 @@ import kvwire.core.limits
 from kvnode import limits
 from kvnode.config.fields import MIB
 from kvnode.config.settings import Config
-from kvnode.doctor.finding import Finding, ok, problem, size_text, skipped, warning
+from kvnode.doctor.finding import Finding, format_size, ok, problem, skipped, warning
 from kvnode.doctor.target import Target
 from kvnode.routing.shard_map import make_shard_map
 
@@ -50,10 +50,10 @@ def check_files(target: Target, proc: Path = Path("/proc")) -> list[Finding]:
             scope = f"in this shell; this user cannot read the limits of process {target.pid}"
     if limit is None:
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    return [judge_files(limit, scope, *files_needed(target.config))]
+    return [assess_file_limit(limit, scope, *files_needed(target.config))]
 
 
-def judge_files(limit: int, scope: str, least: int, most: int) -> Finding:
+def assess_file_limit(limit: int, scope: str, least: int, most: int) -> Finding:
     """Return the finding for a limit of open files. `scope` says where the limit applies.
 
     Below `least` the node may fail to open a WAL segment and stop. Below `most` it may only reject clients.
@@ -107,21 +107,21 @@ def check_memory(
                 where = f"in control group {group}"
     except (OSError, ValueError) as error:
         return [skipped(MEMORY, f"cannot be read: {error}")]
-    return [judge_memory(available + own, where, least, most)]
+    return [assess_memory(available + own, where, least, most)]
 
 
-def judge_memory(available: int, where: str, least: int, most: int) -> Finding:
+def assess_memory(available: int, where: str, least: int, most: int) -> Finding:
     """Return the finding for the available memory."""
-    what = f"{size_text(available)} available {where}"
+    what = f"{format_size(available)} available {where}"
     advice = "Add memory, or lower storage.memtable_size_bytes and the number of shards on this node"
     if available < least:
         return problem(
-            MEMORY, f"{what}; with full memtables alone, the node needs {size_text(least)}", advice
+            MEMORY, f"{what}; with full memtables alone, the node needs {format_size(least)}", advice
         )
     if available < most:
-        found = f"{what}; with a lagging follower in every shard, the node grows to {size_text(most)}"
+        found = f"{what}; with a lagging follower in every shard, the node grows to {format_size(most)}"
         return warning(MEMORY, found, advice)
-    return ok(MEMORY, f"{what}, enough for {size_text(most)}")
+    return ok(MEMORY, f"{what}, enough for {format_size(most)}")
 
 
 def _available(proc: Path) -> int:

@@ -114,12 +114,12 @@ def _addresses(config: Config) -> Iterator[Finding]:
             f"{node.advertise}"
         )
         yield warning(NAME, found, "Give every member an address that all others can reach")
-    if is_open(node.listen) and not config.security.credentials:
+    if is_public(node.listen) and not config.security.credentials:
         found = f"node.listen is {node.listen}: anyone who can reach this host can read and write everything"
         yield warning(
             NAME, found, "Enable TLS (kvctl cert new), or listen on an address of a private network"
         )
-    if config.metrics.listen and is_open(config.metrics.listen):
+    if config.metrics.listen and is_public(config.metrics.listen):
         found = (
             f"metrics.listen is {config.metrics.listen}: anyone who can reach this host can read the metrics"
         )
@@ -142,7 +142,7 @@ def _switches(config: Config) -> Iterator[Finding]:
         yield warning(NAME, found, 'Remove the setting to use the default of "16MiB"')
 
 
-def is_open(address: str) -> bool:
+def is_public(address: str) -> bool:
     """Return True if the address is a wildcard or a public IP, and so may be exposed to the internet."""
     host = address.rpartition(":")[0]
     ip = _ip(host.strip("[]"))

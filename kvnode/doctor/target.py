@@ -43,22 +43,22 @@ class Target:
         return user_name(self.uid)
 
     @property
-    def is_mine(self) -> bool:
+    def is_current_user(self) -> bool:
         """True if the doctor runs as the same user as the node."""
         return self.uid == os.geteuid()
 
     @property
-    def who_may_look(self) -> str:
+    def permission_advice(self) -> str:
         """The advice for a check that was skipped for lack of permissions."""
         return "Run the doctor as root" + (f" or as {self.user}" if self.uid else "")
 
 
-def look(
+def inspect_target(
     config: Config, config_path: str, uid: int | None = None, locks: Path = Path("/proc/locks")
 ) -> Target:
     """Find the node's process and, if `uid` is None, the user that it runs as."""
     path = os.path.abspath(config.node.data_dir)
-    pid = holder(path, locks)
+    pid = lock_holder(path, locks)
     if uid is None:
         uid = _owner(f"/proc/{pid}") if pid else None
     if uid is None:
@@ -66,7 +66,7 @@ def look(
     return Target(config, config_path, path, _expected_uid() if uid is None else uid, pid)
 
 
-def holder(path: str, locks: Path = Path("/proc/locks")) -> int:
+def lock_holder(path: str, locks: Path = Path("/proc/locks")) -> int:
     """Return the process that holds the directory's lock (`kvnode.storage.disk.claim`), or 0 if none is
     known.
     """

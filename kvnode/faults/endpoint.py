@@ -12,7 +12,7 @@ from typing import Any
 
 from kvapi.v1 import failure_detection_pb2, replication_pb2
 from kvnode.errors import Unavailable
-from kvnode.faults.links import GIVEN_UP_AFTER, IN, ORDERED, Links, OrderedDelays
+from kvnode.faults.links import IN, KEEPALIVE_TIMEOUT, ORDERED, Links, OrderedDelays
 from kvnode.peer.transport import PeerEndpoint
 
 
@@ -27,7 +27,7 @@ class FaultyEndpoint:
     async def handle(self, request: Any) -> Any:
         """Handle a request after the injected delay, unless it is dropped."""
         sender = request.message.from_node
-        delay = self._links.draw(sender, IN)
+        delay = self._links.sample_delay(sender, IN)
         if delay is None:
             await self._drop(request)
         lane = (sender, type(request)) if type(request) in ORDERED else None
@@ -39,7 +39,7 @@ class FaultyEndpoint:
             try:
                 if delay:
                     await self._links.wait(sender, delay)
-                await slot.come()
+                await slot.wait()
             finally:
                 slot.leave()
         return await self._endpoint.handle(request)
@@ -54,8 +54,8 @@ class FaultyEndpoint:
         first = True
         async for request in requests:
             sender = request.message.from_node
-            delay = self._links.draw(sender, IN) if first else 0.0
-            if delay is None or self._links.is_cut(sender, IN):
+            delay = self._links.sample_delay(sender, IN) if first else 0.0
+            if delay is None or self._links.is_partitioned(sender, IN):
                 await self._drop(request)
             elif delay:
                 await self._links.wait(sender, delay)
@@ -72,7 +72,7 @@ class FaultyEndpoint:
         if isinstance(request, failure_detection_pb2.HeartbeatRequest):
             # The sender times out soon. An earlier error would give its failure detector information that a
             # silent network does not.
-            await asyncio.sleep(GIVEN_UP_AFTER)
+            await asyncio.sleep(KEEPALIVE_TIMEOUT)
         else:
-            await self._links.wait(sender, GIVEN_UP_AFTER)
+            await self._links.wait(sender, KEEPALIVE_TIMEOUT)
         raise Unavailable(f"a message from {sender} was dropped by an injected fault (see kvctl fault list)")

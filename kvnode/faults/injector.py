@@ -107,7 +107,7 @@ class Injector:
             self._on_disk_full()
         return active.to_proto()
 
-    def lasting(self) -> list[fault_pb2.InjectedFault]:
+    def active_faults(self) -> list[fault_pb2.InjectedFault]:
         """Return the active faults, oldest first."""
         return [active.to_proto() for active in self._active.values()]
 

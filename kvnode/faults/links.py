@@ -21,7 +21,7 @@ OUT = fault_pb2.LINK_DIRECTION_OUT
 BOTH_WAYS = (fault_pb2.LINK_DIRECTION_UNSPECIFIED, fault_pb2.LINK_DIRECTION_BOTH)
 ORDERED = (failure_detection_pb2.HeartbeatRequest, replication_pb2.AppendRequest)
 """The request types that must arrive in the order in which they were sent (see `peer.transport`)."""
-GIVEN_UP_AFTER: Seconds = 15.0
+KEEPALIVE_TIMEOUT: Seconds = 15.0
 """The time after which gRPC's keepalive closes a silent connection (see `peer.grpc_transport`)."""
 
 
@@ -49,11 +49,11 @@ class Links:
             if fault.peer in ("", peer) and (fault.direction == direction or fault.direction in BOTH_WAYS)
         ]
 
-    def is_cut(self, peer: NodeName, direction: Direction) -> bool:
+    def is_partitioned(self, peer: NodeName, direction: Direction) -> bool:
         """Return True if a fault drops all messages in this direction."""
         return any(fault.loss >= 1 for fault in self._matching_faults(peer, direction))
 
-    def draw(self, peer: NodeName, direction: Direction) -> Seconds | None:
+    def sample_delay(self, peer: NodeName, direction: Direction) -> Seconds | None:
         """Return a random delay for one message, or None if the message is dropped."""
         delay_ms = 0.0
         for fault in self._matching_faults(peer, direction):
@@ -100,7 +100,7 @@ class DelaySlot:
         self._before = before
         self._left = left
 
-    async def come(self) -> None:
+    async def wait(self) -> None:
         """Wait until all earlier messages have left the lane."""
         if self._before is not None:
             await asyncio.shield(self._before)

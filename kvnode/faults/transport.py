@@ -14,7 +14,7 @@ from typing import Any
 from kvapi.v1 import replication_pb2
 from kvcommon.watch_client import OnEnd, OnResponse, WatchStream
 from kvnode.errors import KvnodeError
-from kvnode.faults.links import GIVEN_UP_AFTER, IN, ORDERED, OUT, Links, OrderedDelays
+from kvnode.faults.links import IN, KEEPALIVE_TIMEOUT, ORDERED, OUT, Links, OrderedDelays
 from kvnode.peer.transport import PeerUnreachable, PostsByCall, Transport
 from kvnode.types import NodeName, Seconds
 
@@ -46,7 +46,7 @@ class FaultyTransport(PostsByCall):
         """Send a snapshot. A partition ends the stream early, and the peer discards what it received."""
 
         async def send(remaining: Seconds) -> replication_pb2.InstallSnapshotResponse:
-            parts = _UntilPartitioned(requests, lambda: self._links.is_cut(to, OUT))
+            parts = _UntilPartitioned(requests, lambda: self._links.is_partitioned(to, OUT))
             response = await self._transport.install_snapshot(to, parts, remaining)
             if parts.cut:
                 await self._drop(to, self._loop.time() + remaining)
@@ -61,7 +61,7 @@ class FaultyTransport(PostsByCall):
 
         def arrive(response: Any) -> None:
             nonlocal was_cut
-            was_cut = was_cut or self._links.is_cut(to, IN) or self._links.is_cut(to, OUT)
+            was_cut = was_cut or self._links.is_partitioned(to, IN) or self._links.is_partitioned(to, OUT)
             if not was_cut:
                 on_response(response)
 
@@ -90,7 +90,7 @@ class FaultyTransport(PostsByCall):
 
     async def _delay_request(self, to: NodeName, deadline: Seconds, lane: object) -> None:
         """Wait for the request's injected delay. Raises `PeerUnreachable` if the request is dropped."""
-        delay = self._links.draw(to, OUT)
+        delay = self._links.sample_delay(to, OUT)
         if delay is None:
             await self._drop(to, deadline)
         elif lane is None or (not delay and self._ordered.is_free(lane)):
@@ -100,7 +100,7 @@ class FaultyTransport(PostsByCall):
             try:
                 await self._wait(to, delay, deadline)
                 async with asyncio.timeout(deadline - self._loop.time()):
-                    await slot.come()
+                    await slot.wait()
             except TimeoutError:
                 raise _unreachable(to) from None
             finally:
@@ -108,7 +108,7 @@ class FaultyTransport(PostsByCall):
 
     async def _delay_response(self, to: NodeName, deadline: Seconds) -> None:
         """Wait for the response's injected delay. Raises `PeerUnreachable` if the response is dropped."""
-        delay = self._links.draw(to, IN)
+        delay = self._links.sample_delay(to, IN)
         if delay is None:
             await self._drop(to, deadline)
         else:
@@ -121,7 +121,7 @@ class FaultyTransport(PostsByCall):
                 raise _unreachable(to)
 
     async def _drop(self, to: NodeName, deadline: Seconds) -> None:
-        await asyncio.sleep(min(GIVEN_UP_AFTER, max(0.0, deadline - self._loop.time())))
+        await asyncio.sleep(min(KEEPALIVE_TIMEOUT, max(0.0, deadline - self._loop.time())))
         raise _unreachable(to)
 
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from kvapi.v1 import replication_pb2
-from kvnode.errors import DamagedRow, KvnodeError, NoLeader
+from kvnode.errors import CorruptRow, KvnodeError, NoLeader
 from kvnode.routing.local_replicas import LocalReplicas
 from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.space import Space
@@ -65,7 +65,7 @@ class Lessor(Subsystem):
 
         Raise `Unavailable` or `NoSpace` if this node cannot write.
         """
-        self._local.intake.check_writable()
+        self._local.proposer.check_writable()
         tick = self._next.setdefault(shard, RenewalBatch())
         tick.leases.update(dict.fromkeys(leases))
         tick.waiting.append(self._loop.create_future())
@@ -74,7 +74,7 @@ class Lessor(Subsystem):
     def tick(self) -> None:
         """Propose an entry in each shard that has waiting renewals, due expirations or lease time to log."""
         for shard in {**self._local.replicas, **self._next}:
-            with suppress(DamagedRow):  # Skip the shard until the row is repaired.
+            with suppress(CorruptRow):  # Skip the shard until the row is repaired.
                 self._step(shard)
 
     def _step(self, shard: Shard) -> None:

@@ -74,7 +74,7 @@ class LeaseRouter:
     async def _grant(
         self, replica: Replica, request: kv_pb2.GrantRequest, context: RequestContext
     ) -> kv_pb2.GrantResponse:
-        count = len(replica.machine.expiry.leases.living) + 1
+        count = len(replica.machine.expiry.leases.active) + 1
         limits.admit(count, limits.LEASES_PER_SHARD_MAX, "leases are active", shard=replica.shard)
         grant = replication_pb2.GrantCommand(ttl_ms=request.ttl_ms, shard=replica.shard, owner=request.owner)
         granted = await self._local.propose(replica, replication_pb2.Command(grant=grant), context)
@@ -118,13 +118,15 @@ class LeaseRouter:
         self, replica: Replica, leases: Sequence[int], context: RequestContext
     ) -> set[int] | None:
         """Return the leases that were renewed, or None if none was active and so no entry was proposed."""
-        living = replica.machine.expiry.leases.living
+        living = replica.machine.expiry.leases.active
         known = [lease for lease in leases if lease in living]
         if not known:
             return None
         context.timeline.enter(WAL_QUEUE)
         applied = self._lessor.renew(replica.shard, known)
-        outcome = await wait_for_outcome(applied, context.deadline, lambda: self._local.late_write(replica))
+        outcome = await wait_for_outcome(
+            applied, context.deadline, lambda: self._local.write_timeout_error(replica)
+        )
         context.timeline.enter(REPLY)
         return {lease for lease in known if lease not in outcome.unknown}
 
@@ -179,12 +181,12 @@ class LeaseRouter:
     ) -> kv_pb2.LeasesResponse:
         await self._router.read_index(replica, context)
         expiry = replica.machine.expiry
-        ids = sorted(expiry.leases.living)
+        ids = sorted(expiry.leases.active)
         age_ms = max(replica.age_ms(), expiry.age_ms)
         response = kv_pb2.LeasesResponse(count=len(ids))
         first = bisect_right(ids, request.after)
         for lease in ids[first : first + limits.LEASES_PAGE_MAX]:
-            state = expiry.leases.living[lease]
+            state = expiry.leases.active[lease]
             keys = list(islice(expiry.keys_of(lease), KEYS_LISTED))
             response.leases.add(
                 lease=lease, ttl_ms=state.ttl_ms, left_ms=max(0, state.expires - 1 - age_ms), keys=keys

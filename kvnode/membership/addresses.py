@@ -15,7 +15,7 @@ import structlog
 
 from kvapi.v1 import members_pb2, message_pb2
 from kvnode.config.settings import Config
-from kvnode.errors import OldCopy, Unavailable
+from kvnode.errors import StaleDataDir, Unavailable
 from kvnode.membership.controller import ClusterMapController
 from kvnode.membership.split_restore import awaited_members
 from kvnode.peer.transport import CheckedTransport
@@ -108,7 +108,7 @@ class Addresses(Subsystem):
             if route.address != before:
                 self._apply()
             self._log_reachability(name, route, now)
-        self._transport.guessed = [name for name in self._routes if self._is_guess(name)]
+        self._transport.unconfirmed_peers = [name for name in self._routes if self._is_guess(name)]
         is_confirmed = self._reachability.is_address_confirmed or not self._routes
         if is_confirmed and self._shard_map.address(self._me) != self._own:
             self._controller.report_address(
@@ -137,7 +137,7 @@ class Addresses(Subsystem):
         link = self._reachability.links[name]
         return route.address not in (route.mapped, link.advertised) and link.answered_at <= route.kept_until
 
-    def check_start(self, peer: NodeName, boot_id: int, advertised: str) -> None:
+    def check_incarnation(self, peer: NodeName, boot_id: int, advertised: str) -> None:
         """Reject a peer's new incarnation at another address while the old one may still run (invariant 22).
 
         Args:
@@ -160,7 +160,7 @@ class Addresses(Subsystem):
         if route.claim is None or route.claim[0] != boot_id:
             route.claim = boot_id, now
         if link.answered_at > route.claim[1]:
-            raise OldCopy(
+            raise StaleDataDir(
                 f"{peer} runs at {previous}, so the data directory at {advertised} is a copy. "
                 f"Delete the copy and never start it again. To move {peer}, stop it first, "
                 "and then copy its data directory",

@@ -23,7 +23,7 @@ from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.placement.cluster_map import (
     ClusterMap,
     InitialMember,
-    found,
+    initial_map,
     member_of,
     member_with,
     node_of,
@@ -39,17 +39,17 @@ REPORT_AFTER: Seconds = 2.0
 """The delay before the reason for waiting is logged, because nodes that start together need a moment."""
 
 
-def founding(config: Config) -> str:
+def bootstrap_settings(config: Config) -> str:
     """Describe the cluster settings on which all nodes must agree in order to bootstrap."""
     cluster = config.cluster
     members = ", ".join(f"{name}={address}" for name, address in sorted(cluster.members.items()))
     return f"members {members}; {cluster.shards} shards; replication factor {cluster.replication_factor}"
 
 
-def found_alone(config: Config, uid: str, generation_id: int) -> ClusterMap:
+def single_node_map(config: Config, uid: str, generation_id: int) -> ClusterMap:
     """Return the initial map of a cluster whose only member is this node."""
     member = InitialMember(config.node.advertise, uid, config.node.zone)
-    return found(
+    return initial_map(
         {config.node.name: member},
         config.cluster.shards,
         config.cluster.replication_factor,
@@ -95,8 +95,8 @@ class Bootstrapper:
         self._on_waiting = on_waiting
         self._name: NodeName = config.node.name
         self._others = [name for name in config.cluster.members if name != self._name]
-        self._settings = founding(config)
-        self.waits_for = ""
+        self._settings = bootstrap_settings(config)
+        self.wait_reason = ""
         """The reason why the node is not a member yet, with advice. Empty until the first poll completes."""
         self._reported = ""
 
@@ -119,10 +119,10 @@ class Bootstrapper:
             await asyncio.sleep(interval)
 
     def _report_waiting(self) -> None:
-        if self.waits_for != self._reported:
-            self._reported = self.waits_for
-            self._on_waiting(self.waits_for)
-            logger.warning("waiting to join the cluster", reason=self.waits_for)
+        if self.wait_reason != self._reported:
+            self._reported = self.wait_reason
+            self._on_waiting(self.wait_reason)
+            logger.warning("waiting to join the cluster", reason=self.wait_reason)
 
     def _add_header(self, message: Any, to: NodeName) -> Any:
         config = self._config
@@ -166,13 +166,13 @@ class Bootstrapper:
         mismatched = [name for name, response in replies.items() if response.founding != self._settings]
         if mismatched:
             theirs = replies[mismatched[0]].founding
-            self.waits_for = (
+            self.wait_reason = (
                 f"{mismatched[0]} has different cluster settings ({theirs}) than this node "
                 f"({self._settings}). Make [cluster] the same on all nodes"
             )
         elif failures:
             name, reason = next(iter(failures.items()))
-            self.waits_for = (
+            self.wait_reason = (
                 f"bootstrapping a new cluster requires all of its nodes, but {', '.join(failures)} "
                 f"{'do' if len(failures) > 1 else 'does'} not respond ({name}: {reason}). "
                 f"Start {', '.join(failures)}. If the cluster is not new, start the nodes that have its data"
@@ -180,7 +180,7 @@ class Bootstrapper:
         elif self._name == min(self._config.cluster.members):
             return self._bootstrap(replies)
         else:
-            self.waits_for = f"{min(self._config.cluster.members)} will bootstrap the cluster"
+            self.wait_reason = f"{min(self._config.cluster.members)} will bootstrap the cluster"
         return None
 
     def _check_existing(self, latest: ClusterMap) -> ClusterMap | None:
@@ -188,14 +188,16 @@ class Bootstrapper:
         if member_with(latest, self._uid) is None:
             member = member_of(latest, self._name)
             if member is not None and member.uid:
-                self.waits_for = (
+                self.wait_reason = (
                     f"{self._name} is a member with a different data directory, and this one is empty. "
                     f"If the old directory is lost, run: kvctl node replace {self._name}"
                 )
             elif member is not None:
-                self.waits_for = f"{self._name} has been added, and will join as soon as shard 0 has a leader"
+                self.wait_reason = (
+                    f"{self._name} has been added, and will join as soon as shard 0 has a leader"
+                )
             else:
-                self.waits_for = (
+                self.wait_reason = (
                     f"{self._name} is not a member of {self._config.cluster.id} yet. "
                     f"To add it, run: kvctl node add {self._name}={self._config.node.advertise}"
                 )
@@ -221,7 +223,7 @@ class Bootstrapper:
                 config.cluster.members[name], response.message.from_uid, response.zone
             )
         logger.info("bootstrapping the cluster", cluster=config.cluster.id, members=sorted(members))
-        return found(
+        return initial_map(
             members,
             config.cluster.shards,
             config.cluster.replication_factor,

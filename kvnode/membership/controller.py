@@ -57,7 +57,7 @@ from kvnode.types import NodeName, Seconds
 logger = structlog.get_logger(__name__)
 
 SEND_TIMEOUT: Seconds = 1.0
-TELL_PAUSE: Seconds = 0.5
+RESEND_INTERVAL: Seconds = 0.5
 """The minimum time between two attempts to send the map to the same member."""
 CHANGE_TIMEOUT: Seconds = 5.0
 CANDIDATE_TTL: Seconds = 5.0
@@ -130,11 +130,11 @@ class ClusterMapController(Subsystem):
             return
         self.map = cluster_map
         # Drop the candidates that have joined, so that they do not reappear if they are removed later.
-        self.waiting()
+        self.join_candidates()
         self._written = self._driver.write_node_record(
             NodeRecord(MAP_RECORD, cluster_map.SerializeToString())
         )
-        self._headers.lives.forget_others([member.uid for member in cluster_map.members])
+        self._headers.incarnations.forget_others([member.uid for member in cluster_map.members])
         names = [member.name for member in cluster_map.members]
         self._peer_epochs = {name: epoch for name, epoch in self._peer_epochs.items() if name in names}
         self._next_send_at = {name: at for name, at in self._next_send_at.items() if name in names}
@@ -144,7 +144,7 @@ class ClusterMapController(Subsystem):
 
     def _adopt_applied(self, replica: Replica) -> None:
         """Adopt the map that the local replica of shard 0 has applied."""
-        if (known := replica.machine.place.cluster_map) is not None:
+        if (known := replica.machine.placement.cluster_map) is not None:
             self.adopt(known)
 
     def tick(self) -> None:
@@ -194,7 +194,7 @@ class ClusterMapController(Subsystem):
         names = [member.name for member in self.map.members]
         return [name for name in names if name == self._headers.me or self._detector.state(name) in serving]
 
-    def waits_for(self) -> str:
+    def wait_reason(self) -> str:
         """Describe what blocks shard moves. Return "" if nothing does, or if this node is not the leader."""
         if not self._is_leader:
             return ""
@@ -231,7 +231,7 @@ class ClusterMapController(Subsystem):
     def _maybe_send(self, name: NodeName) -> None:
         now = self._loop.time()
         if name not in self._sending and now >= self._next_send_at.get(name, 0.0):
-            self._next_send_at[name] = now + TELL_PAUSE
+            self._next_send_at[name] = now + RESEND_INTERVAL
             self._sending[name] = None
             self._tasks.start(self._send_in_background(name), f"send the map to {name}")
 
@@ -315,7 +315,7 @@ class ClusterMapController(Subsystem):
                 f"admit {member.name}", members_pb2.ChangeRequest(admission=admission)
             )
 
-    def waiting(self) -> dict[str, JoinCandidate]:
+    def join_candidates(self) -> dict[str, JoinCandidate]:
         """Return the nodes with an empty data directory that are asking to join, by name."""
         now = self._loop.time()
         self._candidates = {
@@ -327,11 +327,11 @@ class ClusterMapController(Subsystem):
 
     def report_departed(self) -> None:
         """Report that this node has no replicas left, if it is being removed."""
-        if self._headers.me in changes.may_be_forgotten(self.map):
+        if self._headers.me in changes.removable_members(self.map):
             self._request_in_background("departs", members_pb2.ChangeRequest(departed=self._headers.me))
 
     def _remove_dead_members(self) -> None:
-        for name in changes.may_be_forgotten(self.map):
+        for name in changes.removable_members(self.map):
             if name not in self._live_members():
                 self._start_change(f"forget {name}", self._change(partial(changes.departed, name=name)))
 
@@ -414,9 +414,11 @@ class ClusterMapController(Subsystem):
             decision = changes.decide(
                 current,
                 request.wish,
-                LivenessView(frozenset(self._live_members()), self.waiting(), cluster_version.newest()),
+                LivenessView(
+                    frozenset(self._live_members()), self.join_candidates(), cluster_version.newest()
+                ),
             )
-            result.decided = decision.said
+            result.decided = decision.message
             del result.warnings[:]
             result.warnings.extend(decision.warnings)
             return decision.map
@@ -433,7 +435,7 @@ class ClusterMapController(Subsystem):
         def make(current: ClusterMap) -> ClusterMap:
             rbac.check_admin(current.access, request.by)
             next_map = successor(current)
-            next_map.access.CopyFrom(rbac.changed(current.access, request.access, self._wall_ms()))
+            next_map.access.CopyFrom(rbac.apply_change(current.access, request.access, self._wall_ms()))
             result.changed = next_map.access.epoch != current.access.epoch
             # Commit even an unchanged rule set, so that a partitioned leader cannot confirm stale rules.
             return next_map
@@ -506,7 +508,7 @@ class ClusterMapController(Subsystem):
                 replica = self._local.replicas.get(0)
                 if replica is None or not self._is_leader:
                     raise NoLeader(f"{self._headers.me} no longer leads shard 0; try again", shard=0)
-                current = replica.machine.place.cluster_map or self.map
+                current = replica.machine.placement.cluster_map or self.map
                 next_map = make(current)
                 if next_map.epoch == current.epoch:
                     return current

@@ -8,7 +8,7 @@ from kvnode.config.settings import Config
 from kvnode.errors import UnusableDirectory
 from kvnode.membership.bootstrap import NoCluster
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_with
-from kvnode.runtime.incarnations import KEPT
+from kvnode.runtime.incarnations import BOOT_IDS_MAX
 from kvnode.runtime.wal_replay import IDENTITY_RECORD, MAP_RECORD, Identity, Recovered
 from kvnode.storage import data_format
 from kvnode.storage.disk import Disk
@@ -47,7 +47,7 @@ def load_cluster_map(
     if initial_map is None:
         wal.close()
         raise NoCluster(stored.uid)
-    data_format.raise_to(disk, initial_map.level)
+    data_format.upgrade_to(disk, initial_map.level)
     wal.write([NodeRecord(MAP_RECORD, initial_map.SerializeToString())])
     return initial_map
 
@@ -61,6 +61,8 @@ def next_incarnation(
     if not stored.node:
         member = member_with(cluster_map, stored.uid)
         stored = stored._replace(node=member.name if member is not None else config.node.name)
-    identity = stored._replace(incarnation=stored.incarnation + 1, marks=(*stored.marks, boot_id)[-KEPT:])
+    identity = stored._replace(
+        incarnation=stored.incarnation + 1, marks=(*stored.marks, boot_id)[-BOOT_IDS_MAX:]
+    )
     wal.write_at_start([NodeRecord(IDENTITY_RECORD, identity.encode())])
     return identity

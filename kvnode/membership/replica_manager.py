@@ -96,7 +96,7 @@ class ReplicaSet:
                     marks.append(mark)
         wal.write_at_start(marks)
         for replica in self.replicas.values():
-            self.serve_if_due(replica)
+            self.maybe_serve(replica)
 
     def open(self, shard: Shard, voters: Sequence[NodeName], recovery: ShardRecovery) -> None:
         """Open a replica from its recovered state. Raises `Corrupt`."""
@@ -128,9 +128,9 @@ class ReplicaSet:
             now=now,
             floor=self.floors.get(shard, (0, 0)),
         )
-        replica.on_configured = self.serve_if_due
+        replica.on_configured = self.maybe_serve
         replica.restore_local_rows(self._store.scan(shard, LOCAL, bytes([LOCAL[0] + 1])), now)
-        replica.restore_held(recovery.eventual, now)
+        replica.restore_pending(recovery.eventual, now)
 
     def _has_leftover_data(self, shard: Shard, recovery: ShardRecovery) -> bool:
         """Return True if the disk still has data of the shard, as it does after an interrupted removal."""
@@ -139,7 +139,7 @@ class ReplicaSet:
             or self._store.get(shard, META) is not None
         )
 
-    def serve_if_due(self, replica: Replica) -> None:
+    def maybe_serve(self, replica: Replica) -> None:
         """Let a replica serve clients once it has its data.
 
         That is the case when it becomes a voter or, for a non-voter, when the cluster map lists it.
@@ -201,8 +201,8 @@ class ReplicaManager(Subsystem):
         self._reconcile()
         peers = peers_in(cluster_map, self._me)
         for replica in self._replicas.values():
-            replica.holder.set_peers(peers)
-            self._set.serve_if_due(replica)
+            replica.pending_writes.set_peers(peers)
+            self._set.maybe_serve(replica)
 
     async def stop(self) -> None:
         """Cancel the removals in progress. The next start resumes them."""
@@ -212,31 +212,31 @@ class ReplicaManager(Subsystem):
         for shard, placement in enumerate(self._cluster_map().shards):
             is_assigned = self._me in replicas_of(placement)
             if is_assigned and shard not in self._replicas:
-                self.take(shard, placement.now.voters)
+                self.add_replica(shard, placement.now.voters)
             elif not is_assigned and shard in self._replicas:
-                self.give_up(shard)
+                self.remove_replica(shard)
 
-    def take(self, shard: Shard, voters: Sequence[NodeName]) -> bool:
+    def add_replica(self, shard: Shard, voters: Sequence[NodeName]) -> bool:
         """Add an empty replica for the leader to fill. Return False if the former one still exists."""
         if shard in self._set.stored:
             return False
         hard_state = self._set.hard_states.get(shard, HardState())
         self._set.open(shard, voters, ShardRecovery(hard_state=hard_state._replace(commit=0)))
-        self._replicas[shard].holder.numbered = self._last_sequences.get(shard, 0)
+        self._replicas[shard].pending_writes.numbered = self._last_sequences.get(shard, 0)
         logger.info("replica added", shard=shard)
         self._driver.wake(shard)
         return True
 
-    def give_up(self, shard: Shard) -> None:
+    def remove_replica(self, shard: Shard) -> None:
         """Stop serving a shard that has moved away, and delete its replica in the background."""
         replica = self._replicas[shard]
         error = NoLeader(f"shard {shard} has moved away from {self._me}; try again", shard=shard)
         self._set.serving.pop(shard, None)
-        replica.end_waits(error, is_last_word=True)
-        replica.waits.close(error)
+        replica.fail_waiters(error, is_last_word=True)
+        replica.waiters.close(error)
         self._driver.forget(shard)
         del self._replicas[shard]
-        self._last_sequences[shard] = replica.holder.numbered
+        self._last_sequences[shard] = replica.pending_writes.numbered
         self._tasks.start(self._delete(replica), f"remove shard {shard}")
 
     async def _delete(self, replica: Replica) -> None:
@@ -276,7 +276,7 @@ class ReplicaManager(Subsystem):
 
     async def _hand_off_pending(self, replica: Replica) -> None:
         """Send the pending eventual writes to the remaining replicas until one of them has them all."""
-        pending = replica.holder
+        pending = replica.pending_writes
         while pending.size:
             # Look the replicas up each time, because the shard may move again.
             peers = [name for name in self._map.replicas[replica.shard] if name != self._me]

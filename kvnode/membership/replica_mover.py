@@ -8,7 +8,7 @@ from kvapi.v1 import members_pb2
 from kvnode.membership.controller import ClusterMapController
 from kvnode.membership.replica_manager import ReplicaSet
 from kvnode.protocol.failure_detection import FailureDetector
-from kvnode.protocol.placement.cluster_map import is_in_vain, wanted
+from kvnode.protocol.placement.cluster_map import is_move_obsolete, wanted
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.reconfiguration import is_reached, next_configuration
 from kvnode.runtime.driver import Driver
@@ -42,7 +42,7 @@ class ReplicaMover(Subsystem):
                 placement = cluster_map.shards[shard]
                 current = replica.raft.configuration
                 if (
-                    is_in_vain(cluster_map, shard)
+                    is_move_obsolete(cluster_map, shard)
                     and current.voters == tuple(placement.now.voters)
                     and not current.outgoing
                 ):
@@ -63,7 +63,7 @@ class ReplicaMover(Subsystem):
         current = raft.configuration
 
         def is_caught_up(name: NodeName) -> bool:
-            return leader.is_close(raft, name) and self._detector.healthy(name)
+            return leader.is_caught_up(raft, name) and self._detector.healthy(name)
 
         if current.outgoing and raft.me not in current.voters:
             self._transfer_leadership(replica)

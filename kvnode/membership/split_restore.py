@@ -18,7 +18,7 @@ import structlog
 
 from kvapi.v1 import members_pb2
 from kvnode.errors import KvnodeError
-from kvnode.peer.header import OTHER_HISTORY
+from kvnode.peer.header import OTHER_GENERATION
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.runtime.lifecycle import Subsystem
@@ -119,7 +119,7 @@ class SplitRestoreDetector(Subsystem):
         except PeerUnreachable:
             return self.conflicting.get(name, 0)  # It may only be restarting.
         except KvnodeError as error:
-            return int(error.metadata.get(OTHER_HISTORY, 0))
+            return int(error.metadata.get(OTHER_GENERATION, 0))
         return self._map.history
 
     @property

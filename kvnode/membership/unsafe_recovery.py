@@ -50,7 +50,7 @@ class Survivor:
         return [shard for shard in range(len(self.cluster_map.shards)) if shard not in self.ends]
 
 
-def examine(wal: Wal, store: Store, path: str) -> Survivor:
+def read_survivor(wal: Wal, store: Store, path: str) -> Survivor:
     """Read the surviving node's state, leaving the WAL ready for writes.
 
     Raises:

@@ -129,16 +129,18 @@ def collect_queues(
     """Yield the length of each bounded queue, and how full it is."""
     replicas = list(hosted.values())
     yield from _queue(
-        "proposals", [len(replica.waiting) for replica in replicas], limits.PROPOSALS_PER_SHARD_MAX
+        "proposals", [len(replica.proposals) for replica in replicas], limits.PROPOSALS_PER_SHARD_MAX
     )
     yield from _queue("reads", [len(replica.raft.reads) for replica in replicas], limits.READS_PER_SHARD_MAX)
     yield from _queue("locks", [locks.waiting(shard) for shard in hosted], limits.LOCK_WAITERS_PER_SHARD_MAX)
     yield from _queue(
-        "eventual", [replica.holder.size for replica in replicas], limits.PENDING_EVENTUAL_PER_SHARD_MAX
+        "eventual",
+        [replica.pending_writes.size for replica in replicas],
+        limits.PENDING_EVENTUAL_PER_SHARD_MAX,
     )
     yield from _queue("forwards", [router.forwards_in_flight], limits.FORWARDS_IN_FLIGHT_MAX)
     yield from _queue("leader", [router.leader_waits], limits.FORWARDS_IN_FLIGHT_MAX)
-    yield from _queue("transactions", [coordinators.under_way], limits.TRANSACTIONS_COORDINATED_MAX)
+    yield from _queue("transactions", [coordinators.in_flight], limits.TRANSACTIONS_COORDINATED_MAX)
     proposed = proposal_bytes.total
     yield Sample(families.PROPOSED_BYTES, (), proposed)
     yield Sample(families.QUEUE_FILL, ("proposed_bytes",), proposed / limits.PROPOSED_SIZE_BYTES_MAX)
@@ -156,18 +158,18 @@ def collect_grpc(server: WireServer) -> Iterator[Sample]:
     yield Sample(families.CALLS_IN_FLIGHT, (), server.in_flight)
     yield Sample(families.CALLS, (), server.calls)
     for limit, count in server.refusals.items():
-        yield Sample(families.REFUSALS, (limit,), count)
+        yield Sample(families.GRPC_REJECTED, (limit,), count)
     yield Sample(families.BUFFERED, (), server.buffered_bytes)
 
 
 def collect_wal(driver: Driver, times: WalTimings) -> Iterator[Sample]:
     """Yield the sizes and durations of WAL writes."""
-    yield Sample(families.LOG_BATCHES, (), driver.batches_written)
-    yield Sample(families.LOG_WAIT, (), driver.disk_wait)
-    yield Sample(families.LOG_RECORDS, (), times.batch_sizes.sum_us)
-    yield Sample(families.LOG_BATCH_RECORDS, (), times.batch_sizes.copy())
+    yield Sample(families.WAL_BATCHES, (), driver.batches_written)
+    yield Sample(families.WAL_WAIT, (), driver.disk_wait)
+    yield Sample(families.WAL_RECORDS, (), times.batch_sizes.sum_us)
+    yield Sample(families.WAL_BATCH_RECORDS, (), times.batch_sizes.copy())
     yield Sample(families.WAL_WRITE, (), times.write_durations.copy())
-    yield Sample(families.LOG_FSYNC, (), times.fsync_durations.copy())
+    yield Sample(families.WAL_FSYNC, (), times.fsync_durations.copy())
 
 
 def collect_shards(driver: Driver, snapshots: Snapshots) -> Iterator[Sample]:
@@ -206,14 +208,14 @@ def collect_peers(detector: FailureDetector, loop: asyncio.AbstractEventLoop) ->
         yield Sample(families.PEER_PHI, (peer.node,), peer.phi)
         yield Sample(families.PEER_SUSPECTED, (peer.node,), peer.suspected)
         if peer.last_heard is not None:
-            yield Sample(families.PEER_SILENCE, (peer.node,), max(0.0, now - peer.last_heard))
+            yield Sample(families.PEER_LAST_HEARD, (peer.node,), max(0.0, now - peer.last_heard))
 
 
 def collect_clock(clock: HybridLogicalClock, wall_ms: Callable[[], int]) -> Iterator[Sample]:
     """Yield the clock skew that the node has seen."""
     yield Sample(families.CLOCK_AHEAD, (), max(0, physical_ms(clock.last) - wall_ms()) / 1000)
     yield Sample(families.CLOCK_SKEW_MAX, (), clock.ahead_ms_max / 1000)
-    yield Sample(families.CLOCK_REFUSALS, (), clock.refusals)
+    yield Sample(families.CLOCK_REJECTED, (), clock.refusals)
 
 
 def collect_transactions(replicas: Replicas, pushes: Pushes) -> Iterator[Sample]:
@@ -224,7 +226,7 @@ def collect_transactions(replicas: Replicas, pushes: Pushes) -> Iterator[Sample]
     )
     yield Sample(families.PREPARED, (), sum(len(transactions.prepared) for transactions in led.values()))
     yield Sample(families.OLDEST_TRANSACTION, (), max(ages, default=0.0))
-    yield Sample(families.LOCKS, (), sum(transactions.locks.count for transactions in led.values()))
+    yield Sample(families.TXN_LOCKS, (), sum(transactions.locks.count for transactions in led.values()))
 
 
 def collect_watches(watches: WatchManager) -> Iterator[Sample]:
@@ -242,7 +244,7 @@ def collect_watches(watches: WatchManager) -> Iterator[Sample]:
 def collect_expiry(replicas: Replicas) -> Iterator[Sample]:
     """Yield the numbers of leases, expiring keys and tombstones."""
     led = [replica.machine.expiry for replica in replicas.values() if replica.is_leader]
-    yield Sample(families.LEASES, (), sum(len(expiry.leases.living) for expiry in led))
+    yield Sample(families.LEASES, (), sum(len(expiry.leases.active) for expiry in led))
     yield Sample(families.EXPIRING, (), sum(expiry.keys for expiry in led))
     for shard, replica in replicas.items():
         yield Sample(families.EXPIRED, (str(shard),), replica.machine.expiry.expired_total)
@@ -255,10 +257,10 @@ def collect_security(authenticator: Authenticator) -> Iterator[Sample]:
     for labels, expiry in authenticator.expiries(now).items():
         yield Sample(families.CERTIFICATE_EXPIRES, labels, expiry.ends - now)
         yield Sample(families.CERTIFICATE_WARNING, labels, expiry.warning_s)
-    yield Sample(families.PLAIN_CALLS, (), authenticator.plain_calls)
+    yield Sample(families.PLAINTEXT_CALLS, (), authenticator.plaintext_calls)
     for family, counts in (
         (families.AUDIT, authenticator.audit.counts),
-        (families.AUDIT_LOST, authenticator.audit.lost),
+        (families.AUDIT_DROPPED, authenticator.audit.dropped),
     ):
         for event, count in counts.items():
             yield Sample(family, (event,), count)
@@ -275,7 +277,7 @@ def collect_storage(
     flusher: Flusher,
 ) -> Iterator[Sample]:
     """Yield the use of disk space and memtables, and the durations of flushes."""
-    yield Sample(families.LOG_SIZE, (), wal.size_bytes)
+    yield Sample(families.WAL_SIZE, (), wal.size_bytes)
     yield Sample(families.STORE_SIZE, (), store.size_bytes)
     yield Sample(families.STORE_USED, (), space.used_bytes)
     yield Sample(families.STORE_LIMIT, (), space.capacity.limit_bytes)
@@ -289,17 +291,17 @@ def collect_storage(
 def collect_scrubber(scrubber: Scrubber) -> Iterator[Sample]:
     """Yield the progress of scrubbing, and the numbers of corrupt and repaired shards."""
     yield Sample(families.SCRUBBED, (), scrubber.scrubbed_bytes)
-    yield Sample(families.DAMAGED, (), len(scrubber.damaged))
+    yield Sample(families.CORRUPT_SHARDS, (), len(scrubber.corrupt_shards))
     yield Sample(families.REPAIRS, (), scrubber.repaired)
 
 
 def collect_backups(participant: BackupParticipant) -> Iterator[Sample]:
     """Yield the number of backups that read from this node."""
-    yield Sample(families.CUTS, (), len(participant))
+    yield Sample(families.BACKUPS_IN_PROGRESS, (), len(participant))
 
 
 def collect_process(loop_lag: LoopLag, gc_pauses: GcPauses) -> Iterator[Sample]:
     """Yield the delays of the event loop and the pauses of Python's garbage collector."""
     yield Sample(families.LOOP_LAG, (), loop_lag.lags.copy())
-    yield Sample(families.LOOP_LAG_RECENT, (), loop_lag.greatest)
+    yield Sample(families.LOOP_LAG_RECENT, (), loop_lag.recent_max)
     yield Sample(families.GC_PAUSE, (), gc_pauses.pauses.copy())

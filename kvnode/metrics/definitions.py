@@ -124,20 +124,20 @@ CONNECTIONS = _gauge("kvnode_grpc_connections", "Open connections from clients a
 CONNECTIONS_OPENED = _counter("kvnode_grpc_connections_opened", "Connections accepted.")
 CALLS_IN_FLIGHT = _gauge("kvnode_grpc_calls_in_flight", "Calls in flight, including streams from peers.")
 CALLS = _counter("kvnode_grpc_calls", "Calls started.")
-REFUSALS = _counter(
+GRPC_REJECTED = _counter(
     "kvnode_grpc_rejected", "Calls rejected and connections closed for exceeding a limit.", "limit"
 )
 BUFFERED = _gauge("kvnode_grpc_buffered_bytes", "Memory in the send and receive buffers of all connections.")
 
 _section("Write-ahead log")
-LOG_BATCHES = _counter("kvnode_wal_batches", "Group commits written durably to the WAL.")
-LOG_RECORDS = _counter("kvnode_wal_records", "Records written durably to the WAL.")
-LOG_BATCH_RECORDS = _histogram("kvnode_wal_batch_records", "Records per group commit.", bounds=COUNT_BOUNDS)
+WAL_BATCHES = _counter("kvnode_wal_batches", "Group commits written durably to the WAL.")
+WAL_RECORDS = _counter("kvnode_wal_records", "Records written durably to the WAL.")
+WAL_BATCH_RECORDS = _histogram("kvnode_wal_batch_records", "Records per group commit.", bounds=COUNT_BOUNDS)
 WAL_WRITE = _histogram(
     "kvnode_wal_write_duration_seconds", "Time to write a group commit, including its fsync."
 )
-LOG_FSYNC = _histogram("kvnode_wal_fsync_duration_seconds", "Time to fsync a group commit.")
-LOG_WAIT = _gauge(
+WAL_FSYNC = _histogram("kvnode_wal_fsync_duration_seconds", "Time to fsync a group commit.")
+WAL_WAIT = _gauge(
     "kvnode_wal_wait_seconds", "Time the current WAL write has waited for the disk, or 0 if the WAL is idle."
 )
 
@@ -187,7 +187,7 @@ PEER_SUSPECTED = _gauge(
     "1 if the peer is suspected or failed, or its disk or event loop is stalled, else 0.",
     "peer",
 )
-PEER_SILENCE = _gauge(
+PEER_LAST_HEARD = _gauge(
     "kvnode_peer_last_heard_seconds",
     "Time since the peer was last heard from. Absent until its first message.",
     "peer",
@@ -200,7 +200,7 @@ CLOCK_SKEW_MAX = _gauge(
     "kvnode_clock_skew_max_seconds",
     "Largest lead of a received timestamp over this node's wall clock since the node started.",
 )
-CLOCK_REFUSALS = _counter(
+CLOCK_REJECTED = _counter(
     "kvnode_clock_rejected", "Timestamps rejected for being more than clock.skew_ms_max in the future."
 )
 
@@ -217,7 +217,7 @@ OLDEST_TRANSACTION = _gauge(
     "kvnode_transaction_oldest_seconds",
     "Age on this node of the oldest prepared transaction, or 0 if there is none.",
 )
-LOCKS = _gauge("kvnode_txn_locks", "Transaction locks on keys and ranges in shards that this node leads.")
+TXN_LOCKS = _gauge("kvnode_txn_locks", "Transaction locks on keys and ranges in shards that this node leads.")
 
 _section("Watches")
 WATCHES = _gauge("kvnode_watches", "Watches that this node serves, counted once per watched shard.")
@@ -261,16 +261,16 @@ CERTIFICATE_WARNING = _gauge(
     "kind",
     "user",
 )
-PLAIN_CALLS = _counter(
+PLAINTEXT_CALLS = _counter(
     "kvnode_plaintext_calls", "Increases while a node that has certificates accepts calls without TLS."
 )
 AUDIT = _counter("kvnode_audit_events", 'Audit events by type, such as "refused" or "change".', "event")
-AUDIT_LOST = _counter(
+AUDIT_DROPPED = _counter(
     "kvnode_audit_dropped", "Audit events dropped because they arrived too fast to be written.", "event"
 )
 
 _section("Storage")
-LOG_SIZE = _gauge("kvnode_wal_size_bytes", "Size of the WAL on disk.")
+WAL_SIZE = _gauge("kvnode_wal_size_bytes", "Size of the WAL on disk.")
 STORE_SIZE = _gauge("kvnode_store_size_bytes", "Size of the store's file on disk, including free pages.")
 STORE_USED = _gauge("kvnode_store_used_bytes", "Bytes in use in the store and the memtables.")
 STORE_LIMIT = _gauge(
@@ -290,11 +290,11 @@ SHARD_KEYS = _gauge("kvnode_shard_keys", "Live keys in the shard.", "shard")
 SCRUBBED = _counter(
     "kvnode_scrubbed_bytes", "Bytes of stored rows whose checksums the scrubber has verified."
 )
-DAMAGED = _gauge(
+CORRUPT_SHARDS = _gauge(
     "kvnode_corrupt_shards", "Replicas on this node that have a corrupt row and are not repaired yet."
 )
 REPAIRS = _counter("kvnode_repairs", "Corrupt replicas that were replaced with a snapshot from a peer.")
-CUTS = _gauge(
+BACKUPS_IN_PROGRESS = _gauge(
     "kvnode_backups_in_progress", "Backups and exports for which this node retains shard snapshots."
 )
 FLUSH = _histogram("kvnode_flush_duration_seconds", "Time to flush the memtables to the store.")

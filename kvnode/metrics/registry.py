@@ -57,7 +57,7 @@ class Exposition:
     """A prometheus_client collector for given samples, in a registry with the library's process metrics."""
 
     def __init__(self, samples: Iterable[Sample] = ()) -> None:
-        self.readings = samples
+        self.samples = samples
         """The samples to expose. Replace them before each scrape."""
         self.registry = CollectorRegistry(auto_describe=True)
         self.registry.register(self)
@@ -71,7 +71,7 @@ class Exposition:
     def collect(self) -> Iterator[Metric]:
         """Return the families that have samples, in the order of their definitions."""
         by_family: dict[Family, list[Sample]] = {}
-        for sample in self.readings:
+        for sample in self.samples:
             by_family.setdefault(sample.family, []).append(sample)
         return (_metric(family, by_family[family]) for family in FAMILIES if family in by_family)
 

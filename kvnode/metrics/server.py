@@ -145,16 +145,18 @@ class MetricsServer:
 
     async def _respond(self, request: Request | None) -> Response:
         if request is None:
-            return plain("400 Bad Request", "malformed HTTP/1.x request, or no Host header")
+            return text_response("400 Bad Request", "malformed HTTP/1.x request, or no Host header")
         if request.method not in ("GET", "HEAD"):
-            return plain("405 Method Not Allowed", "only GET and HEAD are allowed", ("Allow", "GET, HEAD"))
+            return text_response(
+                "405 Method Not Allowed", "only GET and HEAD are allowed", ("Allow", "GET, HEAD")
+            )
         if request.path == "/":
-            return Response("200 OK", [("Content-Type", "text/html; charset=utf-8")], page(self._name))
+            return Response("200 OK", [("Content-Type", "text/html; charset=utf-8")], index_page(self._name))
         if request.path != "/metrics":
-            return plain("404 Not Found", "not found; the metrics are at /metrics")
+            return text_response("404 Not Found", "not found; the metrics are at /metrics")
         if self._scrapes >= SCRAPES_MAX:
             message = f"{SCRAPES_MAX} scrapes are in progress already; try again later"
-            return plain("503 Service Unavailable", message)
+            return text_response("503 Service Unavailable", message)
         self._scrapes += 1
         try:
             return await self._scrape(request)
@@ -166,13 +168,13 @@ class MetricsServer:
             readings = await asyncio.wait_for(self._read(), LOOP_WAIT_MAX)
         except TimeoutError:
             message = f"the node's event loop has not responded within {LOOP_WAIT_MAX:.0f} s"
-            return plain("503 Service Unavailable", message)
+            return text_response("503 Service Unavailable", message)
         except Exception as error:
             logger.exception("failed to collect metrics")
             message = f"failed to collect metrics: {error!r}; see the node's log"
-            return plain("500 Internal Server Error", message)
+            return text_response("500 Internal Server Error", message)
         # There is no await below, so concurrent scrapes cannot overwrite each other's samples.
-        self._exposition.readings = readings
+        self._exposition.samples = readings
         sent: list[Any] = []
         body = self._app(
             {
@@ -224,12 +226,12 @@ def encode(response: Response, is_head: bool = False) -> bytes:
     return "\r\n".join(lines).encode("latin-1") + (b"" if is_head else response.body)
 
 
-def plain(status: str, message: str, *headers: tuple[str, str]) -> Response:
+def text_response(status: str, message: str, *headers: tuple[str, str]) -> Response:
     """Return a one-line text response."""
     return Response(status, [("Content-Type", TEXT), *headers], f"{message}\n".encode())
 
 
-def page(name: str) -> bytes:
+def index_page(name: str) -> bytes:
     """Return the HTML index page, which links to `/metrics`."""
     title = f"kvnode {html.escape(name)}"
     link = '<a href="/metrics">metrics</a>'

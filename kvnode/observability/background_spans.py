@@ -52,7 +52,7 @@ class BackgroundTracer:
     ) -> None:
         """Record a span that ends now and lasted `seconds`."""
         now = self._telemetry.clock()
-        self._recorder.episode(name, now - max(seconds, 0.0), now, attributes, failed=failed)
+        self._recorder.background(name, now - max(seconds, 0.0), now, attributes, failed=failed)
 
     # ---- elections, disk stalls, snapshots and watches -----------------------------------------------------
 
@@ -68,11 +68,11 @@ class BackgroundTracer:
         ago = self._loop.time() - leadership.serves_since
         since = leadership.leaderless_since
         end = self._telemetry.clock() - max(ago, 0.0)
-        self._recorder.episode(
+        self._recorder.background(
             "kvnode.election", end - max(leadership.serves_since - since, 0.0), end, attributes
         )
 
-    def on_disk_moves_again(self, seconds: Seconds) -> None:
+    def on_disk_stall_ended(self, seconds: Seconds) -> None:
         """Record a WAL write that stalled and made this node's leaders step down."""
         self._record_until_now(
             "kvnode.disk_stall", seconds, {"kvnode.cause": "a WAL write stalled"}, failed=True
@@ -104,7 +104,7 @@ class BackgroundTracer:
         """Record the delivery of a sampled write to a watch. `applied_at` is on the telemetry clock."""
         if (link := _link(traceparent)) is not None:
             attributes = {"kvnode.shard": shard, "kvnode.watch.blocked_us": blocked_us}
-            self._recorder.episode(
+            self._recorder.background(
                 "kvnode.watch.deliver", applied_at, self._telemetry.clock(), attributes, links=[link]
             )
 
@@ -117,7 +117,9 @@ class BackgroundTracer:
         links = [link for write in writes if (link := _link(write.traceparent))]
         if links:
             attributes = {"kvnode.node": peer, "kvnode.batch.records": len(writes)}
-            self._spans.episode("kvnode.eventual.replicate", sent, self._telemetry.clock(), attributes, links)
+            self._spans.background(
+                "kvnode.eventual.replicate", sent, self._telemetry.clock(), attributes, links
+            )
 
     def on_settled(self, shard: Shard, settled: Sequence[Settled]) -> None:
         """Record that eventual writes were applied or superseded at their positions in the log."""
@@ -127,7 +129,7 @@ class BackgroundTracer:
             if result.index <= self._recovered.get(shard, 0):
                 continue
             if link is None and not (
-                is_superseded and result.write.origin.node == self._me and self._recorder.allows()
+                is_superseded and result.write.origin.node == self._me and self._recorder.take_tail_sample()
             ):
                 continue
             now = self._telemetry.clock()
@@ -144,10 +146,10 @@ class BackgroundTracer:
             links = [link] if link else []
             write = self._telemetry.times.write_of(shard, result.index)
             if write is not None and self._replicas[shard].is_leader:
-                self._spans.episode("kvnode.eventual.sequence", write.submitted, now, attributes, links)
+                self._spans.background("kvnode.eventual.sequence", write.submitted, now, attributes, links)
             # This compares the clocks of two nodes, so it includes their skew and is clamped at 0.
             age = max(self._telemetry.wall_ms() - (result.write.hlc >> 16), 0) / 1000
-            self._spans.episode("kvnode.eventual.apply", now - age, now, attributes, links)
+            self._spans.background("kvnode.eventual.apply", now - age, now, attributes, links)
 
 
 def _link(traceparent: str) -> Link | None:

@@ -42,7 +42,7 @@ class LoopLag:
             self._timer = None
 
     @property
-    def greatest(self) -> Seconds:
+    def recent_max(self) -> Seconds:
         """The largest recent lag, including that of a timer that is overdue right now."""
         overdue = 0.0 if self._timer is None else time.perf_counter() - self._due
         return max(self._window_max, self._previous_window_max, overdue)

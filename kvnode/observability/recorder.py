@@ -20,7 +20,7 @@ from kvnode.observability.spans import CONSISTENCIES, Spans
 from kvnode.observability.stages import Clock, Timeline
 from kvnode.observability.token_bucket import TokenBucket
 from kvnode.observability.tracing import Tracing
-from kvnode.observability.wal_timings import LogWrite, WalTimings
+from kvnode.observability.wal_timings import WalTimings, WalWrite
 from kvnode.types import Seconds
 
 T = TypeVar("T")
@@ -90,17 +90,17 @@ class Recorder:
         self._slow_log = None if tracing.is_silent else SlowLog(clock)
         self._pending: deque[tuple[Timeline, str, str, str]] = deque()
         self._is_scheduled = False
-        self._batches: dict[int, tuple[LogWrite, list[SpanContext]]] = {}
+        self._batches: dict[int, tuple[WalWrite, list[SpanContext]]] = {}
         """The group commits by number, each with the spans of its recently traced requests."""
         self.series: dict[tuple[str, int], Series] = {}
         self.kept: dict[str, int] = {}
         """The number of traced requests by reason: "sampled", "slow" or "failed"."""
         self.ended = 0
-        self.unkept = 0
+        self.dropped = 0
         """The number of traces that were dropped because of the rate limit or a full queue."""
-        self.keep(tracing.settings)
+        self.configure(tracing.settings)
 
-    def keep(self, settings: TracingSettings) -> None:
+    def configure(self, settings: TracingSettings) -> None:
         """Apply the slow threshold and the tail sampling rate of `settings`."""
         self._slow_s = settings.slow_ms / 1000 if settings.slow_ms else float("inf")
         self._per_second = settings.tail_samples_per_s_max
@@ -137,7 +137,7 @@ class Recorder:
         seconds = series.record(timeline, outcome, self._slow_s)
         failed = outcome not in EXPECTED
         if self._slow_log and (failed or seconds > self._slow_s):
-            self._slow_log.tell(timeline, outcome, failed)
+            self._slow_log.log(timeline, outcome, failed)
         span = timeline.span or timeline.parent
         if span is not None and span.trace_flags & TraceFlags.SAMPLED:
             self._keep(timeline, outcome, status, "sampled")
@@ -147,19 +147,19 @@ class Recorder:
             self._maybe_keep(timeline, outcome, status, "slow")
 
     def _maybe_keep(self, timeline: Timeline, outcome: str, status: str, reason: str) -> None:
-        if self.allows():
+        if self.take_tail_sample():
             self._keep(timeline, outcome, status, reason)
 
-    def allows(self) -> bool:
+    def take_tail_sample(self) -> bool:
         """Take a token from the tail sampling rate limit. Return False if none is left."""
         if not self._rate_limit.take(self.clock(), self._per_second):
-            self.unkept += 1
+            self.dropped += 1
             return False
         return True
 
     def _keep(self, timeline: Timeline, outcome: str, status: str, reason: str) -> None:
         if len(self._pending) >= PENDING_MAX:
-            self.unkept += 1
+            self.dropped += 1
             return
         self.kept[reason] = self.kept.get(reason, 0) + 1
         self._pending.append((timeline, outcome, status, reason))
@@ -228,7 +228,9 @@ class Recorder:
             for outcome, count in series.outcomes.items()
         }
 
-    def episode(self, name: str, start: float, end: float, attributes: dict[str, Any], **more: Any) -> None:
+    def background(
+        self, name: str, start: float, end: float, attributes: dict[str, Any], **more: Any
+    ) -> None:
         """Emit a span for background work if the rate limit allows it. See `Spans.background`."""
-        if self.allows():
-            self.spans.episode(name, start, end, attributes, **more)
+        if self.take_tail_sample():
+            self.spans.background(name, start, end, attributes, **more)

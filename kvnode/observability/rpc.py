@@ -68,7 +68,7 @@ class RpcInstrumentation:
         self._recorder = recorder
         self._tracing = tracing
 
-    def arrive(self, operation: str, consistency: int, headers: Headers, call: Any) -> Timeline:
+    def start(self, operation: str, consistency: int, headers: Headers, call: Any) -> Timeline:
         """Start the timeline of a call that has its own task, and make its span current in that task."""
         remote = (
             span_context_of(headers.traceparent, headers.tracestate or None) if headers.traceparent else None
@@ -80,11 +80,11 @@ class RpcInstrumentation:
         timeline.peer = call.peer()
         return timeline
 
-    def is_plain(self, metadata: Sequence[tuple[str, str | bytes]]) -> bool:
+    def has_default_headers(self, metadata: Sequence[tuple[str, str | bytes]]) -> bool:
         """Return True if the call is neither forwarded nor asks for timing. It may have a trace context."""
         return all(key not in (HOPS, TIMING) for key, _ in metadata)
 
-    def begin(self, operation: str, consistency: int, call: kvwire.ServerCall) -> Timeline:
+    def start_fast(self, operation: str, consistency: int, call: kvwire.ServerCall) -> Timeline:
         """Start the timeline of a fast path call, which has no task.
 
         Such a call logs nothing, so it needs a span context only if it is sampled or the client sent one.
@@ -99,46 +99,46 @@ class RpcInstrumentation:
             )
         span = self._tracing.begin_sampled() if remote is None else child_of(remote)
         timeline = self._recorder.begin(operation, consistency, span, remote)
-        timeline.peer = call.link.peer
+        timeline.peer = call.protocol.peer
         return timeline
 
-    def refuse(self, operation: str, error: KvnodeError) -> None:
+    def count_rejected(self, operation: str, error: KvnodeError) -> None:
         """Count a call that was rejected before its timeline started."""
         self._recorder.count(operation, error.reason)
 
-    def end(self, timeline: Timeline, error: BaseException | None = None) -> None:
+    def finish_fast(self, timeline: Timeline, error: BaseException | None = None) -> None:
         """Finish the timeline of a fast path call."""
         outcome, status = outcome_of(error)
         self._recorder.end(timeline, outcome, status)
 
-    def operation(
+    def start_operation_task(
         self, operation: str, consistency: int, batch: Timeline, traceparent: str, number: int
     ) -> Timeline:
         """Start the timeline of a batch operation that has its own task, and make its span current."""
-        timeline = self.part(operation, consistency, batch, traceparent, number)
+        timeline = self.start_operation(operation, consistency, batch, traceparent, number)
         if timeline.span is not None:
             attach(context_of(timeline.span))
         return timeline
 
-    def part(
+    def start_operation(
         self, operation: str, consistency: int, batch: Timeline, traceparent: str, number: int
     ) -> Timeline:
         """Start the timeline of a batch operation. With its own `traceparent`, it joins that trace."""
         remote = span_context_of(traceparent) if traceparent else None
         span = None if remote is None else child_of(remote)
         timeline = self._recorder.begin(operation, consistency, span, remote or batch.span)
-        timeline.describe("kvnode.batch.index", number)
+        timeline.set_attribute("kvnode.batch.index", number)
         return timeline
 
-    def end_operation(self, timeline: Timeline, outcome: str = "OK", code: int = 0) -> None:
+    def finish_operation(self, timeline: Timeline, outcome: str = "OK", code: int = 0) -> None:
         """Finish the timeline of a batch operation."""
         self._recorder.end(timeline, outcome, status_name(code))
 
-    def fail(self, timeline: Timeline, error: BaseException) -> None:
+    def fail_operation(self, timeline: Timeline, error: BaseException) -> None:
         """Finish the timeline of a batch operation whose call ended before the operation did."""
         self._recorder.end(timeline, *outcome_of(error))
 
-    def leave(
+    def finish(
         self, timeline: Timeline, error: BaseException | None, headers: Headers
     ) -> tuple[tuple[str, str], ...]:
         """Finish the timeline of a call that has its own task, and return its trailing metadata."""

@@ -30,7 +30,7 @@ class SlowLog:
         self._last_logged: dict[str, tuple[Seconds, int]] = {}
         """For each outcome, the time of its last line and the number of requests suppressed since then."""
 
-    def tell(self, timeline: Timeline, outcome: str, failed: bool) -> None:
+    def log(self, timeline: Timeline, outcome: str, failed: bool) -> None:
         """Log a slow or failed request under its own trace id, unless the rate limit suppresses it."""
         if timeline.operation.startswith(ADMIN_PREFIX):
             return

@@ -18,7 +18,7 @@ from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode,
 from kvapi.v1 import kv_pb2
 from kvnode.observability.stages import WAL_WRITE, Stage, Timeline
 from kvnode.observability.tracing import Tracing, child_of, root
-from kvnode.observability.wal_timings import FollowerAppend, LogWrite, WalTimings
+from kvnode.observability.wal_timings import FollowerAppend, WalTimings, WalWrite
 
 LINKS_MAX = 128
 """The OpenTelemetry SDKs' limit on links per span. Unlinked requests are found by `kvnode.batch.id`."""
@@ -133,7 +133,7 @@ class Spans:
 
     def _stage(self, parent: SpanContext, stage: Stage) -> ReadableSpan:
         attributes: dict[str, Any] = {"kvnode.stage": stage.name}
-        if isinstance(stage.attributes, LogWrite):
+        if isinstance(stage.attributes, WalWrite):
             attributes |= self._batch(stage.attributes)
         elif stage.attributes:
             attributes |= stage.attributes
@@ -157,13 +157,13 @@ class Spans:
 
     # ---- background work -----------------------------------------------------------------------------------
 
-    def log_batch(self, write: LogWrite, requests: Sequence[SpanContext]) -> None:
+    def log_batch(self, write: WalWrite, requests: Sequence[SpanContext]) -> None:
         """Emit the span of a group commit, with links to the traced requests in it."""
         attributes = {"kvnode.stage": WAL_WRITE, "kvnode.batch.requests": len(requests), **self._batch(write)}
         links = [Link(_sampled(request)) for request in requests[:LINKS_MAX]]
-        self.episode("kvnode.log_batch", write.submitted, write.done, attributes, links)
+        self.background("kvnode.log_batch", write.submitted, write.done, attributes, links)
 
-    def _batch(self, write: LogWrite) -> dict[str, Any]:
+    def _batch(self, write: WalWrite) -> dict[str, Any]:
         return {
             "kvnode.batch.id": self._times.batch_id(write),
             "kvnode.batch.records": write.records,
@@ -171,7 +171,7 @@ class Spans:
             "kvnode.log.fsync_us": int(write.fsync_s * 1e6),
         }
 
-    def episode(
+    def background(
         self,
         name: str,
         start: float,

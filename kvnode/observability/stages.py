@@ -18,7 +18,7 @@ from opentelemetry.trace import SpanContext, TraceFlags
 from kvnode.observability.tracing import child_of, context_of, current, traceparent_of
 
 if TYPE_CHECKING:
-    from kvnode.observability.wal_timings import LogWrite, WalTimings
+    from kvnode.observability.wal_timings import WalTimings, WalWrite
     from kvnode.types import Index, Shard
 
 ADMISSION: Final = "admission"
@@ -67,7 +67,7 @@ class Stage(NamedTuple):
     name: str
     start: float
     end: float
-    attributes: Attributes | LogWrite | None
+    attributes: Attributes | WalWrite | None
     """The span attributes or, for `WAL_WRITE`, the batch."""
     span: SpanContext | None
     """The stage's span context, if it has already been propagated to other work."""
@@ -126,7 +126,7 @@ class Timeline:
         self._current = ADMISSION
         self._attributes: Attributes | None = None
         self._span: SpanContext | None = None
-        self._stages: list[tuple[str, float, Attributes | LogWrite | None, SpanContext | None]] = []
+        self._stages: list[tuple[str, float, Attributes | WalWrite | None, SpanContext | None]] = []
         self.hops = 0
         """The number of times that the request was forwarded before it reached this node."""
         self.shard: int | None = None
@@ -226,7 +226,7 @@ class Timeline:
         return traceparent_of(span)
 
     @contextmanager
-    def aside(self, name: str, attributes: Attributes) -> Iterator[None]:
+    def parallel_span(self, name: str, attributes: Attributes) -> Iterator[None]:
         """Record the enclosed work as a parallel span, which is the parent of any calls made inside."""
         parent = current()
         if parent is None or not self.is_recorded:
@@ -245,10 +245,10 @@ class Timeline:
 
     def wait_for_key(self, key: bytes, count: int) -> None:
         """Record that the request waits for a hot key after `count` other requests."""
-        self.describe("kvnode.hot_key", key.decode(errors="replace"))
-        self.describe("kvnode.hot_key.waiting", count)
+        self.set_attribute("kvnode.hot_key", key.decode(errors="replace"))
+        self.set_attribute("kvnode.hot_key.waiting", count)
 
-    def describe(self, name: str, value: Any) -> None:
+    def set_attribute(self, name: str, value: Any) -> None:
         """Set an attribute of the request's span."""
         if self.attributes is None:
             self.attributes = {}
@@ -279,7 +279,7 @@ class _Untimed(Timeline):
     def accepted(self, times: WalTimings, shard: Shard, sequence: int) -> None:
         """Do nothing."""
 
-    def describe(self, name: str, value: Any) -> None:
+    def set_attribute(self, name: str, value: Any) -> None:
         """Do nothing."""
 
     @property

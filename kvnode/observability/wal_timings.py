@@ -15,11 +15,11 @@ from kvcommon.histogram import Histogram
 from kvnode.observability.stages import Clock
 from kvnode.types import Index, NodeName, Shard
 
-MOMENTS_KEPT: Final = 256
+EVENTS_KEPT: Final = 256
 """The events kept per kind and shard. A request looks up its entry within milliseconds of the apply."""
 
 
-class LogWrite:
+class WalWrite:
     """The timings of one WAL batch (a group commit)."""
 
     __slots__ = ("began", "done", "fsync_s", "number", "records", "submitted", "write_s")
@@ -68,14 +68,14 @@ class _Ring:
     __slots__ = ("_count", "_numbers", "_values")
 
     def __init__(self) -> None:
-        self._numbers = [0] * MOMENTS_KEPT
-        self._values: list[object] = [None] * MOMENTS_KEPT
+        self._numbers = [0] * EVENTS_KEPT
+        self._values: list[object] = [None] * EVENTS_KEPT
         self._count = 0
         """The number of values added since the last reset."""
 
     def add(self, number: int, value: object, *, replace: bool = False) -> None:
         """Append a value. If `number` repeats the last key, the old value stays unless `replace` is set."""
-        last = (self._count - 1) % MOMENTS_KEPT
+        last = (self._count - 1) % EVENTS_KEPT
         if number == self._numbers[last]:
             if replace:
                 self._values[last] = value
@@ -83,19 +83,19 @@ class _Ring:
         if number < self._numbers[last]:
             # A new leader's log may be shorter than the old one's, which invalidates the stored values.
             self._count = 0
-        self._numbers[self._count % MOMENTS_KEPT] = number
-        self._values[self._count % MOMENTS_KEPT] = value
+        self._numbers[self._count % EVENTS_KEPT] = number
+        self._values[self._count % EVENTS_KEPT] = value
         self._count += 1
 
     def covering(self, number: int) -> object | None:
         """Return the value of the smallest key at or above `number`, or None if it is evicted or missing."""
         found = None
-        for at in range(self._count - 1, max(self._count - MOMENTS_KEPT, 0) - 1, -1):
-            if self._numbers[at % MOMENTS_KEPT] < number:
+        for at in range(self._count - 1, max(self._count - EVENTS_KEPT, 0) - 1, -1):
+            if self._numbers[at % EVENTS_KEPT] < number:
                 return found
-            found = self._values[at % MOMENTS_KEPT]
+            found = self._values[at % EVENTS_KEPT]
         # Once the ring is full, the covering key may be one that was evicted.
-        return found if self._count < MOMENTS_KEPT else None
+        return found if self._count < EVENTS_KEPT else None
 
 
 class WalTimings:
@@ -121,16 +121,16 @@ class WalTimings:
         self.batch_sizes = Histogram()
         """The records per batch. The other two histograms are in microseconds."""
 
-    def batch_id(self, write: LogWrite) -> str:
+    def batch_id(self, write: WalWrite) -> str:
         """Return a batch id that is unique in the cluster: "node/incarnation/number"."""
         return f"{self.process}/{write.number}"
 
     # ---- events --------------------------------------------------------------------------------------------
 
-    def on_submit(self, records: int, ends: list[tuple[Shard, Index, int]]) -> LogWrite:
+    def on_submit(self, records: int, ends: list[tuple[Shard, Index, int]]) -> WalWrite:
         """Record a submitted batch. `ends` has each shard's last index and last local eventual sequence."""
         self._submitted += 1
-        write = LogWrite(self._submitted, records, self.clock())
+        write = WalWrite(self._submitted, records, self.clock())
         for shard, index, sequence in ends:
             if index:
                 _ring_for(self._writes, shard).add(index, write, replace=True)
@@ -138,7 +138,7 @@ class WalTimings:
                 _ring_for(self._eventual_writes, shard).add(sequence, write, replace=True)
         return write
 
-    def on_written(self, write: LogWrite) -> None:
+    def on_written(self, write: WalWrite) -> None:
         """Record that a batch is durable."""
         write.done = self.clock()
         self.writes += 1
@@ -173,15 +173,15 @@ class WalTimings:
 
     # ---- lookups -------------------------------------------------------------------------------------------
 
-    def write_of(self, shard: Shard, index: Index) -> LogWrite | None:
+    def write_of(self, shard: Shard, index: Index) -> WalWrite | None:
         """Return the WAL batch that contained an entry, if known."""
         found = self._writes[shard].covering(index) if shard in self._writes else None
-        return found if isinstance(found, LogWrite) else None
+        return found if isinstance(found, WalWrite) else None
 
-    def eventual_write_of(self, shard: Shard, sequence: int) -> LogWrite | None:
+    def eventual_write_of(self, shard: Shard, sequence: int) -> WalWrite | None:
         """Return the WAL batch that contained one of this node's eventual writes, if known."""
         found = self._eventual_writes[shard].covering(sequence) if shard in self._eventual_writes else None
-        return found if isinstance(found, LogWrite) else None
+        return found if isinstance(found, WalWrite) else None
 
     def commit_of(self, shard: Shard, index: Index) -> IndexTimestamp | None:
         """Return the commit of an entry, or None if it is uncommitted or no longer known."""

@@ -81,10 +81,10 @@ class AppendPipeline:
         self._wanted = {}
         # Piggyback the commit indexes that would soon need a message of their own.
         for other in self._replicas.values():
-            due = other.raft.commit_news_at
+            due = other.raft.commit_broadcast_at
             if (
                 due is not None
-                and due < now + leader.COMMIT_NEWS_DELAY * 0.7
+                and due < now + leader.COMMIT_BROADCAST_DELAY * 0.7
                 and other.raft.replicates(self.peer)
             ):
                 wanted[other.shard] = None

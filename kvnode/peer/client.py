@@ -134,7 +134,7 @@ class PeerClient:
             ]
             self._rotation = (self._rotation + 1) % max(1, len(replicas))
             for replica in replicas[self._rotation :] + replicas[: self._rotation]:
-                batches = replica.holder.batches_for(self.peer, replica.raft.leader, room, size, now)
+                batches = replica.pending_writes.batches_for(self.peer, replica.raft.leader, room, size, now)
                 room -= sum(len(batch.writes) for batch in batches)
                 size -= sum(batch.ByteSize() for batch in batches)
                 request.batches.extend(batches)
@@ -154,7 +154,9 @@ class PeerClient:
 
     async def _wait_for_eventual(self) -> None:
         now = self._loop.time()
-        deadlines = [r.holder.relay_deadline(now) for r in self._replicas.values() if r.holder.size]
+        deadlines = [
+            r.pending_writes.handoff_deadline(now) for r in self._replicas.values() if r.pending_writes.size
+        ]
         due = min((deadline for deadline in deadlines if deadline is not None), default=None)
         self._has_timer = due is not None
         if due is None:
@@ -178,7 +180,7 @@ class PeerClient:
         for held in response.held:
             if held.shard not in self._replicas:
                 continue
-            holder = self._replicas[held.shard].holder
+            holder = self._replicas[held.shard].pending_writes
             advanced = (
                 holder.on_peer_holds(self.peer, Origin(held.node, held.incarnation), held.held) or advanced
             )

@@ -22,14 +22,14 @@ from kvnode.types import NodeName, Seconds, Shard
 
 logger = structlog.get_logger(__name__)
 
-REFUSAL_LOGGED_EVERY: Final[Seconds] = 1.0
+REJECTION_LOG_INTERVAL: Final[Seconds] = 1.0
 """The minimum interval between log lines about one peer, which usually repeats an invalid message."""
 
 _UINT32_MAX: Final = 2**32 - 1
 _parse_response: Final = replication_pb2.AppendResponse.FromString
 
 
-class Inbound:
+class FastPeerHandler:
     """Handles heartbeats and appends, which make up most peer traffic, without creating a task."""
 
     def __init__(
@@ -55,21 +55,21 @@ class Inbound:
             name: at for name, at in self._rejection_logged_at.items() if name in peers
         }
 
-    def take(self, request: Any, respond: Callable[[Any], None]) -> None:
+    def handle(self, request: Any, respond: Callable[[Any], None]) -> None:
         """Validate and handle a heartbeat or an append, and pass the response to `respond`."""
         self._headers.check(request)
-        self.check_content(request)
+        self.validate(request)
         sender = request.message.from_node
         try:
             if type(request) is failure_detection_pb2.HeartbeatRequest:
-                respond(self._headers.seal(sender, self._heartbeats.on_heartbeat(request)))
+                respond(self._headers.add_header(sender, self._heartbeats.on_heartbeat(request)))
             else:
-                self.take_append(request, lambda answer: respond(self._headers.seal(sender, answer)))
+                self.handle_append(request, lambda answer: respond(self._headers.add_header(sender, answer)))
         except InvariantViolated as violated:
             self._driver.fatal(violated)
             raise
 
-    def check_content(self, request: Any) -> None:
+    def validate(self, request: Any) -> None:
         """Validate a request's body. If it is invalid, log that and raise `InvalidRequest`.
 
         An invalid message means that one of the two nodes is faulty, so the operator needs to know.
@@ -79,7 +79,7 @@ class Inbound:
         except InvalidRequest as error:
             sender = request.message.from_node
             now = self._driver.loop.time()
-            if now - self._rejection_logged_at.get(sender, -REFUSAL_LOGGED_EVERY) >= REFUSAL_LOGGED_EVERY:
+            if now - self._rejection_logged_at.get(sender, -REJECTION_LOG_INTERVAL) >= REJECTION_LOG_INTERVAL:
                 self._rejection_logged_at[sender] = now
                 logger.error(
                     "rejected an invalid message from a peer",
@@ -89,7 +89,7 @@ class Inbound:
                 )
             raise
 
-    def take_append(
+    def handle_append(
         self,
         request: replication_pb2.AppendRequest,
         respond: Callable[[replication_pb2.AppendResponse], None],

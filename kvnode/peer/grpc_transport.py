@@ -20,7 +20,7 @@ import grpc
 
 import kvwire
 from kvapi.v1 import members_pb2, replication_pb2
-from kvcommon.credentials import PLAIN, Credentials
+from kvcommon.credentials import NO_CREDENTIALS, Credentials
 from kvcommon.errors import Unavailable
 from kvcommon.transport import async_channel
 from kvcommon.watch_client import OnEnd, OnResponse, WatchStream
@@ -31,7 +31,7 @@ from kvnode.grpc_status import from_rpc_error
 from kvnode.observability.rpc import ACCESS_EPOCH, HOPS
 from kvnode.observability.tracing import inject
 from kvnode.peer.rpcs import DATA, FORWARDED_RPCS, PEER_RPCS
-from kvnode.peer.transport import Answered, PeerUnreachable
+from kvnode.peer.transport import PeerUnreachable, ResponseCallback
 from kvnode.protocol.placement.cluster_map import node_of
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.types import NodeName, Seconds
@@ -72,7 +72,7 @@ class _Stream:
         self._call = call
         self._loop = loop
         self._on_timeout = on_timeout
-        self._waiting: deque[tuple[Answered, Seconds]] = deque()
+        self._waiting: deque[tuple[ResponseCallback, Seconds]] = deque()
         """The callback and deadline of each outstanding request. All have the same timeout."""
         self._watchdog: asyncio.TimerHandle | None = None
         self.broken = False
@@ -86,7 +86,7 @@ class _Stream:
     def _post(self, request: Any) -> None:
         self._outgoing.put_nowait(request)
 
-    def send(self, request: Any, timeout: Seconds, callback: Answered) -> None:
+    def send(self, request: Any, timeout: Seconds, callback: ResponseCallback) -> None:
         """Send a request. `callback` receives the response or an exception."""
         if self.broken:  # The connection was lost while the stream was being opened.
             callback(PeerUnreachable(f"{self.peer}: the connection was lost", lost=True))
@@ -319,7 +319,7 @@ class GrpcTransport:
         peers: Mapping[NodeName, str],
         carrier: str,
         loop: asyncio.AbstractEventLoop,
-        credentials: Credentials = PLAIN,
+        credentials: Credentials = NO_CREDENTIALS,
     ) -> None:
         self._credentials = credentials
         self.access_epoch = 0
@@ -350,7 +350,7 @@ class GrpcTransport:
             for peer in self._peers.values():
                 peer.reconnect()
 
-    def post(self, to: NodeName, request: Any, timeout: Seconds, callback: Answered) -> None:
+    def post(self, to: NodeName, request: Any, timeout: Seconds, callback: ResponseCallback) -> None:
         """Send a heartbeat or an append on its stream."""
         peer = self._peers.get(to)
         kind = type(request)
@@ -430,7 +430,7 @@ def _resolve_future(future: asyncio.Future[Any], response: Any) -> None:
         future.set_exception(response) if isinstance(response, Exception) else future.set_result(response)
 
 
-def _flag_repeated(callback: Answered) -> Answered:
+def _flag_repeated(callback: ResponseCallback) -> ResponseCallback:
     """Wrap a callback to flag `PeerUnreachable` errors that repeat the last failed connection attempt."""
 
     def repeat(response: Any) -> None:

@@ -17,7 +17,7 @@ from kvnode.errors import NotLeader, StaleShardMap, Unavailable
 from kvnode.invariant import InvariantViolated, invariant
 from kvnode.observability.tracing import context_of, span_context_of
 from kvnode.observability.wal_timings import WalTimings
-from kvnode.peer.fast_handler import Inbound
+from kvnode.peer.fast_handler import FastPeerHandler
 from kvnode.peer.header import PeerHeaders
 from kvnode.peer.heartbeats import Heartbeats
 from kvnode.peer.liveness import Liveness
@@ -57,7 +57,7 @@ class PeerHandler(Subsystem):
         self._heartbeats = heartbeats
         self._liveness = liveness
         self._snapshots = snapshots
-        self.inbound = Inbound(driver, replicas, headers, heartbeats, times, check)
+        self.fast_handler = FastPeerHandler(driver, replicas, headers, heartbeats, times, check)
         self._handlers: dict[type, Callable[[Any], Awaitable[Any]]] = {
             failure_detection_pb2.HeartbeatRequest: self._heartbeat,
             failure_detection_pb2.ProbeRequest: liveness.on_probe,
@@ -72,7 +72,7 @@ class PeerHandler(Subsystem):
 
     def on_cluster_map(self, cluster_map: ClusterMap) -> None:
         """Forget removed members."""
-        self.inbound.set_peers(peers_in(cluster_map, self._headers.me))
+        self.fast_handler.set_peers(peers_in(cluster_map, self._headers.me))
 
     async def handle(self, request: Any) -> Any:
         """Handle a request and return the response.
@@ -82,10 +82,10 @@ class PeerHandler(Subsystem):
             KvnodeError: The request is invalid, or its handler failed.
         """
         if type(request) is members_pb2.IntroduceRequest:
-            self._headers.check_stranger(request)
+            self._headers.check_cluster(request)
         else:
             self._headers.check(request)
-        self.inbound.check_content(request)
+        self.fast_handler.validate(request)
         traceparent = request.message.trace.traceparent
         if traceparent and (span := span_context_of(traceparent)) is not None:
             attach(context_of(span))  # The context ends with the task, so it needs no detach.
@@ -96,7 +96,7 @@ class PeerHandler(Subsystem):
         except InvariantViolated as violated:
             self._driver.fatal(violated)
             raise
-        return self._headers.seal(request.message.from_node, answer)
+        return self._headers.add_header(request.message.from_node, answer)
 
     async def install_snapshot(
         self, requests: AsyncIterator[replication_pb2.InstallSnapshotRequest]
@@ -106,13 +106,13 @@ class PeerHandler(Subsystem):
         sender = ""
         async for request in requests:
             self._headers.check(request)
-            self.inbound.check_content(request)
+            self.fast_handler.validate(request)
             sender = request.message.from_node
-            answer = await self._snapshots.on_part(request)
+            answer = await self._snapshots.on_chunk(request)
             if answer is not None:
                 response = answer
                 break
-        self._headers.seal(sender, response)
+        self._headers.add_header(sender, response)
         return response
 
     def _replica(self, shard: Shard) -> Replica:
@@ -162,7 +162,7 @@ class PeerHandler(Subsystem):
 
     async def _append(self, request: replication_pb2.AppendRequest) -> replication_pb2.AppendResponse:
         future: asyncio.Future[replication_pb2.AppendResponse] = self._driver.loop.create_future()
-        self.inbound.take_append(request, lambda answer: resolve(future, answer))
+        self.fast_handler.handle_append(request, lambda answer: resolve(future, answer))
         return await future
 
     async def _read_index(

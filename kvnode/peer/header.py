@@ -18,7 +18,7 @@ from kvnode.types import Hlc, NodeName
 
 UID_SIZE_MAX: Final = 128
 """The maximum length of a data directory's id, in characters."""
-OTHER_HISTORY: Final = "other_history"
+OTHER_GENERATION: Final = "other_history"
 """The `WrongCluster` metadata key for the receiver's generation, set if only the generation differs."""
 
 TYPES: Final = {message: rpc.type for rpc in PEER_RPCS.values() for message in (rpc.request, rpc.response)}
@@ -40,7 +40,7 @@ class PeerHeaders:
         clock: Callable[[], Hlc],
         observe: Callable[[Hlc], bool],
         incarnations: IncarnationTracker,
-        check_start: Callable[[NodeName, int, str], None],
+        check_incarnation: Callable[[NodeName, int, str], None],
     ) -> None:
         self.me = me
         self.cluster_id = cluster_id
@@ -48,23 +48,23 @@ class PeerHeaders:
         self.incarnation = incarnation
         self.clock = clock
         self.observe = observe
-        self.lives = incarnations
+        self.incarnations = incarnations
         self._next_id = 0
-        self._check_start = check_start
-        """May reject a peer's new incarnation before it is recorded. See `Addresses.check_start`."""
-        self.follow(cluster_map)
+        self._check_start = check_incarnation
+        """May reject a peer's new incarnation before it is recorded. See `Addresses.check_incarnation`."""
+        self.apply_cluster_map(cluster_map)
 
-    def follow(self, cluster_map: ClusterMap) -> None:
+    def apply_cluster_map(self, cluster_map: ClusterMap) -> None:
         """Use the members, cluster version and generation of `cluster_map` from now on."""
         self.map = cluster_map
         self.level = cluster_map.level
-        self.history = cluster_map.history
+        self.generation = cluster_map.history
         self._constant_fields: dict[tuple[NodeName, type], bytes] = {}
         """The serialized header fields that are constant for a receiver and a message class."""
         self.uids = {member.name: member.uid for member in cluster_map.members}
         """The id of each member's data directory. It is empty for a member that has not joined yet."""
 
-    def seal(self, to: NodeName, message: Any) -> Any:
+    def add_header(self, to: NodeName, message: Any) -> Any:
         """Fill in the header of a request or response for node `to`, and return the message."""
         self._next_id += 1
         prefix = self._constant_fields.get((to, type(message)))
@@ -75,12 +75,12 @@ class PeerHeaders:
         out = BytesWriter()
         out.write(prefix)
         protobuf.write_varint(out, 1, self._next_id)
-        protobuf.fixed(out, 5, self.clock())
+        protobuf.write_fixed64(out, 5, self.clock())
         message.message.MergeFromString(out.getvalue())
         return message
 
     def _encode_constant_fields(self, to: NodeName, kind: message_pb2.MessageType) -> bytes:
-        header = message_pb2.Message(from_node=self.me, to_node=to, type=kind, history=self.history)
+        header = message_pb2.Message(from_node=self.me, to_node=to, type=kind, history=self.generation)
         header.cluster_id = self.cluster_id
         header.protocol_version = self.level
         header.from_incarnation = self.incarnation
@@ -88,7 +88,7 @@ class PeerHeaders:
         header.map_epoch = self.map.epoch
         return header.SerializeToString()
 
-    def check_stranger(self, message: Any) -> None:
+    def check_cluster(self, message: Any) -> None:
         """Check that a message belongs to this cluster. The sender does not have to be a member.
 
         Raises:
@@ -112,12 +112,12 @@ class PeerHeaders:
             )
         if not 0 < len(header.from_uid) <= UID_SIZE_MAX:
             raise InvalidRequest("message.from_uid", f"{sender} sent no valid data directory id")
-        if header.history not in (0, self.history):
+        if header.history not in (0, self.generation):
             raise WrongCluster(
                 f"{sender[:64]} belongs to another generation of cluster {self.cluster_id}: one of the two "
                 f"data directories is left over from an earlier cluster. Start {sender[:64]} with its data "
                 "directory from this cluster, or with an empty one",
-                **{OTHER_HISTORY: self.history},
+                **{OTHER_GENERATION: self.generation},
             )
 
     def check(self, message: Any) -> None:
@@ -139,7 +139,7 @@ class PeerHeaders:
             or not known_uid
             or sender == self.me
             or header.to_node != self.me
-            or header.history != self.history
+            or header.history != self.generation
             or header.protocol_version != self.level
             or header.cluster_id != self.cluster_id
         ):
@@ -148,11 +148,11 @@ class PeerHeaders:
         if (
             boot_ids
             and message.address
-            and self.lives.is_new(header.from_uid, header.from_incarnation, boot_ids)
+            and self.incarnations.is_new(header.from_uid, header.from_incarnation, boot_ids)
         ):
             self._check_start(sender, boot_ids[-1], message.address)
         try:
-            self.lives.check(sender, header.from_uid, header.from_incarnation, boot_ids)
+            self.incarnations.check(sender, header.from_uid, header.from_incarnation, boot_ids)
         except Unavailable:
             # If the sender's cluster map lacks this node, no heartbeat will ever introduce its incarnation.
             if type(message) is not members_pb2.IntroduceResponse:
@@ -161,7 +161,7 @@ class PeerHeaders:
 
     def _diagnose_mismatch(self, message: Any, known_uid: str | None) -> None:
         """Raise the error that explains a header mismatch. Another supported cluster version is allowed."""
-        self.check_stranger(message)
+        self.check_cluster(message)
         header = message.message
         sender = header.from_node
         if header.to_node != self.me:

@@ -18,7 +18,7 @@ from typing import Any, Final
 import structlog
 
 from kvapi.v1 import failure_detection_pb2, message_pb2
-from kvnode.errors import NotAMember, OldCopy
+from kvnode.errors import NotAMember, StaleDataDir
 from kvnode.peer.header import PeerHeaders
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.failure_detection import FailureDetector
@@ -34,7 +34,7 @@ logger = structlog.get_logger(__name__)
 HEARTBEAT_TIMEOUT: Final[Seconds] = 1.0
 """The time after which a heartbeat's connection is replaced. It is below the check-quorum timeout."""
 REJECTION_LOG_DELAY: Final[Seconds] = 1.0
-HEARD_WAIT_MAX: Seconds = 0.5
+ANNOUNCE_WAIT_MAX: Seconds = 0.5
 """The longest wait for peers to acknowledge that this node has started or is stopping."""
 STAMP_BITS: Final = 44
 """The number of low bits of a heartbeat's stamp that hold monotonic milliseconds.
@@ -42,7 +42,7 @@ STAMP_BITS: Final = 44
 The high bits hold the incarnation modulo `INCARNATION_MODULUS`. The monotonic clock restarts after a reboot,
 while a peer may still echo a stamp of the previous incarnation.
 """
-LIVES: Final = 1 << 20
+INCARNATION_MODULUS: Final = 1 << 20
 
 
 class Heartbeats:
@@ -160,7 +160,7 @@ class Heartbeats:
                 timer.cancel()
 
     @property
-    def refusing(self) -> Collection[NodeName]:
+    def rejecting_peers(self) -> Collection[NodeName]:
         """The peers whose heartbeats are rejected by either side, as when one has an old cluster map."""
         return self._rejections.keys()
 
@@ -183,7 +183,7 @@ class Heartbeats:
         ):
             self._start_round()
 
-    def say_goodbye(self) -> None:
+    def announce_shutdown(self) -> None:
         """Record that this node is stopping, and send the peers a heartbeat that reports it."""
         self._detector.set_own_state(message_pb2.NODE_STATE_INACTIVE, self._loop.time())
         self._on_liveness_change()
@@ -194,12 +194,12 @@ class Heartbeats:
             self.want_round()
             self.pump()
 
-    def wait_heard(self, until: Seconds) -> Coroutine[Any, Any, None]:
+    def wait_announced(self, until: Seconds) -> Coroutine[Any, Any, None]:
         """Wait briefly until the reachable peers have acknowledged this node's start or shutdown.
 
         Otherwise they would consider the node failed, or would not know yet that it is catching up.
         """
-        return wait_for_event(self._all_announced, min(until, self._loop.time() + HEARD_WAIT_MAX))
+        return wait_for_event(self._all_announced, min(until, self._loop.time() + ANNOUNCE_WAIT_MAX))
 
     def _announce_to(self, peers: Iterable[NodeName]) -> None:
         self._unannounced = dict.fromkeys(peers)
@@ -230,7 +230,7 @@ class Heartbeats:
             timer.cancel()
         now = self._loop.time()
         leads = [
-            replica.lead(peer, now)
+            replica.make_heartbeat(peer, now)
             for replica in self._replicas.values()
             if replica.is_leader and peer in replica.raft.progress
         ]
@@ -309,7 +309,7 @@ class Heartbeats:
         for ack in response.acks[:]:
             replica = self._replicas.get(ack.shard)
             if replica is not None:
-                replica.raft.on_lead_ack(peer, ack, response.round, sent_at, heard_at)
+                replica.raft.on_heartbeat_ack(peer, ack, response.round, sent_at, heard_at)
                 self._driver.wake(ack.shard)
 
     def _on_rejected(self, peer: NodeName, error: Exception) -> None:
@@ -319,7 +319,7 @@ class Heartbeats:
         nodes do not all learn of a new member or incarnation at the same moment.
         """
         self._introduced.pop(peer, None)
-        if isinstance(error, OldCopy) and error.metadata.get("node") == self._headers.me:
+        if isinstance(error, StaleDataDir) and error.metadata.get("node") == self._headers.me:
             raise error
         reason = str(error)
         now = self._loop.time()
@@ -364,16 +364,18 @@ class Heartbeats:
         for lead in request.leads[:]:
             replica = self._replicas.get(lead.shard)
             if replica is not None:
-                accepted = replica.on_lead(sender, lead, heard_after, now)
+                accepted = replica.on_heartbeat(sender, lead, heard_after, now)
                 response.acks.add(shard=lead.shard, term=replica.raft.term, accepted=accepted)
                 self._driver.wake(lead.shard)
         return response
 
     def _stamp(self, now: Seconds) -> int:
-        return self._headers.incarnation % LIVES << STAMP_BITS | int(now * 1000) % (1 << STAMP_BITS)
+        return self._headers.incarnation % INCARNATION_MODULUS << STAMP_BITS | int(now * 1000) % (
+            1 << STAMP_BITS
+        )
 
     def _time_of(self, echo: int) -> Seconds | None:
         """Return the local time of a stamp, or None if it is from another incarnation's clock."""
-        if echo >> STAMP_BITS != self._headers.incarnation % LIVES:
+        if echo >> STAMP_BITS != self._headers.incarnation % INCARNATION_MODULUS:
             return None
         return echo % (1 << STAMP_BITS) / 1000

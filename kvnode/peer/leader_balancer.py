@@ -30,7 +30,7 @@ class LeaderBalancer(Subsystem):
     def every_second(self) -> None:
         """Start the leadership transfers that are due."""
         now = self.driver.time()
-        self.transfer.leave_if_unreachable()
+        self.transfer.transfer_if_unreachable()
         # A node that receives a shard is busy. It would delay clients as a leader, but not as a follower.
         busy = receivers(self.cluster_map())
         for shard, replica in self.driver.replicas.items():
@@ -39,7 +39,9 @@ class LeaderBalancer(Subsystem):
             if self.space.has_room(self.me):
                 preferred = replica.raft.configuration.voters[0]
                 leader.maybe_rebalance(replica.raft, preferred not in busy and self._can_lead(preferred), now)
-            elif self.space.should_hand_over(replica) and self.transfer.others_are_a_majority(replica):
+            elif self.space.should_transfer_leadership(replica) and self.transfer.others_are_a_majority(
+                replica
+            ):
                 self.transfer.offer(replica)
             self.driver.wake(shard)
 

@@ -32,7 +32,7 @@ from kvnode.types import NodeName, Seconds, Shard
 
 logger = structlog.get_logger(__name__)
 
-LEAVE_MAX: Seconds = 2.0
+DRAIN_TIMEOUT: Seconds = 2.0
 CATCH_UP_WAIT_MAX: Seconds = 1.0
 """The part of `DRAIN_TIMEOUT` in which a node waits for peers to catch up. The rest is for transfers."""
 SUCCESSOR_WAIT_MAX: Seconds = 0.5
@@ -94,7 +94,7 @@ class LeadershipTransfer:
         others = [
             peer
             for peer in candidates
-            if peer != self._offered.get(replica.shard) and leader.is_close(raft, peer)
+            if peer != self._offered.get(replica.shard) and leader.is_caught_up(raft, peer)
         ]
         successor = leader.most_advanced_follower(raft, others or candidates)
         if successor is None or not leader.start_transfer(raft, successor, self._loop.time(), within):
@@ -119,7 +119,7 @@ class LeadershipTransfer:
 
     # ---- all shards ----------------------------------------------------------------------------------------
 
-    def leave_if_unreachable(self) -> None:
+    def transfer_if_unreachable(self) -> None:
         """Transfer each shard whose majority cannot call this node, and delay its campaigns.
 
         Call this every second.
@@ -147,28 +147,28 @@ class LeadershipTransfer:
             logger.info("this node no longer avoids leading", address=reachability.address)
         reachability.avoids_leading = bool(shards)
 
-    async def leave(self, on_stopping: Callable[[], None]) -> None:
+    async def drain(self, on_stopping: Callable[[], None]) -> None:
         """Prepare the node to stop, in the order that the module's docstring describes.
 
         `on_stopping` is called at the moment from which the node must report itself as INACTIVE.
         """
         began = self._loop.time()
-        until = began + LEAVE_MAX
+        until = began + DRAIN_TIMEOUT
         await self._wait_for_peers(began + CATCH_UP_WAIT_MAX)
         on_stopping()
         for shard, replica in self._replicas.items():
             replica.raft.on_leaving(self._loop.time())
             self._driver.wake(shard)
-        self._heartbeats.say_goodbye()
+        self._heartbeats.announce_shutdown()
         await self._transfer_all(until)
         # New requests are waiting to learn the leader, and earlier proposals are waiting for their outcome.
         # Only the successors know either, and they cannot reach this node once its server has stopped.
         # Without this wait, those requests would hang for the whole grace period.
         successor_until = min(until, self._loop.time() + SUCCESSOR_WAIT_MAX)
         await self._wait_while(
-            lambda replica: not replica.raft.leader or bool(replica.waiting), successor_until
+            lambda replica: not replica.raft.leader or bool(replica.proposals), successor_until
         )
-        await self._heartbeats.wait_heard(until)
+        await self._heartbeats.wait_announced(until)
         led = [
             shard for shard, replica in self._replicas.items() if replica.is_leader and replica.raft.progress
         ]
@@ -218,7 +218,7 @@ class LeadershipTransfer:
         while self._loop.time() < until and (
             waited_for := [r for r in self._replicas.values() if predicate(r)]
         ):
-            shards = [replica.waits for replica in waited_for]
+            shards = [replica.waiters for replica in waited_for]
             await wait_for_change(
                 self._loop.create_future(), until, shards, ShardWaiters.for_leader, ShardWaiters.for_change
             )

@@ -56,7 +56,7 @@ class Liveness(Subsystem):
         self._transport = transport
         self.detector = detector
         self.gossip = gossip
-        self.history = event_log
+        self.event_log = event_log
         self._probe_timeout = probe_timeout
         self._tasks = BackgroundTasks(driver.loop)
         self._on_leadership = on_leadership
@@ -76,7 +76,7 @@ class Liveness(Subsystem):
     def tick(self) -> None:
         """Advance the failure detector and gossip. Lost connections and probe results also call this."""
         now = self._driver.loop.time()
-        self.history.step(now)
+        self.event_log.step(now)
         actions = self.detector.step(now)
         for helper, target in actions.probe:
             self._tasks.start(self._probe(helper, target), f"probe {target} through {helper}")
@@ -92,7 +92,7 @@ class Liveness(Subsystem):
         for shard, replica in self._replicas.items():
             if leaderships := replica.raft.out_leaderships:
                 for leadership in leaderships:
-                    self.history.on_leadership(shard, leadership)
+                    self.event_log.on_leadership(shard, leadership)
                     if leadership.leader == self._headers.me:
                         self._on_leadership(shard, leadership)
                 leaderships.clear()
@@ -129,7 +129,7 @@ class Liveness(Subsystem):
         return [name for name in self._headers.uids if self.detector.state(name) == FAILED]
 
     def _record(self, transition: Transition) -> None:
-        self.history.on_transition(transition)
+        self.event_log.on_transition(transition)
         logger.info(
             "node state changed",
             peer=transition.node,

@@ -27,55 +27,55 @@ class PeerOutbox:
         self._make_client = make_client
         self._heartbeats = heartbeats
         self._snapshots = snapshots
-        self._links = {name: make_client(name) for name in peers}
+        self._clients = {name: make_client(name) for name in peers}
         self._stopping = BackgroundTasks(loop)
         self._started = False
 
     def set_peers(self, peers: Collection[NodeName]) -> None:
         """Create clients for new members, and stop those of removed members."""
-        for name in [name for name in self._links if name not in peers]:
-            self._stopping.start(self._links.pop(name).stop(), f"stop the client for {name}")
+        for name in [name for name in self._clients if name not in peers]:
+            self._stopping.start(self._clients.pop(name).stop(), f"stop the client for {name}")
         for name in peers:
-            if name not in self._links:
+            if name not in self._clients:
                 client = self._make_client(name)
-                self._links[name] = client
+                self._clients[name] = client
                 if self._started:
                     client.start()
 
     def start(self) -> None:
         """Start all clients."""
         self._started = True
-        for client in self._links.values():
+        for client in self._clients.values():
             client.start()
 
     def stop(self) -> asyncio.Future[Any]:
         """Stop all clients, and return a future that completes when they have stopped."""
-        return asyncio.gather(*[client.stop() for client in self._links.values()], self._stopping.finish())
+        return asyncio.gather(*[client.stop() for client in self._clients.values()], self._stopping.finish())
 
     def send(self, shard: Shard, to: NodeName, message: object) -> None:
         """Send a `RequestVoteRequest` or a `TimeoutNowRequest`."""
-        if to in self._links:
-            self._links[to].send(shard, message)
+        if to in self._clients:
+            self._clients[to].send(shard, message)
 
     def want_append(self, shard: Shard, to: NodeName) -> None:
         """Note that the shard has an append for the peer. The next `pump` sends it."""
-        if to in self._links:
-            self._links[to].appends.want(shard)
+        if to in self._clients:
+            self._clients[to].appends.want(shard)
 
     def pump(self) -> None:
         """Send the heartbeat round and the appends that have been requested."""
         self._heartbeats.pump()
-        for client in self._links.values():
+        for client in self._clients.values():
             client.appends.pump()
 
     def want_snapshot(self, shard: Shard, to: NodeName) -> None:
         """Start to send the peer a snapshot of the shard."""
-        if to in self._links:
-            self._links[to].want_snapshot(shard, self._snapshots.send)
+        if to in self._clients:
+            self._clients[to].want_snapshot(shard, self._snapshots.send)
 
     def want_eventual(self, at_once: bool) -> None:
         """Schedule the replication of eventual writes to all peers."""
-        for client in self._links.values():
+        for client in self._clients.values():
             client.want_eventual(at_once)
 
     def want_round(self) -> None:

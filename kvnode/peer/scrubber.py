@@ -79,26 +79,30 @@ class Scrubber(Subsystem):
         await self._tasks.stop()
 
     @property
-    def damaged(self) -> list[Shard]:
+    def corrupt_shards(self) -> list[Shard]:
         """The corrupt shards that have a replica on this node."""
-        return [shard for shard in sorted(self._store.damaged) if shard in self._replicas]
+        return [shard for shard in sorted(self._store.corrupt_shards) if shard in self._replicas]
 
     def tick(self) -> None:
         """Start the scrub and the repairs that are due. Raise `Corrupt` if a shard can never continue."""
         if self._loop.time() >= self._scrub_at and self._bytes_per_s:
             self._scrub_at = float("inf")
             self._tasks.start(self._scrub(), "scrub")
-        for shard, why in list(self._store.damaged.items()):
+        for shard, why in list(self._store.corrupt_shards.items()):
             replica = self._replicas.get(shard)
             if replica is None:
                 logger.error(
                     "a stored row that belongs to no shard is corrupt: check the disk and replace this node",
                     why=why,
                 )
-                self._store.damaged.pop(shard, None)
-            elif replica.machine.torn_by is not None and _is_sole_voter(replica):
+                self._store.corrupt_shards.pop(shard, None)
+            elif replica.machine.corruption is not None and _is_sole_voter(replica):
                 raise Corrupt(f"shard {shard}: {why}, and {NO_REPLICA_ADVICE}")
-            elif replica.machine.torn_by is not None and replica.takes_proposals and shard in self._repairing:
+            elif (
+                replica.machine.corruption is not None
+                and replica.takes_proposals
+                and shard in self._repairing
+            ):
                 self._transfer.offer(replica)
             elif shard not in self._repairing:
                 advice = NO_REPLICA_ADVICE if _is_sole_voter(replica) else "repairing it from another replica"
@@ -124,7 +128,7 @@ class Scrubber(Subsystem):
                 self._transfer.offer(replica)
             elif replica.raft.leader:
                 await self._fetch(replica)
-            if shard not in self._store.damaged:
+            if shard not in self._store.corrupt_shards:
                 self.repaired += 1
                 logger.info("repaired from another replica", shard=shard)
                 break
@@ -143,7 +147,7 @@ class Scrubber(Subsystem):
         request = replication_pb2.RepairRequest(shard=replica.shard)
         call = self._loop.create_task(self._transport.call(leader, request, REPAIR_TIMEOUT))
         replica.awaits_repair = True
-        replica.on_damaged()
+        replica.on_corrupt()
         try:
             while not call.done() and replica.raft.leader == leader:
                 await asyncio.wait((call,), timeout=PAUSE_MIN)
@@ -165,7 +169,7 @@ class Scrubber(Subsystem):
             replica is None
             or not replica.is_leader
             or to not in replica.raft.progress
-            or shard in self._store.damaged
+            or shard in self._store.corrupt_shards
         ):
             raise NotLeader(
                 f"shard {shard}: {self._me} cannot repair {to}: it is not its leader, or is corrupt too",

@@ -22,7 +22,7 @@ import structlog
 
 from kvapi.v1 import replication_pb2
 from kvnode import limits
-from kvnode.errors import Corrupt, DamagedRow, KvnodeError
+from kvnode.errors import Corrupt, CorruptRow, KvnodeError
 from kvnode.observability.background_spans import BackgroundTracer
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.raft import leader
@@ -190,7 +190,7 @@ class Snapshots:
         async def counted() -> AsyncIterator[replication_pb2.InstallSnapshotRequest]:
             nonlocal progress_at, timeout
             # The stream then ends before its last chunk, so the peer installs nothing.
-            with suppress(DamagedRow):
+            with suppress(CorruptRow):
                 async for request in self._pacer.on_loop(requests, is_urgent=is_urgent):
                     progress_at = now()
                     timeout = INSTALL_TIMEOUT if request.done else STALLED_AFTER
@@ -227,7 +227,7 @@ class Snapshots:
         last.done = True
         yield last
 
-    async def on_part(
+    async def on_chunk(
         self, request: replication_pb2.InstallSnapshotRequest
     ) -> replication_pb2.InstallSnapshotResponse | None:
         """Receive a chunk. Return a response if the transfer is over, or None if more chunks are needed."""
@@ -299,7 +299,9 @@ class Snapshots:
         return staged[1] if staged else None
 
     def _needs(self, replica: Replica, index: Index) -> bool:
-        return index > replica.applied or (index == replica.applied and replica.shard in self._store.damaged)
+        return index > replica.applied or (
+            index == replica.applied and replica.shard in self._store.corrupt_shards
+        )
 
     def _start_install(
         self, replica: Replica, staging: Staging, request: replication_pb2.InstallSnapshotRequest

@@ -42,14 +42,14 @@ class PeerUnreachable(Exception):
         self.repeated = False
 
 
-Answered = Callable[[Any], None]
+ResponseCallback = Callable[[Any], None]
 """A callback that receives a response, a `PeerUnreachable` or a `KvnodeError`."""
 
 
 class Transport(Protocol):
     """Sends requests to peers, which are addressed by name."""
 
-    def post(self, to: NodeName, request: Any, timeout: Seconds, callback: Answered) -> None:
+    def post(self, to: NodeName, request: Any, timeout: Seconds, callback: ResponseCallback) -> None:
         """Send a heartbeat or an append without waiting. `callback` may run before this method returns."""
         ...
 
@@ -93,13 +93,13 @@ class PostsByCall:
     def set_peers(self, addresses: Mapping[NodeName, str]) -> None:
         """Do nothing, because these transports need no addresses."""
 
-    def post(self, to: NodeName, request: Any, timeout: Seconds, callback: Answered) -> None:
+    def post(self, to: NodeName, request: Any, timeout: Seconds, callback: ResponseCallback) -> None:
         """Run `call` in a new task, and pass its result or exception to `callback`."""
         task = asyncio.get_running_loop().create_task(self._post(to, request, timeout, callback))
         self._posted[task] = None
         task.add_done_callback(self._posted.pop)
 
-    async def _post(self, to: NodeName, request: Any, timeout: Seconds, callback: Answered) -> None:
+    async def _post(self, to: NodeName, request: Any, timeout: Seconds, callback: ResponseCallback) -> None:
         try:
             outcome = await self.call(to, request, timeout)
         except Exception as error:
@@ -127,17 +127,20 @@ class CheckedTransport:
         self._check_response = check_response
         self._fetch_map = fetch_map
         """Fetches and adopts a peer's cluster map of at least the given epoch."""
-        self.guessed: Collection[NodeName] = ()
+        self.unconfirmed_peers: Collection[NodeName] = ()
         """The peers that are being tried at an address from the configuration file.
 
         Client requests have no header, so they must not be sent there: the address may now belong to another
         cluster.
         """
 
-    def post(self, to: NodeName, request: Any, timeout: Seconds, callback: Answered) -> None:
+    def post(self, to: NodeName, request: Any, timeout: Seconds, callback: ResponseCallback) -> None:
         """Post a request with its header. `callback` receives an error if the response is invalid."""
         self._transport.post(
-            to, self._headers.seal(to, request), timeout, lambda outcome: callback(self._checked(outcome))
+            to,
+            self._headers.add_header(to, request),
+            timeout,
+            lambda outcome: callback(self._checked(outcome)),
         )
 
     def _checked(self, outcome: Any) -> Any:
@@ -153,7 +156,7 @@ class CheckedTransport:
     async def call(self, to: NodeName, request: Any, timeout: Seconds) -> Any:
         """Send a request with its header, and return the checked response."""
         until = asyncio.get_running_loop().time() + timeout
-        response = await self._transport.call(to, self._headers.seal(to, request), timeout)
+        response = await self._transport.call(to, self._headers.add_header(to, request), timeout)
         self._headers.check(response)
         self._check_response(response)
         if type(response) in READ_RESPONSES and response.message.map_epoch > self._headers.map.epoch:
@@ -169,20 +172,20 @@ class CheckedTransport:
         self, to: NodeName, requests: AsyncIterable[replication_pb2.InstallSnapshotRequest], timeout: Seconds
     ) -> replication_pb2.InstallSnapshotResponse:
         """Stream a snapshot with a header on each chunk, and check the response's header."""
-        with_headers = (self._headers.seal(to, request) async for request in requests)
+        with_headers = (self._headers.add_header(to, request) async for request in requests)
         response = await self._transport.install_snapshot(to, with_headers, timeout)
         self._headers.check(response)
         return response
 
     async def forward(self, to: NodeName, request: Any, timeout: Seconds, hops: int) -> Any:
         """Forward a client's request, unless the peer's address is unconfirmed."""
-        if to in self.guessed:
+        if to in self.unconfirmed_peers:
             raise PeerUnreachable(f"{to} is unreachable at its address in the cluster map", refused=True)
         return await self._transport.forward(to, request, timeout, hops)
 
     def watch(self, to: NodeName, on_response: OnResponse, on_end: OnEnd) -> WatchStream:
         """Open a watch stream, unless the peer's address is unconfirmed."""
-        if to in self.guessed:
+        if to in self.unconfirmed_peers:
             raise Unavailable(f"{to} is unreachable at its address in the cluster map")
         return self._transport.watch(to, on_response, on_end)
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import structlog
 
 from kvcommon.credential_expiry import Urgency
-from kvcommon.credentials import PLAIN, Credentials
+from kvcommon.credentials import NO_CREDENTIALS, Credentials
 from kvcommon.errors import InvalidArgument
 from kvnode.config.settings import Config, ConfigError
 from kvnode.security.authenticator import Authenticator
@@ -42,7 +42,11 @@ class CertificateReloader:
     def for_peers(self) -> Credentials:
         """The credentials with which this node calls its peers."""
         tls = self._authenticator.tls
-        return PLAIN if tls is None or self._authenticator.settings.tls_mode == "allow" else tls.for_peers
+        return (
+            NO_CREDENTIALS
+            if tls is None or self._authenticator.settings.tls_mode == "allow"
+            else tls.for_peers
+        )
 
     def configure(self, config: Config) -> None:
         """Apply the `security` settings and load the files that they name. Raises `ConfigError`."""
@@ -50,7 +54,7 @@ class CertificateReloader:
 
     def _install(self, config: Config, tls: Tls | None) -> None:
         previous = self._authenticator.tls
-        if previous and tls and (reason := previous.why_foreign(tls.path[0])):
+        if previous and tls and (reason := previous.rejection_reason(tls.path[0])):
             advice = "give all nodes and clients the new CA or trust domain first (docs/security.md)"
             logger.warning(
                 "peers that still use the previous CA or trust domain will reject the new certificate",
@@ -61,7 +65,7 @@ class CertificateReloader:
         self._authenticator.configure(config.security, tls)
         self._on_change()
 
-    async def follow_files(self) -> None:
+    async def watch_files(self) -> None:
         """Poll the certificate files and reload them when they change, until cancelled.
 
         An error is logged only if it occurs twice in a row, because files are replaced one at a time.

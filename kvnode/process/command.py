@@ -48,10 +48,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
             return salvage(options.directories, options.yes)
         if options.command == "doctor":
-            from kvnode.doctor.command import examine
+            from kvnode.doctor.command import run_doctor
 
             load = partial(Config.load, options.config, flags, os.environ, options.preset)
-            return examine(load, options.config or "", options.user, options.output)
+            return run_doctor(load, options.config or "", options.user, options.output)
         environ = dict(os.environ)
         if getattr(options, "without_credentials", False):
             environ.pop(CREDENTIALS_DIRECTORY, None)
@@ -65,9 +65,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
             print(f"{priority('error') if is_journal(sys.stderr) else ''}kvnode: {problem}", file=sys.stderr)
         return UNUSABLE_CONFIG if given[:1] == ["run"] else 1
     if options.command == "force-new-cluster":
-        from kvnode.process.recover import recover
+        from kvnode.process.recover import run_force_new_cluster
 
-        return recover(config, options.yes, options.trust_users)
+        return run_force_new_cluster(config, options.yes, options.trust_users)
     if options.command == "restore":
         from kvctl.cli.interrupts import interruptible
         from kvnode.doctor.peers import running_peers

@@ -34,7 +34,7 @@ from kvnode.config.settings import Config, ConfigError
 from kvnode.environment import Environment
 from kvnode.errors import KvnodeError, UnusableDirectory
 from kvnode.faults.injector import Injector
-from kvnode.membership.bootstrap import Bootstrapper, NoCluster, found_alone, unconfigured_peers
+from kvnode.membership.bootstrap import Bootstrapper, NoCluster, single_node_map, unconfigured_peers
 from kvnode.metrics import collectors
 from kvnode.metrics.registry import Metrics
 from kvnode.metrics.server import MetricsServer
@@ -51,7 +51,7 @@ from kvnode.process.exit_codes import OK, UNUSABLE_CONFIG, exit_code
 from kvnode.process.gc_timer import collect_periodically
 from kvnode.process.sd_notify import SystemdNotifier
 from kvnode.process.status_line import status_line
-from kvnode.process.watchdog import Supervision, replaying
+from kvnode.process.watchdog import Watchdog, report_replay_progress
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_with, peers_in
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import ThreadWorker
@@ -59,7 +59,7 @@ from kvnode.security.audit import Audit
 from kvnode.security.authenticator import Authenticator
 from kvnode.server import Server, build_metrics
 from kvnode.startup_errors import cannot_start
-from kvnode.storage.directory import STORE_NAME, take
+from kvnode.storage.directory import STORE_NAME, lock_data_dir
 from kvnode.storage.disk import DiskFailed, OutOfSpace, RealDisk
 from kvnode.storage.store import LmdbStore
 from kvnode.types import Seconds
@@ -177,7 +177,7 @@ class Process:
         gc.freeze()
         self._certificates = CertificateReloader(config, self._authenticator, self._on_certificates)
         env = self._open_environment()
-        self._tasks.start(self._certificates.follow_files(), "certificates")
+        self._tasks.start(self._certificates.watch_files(), "certificates")
         injector = self._make_injector(env) if config.faults.enabled else None
         node = await self._make_node(injector.env if injector else env)
         self._node: Node = node
@@ -208,7 +208,7 @@ class Process:
         self._tasks.start(self._fetch_access_rules(), "rules")
         # A rolling restart may stop the next node as soon as this one is ready, so the peers must already
         # know that this node is catching up.
-        await node.peers.heartbeats.wait_heard(loop.time() + FIRST_HEARTBEAT_TIMEOUT)
+        await node.peers.heartbeats.wait_announced(loop.time() + FIRST_HEARTBEAT_TIMEOUT)
         self._server.set_health({"": True, KV_SERVICE: True, LEADER_SERVICE: False})
         loop.add_signal_handler(signal.SIGHUP, self._on_hangup)
         gc.set_threshold(ALLOCATIONS_PER_COLLECTION)
@@ -222,7 +222,7 @@ class Process:
             pid=os.getpid(),
         )
         self._health = loop.create_task(self._report_leadership(), name="health")
-        self._watchdog = Supervision(
+        self._watchdog = Watchdog(
             self._notifier, loop, self._status, lambda: node.lifecycle.ticks, env.log_worker
         )
         self._watchdog.start()
@@ -250,11 +250,11 @@ class Process:
         """Bootstrap a new cluster or wait to join an existing one. Return the cluster map."""
         config = self._config
         if len(config.cluster.members) == 1:
-            return found_alone(config, uid, _new_generation())
+            return single_node_map(config, uid, _new_generation())
         bootstrapper = Bootstrapper(
             config, uid, env.transport, self._loop, _new_generation, self._report_waiting
         )
-        server = BootstrapServer(self._new_listener(), bootstrapper.handle, lambda: bootstrapper.waits_for)
+        server = BootstrapServer(self._new_listener(), bootstrapper.handle, lambda: bootstrapper.wait_reason)
         await server.port.start()
         try:
             return await bootstrapper.run()
@@ -276,16 +276,16 @@ class Process:
     async def _fetch_access_rules(self) -> None:
         if self._authenticator.tls is not None or self._authenticator.rules.epoch:
             await self._node.membership.controller.exchange()
-        self._authenticator.is_informed = True
+        self._authenticator.has_current_rules = True
 
     def _on_map(self, cluster_map: ClusterMap) -> None:
-        self._authenticator.follow(cluster_map)
+        self._authenticator.apply_cluster_map(cluster_map)
         self._transport.access_epoch = cluster_map.access.epoch
 
     def _on_certificates(self) -> None:
         self._transport.use(self._certificates.for_peers)
         if self._listener is not None:
-            self._listener.renew()
+            self._listener.reload_tls()
 
     def _on_removed(self) -> None:
         logger.warning(
@@ -304,7 +304,7 @@ class Process:
         peers = {
             name: address for name, address in config.cluster.members.items() if name != config.node.name
         }
-        take(directory)  # The lock is held until the process exits.
+        lock_data_dir(directory)  # The lock is held until the process exits.
         self._tracing = tracing = Tracing(config.tracing, config.node.name, config.node.advertise)
         self._disk = RealDisk(directory, config.storage.quota_bytes, config.storage.ballast_size_bytes)
         self._transport = GrpcTransport(peers, config.node.transport, loop, self._certificates.for_peers)
@@ -321,7 +321,7 @@ class Process:
             on_fatal=self._on_fatal,
             on_removed=self._on_removed,
             telemetry=Telemetry(tracing, time.perf_counter, loop.call_later, _wall_ms),
-            watch_replay=partial(replaying, notifier=self._notifier),
+            watch_replay=partial(report_replay_progress, notifier=self._notifier),
             monotonic=time.monotonic,
         )
 

@@ -15,14 +15,14 @@ from kvapi.v1.access_pb2 import AccessRules
 from kvnode.config.settings import Config
 from kvnode.errors import KvnodeError, UnusableDirectory
 from kvnode.membership.generation import inherited_rules
-from kvnode.membership.unsafe_recovery import Survivor, examine, force_new_cluster
+from kvnode.membership.unsafe_recovery import Survivor, force_new_cluster, read_survivor
 from kvnode.process.exit_codes import FAILED, OK, UNUSABLE_DATA, USAGE, exit_code
-from kvnode.storage.directory import STORE_NAME, take
+from kvnode.storage.directory import STORE_NAME, lock_data_dir
 from kvnode.storage.disk import DiskFailed, OutOfSpace, RealDisk
 from kvnode.storage.store import LmdbStore
 from kvnode.storage.wal import Wal
 
-LOST_LOCKS = (
+LOST_LOCKS_ADVICE = (
     "Locks and leases acquired in the lost period are unknown here, but their holders may rely on them "
     "until their TTL expires. To rule out a second holder, stop the old nodes and wait for the longest TTL "
     "in use before you start this node."
@@ -43,18 +43,18 @@ def access_advice(rules: AccessRules) -> str:
     )
 
 
-def recover(config: Config, confirmed: str, trust_users: bool) -> int:
+def run_force_new_cluster(config: Config, confirmed: str, trust_users: bool) -> int:
     """Run the command and return its exit code. `confirmed` is the cluster id passed to --yes."""
     directory = Path(config.node.data_dir)
     if not directory.exists():
         print(f"kvnode: the data directory {directory} does not exist", file=sys.stderr)
         return UNUSABLE_DATA
     try:
-        take(directory)
+        lock_data_dir(directory)
         disk = RealDisk(directory, config.storage.quota_bytes, 0)
         store = LmdbStore(directory / STORE_NAME, config.storage.store_size_bytes_max)
         wal = Wal(disk, config.storage.segment_size_bytes)
-        survivor = examine(wal, store, str(directory))
+        survivor = read_survivor(wal, store, str(directory))
         print(_describe_losses(survivor, trust_users))
         if survivor.missing:
             return FAILED
@@ -98,7 +98,7 @@ def _describe_losses(survivor: Survivor, trust_users: bool) -> str:
         "  as are earlier ones that it had not received yet. Unacknowledged writes may appear.",
         f"- Eventual writes that were stored only on {others} are lost.",
         f"- {others} will no longer be members. Never start them with their old data directories again.",
-        f"- {LOST_LOCKS}",
+        f"- {LOST_LOCKS_ADVICE}",
     ]
     if survivor.cluster_map.access.epoch:
         lines.append(f"- {access_advice(inherited_rules(survivor.cluster_map.access, trust_users))}")

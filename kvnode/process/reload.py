@@ -28,7 +28,7 @@ class Running(NamedTuple):
 
 def _apply_tracing(running: Running, config: Config) -> None:
     running.node.env.telemetry.tracing.settings = config.tracing
-    running.node.env.telemetry.recorder.keep(config.tracing)
+    running.node.env.telemetry.recorder.configure(config.tracing)
 
 
 def _apply_quota(running: Running, config: Config) -> None:

@@ -14,7 +14,7 @@ from contextlib import ExitStack, closing, nullcontext
 from pathlib import Path
 
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
-from kvcommon.backup_format import BackupFile, InvalidBackup, encoded
+from kvcommon.backup_format import BackupFile, InvalidBackup, encode_backup
 from kvnode.backup import restore as restoring
 from kvnode.backup.salvage import Salvage, SurvivingDataDir
 from kvnode.config.fields import MIB
@@ -22,12 +22,12 @@ from kvnode.config.settings import Config, ConfigError
 from kvnode.errors import Corrupt, KvnodeError, UnusableDirectory
 from kvnode.membership import generation
 from kvnode.process.exit_codes import OK, UNUSABLE_CONFIG, UNUSABLE_DATA, USAGE, exit_code
-from kvnode.process.recover import LOST_LOCKS, access_advice
+from kvnode.process.recover import LOST_LOCKS_ADVICE, access_advice
 from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.runtime.wal_replay import MAP_RECORD, replay
 from kvnode.storage import data_format
-from kvnode.storage.directory import STORE_NAME, own_files, take
-from kvnode.storage.disk import DiskFailed, OutOfSpace, ReadOnlyDisk, RealDisk, claim
+from kvnode.storage.directory import STORE_NAME, lock_data_dir, own_files
+from kvnode.storage.disk import DiskFailed, OutOfSpace, ReadOnlyDisk, RealDisk, lock_directory
 from kvnode.storage.records import NodeRecord, Record
 from kvnode.storage.store import LmdbStore
 from kvnode.storage.wal import Wal
@@ -122,7 +122,7 @@ def _next_steps(config: Config, header: BackupHeader, cluster_map: ClusterMap, n
     )
     if cluster_map.restoring:
         yield "The cluster accepts writes once all replicas are in place; kvctl node list shows the progress."
-    yield LOST_LOCKS
+    yield LOST_LOCKS_ADVICE
     if barred := ", ".join(restoring.barred_nodes(config, header)):
         yield (
             f"These nodes had been removed from the cluster and cannot join by themselves: {barred}. To add "
@@ -140,7 +140,7 @@ def _next_steps(config: Config, header: BackupHeader, cluster_map: ClusterMap, n
 def _restore(config: Config, backup: BackupFile, cluster_map: ClusterMap, now_ms: int) -> None:
     directory = Path(config.node.data_dir)
     with ExitStack() as stack:
-        stack.callback(os.close, take(directory))
+        stack.callback(os.close, lock_data_dir(directory))
         if _has_data(directory):
             raise UnusableDirectory(
                 f"{directory} is not empty: move it aside instead of deleting it, since its data may still "
@@ -172,7 +172,7 @@ def salvage(directories: Sequence[str], confirmed: str) -> int:
                     "FILE",
                     USAGE,
                 )
-            sys.stdout.buffer.writelines(encoded(found.header, _with_progress(found.chunks())))
+            sys.stdout.buffer.writelines(encode_backup(found.header, _with_progress(found.chunks())))
             sys.stdout.buffer.flush()
     except _EXPECTED_ERRORS as error:
         return _fail(str(error), exit_code(error))
@@ -184,7 +184,7 @@ def salvage(directories: Sequence[str], confirmed: str) -> int:
 
 
 def _open_data_dir(path: str, stack: ExitStack) -> SurvivingDataDir:
-    stack.callback(os.close, claim(path))
+    stack.callback(os.close, lock_directory(path))
     disk = ReadOnlyDisk(path)
     stack.callback(disk.close_all)
     data_format.check(data_format.version_of(disk, path), path)

@@ -32,7 +32,7 @@ class SystemdNotifier:
         self._status = ""
 
     @property
-    def listens(self) -> bool:
+    def is_enabled(self) -> bool:
         """True if there is a service manager to notify."""
         return self._socket is not None
 
@@ -48,7 +48,7 @@ class SystemdNotifier:
         """Report that the shutdown has begun."""
         self._send("STOPPING=1")
 
-    def alive(self) -> None:
+    def ping_watchdog(self) -> None:
         """Ping the watchdog."""
         self._send("WATCHDOG=1")
 

@@ -19,7 +19,7 @@ from kvnode.types import Seconds
 STATUS_INTERVAL: Seconds = 1.0
 PINGS_PER_TIMEOUT = 4
 """The pings per watchdog timeout. With 4, the WAL thread may be busy for 3/4 of the timeout."""
-SIGN_INTERVAL_MIN: Seconds = 0.1
+PING_INTERVAL_MIN: Seconds = 0.1
 """The minimum interval between pings, which must leave the node time to tick."""
 REPLAY_REPORT_INTERVAL: Seconds = 1.0
 REPLAY_STEP_MAX: Seconds = 30.0
@@ -30,7 +30,7 @@ _RECORDS_PER_CLOCK_CHECK = 64
 R = TypeVar("R")
 
 
-def replaying(
+def report_replay_progress(
     records: Iterable[R], notifier: SystemdNotifier, clock: Callable[[], Seconds] = time.monotonic
 ) -> Iterator[R]:
     """Yield the WAL records, reporting progress and extending systemd's start timeout along the way."""
@@ -49,7 +49,7 @@ def replaying(
         yield record
 
 
-class Supervision:
+class Watchdog:
     """Sends status updates and watchdog pings to systemd while the node is serving.
 
     `status` returns the status line, and `ticks` returns the number of times that the node has ticked.
@@ -74,7 +74,7 @@ class Supervision:
         """Report readiness, and start the periodic status updates and pings."""
         self._notifier.status(self._status())
         self._notifier.ready()
-        if self._notifier.listens:
+        if self._notifier.is_enabled:
             self._tasks.append(self._loop.create_task(self._report_status(), name="service status"))
         if self._notifier.watchdog_timeout:
             self._tasks.append(self._loop.create_task(self._send_pings(), name="watchdog"))
@@ -92,13 +92,13 @@ class Supervision:
             self._notifier.status(self._status())
 
     async def _send_pings(self) -> None:
-        interval = max(self._notifier.watchdog_timeout / PINGS_PER_TIMEOUT, SIGN_INTERVAL_MIN)
+        interval = max(self._notifier.watchdog_timeout / PINGS_PER_TIMEOUT, PING_INTERVAL_MIN)
         while True:
             ticks = self._ticks()
             await asyncio.sleep(interval)
             await self._log_worker.submit(_no_op)
             if self._ticks() != ticks:
-                self._notifier.alive()
+                self._notifier.ping_watchdog()
 
 
 def _no_op() -> None:

@@ -28,7 +28,7 @@ class Reply:
         self.result = result
 
 
-class DurableMark(Value):
+class DurablePosition(Value):
     """Describes the writes of a `Ready`. The driver passes it to `on_durable` once they are on disk."""
 
     __slots__ = ("eventual", "hard_term", "index", "term")
@@ -57,7 +57,7 @@ class Ready:
         self.hard_state: HardState | None = None
         self.entries: tuple[Entry, ...] = ()
         self.eventual: tuple[bytes, ...] = ()
-        self.durable: DurableMark | None = None
+        self.durable: DurablePosition | None = None
         """None if there is nothing to write."""
         self.send: tuple[Send, ...] = ()
         self.answers: tuple[Answer, ...] = ()

@@ -51,7 +51,7 @@ SESSION_POLLED_AFTER: Seconds = 0.5
 """A session read that has waited this long starts to poll. Waking many reads on every write would be slow."""
 SESSION_POLL_INTERVAL_MAX: Seconds = 0.5
 """The longest interval between two polls of a session read."""
-SCAN_ROWS_PER_TURN = 2_000
+SCAN_ROWS_PER_ITERATION = 2_000
 """The number of rows that a range count scans before it yields to the event loop."""
 
 
@@ -78,12 +78,12 @@ class LocalReplicas(Subsystem):
         self.map = shard_map
         self._times = driver.times
         self._loop = driver.loop
-        self.intake = proposer
+        self.proposer = proposer
         self.responses = Responses(me, shard_map, clock, driver.time)
         self.locks = LockWaitQueue(driver.loop, clock, proposer.check_serving, push)
-        self.turns = ContentionQueue(driver.loop, proposer.check_serving)
+        self.contention = ContentionQueue(driver.loop, proposer.check_serving)
         self._ack_waiters: dict[Shard, list[tuple[int, int, asyncio.Future[int]]]] = {}
-        self.answers = answers
+        self.is_responsive = answers
         """A predicate that is False for a peer that the failure detector suspects."""
 
     def every_second(self) -> None:
@@ -102,13 +102,13 @@ class LocalReplicas(Subsystem):
         If no other node took over a shard, its proposals may still commit. They fail with `OutcomeUnknown`
         after `OUTCOME_WAIT_MAX`, while the server can still send that response.
         """
-        self.intake.serving = False
+        self.proposer.serving = False
         self._fail_waiters(is_final=False)
         self._loop.call_later(OUTCOME_WAIT_MAX, self._fail_waiters, True)
 
     def _fail_waiters(self, is_final: bool) -> None:
         for shard, replica in self.replicas.items():
-            replica.end_waits(self.intake.stopping(), is_final)
+            replica.fail_waiters(self.proposer.stopping_error(), is_final)
             self.driver.wake(shard)
 
     # ---- strong --------------------------------------------------------------------------------------------
@@ -120,7 +120,7 @@ class LocalReplicas(Subsystem):
 
         Return the result of applying it. If a transaction locks a key first, wait and propose it again.
         """
-        priority = self.locks.age()
+        priority = self.locks.new_priority()
         while True:
             if not self.locks.are_free(replica, wanted):
                 await self.locks.until_free(replica, wanted, context, priority)
@@ -134,29 +134,31 @@ class LocalReplicas(Subsystem):
         """Propose a command on this leader and return its result once it is applied."""
         self._check_deadline(context)
         future = self._loop.create_future()
-        index = self.intake.start(replica, command, future, context.timeline)
+        index = self.proposer.propose(replica, command, future, context.timeline)
         try:
             result: ApplyResult = await wait_for_outcome(
-                future, context.deadline, lambda: self.late_write(replica)
+                future, context.deadline, lambda: self.write_timeout_error(replica)
             )
             return result
         finally:
             context.timeline.proposed(self._times, replica.shard, index)
 
-    def silent(self, replica: Replica) -> list[NodeName]:
+    def unreachable_voters(self, replica: Replica) -> list[NodeName]:
         """Return the shard's other voters that the failure detector suspects."""
-        return [name for name in sorted(replica.raft.voters) if name != self._me and not self.answers(name)]
+        return [
+            name for name in sorted(replica.raft.voters) if name != self._me and not self.is_responsive(name)
+        ]
 
-    def who_is_silent(self, replica: Replica) -> str:
+    def describe_unreachable(self, replica: Replica) -> str:
         """Return a suffix for error messages, such as ": n2, n3 are not responding", or an empty string."""
-        names = self.silent(replica)
+        names = self.unreachable_voters(replica)
         return f": {', '.join(names)} {'are' if len(names) > 1 else 'is'} not responding" if names else ""
 
-    def late_write(self, replica: Replica) -> KvnodeError:
+    def write_timeout_error(self, replica: Replica) -> KvnodeError:
         """Return the error for a write whose deadline expired after it was proposed."""
         return OutcomeUnknown(
             f"shard {replica.shard}: the deadline expired while {self._me} was waiting for the write to "
-            f"commit{self.who_is_silent(replica)}; the write may or may not take effect, "
+            f"commit{self.describe_unreachable(replica)}; the write may or may not take effect, "
             "so read the key before you retry",
             shard=replica.shard,
         )
@@ -177,20 +179,22 @@ class LocalReplicas(Subsystem):
             replica.read(future, self._loop.time())
         else:
             index = await self._request_read_index(replica.shard, leader_name, context)
-            self.intake.check_serving()
+            self.proposer.check_serving()
             if replica.raft.disk_full and index > replica.raft.log.stable:
                 raise Unavailable(
                     f"shard {replica.shard}: {self._me} is lagging and cannot catch up because it has no "
                     "disk space; use another node"
                 )
-            replica.waits.for_applied(index, future)
+            replica.waiters.for_applied(index, future)
         self.driver.wake(replica.shard)
         try:
-            applied: Index = await wait_for_outcome(future, context.deadline, lambda: self.late_read(replica))
+            applied: Index = await wait_for_outcome(
+                future, context.deadline, lambda: self.read_timeout_error(replica)
+            )
             context.timeline.enter(REPLY)
             return applied
         finally:
-            replica.waits.forget(future)
+            replica.waiters.forget(future)
 
     async def _request_read_index(self, shard: Shard, leader_name: str, context: RequestContext) -> Index:
         request = replication_pb2.ReadIndexRequest(shard=shard)
@@ -207,11 +211,11 @@ class LocalReplicas(Subsystem):
         index: Index = response.index
         return index
 
-    def late_read(self, replica: Replica) -> KvnodeError:
+    def read_timeout_error(self, replica: Replica) -> KvnodeError:
         """Return the error for a strong read whose deadline expired during ReadIndex."""
         return DeadlineExpired(
             f"shard {replica.shard}: the deadline expired before a majority confirmed the leader for the read"
-            f"{self.who_is_silent(replica)}",
+            f"{self.describe_unreachable(replica)}",
             shard=replica.shard,
         )
 
@@ -235,8 +239,8 @@ class LocalReplicas(Subsystem):
         self._check_deadline(context)
         future = self._loop.create_future()
         timeline = context.timeline
-        self.intake.start_eventual(replica, key, change, acks, token, future, timeline, ttl)
-        write = await wait_for_outcome(future, context.deadline, lambda: self.late_write(replica))
+        self.proposer.accept_eventual(replica, key, change, acks, token, future, timeline, ttl)
+        write = await wait_for_outcome(future, context.deadline, lambda: self.write_timeout_error(replica))
         timeline.accepted(self._times, replica.shard, write.sequence)
         if acks <= 1:
             return write, 1
@@ -246,11 +250,11 @@ class LocalReplicas(Subsystem):
         return write, held
 
     async def _wait_acks(self, replica: Replica, sequence: int, acks: int, context: RequestContext) -> int:
-        holder = replica.holder
+        holder = replica.pending_writes
         holder.ack_wanted = max(holder.ack_wanted, sequence)
         future: asyncio.Future[int] = self._loop.create_future()
         self._ack_waiters.setdefault(replica.shard, []).append((sequence, acks, future))
-        self.on_held(replica.shard)
+        self.on_eventual_ack(replica.shard)
         self.driver.send_eventual_now()
         try:
             # Do not count the replicas again after the wait. The shard may have moved away and back, with a
@@ -269,7 +273,7 @@ class LocalReplicas(Subsystem):
             future.cancel()
 
     def _acks_timeout_error(self, replica: Replica, sequence: int, acks: int) -> KvnodeError:
-        held = replica.holder.replicas_holding(sequence)
+        held = replica.pending_writes.replicas_holding(sequence)
         return OutcomeUnknown(
             f"shard {replica.shard}: the write is durable on only {held} of the {acks} requested replicas so "
             "far; replication continues in the background",
@@ -278,7 +282,7 @@ class LocalReplicas(Subsystem):
             operation_id=operation_id(replica.shard, replica.me, sequence) + self.map.operation_suffix,
         )
 
-    def on_held(self, shard: Shard) -> None:
+    def on_eventual_ack(self, shard: Shard) -> None:
         """Wake the eventual writes that have enough acknowledgements after a peer stored more of them."""
         # Use the driver's replicas, which include learners.
         waiters = self._ack_waiters.get(shard)
@@ -289,7 +293,7 @@ class LocalReplicas(Subsystem):
         for sequence, acks, future in waiters:
             if future.done():
                 continue
-            if (held := replica.holder.replicas_holding(sequence)) >= acks:
+            if (held := replica.pending_writes.replicas_holding(sequence)) >= acks:
                 future.set_result(held)
             else:
                 remaining.append((sequence, acks, future))
@@ -301,7 +305,7 @@ class LocalReplicas(Subsystem):
             raise self._moved(shard)
         return self.replicas[shard]
 
-    def check_holds(self, replica: Replica) -> None:
+    def check_hosted(self, replica: Replica) -> None:
         """Raise `NoLeader` if this replica was removed from the node.
 
         Its rows may have been deleted, even if the node has a new replica of the same shard by now.
@@ -319,7 +323,7 @@ class LocalReplicas(Subsystem):
             SessionLost: The token is from another generation of the cluster.
             Unavailable: Another cluster may have the same id. See `membership.split_restore`.
         """
-        self.intake.check_not_split()
+        self.proposer.check_not_split()
         if not token:
             return
         decoded = session.decode(token)
@@ -346,7 +350,7 @@ class LocalReplicas(Subsystem):
         began = self._loop.time()
         with context.parked:
             while not session.is_served_by(replica, seen):
-                self.intake.check_serving()
+                self.proposer.check_serving()
                 now = self._loop.time()
                 if now >= until:
                     return False
@@ -357,7 +361,7 @@ class LocalReplicas(Subsystem):
                     wake_at = now + min(SESSION_POLL_INTERVAL_MAX, (now - began) / 4)
                     register = ShardWaiters.for_leader
                 await wait_for_change(
-                    self._loop.create_future(), min(until, wake_at), [replica.waits], register
+                    self._loop.create_future(), min(until, wake_at), [replica.waiters], register
                 )
                 if seen is not None:
                     session.check_history(replica, seen)
@@ -377,5 +381,5 @@ class LocalReplicas(Subsystem):
     ) -> kv_pb2.Served:
         """Return the `Served` metadata of a response. `revision` defaults to the applied index."""
         return kv_pb2.Served.FromString(
-            self.responses.served(replica, consistency, token, revision, writes, hlc)
+            self.responses.encode_served(replica, consistency, token, revision, writes, hlc)
         )

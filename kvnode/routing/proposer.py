@@ -63,7 +63,7 @@ class Proposer:
         self.serving = True
         self.refusal = ""
         """The reason for rejecting all data requests, or an empty string. See `membership.split_restore`."""
-        self.damaged = damaged
+        self.corrupt_shards = damaged
         """The shards with corrupt rows. This is the same dictionary as `Store.corrupt_shards`."""
 
     def set_refusal(self, reason: str) -> None:
@@ -73,14 +73,14 @@ class Proposer:
     def check_serving(self) -> None:
         """Raise `Unavailable` if the node is stopping."""
         if not self.serving:
-            raise self.stopping()
+            raise self.stopping_error()
 
     def check_not_split(self) -> None:
         """Raise `Unavailable` if another cluster may have the same id, which makes the data unsafe."""
         if self.refusal:
             raise Unavailable(self.refusal)
 
-    def stopping(self) -> Unavailable:
+    def stopping_error(self) -> Unavailable:
         """Return the error that clients receive while the node is stopping."""
         return Unavailable(f"{self._me} is stopping; use another node")
 
@@ -120,7 +120,7 @@ class Proposer:
         version = replica.machine.version(key)
         return version is not None and version.value is not None
 
-    def start(
+    def propose(
         self, replica: Replica, command: replication_pb2.Command, waiter: Any, timeline: Timeline
     ) -> Index:
         """Propose a command and return its log index. `waiter` receives the result.
@@ -139,7 +139,7 @@ class Proposer:
             replica, command.SerializeToString(), self._growth_of(replica, command), waiter, timeline
         )
 
-    def start_plain(self, replica: Replica, put: kv.SimpleRequest, waiter: Any, timeline: Timeline) -> Index:
+    def propose_put(self, replica: Replica, put: kv.SimpleRequest, waiter: Any, timeline: Timeline) -> Index:
         """Propose a simple put like `propose`, without building a protobuf message."""
         self._admit(replica, is_map=False)
         if self._may_be_only_copy(replica):
@@ -152,7 +152,7 @@ class Proposer:
         if self._map.is_restoring and not is_map:
             raise Unavailable(RESTORING_MESSAGE)
         limits.admit(
-            len(replica.waiting) + 1,
+            len(replica.proposals) + 1,
             limits.PROPOSALS_PER_SHARD_MAX,
             "writes are waiting",
             shard=replica.shard,
@@ -163,7 +163,7 @@ class Proposer:
 
         Such a replica must not propose a write to a corrupt row, because it could not apply the entry.
         """
-        return replica.shard in self.damaged or len(replica.raft.voters) == 1
+        return replica.shard in self.corrupt_shards or len(replica.raft.voters) == 1
 
     def _propose(
         self, replica: Replica, data: bytes, growth: Growth, waiter: Any, timeline: Timeline
@@ -177,7 +177,7 @@ class Proposer:
         self.driver.wake(replica.shard)
         return index
 
-    def start_eventual(
+    def accept_eventual(
         self,
         replica: Replica,
         key: bytes,
@@ -200,13 +200,13 @@ class Proposer:
             raise InvalidRequest(
                 "acks", f"{acks} is more than the {replicas} replicas of shard {replica.shard}"
             )
-        if replica.holder.held(replica.me) < replica.holder.numbered:
+        if replica.pending_writes.held(replica.me) < replica.pending_writes.numbered:
             raise Unavailable(
                 f"shard {replica.shard} has moved back to {self._me}, "
                 "which has not yet caught up with its own earlier writes; use another node",
                 shard=replica.shard,
             )
-        if replica.holder.is_full:
+        if replica.pending_writes.is_full:
             raise Overloaded(
                 f"shard {replica.shard}: {limits.PENDING_EVENTUAL_PER_SHARD_MAX} eventual writes are waiting "
                 "to be committed, which is the maximum; "
@@ -216,7 +216,7 @@ class Proposer:
         if change is not None:
             self._check_space(replica, ADDS, len(key) + (len(change) if isinstance(change, bytes) else 0))
         else:
-            is_first = self._frees(replica, key) and not replica.holder.held_at_key(key)
+            is_first = self._frees(replica, key) and not replica.pending_writes.held_at_key(key)
             self._check_space(replica, Growth.FREES if is_first else Growth.RESIDUE, len(key))
         seen = session.position(session.decode(session_token), replica.shard) if session_token else None
         # The session token is untrusted input, so clamp its timestamp to now + the maximum clock skew.

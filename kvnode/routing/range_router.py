@@ -19,7 +19,7 @@ from kvcommon.hashing import shards_of_prefix
 from kvnode import limits
 from kvnode.observability.stages import REPLY, SHARD_READS
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
-from kvnode.routing.local_replicas import SCAN_ROWS_PER_TURN, LocalReplicas
+from kvnode.routing.local_replicas import SCAN_ROWS_PER_ITERATION, LocalReplicas
 from kvnode.routing.ranges import key_value, range_bounds
 from kvnode.routing.router import Router
 from kvnode.runtime.request_context import RequestContext
@@ -77,7 +77,7 @@ class RangeRouter:
         if not request.count_only:
             await self._read_page(response, request, Interval(start, end), local, remote, context)
         for replica in local:
-            writes = replica.holder.positions() if tentative else None
+            writes = replica.pending_writes.positions() if tentative else None
             response.served.append(
                 self._local.served(replica, request.consistency, request.session, writes=writes)
             )
@@ -102,7 +102,7 @@ class RangeRouter:
         tentative = request.consistency in (EVENTUAL, SESSION)
         for attempt in itertools.count(1):
             for replica in local:
-                self._local.check_holds(replica)
+                self._local.check_hosted(replica)
             truncated = [part for part in remote if part.next_page_token]
             rows: list[Iterator[tuple[bytes, Any]]] = [
                 scan(replica, *wanted, tentative, request.reverse) for replica in local
@@ -149,13 +149,13 @@ class RangeRouter:
             )
             return forwarded
         locks = self._local.locks
-        me = locks.age()
+        me = locks.new_priority()
         response = kv_pb2.RangeResponse(reverse=request.reverse)
         try:
             await locks.until_free(replica, Locks(ranges=(wanted,)), context, me, me)
             self._fill_page(response, part, scan(replica, *wanted, False, request.reverse), [])
         finally:
-            locks.give_back(replica, me)
+            locks.release(replica, me)
         response.served.append(self._local.served(replica, request.consistency, request.session))
         return response
 
@@ -168,15 +168,15 @@ class RangeRouter:
         consistent state of the shard. Return None if the page is consistent.
         """
         prepare_index = (
-            self._local.locks.lowest_vote(replica, Locks(ranges=(seen,)))
+            self._local.locks.lowest_prepare_index(replica, Locks(ranges=(seen,)))
             if request.consistency == STRONG
             else None
         )
         if prepare_index is None:
             return None
         machine = replica.machine
-        is_newer = machine.horizon >= prepare_index or any(
-            version.place >= prepare_index for _, version in machine.scan(*seen)
+        is_newer = machine.gc_threshold >= prepare_index or any(
+            version.effective_index >= prepare_index for _, version in machine.scan(*seen)
         )
         return prepare_index if is_newer else None
 
@@ -207,15 +207,15 @@ class RangeRouter:
     async def _count(self, replica: Replica, start: bytes, end: bytes | None, tentative: bool) -> int:
         total = 0
         while True:
-            self._local.check_holds(replica)
+            self._local.check_hosted(replica)
             scanned = 0
             for key, seen in scan(replica, start, end, tentative):
                 scanned = scanned + 1
                 total = total + (seen is not None)
                 last = key
-                if scanned == SCAN_ROWS_PER_TURN:
+                if scanned == SCAN_ROWS_PER_ITERATION:
                     break
-            if scanned < SCAN_ROWS_PER_TURN:
+            if scanned < SCAN_ROWS_PER_ITERATION:
                 return total
             start = last + b"\0"
             await asyncio.sleep(0)

@@ -43,7 +43,7 @@ class Responses:
         self._clock = clock
         self._time = time
 
-    def served(
+    def encode_served(
         self,
         replica: Replica,
         consistency: int,
@@ -64,7 +64,7 @@ class Responses:
         protobuf.write_varint(out, 3, consistency)
         protobuf.write_varint(out, 4, replica.shard)
         protobuf.write_varint(out, 5, applied)
-        protobuf.fixed(out, 6, self._clock())
+        protobuf.write_fixed64(out, 6, self._clock())
         if consistency == STRONG:
             protobuf.write_varint(out, 7, 0, optional=True)
         elif (staleness := replica.staleness(self._time())) is not None:
@@ -74,7 +74,7 @@ class Responses:
         protobuf.write_varint(out, 9, self._map.epoch)
         return out.getvalue()
 
-    def written(
+    def encode_put(
         self, replica: Replica, token: bytes, result: WriteResult, sequence_prefix: bytes = b""
     ) -> bytes:
         """Encode the `PutResponse` to a strong put. `sequence_prefix` is the key of a sequential put."""
@@ -83,10 +83,10 @@ class Responses:
         protobuf.write_varint(out, 1, revision)
         if sequence_prefix:
             protobuf.write_bytes(out, 4, sequential_key(sequence_prefix, revision + result.sequence_offset))
-        protobuf.write_message(out, 15, self.served(replica, STRONG, token, revision))
+        protobuf.write_message(out, 15, self.encode_served(replica, STRONG, token, revision))
         return out.getvalue()
 
-    def accepted(self, replica: Replica, token: bytes, write: Write, acks: int) -> bytes:
+    def encode_eventual_put(self, replica: Replica, token: bytes, write: Write, acks: int) -> bytes:
         """Encode the `PutResponse` to an eventual put."""
         out = BytesWriter()
         sequence = write.sequence
@@ -95,11 +95,11 @@ class Responses:
         )
         protobuf.write_varint(out, 3, acks)
         protobuf.write_message(
-            out, 15, self.served(replica, EVENTUAL, token, None, {replica.me: sequence}, write.hlc)
+            out, 15, self.encode_served(replica, EVENTUAL, token, None, {replica.me: sequence}, write.hlc)
         )
         return out.getvalue()
 
-    def shown(self, replica: Replica, token: bytes, key: bytes, consistency: int) -> bytes:
+    def encode_get(self, replica: Replica, token: bytes, key: bytes, consistency: int) -> bytes:
         """Read a key and encode the `GetResponse`.
 
         The caller has checked that the replica may serve the read.
@@ -113,7 +113,7 @@ class Responses:
             protobuf.write_varint(out, 3, version.revision)
             protobuf.write_varint(out, 4, version.create_revision)
             protobuf.write_varint(out, 5, version.version)
-            protobuf.fixed(out, 6, version.hlc)
+            protobuf.write_fixed64(out, 6, version.hlc)
             protobuf.write_varint(out, 7, int(seen.tentative is not None))
             if seen.ttl_ms is not None:
                 protobuf.write_varint(out, 10, seen.ttl_ms, optional=True)
@@ -123,7 +123,9 @@ class Responses:
         protobuf.write_message(
             out,
             15,
-            self.served(replica, consistency, token, writes=writes, hlc=seen.version.hlc if seen else 0),
+            self.encode_served(
+                replica, consistency, token, writes=writes, hlc=seen.version.hlc if seen else 0
+            ),
         )
         return out.getvalue()
 

@@ -102,7 +102,7 @@ class Router:
         replica = self.local.replicas.get(shard)
         return replica.raft.leader if replica else ""
 
-    def nearest(self, shard: Shard) -> NodeName:
+    def other_replica(self, shard: Shard) -> NodeName:
         """Return another node that hosts the shard: the first healthy one in order of preference, if any."""
         others = [name for name in self.map.replicas[shard] if name != self.me]
         healthy = [name for name in others if self._healthy(name)]
@@ -118,7 +118,7 @@ class Router:
         """
         replica = self.local.replicas.get(shard)
         if replica is None:
-            return self.nearest(shard)
+            return self.other_replica(shard)
         is_transferring = for_write and replica.is_leader and replica.raft.transfer is not None
         return "" if is_transferring else replica.raft.leader
 
@@ -131,15 +131,15 @@ class Router:
         until = min(context.deadline, now + LEADER_WAIT_MAX)
         until_without_quorum = min(until, now + NO_QUORUM_WAIT_SHARE * (context.deadline - now))
         while not (known := self.leader_now(shard, for_write)):
-            if not self.local.intake.serving:
+            if not self.local.proposer.serving:
                 message = (
                     f"{self.me} is stopping and does not know the leader of shard {shard}; use another node"
                 )
                 raise Unavailable(message, shard=shard)
-            if 2 * len(self.local.silent(replica)) >= len(replica.raft.voters):
+            if 2 * len(self.local.unreachable_voters(replica)) >= len(replica.raft.voters):
                 until = until_without_quorum
             if self._loop.time() >= until:
-                cause = self.local.who_is_silent(replica) or ": an election is in progress"
+                cause = self.local.describe_unreachable(replica) or ": an election is in progress"
                 raise NoLeader(
                     f"shard {shard} has no leader known to {self.me}{cause}; try again", shard=shard
                 )
@@ -148,7 +148,7 @@ class Router:
             context.timeline.enter(LEADER_WAIT)
             try:
                 await wait_for_change(
-                    self._loop.create_future(), until, [replica.waits], ShardWaiters.for_leader
+                    self._loop.create_future(), until, [replica.waiters], ShardWaiters.for_leader
                 )
             finally:
                 if not context.is_renewal:
@@ -246,7 +246,7 @@ class Router:
             write, acks = await self.local.accept(
                 replica, request.key, value, request.acks, request.session, context, ttl
             )
-            return response(**self.accepted(replica, request, write, acks))
+            return response(**self.eventual_response_fields(replica, request, write, acks))
         is_sequential = value is not None and request.sequential
         wanted = Locks(
             writes=(request.key + replica.machine.sequence_suffix if is_sequential else request.key,)
@@ -257,7 +257,7 @@ class Router:
     async def _write_target(self, shard: Shard, request: Any, context: RequestContext) -> NodeName:
         """Return the node for a write: the leader for a strong one, or any replica for an eventual one."""
         if request.consistency == EVENTUAL:
-            return self.me if shard in self.local.replicas else self.nearest(shard)
+            return self.me if shard in self.local.replicas else self.other_replica(shard)
         return self.leader_now(shard, for_write=True) or await self.leader(shard, context, for_write=True)
 
     async def increment(
@@ -285,7 +285,7 @@ class Router:
                 context,
                 Ttl(request.ttl_ms, keeps_ttl(request)),
             )
-            return kv_pb2.IncrementResponse(**self.accepted(replica, request, write, acks))
+            return kv_pb2.IncrementResponse(**self.eventual_response_fields(replica, request, write, acks))
         increment = kv_pb2.IncrementRequest(key=request.key, by=by, ttl_ms=request.ttl_ms)
         for option in ("min", "max", "keep_ttl"):
             if request.HasField(option):
@@ -312,10 +312,12 @@ class Router:
         )
         return response
 
-    def accepted(self, replica: Replica, request: Any, write: Write, acks: int) -> dict[str, Any]:
+    def eventual_response_fields(
+        self, replica: Replica, request: Any, write: Write, acks: int
+    ) -> dict[str, Any]:
         """Return the fields of the response to an eventual write."""
         put = kv_pb2.PutResponse.FromString(
-            self.local.responses.accepted(replica, request.session, write, acks)
+            self.local.responses.encode_eventual_put(replica, request.session, write, acks)
         )
         return {"operation_id": put.operation_id, "acks": put.acks, "served": put.served}
 
@@ -345,7 +347,7 @@ class Router:
             return kv_pb2.DeleteResponse(revision=result.revision, served=served, found=result.existed)
         prefix = request.key if request.sequential else b""
         return kv_pb2.PutResponse.FromString(
-            self.local.responses.written(replica, request.session, result, prefix)
+            self.local.responses.encode_put(replica, request.session, result, prefix)
         )
 
     # ---- reads ---------------------------------------------------------------------------------------------
@@ -360,7 +362,7 @@ class Router:
         if forward_to or replica is None:
             response: kv_pb2.GetResponse = await self.forward_read(forward_to, request, context)
             return response
-        return self.shown(replica, request)
+        return self.read_local(replica, request)
 
     async def _get_with_reservation(
         self, request: kv_pb2.GetRequest, context: RequestContext
@@ -371,29 +373,29 @@ class Router:
         """
         shard = self.map.shard_of(request.key)
         turn = request.turn
-        turns = self.local.turns
+        turns = self.local.contention
         leader = await self.leader(shard, context, for_write=True)
         if leader != self.me:
             response: kv_pb2.GetResponse = await self.forward_read(leader, request, context)
             return response
         replica = self.local.replica(shard)
         if turn.over:
-            turns.end(turn.transaction)
+            turns.release(turn.transaction)
             return kv_pb2.GetResponse(served=self.local.served(replica, STRONG, request.session))
-        await turns.take(replica, request.key, turn, context)
+        await turns.acquire(replica, request.key, turn, context)
         try:
             index = await self.read_index(replica, context)
             await self.local.locks.until_readable(replica, request.key, index, context)
         except BaseException:
-            turns.end(turn.transaction)
+            turns.release(turn.transaction)
             raise
         turns.prolong(request.key, turn.transaction)
-        return self.shown(replica, request)
+        return self.read_local(replica, request)
 
-    def shown(self, replica: Replica, request: kv_pb2.GetRequest) -> kv_pb2.GetResponse:
+    def read_local(self, replica: Replica, request: kv_pb2.GetRequest) -> kv_pb2.GetResponse:
         """Read the key from the local replica, which must already satisfy the requested consistency."""
         return kv_pb2.GetResponse.FromString(
-            self.local.responses.shown(replica, request.session, request.key, request.consistency)
+            self.local.responses.encode_get(replica, request.session, request.key, request.consistency)
         )
 
     async def prepare_read(
@@ -407,7 +409,7 @@ class Router:
         """Wait until the local replica may serve the read and return "", or return a node to forward to."""
         consistency = request.consistency
         if replica is None:
-            return self.nearest(shard)
+            return self.other_replica(shard)
         if consistency == EVENTUAL:
             return ""
         index = None if consistency == STRONG else await self._wait_until_fresh(replica, request, context)
@@ -432,14 +434,14 @@ class Router:
             # A leader that exceeds the staleness bound has not heard from a majority, so it needs ReadIndex
             # too.
         if index is None:
-            if other := await self.reader_instead(replica, context):
+            if other := await self.leader_if_disk_full(replica, context):
                 return other
             index = await self.read_index(replica, context)
         # The index may cover the prepare of a committed transaction whose writes are not applied here yet.
         await self.local.locks.until_readable(replica, keys, index, context)
         return ""
 
-    async def reader_instead(self, replica: Replica, context: RequestContext) -> NodeName:
+    async def leader_if_disk_full(self, replica: Replica, context: RequestContext) -> NodeName:
         """Return the leader if a full disk keeps this follower from serving a strong read, or else ""."""
         if not replica.raft.disk_full or not context.may_forward:
             return ""
@@ -509,7 +511,7 @@ class Router:
         replica = self.local.replicas.get(shard)
         if replica is None:
             response: kv_pb2.OperationResponse = await self.forward(
-                self.nearest(shard), request, context, is_write=False
+                self.other_replica(shard), request, context, is_write=False
             )
             return response
         known = self._operation(replica, origin, sequence)
@@ -543,13 +545,13 @@ class Router:
             response.revision = superseded.revision
             response.key = superseded.key
             response.reason, response.superseded_by = superseded.outcome
-        elif machine.waiting and machine.waiting.has(origin, sequence):
+        elif machine.blocked_writes and machine.blocked_writes.has(origin, sequence):
             response.state = kv_pb2.OPERATION_STATE_PENDING
         elif machine.sequenced[origin] >= sequence:
-            response.revision, response.key = machine.place_of(origin, sequence)
+            response.revision, response.key = machine.find_eventual(origin, sequence)
             kept = response.revision > 0
             response.state = kv_pb2.OPERATION_STATE_APPLIED if kept else kv_pb2.OPERATION_STATE_SETTLED
-        elif replica.holder.held(origin) >= sequence:
+        elif replica.pending_writes.held(origin) >= sequence:
             response.state = kv_pb2.OPERATION_STATE_PENDING
         else:
             response.state = kv_pb2.OPERATION_STATE_UNKNOWN

@@ -101,7 +101,7 @@ def check_history(replica: Replica, seen: kv_pb2.SessionPosition) -> None:
     A replica can check this locally once it has applied its first entry. Comparing log indexes would not
     work, because the new generation eventually reaches the same indexes.
     """
-    if seen.history and replica.machine.history and seen.history != replica.machine.history:
+    if seen.history and replica.machine.generation and seen.history != replica.machine.generation:
         raise session_lost()
 
 
@@ -115,7 +115,10 @@ def is_served_by(replica: Replica, seen: kv_pb2.SessionPosition | None) -> bool:
 
 
 def _has(replica: Replica, origin: Origin, sequence: int) -> bool:
-    return replica.machine.sequenced[origin] >= sequence or replica.holder.shown(origin) >= sequence
+    return (
+        replica.machine.sequenced[origin] >= sequence
+        or replica.pending_writes.visible_sequence(origin) >= sequence
+    )
 
 
 def advance(
@@ -141,7 +144,7 @@ def advance(
     return others + _encode(replica, generation, max(seen.revision, revision), needed, max(seen.hlc, hlc))
 
 
-def joined(tokens: Iterable[bytes]) -> bytes:
+def merge(tokens: Iterable[bytes]) -> bytes:
     """Merge tokens into one token that has one position for each shard."""
     combined = _parse(b"".join(tokens))
     return kv_pb2.SessionToken(positions=_by_shard(combined).values()).SerializeToString()
@@ -165,8 +168,8 @@ def _encode(
     protobuf.write_varint(seen, 2, revision)
     for encoded in origins:
         protobuf.write_message(seen, 3, encoded)
-    protobuf.fixed(seen, 4, hlc)
-    protobuf.fixed(seen, 5, replica.machine.history)
+    protobuf.write_fixed64(seen, 4, hlc)
+    protobuf.write_fixed64(seen, 5, replica.machine.generation)
     protobuf.write_varint(seen, 8, generation)
     protobuf.write_message(token, 1, seen.getvalue())
     return token.getvalue()

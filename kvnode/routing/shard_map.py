@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvcommon.hashing import KEY_HASH, shard_of
-from kvnode.protocol.placement.allocator import deal
+from kvnode.protocol.placement.allocator import allocate
 from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.types import NodeName, Shard
 
@@ -41,10 +41,10 @@ class ShardMap:
     def of(cls, cluster_map: ClusterMap) -> ShardMap:
         """Build a shard map from a cluster map."""
         shard_map = cls(0, {}, ())
-        shard_map.follow(cluster_map)
+        shard_map.update(cluster_map)
         return shard_map
 
-    def follow(self, cluster_map: ClusterMap) -> None:
+    def update(self, cluster_map: ClusterMap) -> None:
         """Update this map from a newer cluster map, omitting replicas that do not serve their shard yet."""
         self.epoch = cluster_map.epoch
         self.is_restoring = cluster_map.restoring
@@ -72,5 +72,5 @@ def make_shard_map(
     members: Mapping[NodeName, str], shards: int, replication_factor: int, epoch: int = 1
 ) -> ShardMap:
     """Return the shard map of a new cluster with these members."""
-    placements = deal(dict.fromkeys(members, ""), shards, replication_factor)
+    placements = allocate(dict.fromkeys(members, ""), shards, replication_factor)
     return ShardMap(epoch, dict(members), tuple((*voters, *followers) for voters, followers in placements))

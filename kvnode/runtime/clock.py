@@ -56,7 +56,7 @@ class ClockBoundWriter(Subsystem):
             self._is_writing = True
             written = self._driver.write_node_record(clock_record(bound))
             written.add_done_callback(lambda _: self._on_written(bound))
-            self._event_log.say_alive(self._driver.time())  # This record shares the bound's fsync.
+            self._event_log.record_alive(self._driver.time())  # This record shares the bound's fsync.
 
     def _on_written(self, bound: Hlc) -> None:
         self._is_writing = False

@@ -21,7 +21,7 @@ from typing import Any, Final, Protocol
 import structlog
 
 from kvnode.invariant import InvariantViolated
-from kvnode.observability.wal_timings import LogWrite, WalTimings
+from kvnode.observability.wal_timings import WalTimings, WalWrite
 from kvnode.protocol.raft.role import Role
 from kvnode.protocol.ready import Ready
 from kvnode.runtime.waiters import resolve
@@ -158,7 +158,7 @@ class Driver:
     def _write_record(self, record: Record) -> asyncio.Future[None]:
         future: asyncio.Future[None] = self.loop.create_future()
         self._next.records.append(record)
-        self._next.tokens.append((record, future))
+        self._next.waiters.append((record, future))
         self._schedule()
         return future
 
@@ -192,7 +192,7 @@ class Driver:
         """The time for which the current WAL write has been running, or 0 if there is none."""
         return self.time() - self._writing_since if self._writing else 0.0
 
-    def watch_disk(self, stall_after: Seconds) -> None:
+    def check_disk_stall(self, stall_after: Seconds) -> None:
         """Check for a disk stall, so that a leader with a hung disk steps down (invariant 6).
 
         Call this regularly.
@@ -272,7 +272,7 @@ class Driver:
                 records.append(EntryRecord(shard, entry.index, entry.term, entry.kind, entry.data))
             for data in ready.eventual:
                 records.append(EventualRecord(shard, data))
-            batch.marks.append((replica, ready.durable))
+            batch.positions.append((replica, ready.durable))
         batch.answers.extend(ready.answers)
         batch.accepted.extend(ready.accepted)
         # Step 4: committed results are delivered at once.
@@ -333,14 +333,14 @@ class Driver:
             lambda future: self._on_written(batch, write, future)
         )
 
-    def _write(self, records: Sequence[Record], write: LogWrite) -> None:
+    def _write(self, records: Sequence[Record], write: WalWrite) -> None:
         """Write and sync the records. This runs on the WAL thread."""
         write.began = self.times.clock()
         self._log.write(records)
         write.write_s = self.times.clock() - write.began
         write.fsync_s = self._log.sync_s
 
-    def _on_written(self, batch: WalBatch, write: LogWrite, future: asyncio.Future[None]) -> None:
+    def _on_written(self, batch: WalBatch, write: WalWrite, future: asyncio.Future[None]) -> None:
         # Retrieve the exception even after a stop, or asyncio would later log it as never retrieved.
         error = None if future.cancelled() else future.exception()
         if self._stopped or future.cancelled():
@@ -365,7 +365,7 @@ class Driver:
         now = self.time()
         eventual = False
         led_elsewhere = False
-        for replica, position in batch.marks:
+        for replica, position in batch.positions:
             replica.on_durable(position, now)
             self.times.on_commit(replica.shard, replica.raft.commit, replica.me.node)
             if position.eventual:
@@ -376,7 +376,7 @@ class Driver:
             resolve(answer.token, answer.message)
         for reply in batch.accepted:
             resolve(reply.token, reply.result)
-        for _, token in batch.tokens:
+        for _, token in batch.waiters:
             resolve(token, None)
         if eventual:
             self._outbox().want_eventual(at_once=led_elsewhere)

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from kvapi.v1 import cluster_pb2
-from kvnode.errors import DamagedRow
+from kvnode.errors import CorruptRow
 from kvnode.protocol.failure_detection.actions import Transition
 from kvnode.protocol.raft.leader_history import Leadership
 from kvnode.runtime.driver import Driver
@@ -53,11 +53,11 @@ class ClusterEventLog:
 
         def rows(kind: Kind) -> list[tuple[bytes, bytes]]:
             found: list[tuple[bytes, bytes]] = []
-            with suppress(DamagedRow):  # No guarantee depends on these events.
+            with suppress(CorruptRow):  # No guarantee depends on these events.
                 found.extend(store.scan(NODE_ROWS, kind.row, bytes([kind.row[0] + 1])))
             return found
 
-        logged = recovered.journals
+        logged = recovered.ring_records
         self.events: DurableRing[cluster_pb2.NodeEvent] = DurableRing(
             driver, NODE_EVENTS, rows(NODE_EVENTS), logged.get(NODE_EVENT_RECORD, ())
         )
@@ -68,9 +68,9 @@ class ClusterEventLog:
     def step(self, now: Seconds) -> None:
         """Write an alive record if one is due. Call this regularly."""
         if now >= self._alive_due:
-            self.say_alive(now)
+            self.record_alive(now)
 
-    def say_alive(self, now: Seconds) -> None:
+    def record_alive(self, now: Seconds) -> None:
         """Write a record that the node is alive at the current wall time."""
         self._alive_due = now + ALIVE_INTERVAL
         self._driver.write_node_record(NodeRecord(ALIVE_RECORD, str(self._wall_ms()).encode()))

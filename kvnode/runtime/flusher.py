@@ -122,7 +122,7 @@ class Flusher(Subsystem):
         ):
             return True
         age = self._driver.loop.time() - self._flushed_at
-        if age >= SHORT_INTERVAL and (self._log.is_short or self._space.is_log_pinned):
+        if age >= SHORT_INTERVAL and (self._log.needs_truncation or self._space.is_log_pinned):
             return True
         old = age >= (min(self.interval, SHORT_INTERVAL) if self._space.is_full else self.interval)
         # Compare indexes, not sizes: transaction votes, outcomes and results reach the memtable only when it
@@ -131,7 +131,7 @@ class Flusher(Subsystem):
 
     @property
     def _is_urgent(self) -> bool:
-        return self.is_full or self._space.is_restricted or self._log.is_short
+        return self.is_full or self._space.is_restricted or self._log.needs_truncation
 
     def tick(self) -> None:
         """Start a flush if one is due or the disk is full, unless the previous one is still running."""
@@ -170,7 +170,7 @@ class Flusher(Subsystem):
                     # to recognize a conflicting log.
                     flushed[shard] = replaced[shard] - 1
                     tables[shard].reset()
-                elif replica.machine.torn_by is None:
+                elif replica.machine.corruption is None:
                     flushed[shard] = replica.before_freeze()
                 else:
                     flushed[shard] = replica.flushed
@@ -208,7 +208,7 @@ class Flusher(Subsystem):
             self.flushes += 1
             self._space.has_flush_failed = False
             bytes_before = self._log.size_bytes
-            cut = await self._log_worker.submit(self._log.cut, flushed, segment)
+            cut = await self._log_worker.submit(self._log.truncate, flushed, segment)
             self._log_size_bytes -= max(0, bytes_before - self._log.size_bytes)
             self._unpin_log()
             logger.debug("flushed", rows=sum(len(part) for part in rows.values()), segments_cut=cut)

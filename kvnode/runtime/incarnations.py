@@ -12,10 +12,10 @@ import json
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from kvnode.errors import Corrupt, OldCopy, Unavailable
+from kvnode.errors import Corrupt, StaleDataDir, Unavailable
 from kvnode.types import NodeName
 
-KEPT = 64
+BOOT_IDS_MAX = 64
 """The number of boot ids that a directory keeps. A peer that misses more starts considers it stale."""
 
 
@@ -23,7 +23,7 @@ class Incarnation(NamedTuple):
     """One start of a node: its number and its random boot id."""
 
     incarnation: int
-    mark: int
+    boot_id: int
 
 
 class IncarnationTracker:
@@ -51,13 +51,13 @@ class IncarnationTracker:
         if (
             known is not None
             and incarnation == known.incarnation
-            and (not boot_ids or boot_ids[-1] == known.mark)
+            and (not boot_ids or boot_ids[-1] == known.boot_id)
         ):
             return
         if known is not None and (
-            incarnation <= known.incarnation or (boot_ids and known.mark not in boot_ids)
+            incarnation <= known.incarnation or (boot_ids and known.boot_id not in boot_ids)
         ):
-            raise OldCopy(
+            raise StaleDataDir(
                 f"{name} is using a stale copy of its data directory, which may lack votes and writes that "
                 "it has acknowledged since. Never start this copy again. If the current directory is lost, "
                 f"start {name} with an empty one, then run: kvctl node replace {name}",
@@ -71,7 +71,7 @@ class IncarnationTracker:
     def is_new(self, uid: str, incarnation: int, boot_ids: Sequence[int]) -> bool:
         """Return True if `check` would record this as the directory's latest incarnation."""
         known = self._known.get(uid)
-        return known is None or (incarnation > known.incarnation and known.mark in boot_ids)
+        return known is None or (incarnation > known.incarnation and known.boot_id in boot_ids)
 
     def forget_others(self, uids: Sequence[str]) -> None:
         """Forget all data directories except `uids`."""
@@ -83,7 +83,7 @@ class IncarnationTracker:
         return json.dumps(self._known).encode()
 
 
-def decode_lives(data: bytes) -> dict[str, Incarnation]:
+def decode_incarnations(data: bytes) -> dict[str, Incarnation]:
     """Parse the result of `IncarnationTracker.encode`. Raise `Corrupt` if it is invalid."""
     try:
         return {

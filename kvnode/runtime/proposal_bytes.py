@@ -13,7 +13,7 @@ class ProposalBytes:
 
     def track(self, replica: Replica) -> None:
         """Include the proposals of a replica from now on."""
-        replica.waiting.on_size = self._add
+        replica.proposals.on_size = self._add
 
     def _add(self, change_bytes: int) -> None:
         self.total += change_bytes

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from kvapi.v1.message_pb2 import NODE_STATE_FAILED
 from kvnode import limits
-from kvnode.errors import DamagedRow
+from kvnode.errors import CorruptRow
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import TICKS_PER_SECOND, Subsystem
@@ -29,7 +29,7 @@ class ShardGc(Subsystem):
         space = self._space
         self._ticks += 1
         is_due = self._ticks % TICKS_PER_SECOND == 0
-        count_max = space.rows_per_shard_max(limits.COLLECT_TOMBSTONES_MAX)
+        count_max = space.rows_per_shard_max(limits.GC_TOMBSTONES_MAX)
         for shard, replica in driver.replicas.items():
             if replica.is_leader and (is_due or replica.machine.tombstones > count_max):
                 if space.is_flush_behind():
@@ -38,9 +38,9 @@ class ShardGc(Subsystem):
                 live = [
                     name
                     for name in followers
-                    if detector.state(name) != NODE_STATE_FAILED and not space.blocks_collection(name)
+                    if detector.state(name) != NODE_STATE_FAILED and not space.blocks_gc(name)
                 ]
-                with suppress(DamagedRow):  # Skip the shard until it is repaired.
+                with suppress(CorruptRow):  # Skip the shard until it is repaired.
                     replica.maybe_collect(
                         live, driver.time(), count_max, waits_for_pending=not space.is_full_of_tombstones
                     )

@@ -15,7 +15,7 @@ import structlog
 
 from kvapi.v1.failure_detection_pb2 import SpaceReport
 from kvapi.v1.replication_pb2 import LogEntry
-from kvnode.errors import DamagedRow, NoSpace, Overloaded, Unavailable
+from kvnode.errors import CorruptRow, NoSpace, Overloaded, Unavailable
 from kvnode.protocol.eventual.pending import UNLIMITED
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.runtime.driver import Driver
@@ -158,7 +158,7 @@ class Space(Subsystem):
         self.usage = self._store.usage()
         replicas = self._driver.replicas.values()
         self._unflushed_pending_bytes = sum(
-            replica.unflushed_held_bytes for replica in replicas if replica.holder.size
+            replica.unflushed_pending_bytes for replica in replicas if replica.pending_writes.size
         )
         memtable_bytes = sum(table.unflushed_bytes for table in self._tables.values())
         self.used_bytes = self.usage.used_bytes + memtable_bytes + self._unflushed_pending_bytes
@@ -190,7 +190,7 @@ class Space(Subsystem):
             is_stuck=is_stuck,
             eventual_room_bytes=0 if is_stuck else max(0, room_bytes),
             has_pending_writes=any(
-                replica.holder.has_own_writes for replica in replicas if replica.holder.size
+                replica.pending_writes.has_own_writes for replica in replicas if replica.pending_writes.size
             ),
         )
         self.is_restricted = (
@@ -216,7 +216,7 @@ class Space(Subsystem):
         self._peer_room_bytes = {
             name: size for name, size in self._peer_room_bytes.items() if name in self._peers
         }
-        with suppress(DamagedRow):  # Keep the previous value until the shard is repaired.
+        with suppress(CorruptRow):  # Keep the previous value until the shard is repaired.
             self.is_full_of_tombstones = self._has_mostly_tombstones()
 
     def _has_mostly_tombstones(self) -> bool:
@@ -273,7 +273,7 @@ class Space(Subsystem):
         }
         return replica.raft.configuration.has_won(votes)
 
-    def should_hand_over(self, replica: Replica) -> bool:
+    def should_transfer_leadership(self, replica: Replica) -> bool:
         """Return True if another leader could accept writes that this one must reject."""
         if self._driver.out_of_space:
             return True
@@ -282,7 +282,7 @@ class Space(Subsystem):
             replica
         )
 
-    def blocks_collection(self, peer: NodeName) -> bool:
+    def blocks_gc(self, peer: NodeName) -> bool:
         """Return True if GC must not wait for the peer, because it or this node lacks room for tombstones."""
         if peer not in self._peers or not self._peers[peer].is_stuck:
             return False
@@ -342,9 +342,9 @@ class Space(Subsystem):
         self._sequencing_bytes = 0
         for shard, replica in self._driver.replicas.items():
             replica.room = self
-            if replica.is_leader and replica.holder.size:
+            if replica.is_leader and replica.pending_writes.size:
                 self._sequencing_bytes += replica.sequencing_bytes
-                if replica.holder.wants_places:
+                if replica.pending_writes.has_unproposed:
                     self._driver.wake(shard)  # Its writes may have been waiting for room.
         can_flush = not (self.has_flush_failed or self._has_unusable_pages)
         flush_bytes = 2 * self._flush_size_bytes_max() - self._flush_cost_bytes() if can_flush else 0
@@ -362,7 +362,7 @@ class Space(Subsystem):
         """
         replica = self._driver.replicas[shard]
         room_bytes = self.headroom_bytes
-        if self.is_restricted and replica.is_leader and not replica.holder.wants_places:
+        if self.is_restricted and replica.is_leader and not replica.pending_writes.has_unproposed:
             room_bytes = max(
                 room_bytes, min(room_bytes + self.capacity.reserve_bytes // 8, self.bytes_to_sequence(shard))
             )
@@ -522,7 +522,7 @@ class Space(Subsystem):
 
     def wants_flush(self, logged_bytes: int) -> bool:
         """Return True if a flush should start early. `logged_bytes` is the WAL's growth since the last."""
-        if logged_bytes > 0 and self._log.is_short:
+        if logged_bytes > 0 and self._log.needs_truncation:
             return True
         return max(self._flush_cost_bytes(), logged_bytes) > self._flush_size_bytes_max()
 
@@ -533,7 +533,9 @@ class Space(Subsystem):
     def _wants_ballast(self) -> bool:
         """Return True if the ballast is released and can be restored without starving the WAL or a flush."""
         usage = self.disk_usage
-        is_needed = self.report.is_stuck or self.has_flush_failed or self.is_compacting or self._log.is_short
+        is_needed = (
+            self.report.is_stuck or self.has_flush_failed or self.is_compacting or self._log.needs_truncation
+        )
         if is_needed or BALLAST_NAME in usage.sizes or not self.storage.ballast_size_bytes:
             return False
         return usage.free_bytes > self.storage.ballast_size_bytes + self.capacity.reserve_bytes // 2

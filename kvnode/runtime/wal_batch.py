@@ -10,7 +10,7 @@ from typing import Any
 
 from kvapi.v1 import election_pb2
 from kvnode.protocol.raft.messages import Answer
-from kvnode.protocol.ready import DurableMark, Reply
+from kvnode.protocol.ready import DurablePosition, Reply
 from kvnode.shard.replica import Replica
 from kvnode.storage.records import EntryRecord, EventualRecord, Record
 from kvnode.types import Index, Shard
@@ -19,14 +19,14 @@ from kvnode.types import Index, Shard
 class WalBatch:
     """The records of one WAL write, in order, and everything that waits for them."""
 
-    __slots__ = ("accepted", "answers", "marks", "records", "tokens")
+    __slots__ = ("accepted", "answers", "positions", "records", "waiters")
 
     def __init__(self) -> None:
         self.records: list[Record] = []
-        self.marks: list[tuple[Replica, DurableMark]] = []
+        self.positions: list[tuple[Replica, DurablePosition]] = []
         self.answers: list[Answer] = []
         self.accepted: list[Reply] = []
-        self.tokens: list[tuple[Record, Any]] = []
+        self.waiters: list[tuple[Record, Any]] = []
         """The waiters for individual records."""
 
     def ends(self) -> list[tuple[Shard, Index, int]]:
@@ -35,7 +35,7 @@ class WalBatch:
         Either number is 0 if the batch has no such record.
         """
         ends = []
-        for replica, position in self.marks:
+        for replica, position in self.positions:
             own = 0
             for node, incarnation, sequence in position.eventual:
                 if node == replica.me.node and incarnation == replica.me.incarnation:
@@ -52,19 +52,19 @@ class WalBatch:
         immediate = WalBatch()
         for record in self.records:
             (later if _is_large(record) else immediate).records.append(record)
-        for replica, position in self.marks:
+        for replica, position in self.positions:
             if position.hard_term:
-                immediate.marks.append((replica, DurableMark(0, 0, position.hard_term, ())))
+                immediate.positions.append((replica, DurablePosition(0, 0, position.hard_term, ())))
             if position.index or position.eventual:
-                later.marks.append(
-                    (replica, DurableMark(position.index, position.term, 0, position.eventual))
+                later.positions.append(
+                    (replica, DurablePosition(position.index, position.term, 0, position.eventual))
                 )
         waiting = dict.fromkeys(_shard_of(record) for record in later.records)
         for answer in self.answers:
             is_vote = isinstance(answer.message, election_pb2.RequestVoteResponse)
             (immediate if is_vote or answer.message.shard not in waiting else later).answers.append(answer)
-        for record, waiter in self.tokens:
-            (later if _is_large(record) else immediate).tokens.append((record, waiter))
+        for record, waiter in self.waiters:
+            (later if _is_large(record) else immediate).waiters.append((record, waiter))
         later.accepted.extend(self.accepted)
         return immediate
 

@@ -19,11 +19,11 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from kvapi.v1 import members_pb2, replication_pb2
-from kvnode.errors import RESTORE, Corrupt, WrongCluster
+from kvnode.errors import RESTORE_ADVICE, Corrupt, WrongCluster
 from kvnode.protocol.eventual.write import Write, decode_write
 from kvnode.protocol.placement.cluster_map import ClusterMap, node_of
 from kvnode.protocol.raft.log import RaftLog
-from kvnode.runtime.incarnations import Incarnation, decode_lives
+from kvnode.runtime.incarnations import Incarnation, decode_incarnations
 from kvnode.shard.row_validation import readable
 from kvnode.storage.records import (
     NODE_KINDS_KEPT,
@@ -138,7 +138,7 @@ class ShardRecovery:
         if first > flushed + 1:
             raise Corrupt(
                 f"shard {shard}: the store ends at index {flushed}, but the log begins at {first}, "
-                f"so the entries between are missing; {RESTORE}",
+                f"so the entries between are missing; {RESTORE_ADVICE}",
                 shard=shard,
             )
         if first == flushed + 1:
@@ -165,7 +165,7 @@ class Recovered:
 
     identity: Identity | None = None
     clock_bound: Hlc = 0
-    lives: dict[str, Incarnation] = field(default_factory=dict)
+    incarnations: dict[str, Incarnation] = field(default_factory=dict)
     """The latest known incarnation of each peer, by the id of its data directory."""
     cluster_map: ClusterMap | None = None
     """The cluster map, or None if the node has not joined a cluster yet."""
@@ -174,7 +174,7 @@ class Recovered:
     shards: dict[Shard, ShardRecovery] = field(default_factory=dict)
     alive_ms: int = 0
     """The last Unix millisecond at which the previous incarnation is known to have run, or 0."""
-    journals: dict[int, list[bytes]] = field(default_factory=dict)
+    ring_records: dict[int, list[bytes]] = field(default_factory=dict)
     """The records of each `DurableRing`, by kind."""
     records: int = 0
 
@@ -211,7 +211,7 @@ def _on_node_record(recovered: Recovered, record: NodeRecord) -> None:
         # Use the latest bound, not the highest: the final record of a clean shutdown lowers it.
         recovered.clock_bound = int(record.data)
     elif record.kind == PEERS_RECORD:
-        recovered.lives = decode_lives(record.data)
+        recovered.incarnations = decode_incarnations(record.data)
     elif record.kind == MAP_RECORD:
         recovered.cluster_map = members_pb2.ClusterMap.FromString(record.data)
     elif record.kind == FORMER_RECORD:
@@ -219,7 +219,7 @@ def _on_node_record(recovered: Recovered, record: NodeRecord) -> None:
     elif record.kind == ALIVE_RECORD:
         recovered.alive_ms = int(record.data)
     elif record.kind >= NODE_KINDS_KEPT:
-        recovered.journals.setdefault(record.kind, []).append(record.data)
+        recovered.ring_records.setdefault(record.kind, []).append(record.data)
 
 
 def encode_floors(floors: Mapping[Shard, tuple[Term, Index]]) -> bytes:

@@ -31,21 +31,21 @@ class Audit:
     def __init__(self, loop: asyncio.AbstractEventLoop, wall_clock: Callable[[], float] = time.time) -> None:
         self._wall_clock = wall_clock
         self.counts = Counter(dict.fromkeys(EVENTS, 0))
-        self.lost = Counter(dict.fromkeys(EVENTS, 0))
+        self.dropped = Counter(dict.fromkeys(EVENTS, 0))
         self._loop = loop
         self._context = contextvars.copy_context()
         self._is_scheduled = False
         self._queues: dict[str, deque[dict[str, Any]]] = {event: deque() for event in EVENTS}
         self._logger = structlog.wrap_logger(None, wrapper_class=structlog.BoundLogger, component="audit")
 
-    def note(self, event: str, **fields: Any) -> None:
+    def record(self, event: str, **fields: Any) -> None:
         """Queue an entry, or drop it if the queue is full.
 
         Entries are numbered per event type, so a gap in `number` shows that entries were dropped.
         """
         self.counts[event] += 1
         if len(self._queues[event]) >= WAITING_MAX:
-            self.lost[event] += 1
+            self.dropped[event] += 1
             return
         self._queues[event].append(
             {**fields, "number": self.counts[event], "at_ms": int(self._wall_clock() * 1000)}

@@ -24,7 +24,7 @@ from kvnode.protocol.placement.cluster_map import ClusterMap, member_of, node_of
 from kvnode.security.active_calls import ActiveCalls
 from kvnode.security.audit import FIRST_USE, Audit
 from kvnode.security.principal import ALL, ANONYMOUS, Permissions, Principal
-from kvnode.security.rbac import ADMIN, rights_of, user_of
+from kvnode.security.rbac import ADMIN, permissions_of, user_of
 
 if TYPE_CHECKING:
     from kvnode.security.tls import Tls
@@ -45,12 +45,12 @@ class Authenticator:
         self.tls: Tls | None = None
         self.map = ClusterMap()
         self.rules = AccessRules()
-        self.is_informed = False
+        self.has_current_rules = False
         """True once the node has asked its peers for the current access rules.
 
         Until then, the rules on its disk may still contain a revoked token.
         """
-        self.plain_calls = 0
+        self.plaintext_calls = 0
         """The number of plaintext calls that were accepted although TLS is configured."""
         self._tokens: dict[str, AccessToken] = {}
         self._principals: dict[str | bytes, Principal] = {}
@@ -62,7 +62,7 @@ class Authenticator:
         self.tls = tls
         self._principals.clear()
 
-    def follow(self, cluster_map: ClusterMap) -> None:
+    def apply_cluster_map(self, cluster_map: ClusterMap) -> None:
         """Apply the rules of a newer map, also to the calls in flight."""
         has_new_rules = cluster_map.access.epoch != self.rules.epoch
         self.map = cluster_map
@@ -81,7 +81,7 @@ class Authenticator:
             return False
         return self.map.has_lost_history or node in map(node_of, self.map.taken)
 
-    def identify(
+    def authenticate(
         self, connection: Mapping[str, Sequence[bytes]], metadata: Iterable[tuple[str, Any]], peer: str
     ) -> Principal:
         """Return the principal that makes a call.
@@ -114,7 +114,7 @@ class Authenticator:
             caller = ANONYMOUS
         else:
             caller = self._verify_credential(connection, authorization, peer)
-        if is_forwarded and not caller.rights.peer:
+        if is_forwarded and not caller.permissions.peer:
             raise PermissionDenied(f"{caller} may not send the header {HOPS}: only nodes forward requests")
         if is_forwarded and epoch.isdecimal() and int(epoch[:20]) < self.rules.epoch:
             raise Unavailable(
@@ -145,7 +145,7 @@ class Authenticator:
         if self.tls is not None and self.settings.tls_mode == "require":
             raise Unauthenticated("this node requires TLS; connect with TLS and a certificate or a token")
         if "kvt_" not in authorization:
-            self.plain_calls += 1
+            self.plaintext_calls += 1
             self._record_use(peer.rpartition(":")[0], ANONYMOUS, peer, 0.0)
             return True
         if not is_loopback(unquote(peer.partition(":")[2])):
@@ -193,7 +193,7 @@ class Authenticator:
         tls = self.tls
         if tls is None:
             raise Unauthenticated("this node no longer uses TLS; reconnect without credentials")
-        if name and (why := tls.why_foreign(certificate)):
+        if name and (why := tls.rejection_reason(certificate)):
             raise Unauthenticated(
                 f"{credential} of {certificate.kind} {name} does not belong to this cluster: {why}"
             )
@@ -230,7 +230,7 @@ class Authenticator:
         return Principal(
             "user",
             name,
-            rights_of(self.rules, user),
+            permissions_of(self.rules, user),
             credential,
             min(expiries).ends,
             token,
@@ -239,7 +239,7 @@ class Authenticator:
         )
 
     def _require_current_rules(self) -> None:
-        if not self.is_informed:
+        if not self.has_current_rules:
             raise Unavailable(
                 "this node is starting and does not have the current access rules yet; try again"
             )
@@ -248,7 +248,7 @@ class Authenticator:
         if credential not in self._last_used:
             if len(self._last_used) >= CACHE_SIZE_MAX:
                 self._last_used.clear()
-            self.audit.note(FIRST_USE, caller=str(caller), credential=caller.credential, peer=peer)
+            self.audit.record(FIRST_USE, caller=str(caller), credential=caller.credential, peer=peer)
         self._last_used[credential] = caller, now
 
     def expiries(self, now: float) -> dict[tuple[str, str], Expiry]:

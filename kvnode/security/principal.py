@@ -42,7 +42,7 @@ class Principal:
 
     kind: str
     name: str
-    rights: Permissions
+    permissions: Permissions
     credential: str
     """A description of the credential for messages and logs. It contains no secret."""
     expires: float = math.inf

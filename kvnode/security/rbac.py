@@ -41,7 +41,7 @@ def user_of(rules: AccessRules, name: str) -> AccessUser | None:
     return ADMIN_USER if name == ADMIN else next((user for user in rules.users if user.name == name), None)
 
 
-def rights_of(rules: AccessRules, user: AccessUser) -> Permissions:
+def permissions_of(rules: AccessRules, user: AccessUser) -> Permissions:
     """Return the union of the permissions of the user's roles."""
     roles = [role for role in (ADMIN_ROLE, *rules.roles) if role.name in user.roles]
     if any(role.admin for role in roles):
@@ -60,13 +60,13 @@ def check_admin(rules: AccessRules, by: AccessToken) -> None:
         user = user_of(rules, by.user)
         if (
             user is None
-            or not rights_of(rules, user).admin
+            or not permissions_of(rules, user).admin
             or (by.id and all(other.id != by.id for other in rules.tokens))
         ):
             raise PermissionDenied(f"user {by.user[:64]} is no longer allowed to change the cluster")
 
 
-def changed(rules: AccessRules, request: ChangeAccessRequest, now_ms: int) -> AccessRules:
+def apply_change(rules: AccessRules, request: ChangeAccessRequest, now_ms: int) -> AccessRules:
     """Return the rules with the requested change applied, or `rules` itself if nothing changes.
 
     Raises:
@@ -93,8 +93,8 @@ def changed(rules: AccessRules, request: ChangeAccessRequest, now_ms: int) -> Ac
     for user in updated.users:
         is_affected = user.name == request.set_user.name or request.set_role.name in user.roles
         if is_affected and (before := user_of(rules, user.name)) is not None:
-            writes = rights_of(updated, user).write
-            if not all(prefix.startswith(writes) for prefix in rights_of(rules, before).write):
+            writes = permissions_of(updated, user).write
+            if not all(prefix.startswith(writes) for prefix in permissions_of(rules, before).write):
                 # Detach the user from its leases, which may have keys that it can no longer write.
                 user.number = _next_number(updated)
     updated.epoch += 1

@@ -14,7 +14,7 @@ from kvcommon.certificates import Certificate, read_certificates
 from kvcommon.credential_expiry import Expiry, Urgency, most_urgent
 from kvcommon.credentials import (
     ANY_NODE,
-    AUTHORITIES,
+    CA_CERTS_FILE,
     CERTIFICATE,
     TRUST_DOMAIN_URI,
     Credentials,
@@ -71,7 +71,7 @@ class Tls:
             for server_name in (ANY_NODE, f"{name}.{ANY_NODE}"):
                 self._test_handshake(server_name)
             if not own_authorities(self._chain, self.authorities):
-                raise ValueError(f"has no chain of verifiable signatures to a CA in {AUTHORITIES}")
+                raise ValueError(f"has no chain of verifiable signatures to a CA in {CA_CERTS_FILE}")
         except InvalidArgument as error:
             raise ConfigError([f"security.{error.message}"]) from None
         except (ValueError, ssl.SSLError) as error:
@@ -101,7 +101,7 @@ class Tls:
         own, *authorities = expiries(self.path)
         return {"node": own, "authority": most_urgent(authorities, now)}
 
-    def cure(self, kind: str) -> str:
+    def renew_command(self, kind: str) -> str:
         """Return the command that renews the certificate of the "node" or of the "authority"."""
         return self._renew_commands[kind]
 
@@ -111,14 +111,14 @@ class Tls:
         expiry = most_urgent(by_holder.values(), now)
         kind = "authority" if expiry == by_holder["authority"] else "node"
         urgency = expiry.urgency(now)
-        warning = f"{CERTIFICATE_LABELS[kind]} {expiry.describe(now)}: {self.cure(kind)}"
+        warning = f"{CERTIFICATE_LABELS[kind]} {expiry.describe(now)}: {self.renew_command(kind)}"
         return urgency, warning if urgency else ""
 
     def expiries_of(self, certificate: Certificate) -> list[Expiry]:
         """Return the expiries of a caller's certificate and of those of its issuers that this node knows."""
         return expiries(trust_path([certificate, *self.path[1:]], self.authorities))
 
-    def why_foreign(self, certificate: Certificate) -> str:
+    def rejection_reason(self, certificate: Certificate) -> str:
         """Return why a certificate that TLS has verified is not of this cluster, or "" if it is (invariant
         27).
         """
@@ -160,7 +160,7 @@ class Tls:
         """Return True if a CA that `before` trusted has been removed."""
         return not {item.parsed for item in before.authorities} <= {item.parsed for item in self.authorities}
 
-    def doubts(self, connection: Mapping[str, Sequence[bytes]]) -> bool:
+    def needs_new_handshake(self, connection: Mapping[str, Sequence[bytes]]) -> bool:
         """Return True if no trusted CA directly issued the connection's certificate.
 
         Only a new handshake can show whether such a certificate is still trusted.

@@ -14,7 +14,7 @@ from kvnode.types import Origin, Value
 class Decision(NamedTuple):
     """The outcome of a transaction as recorded in the shard's log."""
 
-    end: TxnOutcome
+    outcome: TxnOutcome
     executed: bytes | None = None
     """If it aborted because the client's request had already been executed, the earlier serialized
     `TxnResponse`.

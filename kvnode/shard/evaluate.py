@@ -28,7 +28,7 @@ Results = list[kv_pb2.BatchResult]
 class State(Protocol):
     """The read-only view of a shard that evaluation needs. `StateMachine` implements it."""
 
-    horizon: Index
+    gc_threshold: Index
     expiry: Expiry
 
     def version(self, key: bytes) -> Version | None: ...
@@ -129,7 +129,7 @@ def locks_of(part: two_phase_commit_pb2.TransactionPart, sequence_suffix: bytes 
     return Locks(tuple(writes), tuple(key for key in reads if key not in writes), tuple(ranges))
 
 
-def has_lost(state: State, part: two_phase_commit_pb2.TransactionPart) -> bool:
+def can_never_match(state: State, part: two_phase_commit_pb2.TransactionPart) -> bool:
     """Return True if one of the part's revision comparisons can never succeed again.
 
     A key's revision only grows, even when the key is deleted and created again.
@@ -163,7 +163,7 @@ class ReadSet:
     def _record_read(self, key: bytes, version: Version | None) -> None:
         # A missing key may have been written, deleted and garbage-collected. A higher GC threshold is the
         # only trace of that.
-        index = version.place if version is not None else self._state.horizon
+        index = version.effective_index if version is not None else self._state.gc_threshold
         self.newest = max(self.newest, index)
         self._digest.update(b"%d %d " % (len(key), index) + key)
 

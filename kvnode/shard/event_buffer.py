@@ -23,18 +23,18 @@ from kvnode.types import Index
 Position = int
 """An event's log index and its ordinal within the entry, combined into one sortable integer."""
 ORDINAL_BITS: Final = 20
-WHOLE: Final = (1 << ORDINAL_BITS) - 1
+ORDINAL_MAX: Final = (1 << ORDINAL_BITS) - 1
 """An ordinal that is higher than that of any event in an entry."""
 EVENT_OVERHEAD_BYTES: Final = 150
 """The approximate memory that an event needs in addition to its payload."""
 
 
-def behind(place: Index, ordinal: int = WHOLE) -> Position:
+def position_after(place: Index, ordinal: int = ORDINAL_MAX) -> Position:
     """Return the position of a watcher that has received the given event, by default the whole entry."""
     return place << ORDINAL_BITS | ordinal
 
 
-def complete(position: Position) -> Index:
+def last_complete_index(position: Position) -> Index:
     """Return the index of the last entry that a watcher at `position` has received completely."""
     return ((position + 1) >> ORDINAL_BITS) - 1
 
@@ -62,7 +62,7 @@ class Source:
 class Event:
     """One write to one key. `row` is the encoded `Version`. If `superseded` is set, it had no effect."""
 
-    __slots__ = ("at", "key", "lost", "old", "position", "row", "source")
+    __slots__ = ("at", "key", "old", "position", "row", "source", "superseded")
 
     def __init__(
         self,
@@ -78,14 +78,14 @@ class Event:
         self.key = key
         self.row = row
         self.source = source
-        self.lost = lost
+        self.superseded = lost
         self.old = old
         """The key's previous version, or None if the key did not exist."""
         self.at = at
         """The time at which this replica applied the write, on the clock that times request stages."""
 
     @property
-    def place(self) -> Index:
+    def index(self) -> Index:
         """The log index of the event's entry."""
         return self.position >> ORDINAL_BITS
 
@@ -120,7 +120,7 @@ class EventBuffer:
         self, place: Index, key: bytes, row: bytes, old: Version | None, lost: Superseded | None = None
     ) -> None:
         """Append the next event of the entry that is being applied."""
-        self._last = max(self._last, behind(place, 0)) + 1
+        self._last = max(self._last, position_after(place, 0)) + 1
         packed = _pack(row, old, self.source, lost, self.now)
         self.positions.append(self._last)
         self.keys.append(key)
@@ -135,7 +135,7 @@ class EventBuffer:
             The revisions of the writes that took effect, in order.
         """
         writes = [
-            (at, event) for at in range(first, len(self.keys)) if (event := self.event(at)).lost is None
+            (at, event) for at in range(first, len(self.keys)) if (event := self.event(at)).superseded is None
         ]
         later_writes = Counter([event.key for _, event in writes])
         previous: dict[bytes, Version] = {}
@@ -173,13 +173,13 @@ class EventBuffer:
 
     def reaches(self, position: Position) -> bool:
         """Return True if the buffer holds every event after `position`."""
-        return position >= behind(self.floor)
+        return position >= position_after(self.floor)
 
     def after(self, position: Position) -> int:
         """Return the offset of the first event after `position`."""
         return bisect_right(self.positions, position)
 
-    def forget(self, size_bytes: int, up_to: Index) -> int:
+    def evict(self, size_bytes: int, up_to: Index) -> int:
         """Drop the events of the oldest entries until `size_bytes` are freed, and return the bytes freed.
 
         Entries above `up_to` are kept.
@@ -214,6 +214,6 @@ def _pack(
     protobuf.write_bytes(out, 6, source.writer)
     if lost is not None:
         protobuf.write_varint(out, 7, lost.reason)
-        protobuf.fixed(out, 8, lost.by)
+        protobuf.write_fixed64(out, 8, lost.by)
     write_f64_le(out, applied_at)
     return out.getvalue()

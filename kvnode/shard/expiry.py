@@ -65,7 +65,7 @@ class Expiry:
     @property
     def is_idle(self) -> bool:
         """True if no key or lease is waiting to expire."""
-        return not (self.keys or self.leases.living or self.leases.ending)
+        return not (self.keys or self.leases.active or self.leases.ending)
 
     def left_ms(self, version: Version, age_ms: int = 0) -> int | None:
         """Return a key's remaining TTL, or None if it does not expire.
@@ -74,7 +74,7 @@ class Expiry:
         """
         expires = version.expires
         if version.lease:
-            lease = self.leases.living.get(version.lease)
+            lease = self.leases.active.get(version.lease)
             expires = lease.expires if lease is not None else 1
         return max(0, expires - 1 - max(age_ms, self.age_ms)) if expires else None
 
@@ -85,7 +85,7 @@ class Expiry:
 
     def check_lease(self, key: bytes, lease: int) -> None:
         """Raise `LeaseEnded` unless the lease is active. Lease 0 means no lease."""
-        if lease and lease not in self.leases.living:
+        if lease and lease not in self.leases.active:
             raise LeaseEnded(f"key {key!r}: lease {lease} has ended; nothing was written", lease=lease)
 
     def lifetime(self, ttl_ms: int, lease: int, kept: Version | None) -> tuple[int, int]:
@@ -135,7 +135,7 @@ class Expiry:
         if lease:
             self._table.put(LEASED + _U64.pack(lease) + key, b"")
             # The lease ended between a transaction's vote and its commit.
-            if lease not in self.leases.living:
+            if lease not in self.leases.active:
                 self.leases.end(lease, EXPIRED)
         elif expires:
             self._table.put(EXPIRING + _U64.pack(expires) + key, b"")

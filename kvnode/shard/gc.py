@@ -50,13 +50,15 @@ def due(
     if machine.tombstones:
         followers = [p for peer, p in raft.progress.items() if peer in live]
         floors = [min(p.applied, _report(p).base_min) for p in followers]
-        up_to = min([holder.own_floor(machine.applied), machine.waiting.floor(machine.applied), *floors])
+        up_to = min(
+            [holder.own_floor(machine.applied), machine.blocked_writes.floor(machine.applied), *floors]
+        )
         if not waits_for_pending:
-            up_to = min([machine.waiting.floor(machine.applied), *(p.applied for p in followers)])
+            up_to = min([machine.blocked_writes.floor(machine.applied), *(p.applied for p in followers)])
         horizon = machine.oldest_tombstones(count_max, up_to)
         if horizon:
             commands.append(replication_pb2.Command(collect=replication_pb2.CollectCommand(horizon=horizon)))
-    oldest_pending = [Origin(holder.me.node, holder.unplaced_life())]
+    oldest_pending = [Origin(holder.me.node, holder.oldest_pending_incarnation())]
     oldest_pending += [
         Origin(peer, _report(progress).incarnation_min) for peer, progress in raft.progress.items()
     ]

@@ -47,7 +47,7 @@ class Leases:
 
     def __init__(self, rows: Iterable[bytes]) -> None:
         """Load the leases from their stored rows."""
-        self.living: dict[int, Lease] = {}
+        self.active: dict[int, Lease] = {}
         self.ending: dict[int, int] = {}
         """The `EventCause` with which the keys of each ending lease are deleted."""
         self._rows: dict[int, dict[int, None]] = {}
@@ -61,13 +61,13 @@ class Leases:
             for lease, ttl_ms, last in LEASE_FIELDS.iter_unpack(row):
                 self._rows.setdefault(lease >> _ROW_BITS, {})[lease] = None
                 if ttl_ms:
-                    self.living[lease] = Lease(ttl_ms, last)
+                    self.active[lease] = Lease(ttl_ms, last)
                 else:
                     self.ending[lease] = last
         self._sort()
 
     def _sort(self) -> None:
-        self._by_expiry = sorted([(state.expires, lease) for lease, state in self.living.items()])
+        self._by_expiry = sorted([(state.expires, lease) for lease, state in self.active.items()])
 
     def _touch(self, lease: int) -> None:
         self._rows.setdefault(lease >> _ROW_BITS, {})[lease] = None
@@ -75,22 +75,22 @@ class Leases:
 
     def grant(self, lease: int, ttl_ms: int, age_ms: int) -> None:
         """Add a new lease that expires `ttl_ms` after the lease time `age_ms`."""
-        if len(self._by_expiry) > 2 * len(self.living) + 1_024:
+        if len(self._by_expiry) > 2 * len(self.active) + 1_024:
             self._sort()
-        granted = self.living[lease] = Lease(ttl_ms, expiry(age_ms, ttl_ms))
+        granted = self.active[lease] = Lease(ttl_ms, expiry(age_ms, ttl_ms))
         heapq.heappush(self._by_expiry, (granted.expires, lease))
         self._touch(lease)
 
     def renew(self, lease: int, age_ms: int) -> None:
         """Renew a lease if it is active, even if it is past its expiry time and no entry has ended it yet."""
-        state = self.living.get(lease)
+        state = self.active.get(lease)
         if state is not None:
             state.expires = expiry(age_ms, state.ttl_ms)
             self._changed[lease >> _ROW_BITS] = None
 
     def end(self, lease: int, cause: int) -> None:
         """Mark a lease as ending, whatever its previous state."""
-        self.living.pop(lease, None)
+        self.active.pop(lease, None)
         self.ending.setdefault(lease, cause)
         self._touch(lease)
 
@@ -108,7 +108,7 @@ class Leases:
         heap = self._by_expiry
         while heap and heap[0][0] <= age_ms:
             expires, lease = heap[0]
-            state = self.living.get(lease)
+            state = self.active.get(lease)
             if state is None:
                 heapq.heappop(heap)
             elif state.expires == expires:
@@ -130,7 +130,7 @@ class Leases:
         return due
 
     def _encoded(self, lease: int) -> bytes:
-        state = self.living.get(lease)
+        state = self.active.get(lease)
         return (
             LEASE_FIELDS.pack(lease, 0, self.ending[lease])
             if state is None

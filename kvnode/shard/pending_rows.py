@@ -48,7 +48,7 @@ class PendingWriteRows:
         self._stored = self._in_flush
         self.stored_up_to = self._in_flush_up_to
 
-    def on_damaged(self) -> None:
+    def on_corrupt(self) -> None:
         """Make the next flush rewrite every row, because a snapshot repairs only the replicated rows."""
         self._stored = dict.fromkeys(self._stored, False)
         self.stored_up_to = {}

@@ -54,7 +54,7 @@ def _stored(replica: Replica, version: Version) -> VisibleVersion:
 
 def _overlay(replica: Replica, key: bytes, version: Version | None) -> VisibleVersion | None:
     # Blocked writes are in the log but have no effect yet, so they are overlaid like pending writes.
-    pending = [*replica.machine.waiting.at_key(key), *replica.holder.at_key(key)]
+    pending = [*replica.machine.blocked_writes.at_key(key), *replica.pending_writes.at_key(key)]
     if not pending:
         return None
     visible: VisibleVersion | None = None
@@ -65,8 +65,8 @@ def _overlay(replica: Replica, key: bytes, version: Version | None) -> VisibleVe
         value = changed(visible.version if visible else version, write.change)
         if adds and value is None:
             continue
-        if adds or resolve_conflict(stamp, write.base, current, replica.machine.horizon) is None:
-            strong_index = current.strong_index if current else replica.machine.horizon
+        if adds or resolve_conflict(stamp, write.base, current, replica.machine.gc_threshold) is None:
+            strong_index = current.strong_index if current else replica.machine.gc_threshold
             current = Current(
                 current.stamp if current and stamp.is_before(current.stamp) else stamp, 0, strong_index
             )
@@ -88,9 +88,9 @@ def scan(
     invalid when the caller yields to the event loop.
     """
     rows: Iterator[tuple[bytes, Version | None]] = replica.machine.scan(start, end, reverse)
-    waiting = replica.machine.waiting
-    if tentative and (replica.holder.size or waiting):
-        keys = dict.fromkeys([*replica.holder.keys_held(), *waiting.keys()])
+    waiting = replica.machine.blocked_writes
+    if tentative and (replica.pending_writes.size or waiting):
+        keys = dict.fromkeys([*replica.pending_writes.pending_keys(), *waiting.keys()])
         pending = sorted(
             (key for key in keys if start <= key and (end is None or key < end)), reverse=reverse
         )

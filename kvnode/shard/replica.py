@@ -13,7 +13,7 @@ from typing import Final, TypeVar
 
 from kvapi.v1 import failure_detection_pb2, replication_pb2
 from kvnode import limits
-from kvnode.errors import DamagedRow, KvnodeError, NoLeader, OutcomeUnknown
+from kvnode.errors import CorruptRow, KvnodeError, NoLeader, OutcomeUnknown
 from kvnode.invariant import invariant
 from kvnode.protocol.eventual.pending import UNLIMITED, PendingWrites
 from kvnode.protocol.eventual.watermarks import EVERYTHING
@@ -25,7 +25,7 @@ from kvnode.protocol.raft.core import Raft, RaftSettings
 from kvnode.protocol.raft.log import RaftLog
 from kvnode.protocol.raft.messages import Answer
 from kvnode.protocol.raft.role import Role
-from kvnode.protocol.ready import DurableMark, Ready, Reply
+from kvnode.protocol.ready import DurablePosition, Ready, Reply
 from kvnode.shard import gc
 from kvnode.shard.apply_result import ApplyResult, Retired, Sequenced
 from kvnode.shard.pending_rows import PendingWriteRows
@@ -96,9 +96,9 @@ class Replica:
             applied=self.machine.applied,
             floor=floor,
         )
-        self.holder = PendingWrites(shard, me, limits.PENDING_EVENTUAL_PER_SHARD_MAX, handoff_after)
+        self.pending_writes = PendingWrites(shard, me, limits.PENDING_EVENTUAL_PER_SHARD_MAX, handoff_after)
         self.flushed: Index = self.machine.applied
-        self.waiting = Proposals()
+        self.proposals = Proposals()
         self.on_configured: Callable[[Replica], None] = lambda replica: None
         """Called when this replica's configuration changes."""
         self._configured = self.raft.configuration
@@ -107,13 +107,13 @@ class Replica:
         self.awaits_repair = False
         """True after the replica has requested a snapshot for repair. It applies nothing until then."""
         self._deposed_at: Seconds | None = None
-        self._sequencer = Sequencer(self.holder, self.machine, gather_for)
+        self._sequencer = Sequencer(self.pending_writes, self.machine, gather_for)
         self._has_new_pending = False
         self._replies: list[Reply] = []
         self._accepted: list[Reply] = []
         self._eventual_due: list[Write] = []
-        self.waits = ShardWaiters(self.applied)
-        self.freshness = StalenessTracker()
+        self.waiters = ShardWaiters(self.applied)
+        self.staleness_tracker = StalenessTracker()
         self.lease_clock = LeaseClock()
         self._led_term: Term = 0
         self._all_applied: tuple[Term, Seconds] = (0, 0.0)
@@ -130,7 +130,7 @@ class Replica:
 
     def _configuration(self) -> Configuration:
         """Return the shard's configuration as of the applied index."""
-        known = self.machine.place.configuration
+        known = self.machine.placement.configuration
         return Configuration(self._first_voters) if known is None else Configuration.of(known)
 
     # ---- status --------------------------------------------------------------------------------------------
@@ -153,7 +153,7 @@ class Replica:
     @property
     def caught_up(self) -> bool:
         """True if, at some time since startup, the replica had applied every entry committed at that time."""
-        return self.freshness.at is not None or self._applied_term_start
+        return self.staleness_tracker.at is not None or self._applied_term_start
 
     @property
     def _applied_term_start(self) -> bool:
@@ -161,9 +161,9 @@ class Replica:
         return self.is_leader and self.applied >= self.raft.term_start_index
 
     @property
-    def unflushed_held_bytes(self) -> int:
+    def unflushed_pending_bytes(self) -> int:
         """The size of the pending eventual writes that the next flush will add to the store."""
-        return self.holder.size_bytes_after(self._pending_rows.stored_up_to)
+        return self.pending_writes.size_bytes_after(self._pending_rows.stored_up_to)
 
     @property
     def sequencing_bytes(self) -> int:
@@ -186,12 +186,12 @@ class Replica:
             return
         index = leader.propose(self.raft, [data for _, data in proposals], now)
         for token, data in proposals:
-            replaced = self.waiting.take(index)
+            replaced = self.proposals.take(index)
             if replaced is not None:
                 # A proposal of an earlier term was overwritten at this index, but another replica may still
                 # commit it (Ongaro 2014, figure 3.7).
                 self._replies.append(Reply(replaced.token, self._unknown()))
-            self.waiting.add(index, PendingProposal(self.raft.term, token, len(data)))
+            self.proposals.add(index, PendingProposal(self.raft.term, token, len(data)))
             index += 1
 
     def configure(self, configuration: Configuration, now: Seconds) -> None:
@@ -209,12 +209,12 @@ class Replica:
             return
         leader.on_read(self.raft, token, now)
 
-    def end_waits(self, why: KvnodeError, is_last_word: bool) -> None:
+    def fail_waiters(self, why: KvnodeError, is_last_word: bool) -> None:
         """Fail the requests that wait for peers, because this node is stopping.
 
         A leader still learns the outcome of its proposals, so it keeps them unless `is_last_word` is set.
         """
-        self._replies.extend(self.waits.released_by_stop(why))
+        self._replies.extend(self.waiters.released_by_stop(why))
         if is_last_word or not self.is_leader:
             self._fail_proposals(lambda index, proposal: True)
 
@@ -240,13 +240,13 @@ class Replica:
             hlc = max(hlc, (version.hlc if version else 0) + 1)
             for pending in self._pending_at(key):
                 hlc = max(hlc, pending.hlc + 1)
-        write = self.holder.accept(key, change, hlc, self.applied, now, traceparent, ttl)
+        write = self.pending_writes.accept(key, change, hlc, self.applied, now, traceparent, ttl)
         self._eventual_due.append(write)
         self._accepted.append(Reply(token, write))
 
     def _pending_at(self, key: bytes) -> list[Write]:
         """Return the key's eventual writes that have no effect yet, because they are blocked or pending."""
-        return [*self.machine.waiting.at_key(key), *self.holder.held_at_key(key)]
+        return [*self.machine.blocked_writes.at_key(key), *self.pending_writes.held_at_key(key)]
 
     def _no_leader(self) -> NoLeader:
         name = self.raft.leader
@@ -317,17 +317,17 @@ class Replica:
             room = self.room
             room_bytes = UNLIMITED if room is None else room.bytes_to_hold(self.shard)
             # The leader must accept a write of any size, or that write would block its origin forever.
-            writes = self.holder.on_batch(batch, held, now, room_bytes, self.is_leader)
+            writes = self.pending_writes.on_batch(batch, held, now, room_bytes, self.is_leader)
             if room is not None:
                 room.on_held(sum(write.growth_bytes for write in writes))
             self._eventual_due.extend(writes)
-            held = self.holder.held(origin)
+            held = self.pending_writes.held(origin)
         answer = replication_pb2.EventualHeld(
             shard=self.shard, node=origin.node, incarnation=origin.incarnation, held=held
         )
         self.raft.out_answers.append(Answer(token, answer))
 
-    def lead(self, peer: NodeName, now: Seconds) -> failure_detection_pb2.ShardLead:
+    def make_heartbeat(self, peer: NodeName, now: Seconds) -> failure_detection_pb2.ShardLead:
         """Return this leader's heartbeat for a follower."""
         raft = self.raft
         # Until it commits an entry of its term, a leader's commit index may be lower than what its
@@ -343,7 +343,7 @@ class Replica:
             without_lease=not raft.settings.leader_lease,
         )
 
-    def on_lead(
+    def on_heartbeat(
         self,
         sender: NodeName,
         lead: failure_detection_pb2.ShardLead,
@@ -354,9 +354,11 @@ class Replica:
 
         `heard_after` is a local time that is known to precede the sending of the heartbeat.
         """
-        follows = self.raft.on_lead(sender, lead, now)
+        follows = self.raft.on_heartbeat(sender, lead, now)
         if follows and heard_after is not None and lead.quorum_age_ms != QUORUM_AGE_UNKNOWN:
-            self.freshness.on_commit(lead.commit, heard_after - lead.quorum_age_ms / 1000, self.applied)
+            self.staleness_tracker.on_commit(
+                lead.commit, heard_after - lead.quorum_age_ms / 1000, self.applied
+            )
         return follows
 
     def staleness(self, now: Seconds) -> Seconds | None:
@@ -366,7 +368,7 @@ class Replica:
             known, at = (self.raft.term, now) if self.applied >= self.raft.commit else self._all_applied
             at = min(at, leader.quorum_heard_at(self.raft, now))
             return max(0.0, now - at) if self._applied_term_start and known == self.raft.term else None
-        return None if self.freshness.at is None else max(0.0, now - self.freshness.at)
+        return None if self.staleness_tracker.at is None else max(0.0, now - self.staleness_tracker.at)
 
     # ---- driver interface ----------------------------------------------------------------------------------
 
@@ -377,10 +379,10 @@ class Replica:
             self._deposed_at = None
             self._fail_proposals(lambda index, proposal: True)
 
-    def on_durable(self, mark: DurableMark, now: Seconds) -> None:
+    def on_durable(self, mark: DurablePosition, now: Seconds) -> None:
         """Record that the writes of a `Ready` are durable."""
         for node, incarnation, sequence in mark.eventual:
-            self.holder.on_durable(Origin(node, incarnation), sequence)
+            self.pending_writes.on_durable(Origin(node, incarnation), sequence)
             self._has_new_pending = True
         self.raft.on_durable(mark.index, mark.term, mark.hard_term, now)
 
@@ -418,36 +420,38 @@ class Replica:
         self.flushed = self.applied
         self.raft.on_snapshot_installed(index, term, self._configuration())
         for origin, sequence in self.machine.sequenced.items():
-            self.holder.on_sequenced(origin, sequence)
+            self.pending_writes.on_sequenced(origin, sequence)
         self._fail_proposals(lambda at, proposal: at <= index)
 
-    def restore_held(self, writes: Sequence[Write], now: Seconds) -> None:
+    def restore_pending(self, writes: Sequence[Write], now: Seconds) -> None:
         """Restore the pending eventual writes found on disk at startup. They may be in any order."""
         for write in sorted(writes, key=lambda w: (w.origin, w.sequence)):
-            self.holder.restore(write, self.machine.sequenced[write.origin], now)
+            self.pending_writes.restore(write, self.machine.sequenced[write.origin], now)
 
     def local_rows(self) -> list[tuple[bytes, bytes | None]]:
         """Return the changes to the rows of pending eventual writes for the next flush."""
-        return self._pending_rows.due(self.holder.writes())
+        return self._pending_rows.due(self.pending_writes.writes())
 
-    def on_damaged(self) -> None:
+    def on_corrupt(self) -> None:
         """Record that a stored row of the shard is corrupt."""
-        self._pending_rows.on_damaged()
+        self._pending_rows.on_corrupt()
 
     def restore_local_rows(self, rows: Iterable[tuple[bytes, bytes]], now: Seconds) -> None:
         """Restore the pending eventual writes of the last flush at startup."""
-        self.restore_held(self._pending_rows.read(rows), now)
+        self.restore_pending(self._pending_rows.read(rows), now)
 
     def maybe_collect(
         self,
         live: Sequence[NodeName],
         now: Seconds,
-        count_max: int = limits.COLLECT_TOMBSTONES_MAX,
+        count_max: int = limits.GC_TOMBSTONES_MAX,
         waits_for_pending: bool = True,
     ) -> None:
         """On the leader, propose to garbage-collect the state that no live replica needs."""
         if self.takes_proposals and leader.has_committed_in_term(self.raft):
-            for command in gc.due(self.raft, self.machine, self.holder, live, count_max, waits_for_pending):
+            for command in gc.due(
+                self.raft, self.machine, self.pending_writes, live, count_max, waits_for_pending
+            ):
                 command.hlc = self.clock()
                 leader.propose(self.raft, [command.SerializeToString()], now)
 
@@ -467,10 +471,10 @@ class Replica:
             if read.index is None:
                 self._replies.append(Reply(read.token, self._no_leader()))
             else:
-                self.waits.for_applied(read.index, read.token)
+                self.waiters.for_applied(read.index, read.token)
         raft.out_reads.clear()
         self._replies.extend(
-            self.waits.released_by_state(
+            self.waiters.released_by_state(
                 self.applied, self._has_new_pending, self.machine.transactions.releases
             )
         )
@@ -487,7 +491,7 @@ class Replica:
             ready.hard_state, ready.entries = hard_state, tuple(entries)
             ready.eventual = tuple(w.encode() for w in eventual)
             last = {w.origin: w.sequence for w in eventual}
-            ready.durable = DurableMark(
+            ready.durable = DurablePosition(
                 entries[-1].index if entries else 0,
                 entries[-1].term if entries else 0,
                 hard_state.term if hard_state else 0,
@@ -508,26 +512,26 @@ class Replica:
         if isinstance(answer.message, replication_pb2.ShardAppendResult):
             answer.message.applied = self.applied
             answer.message.watched = self.machine.events.is_watched
-            answer.message.eventual_floor = self.holder.own_floor(self.applied)
-            answer.message.unplaced_life = self.holder.unplaced_life()
+            answer.message.eventual_floor = self.pending_writes.own_floor(self.applied)
+            answer.message.unplaced_life = self.pending_writes.oldest_pending_incarnation()
         return answer
 
     def _on_role_change(self, now: Seconds) -> None:
         view = (self.raft.leader, self.raft.term, self.raft.transfer is not None)
-        self._replies.extend(self.waits.released_by_leader(view))
+        self._replies.extend(self.waiters.released_by_leader(view))
         led_term = self.raft.term if self.is_leader else 0
         if led_term != self._led_term:
             self._led_term = led_term
             self._sequencer.stop()
             if led_term:
                 self._fail_proposals(lambda index, proposal: self.raft.log.term(index) != proposal.term)
-            self._deposed_at = None if led_term or not self.waiting else now
+            self._deposed_at = None if led_term or not self.proposals else now
 
     def _apply(self) -> bool:
         machine = self.machine
         raft = self.raft
         last = raft.applicable
-        if self.installing or self.awaits_repair or machine.torn_by is not None or machine.applied >= last:
+        if self.installing or self.awaits_repair or machine.corruption is not None or machine.applied >= last:
             return False
         end = min(last, machine.applied + limits.APPLY_ENTRIES_MAX)
         enough = len(machine.events.keys) + limits.APPLY_EVENTS_MAX
@@ -535,28 +539,28 @@ class Replica:
             entry = raft.log.entry(index)
             try:
                 self._after_apply(entry, machine.apply(entry))
-            except DamagedRow as damaged:
-                machine.tear(damaged)
+            except CorruptRow as damaged:
+                machine.mark_corrupt(damaged)
                 break
             if len(machine.events.keys) >= enough:
                 break
-        self.freshness.on_applied(self.applied)
+        self.staleness_tracker.on_applied(self.applied)
         return machine.applied < last
 
     def _after_apply(self, entry: Entry, result: ApplyResult) -> None:
         if isinstance(result, Sequenced):
             for origin, sequence in result.watermarks.items():
-                self.holder.on_sequenced(origin, sequence)
+                self.pending_writes.on_sequenced(origin, sequence)
             if self.is_leader and entry.term == self.raft.term:
                 self._sequencer.on_applied()
         elif isinstance(result, Retired):
-            self.holder.on_sequenced(result.last, EVERYTHING)
+            self.pending_writes.on_sequenced(result.last, EVERYTHING)
         if self.is_leader and entry.index == self.raft.term_start_index:
             # Only now do the watermarks cover every write that earlier leaders sequenced.
             self._sequencer.start()
         if entry.kind == ENTRY_CONFIGURATION:
             self.raft.configurations.on_applied(entry.index)
-        waiting = self.waiting.take(entry.index)
+        waiting = self.proposals.take(entry.index)
         if waiting is not None:
             # If an entry of another term is committed at this index, the proposal can never commit (Log
             # Matching, Ongaro 2014, section 3.5).
@@ -567,7 +571,7 @@ class Replica:
         """Fail the proposals selected by `lost` with `OutcomeUnknown`, since another replica may still commit
         them.
         """
-        for waiting in self.waiting.take_all(lost):
+        for waiting in self.proposals.take_all(lost):
             self._replies.append(Reply(waiting.token, self._unknown()))
 
     def _unknown(self) -> KvnodeError:

@@ -93,7 +93,7 @@ def _check_complete(
             f"the snapshot for index {expected[0]}, term {expected[1]} holds the state at {position}"
         )
     found = (counts.keys, counts.tombstones, counts.superseded)
-    declared = (keys, tombstones, min(superseded, limits.SUPERSEDED_KEPT_PER_SHARD))
+    declared = (keys, tombstones, min(superseded, limits.SUPERSEDED_WRITES_PER_SHARD_MAX))
     if found != declared:
         raise Corrupt(
             f"the snapshot has {found} keys, tombstones and superseded writes, but declares {declared}"

@@ -55,12 +55,12 @@ class Sequencer:
 
     def next(self, now: Seconds, room: Room | None = None) -> list[Write]:
         """Return the writes of the next entry, or none if no entry is due or `room` has no space for one."""
-        if not (self._is_running and self._pending.size and self._pending.wants_places):
+        if not (self._is_running and self._pending.size and self._pending.has_unproposed):
             self.due = None
             return []
         if self.due is None:
             self.due = now + self._gather_for
-        waiting = self._machine.waiting
+        waiting = self._machine.blocked_writes
         if now < self.due:
             return []
         if (

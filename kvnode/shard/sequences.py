@@ -50,7 +50,7 @@ class Sequences:
         self.offset = int.from_bytes(table.get(OFFSET_ROW) or b"", "big")
 
     def next_number(self, key: bytes, revision: Index) -> int:
-        """Return the number that a sequential put of `key` gets at `revision`. May raise `DamagedRow`."""
+        """Return the number that a sequential put of `key` gets at `revision`. May raise `CorruptRow`."""
         prefix = self._data_space + key
         number = revision + self.offset
         if number <= FOLLOWED_NUMBER_MAX:

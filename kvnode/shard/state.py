@@ -4,10 +4,10 @@
 |---|---|
 | d + key | the key's version (`version.py`) |
 | t + log index (8 bytes) + key | a tombstone, ordered so that garbage collection finds the oldest first |
-| s + number (8 bytes) | one of the last `SUPERSEDED_KEPT_PER_SHARD` superseded eventual writes |
+| s + number (8 bytes) | one of the last `SUPERSEDED_WRITES_PER_SHARD_MAX` superseded eventual writes |
 | w + number (8 bytes) | an eventual write that is blocked by a transaction's lock |
 | p + start (8 bytes) + id | a prepared transaction |
-| e + number (8 bytes) | one of the last `TRANSACTIONS_ENDED_PER_SHARD_MAX` transaction outcomes |
+| e + number (8 bytes) | one of the last `TRANSACTION_OUTCOMES_PER_SHARD_MAX` transaction outcomes |
 | c + session | the results of a client's writes |
 | x + lease time (8 bytes) + key | a key that expires at that time (`expiry.py`) |
 | k + lease (8 bytes) + key | a key that is attached to that lease |

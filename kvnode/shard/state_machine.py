@@ -21,7 +21,7 @@ from kvnode import limits
 from kvnode.codec import kv
 from kvnode.errors import (
     CompareFailed,
-    DamagedRow,
+    CorruptRow,
     InvalidRequest,
     KvnodeError,
     LeaseEnded,
@@ -100,12 +100,12 @@ class StateMachine:
         """Load the in-memory state from the table, as of its last freeze or an installed snapshot."""
         self.applied: Index = 0
         self.applied_term: Term = 0
-        self.torn_by: DamagedRow | None = None
+        self.corruption: CorruptRow | None = None
         """The corrupt row that left an entry half applied.
 
         While this is set, nothing is read, applied or flushed. Only a snapshot clears it.
         """
-        self.state_hash = self.horizon = self.superseded_total = self.keys = self.tombstones = 0
+        self.state_hash = self.gc_threshold = self.superseded_total = self.keys = self.tombstones = 0
         self.sequenced = Watermarks()
         self.settled: list[Settled] = []
         """The traced or superseded eventual writes that were applied since the last `Replica.ready`."""
@@ -115,7 +115,7 @@ class StateMachine:
                 self.applied,
                 self.applied_term,
                 self.state_hash,
-                self.horizon,
+                self.gc_threshold,
                 self.superseded_total,
                 self.keys,
                 self.tombstones,
@@ -123,16 +123,16 @@ class StateMachine:
             self.sequenced = decode_watermarks(row[META_FIELDS.size :])
         self.events.reset(self.applied)
         history = self.table.get(HISTORY)
-        self.history: Hlc = _U64.unpack(history)[0] if history else 0
+        self.generation: Hlc = _U64.unpack(history)[0] if history else 0
         """Identifies the shard's history. It is equal on all replicas, and differs in a recreated cluster.
 
         It is 0 until the first entry is applied.
         """
-        self.place = PlacementState(self.table)
+        self.placement = PlacementState(self.table)
         self.expiry = Expiry(self.table)
         self.sequences = Sequences(self.table, DATA)
         self.superseded: OrderedDict[tuple[Origin, int], SupersededRecord] = OrderedDict()
-        self.placed: deque[tuple[Origin, int, Index, bytes]] = deque()
+        self.recent_eventual: deque[tuple[Origin, int, Index, bytes]] = deque()
         """The origin, sequence number, revision and key of recently applied eventual writes.
 
         This serves status queries only and is not replicated state.
@@ -150,9 +150,9 @@ class StateMachine:
         # their transaction.
         self.transactions = TransactionTable(releases=self.transactions.releases + 1)
         self.transactions.restore(self._rows(PREPARED), self._rows(ENDED), horizon, ends)
-        self.waiting = BlockedWrites()
+        self.blocked_writes = BlockedWrites()
         for key, row in self.table.scan(WAITING, _after(WAITING)):
-            self.waiting.restore(_U64.unpack_from(key, 1)[0], decode_write(row))
+            self.blocked_writes.restore(_U64.unpack_from(key, 1)[0], decode_write(row))
 
     def _rows(self, prefix: bytes) -> Iterator[bytes]:
         return (row for _, row in self.table.scan(prefix, _after(prefix)))
@@ -169,7 +169,7 @@ class StateMachine:
             self.applied,
             self.applied_term,
             self.state_hash,
-            self.horizon,
+            self.gc_threshold,
             self.superseded_total,
             self.keys,
             self.tombstones,
@@ -196,12 +196,12 @@ class StateMachine:
 
     # ---- reading -------------------------------------------------------------------------------------------
 
-    def place_of(self, origin: Origin, sequence: int) -> tuple[Index, bytes]:
+    def find_eventual(self, origin: Origin, sequence: int) -> tuple[Index, bytes]:
         """Return the revision and key of a recently applied eventual write, or (0, b"") if it is not found.
 
         A linear search suffices, because queries are rare and mostly concern the latest writes.
         """
-        for placed in reversed(self.placed):
+        for placed in reversed(self.recent_eventual):
             if placed[1] == sequence and placed[0] == origin:
                 return placed[2], placed[3]
         return 0, b""
@@ -223,14 +223,14 @@ class StateMachine:
         for key, row in self.table.scan(DATA + start, _after(DATA) if end is None else DATA + end, reverse):
             yield key[1:], decode_version(row)
 
-    def tear(self, by: DamagedRow) -> None:
+    def mark_corrupt(self, by: CorruptRow) -> None:
         """Mark the state as corrupt and drop the buffered events, so that watches resume elsewhere."""
-        self.torn_by = by
+        self.corruption = by
         self.events.reset(self.applied)
 
     def _check_not_corrupt(self) -> None:
-        if self.torn_by is not None:
-            raise DamagedRow(self.torn_by.message, **self.torn_by.metadata)
+        if self.corruption is not None:
+            raise CorruptRow(self.corruption.message, **self.corruption.metadata)
 
     # ---- writing -------------------------------------------------------------------------------------------
 
@@ -266,7 +266,7 @@ class StateMachine:
         # Start at the GC threshold. Until the next flush, a scan from the beginning would step over every
         # collected tombstone.
         return self.table.scan(
-            TOMBSTONE + _U64.pack(min(self.horizon, up_to)), TOMBSTONE + _U64.pack(up_to + 1)
+            TOMBSTONE + _U64.pack(min(self.gc_threshold, up_to)), TOMBSTONE + _U64.pack(up_to + 1)
         )
 
     def _collect(self, horizon: Index) -> None:
@@ -276,10 +276,10 @@ class StateMachine:
             self.table.delete(row_key)
             self.tombstones -= 1
             version = self.version(key)
-            if version is not None and version.value is None and version.place == place:
+            if version is not None and version.value is None and version.effective_index == place:
                 self.table.delete(DATA + key)
                 self._mix(key)
-        self.horizon = max(self.horizon, horizon)
+        self.gc_threshold = max(self.gc_threshold, horizon)
 
     def oldest_tombstones(self, count: int, up_to: Index) -> Index:
         """Return the GC threshold that collects the oldest `count` tombstones up to index `up_to`, or 0 if
@@ -306,10 +306,10 @@ class StateMachine:
         self.superseded_total += 1
         self.table.put(SUPERSEDED + _U64.pack(self.superseded_total), encode_superseded(record))
         self.superseded[record.origin, record.sequence] = record
-        if len(self.superseded) > limits.SUPERSEDED_KEPT_PER_SHARD:
+        if len(self.superseded) > limits.SUPERSEDED_WRITES_PER_SHARD_MAX:
             self.superseded.popitem(last=False)
             self.table.delete(
-                SUPERSEDED + _U64.pack(self.superseded_total - limits.SUPERSEDED_KEPT_PER_SHARD)
+                SUPERSEDED + _U64.pack(self.superseded_total - limits.SUPERSEDED_WRITES_PER_SHARD_MAX)
             )
         self._mix(record.key)
 
@@ -329,8 +329,8 @@ class StateMachine:
         else:
             command = replication_pb2.Command.FromString(entry.data)
             if entry.index == 1 or command.begins_history:
-                self.history = command.hlc
-                self.table.put(HISTORY, _U64.pack(self.history))
+                self.generation = command.hlc
+                self.table.put(HISTORY, _U64.pack(self.generation))
             has_request_id = command.HasField("request") and not command.HasField("decide")
             result = self._execute_once(entry.index, command, command.request if has_request_id else None)
         self.applied = entry.index
@@ -382,10 +382,10 @@ class StateMachine:
         self._collect(command.collect.horizon)
 
     def _on_configure(self, index: Index, command: replication_pb2.Command) -> None:
-        self._mix(self.place.configure(command.configure))
+        self._mix(self.placement.configure(command.configure))
 
     def _on_cluster(self, index: Index, command: replication_pb2.Command) -> MapChanged:
-        result = self.place.change_map(command.cluster)
+        result = self.placement.change_map(command.cluster)
         self._mix(_U64.pack(result.epoch))
         return result
 
@@ -471,7 +471,7 @@ class StateMachine:
 
     def _on_grant(self, index: Index, command: replication_pb2.Command) -> Granted:
         grant = command.grant
-        lease = lease_id(self.history, index, grant.shard, grant.owner & OWNER_MAX)
+        lease = lease_id(self.generation, index, grant.shard, grant.owner & OWNER_MAX)
         self.expiry.leases.grant(lease, grant.ttl_ms, self.expiry.age_ms)
         return Granted(lease)
 
@@ -491,7 +491,7 @@ class StateMachine:
         return Expired(self._unknown_of(renewed), is_full)
 
     def _unknown_of(self, leases: list[int]) -> frozenset[int]:
-        return frozenset([lease for lease in leases if lease not in self.expiry.leases.living])
+        return frozenset([lease for lease in leases if lease not in self.expiry.leases.active])
 
     def _delete_due(self, index: Index, due: Due) -> bool:
         for key, cause in due:
@@ -503,7 +503,7 @@ class StateMachine:
             # that version is then not superseded by the expiry.
             self._write(index, key, None, old, old.hlc + 1, old.strong_index, old.node, old.incarnation)
         self.expiry.expired_total += len(due)
-        self._mix(_U64.pack(self.expiry.age_ms) + _U64.pack(len(self.expiry.leases.living)))
+        self._mix(_U64.pack(self.expiry.age_ms) + _U64.pack(len(self.expiry.leases.active)))
         return len(due) == limits.EXPIRE_MAX
 
     # ---- transactions --------------------------------------------------------------------------------------
@@ -546,7 +546,7 @@ class StateMachine:
         txn = txn_of(prepare.transaction)
         part = prepare.part
         known = transactions.prepared.get(txn)
-        end = transactions.end_of(txn)
+        end = transactions.outcome_of(txn)
         if end is not None:
             return AlreadyResolved(end, transactions.horizon)
         if known is None:
@@ -592,7 +592,7 @@ class StateMachine:
         if self.transactions.is_forgotten(txn):
             return Decision(TxnOutcome(committed=False), forgotten=True)
         known: object = None
-        if command.HasField("request") and decide.commit and self.transactions.end_of(txn) is None:
+        if command.HasField("request") and decide.commit and self.transactions.outcome_of(txn) is None:
             known = self.clients.find(command.request, command.hlc)
             if known is not None:
                 decide.commit = False
@@ -638,9 +638,9 @@ class StateMachine:
             self._apply_branch(
                 part.then if end.succeeded else part.otherwise, prepared.index, index, end.committed_at
             )
-        released = locks_of(prepared.command.part) if self.waiting else Locks()
+        released = locks_of(prepared.command.part) if self.blocked_writes else Locks()
         first_event = len(self.events.keys)
-        unlocked = self.waiting.take_unlocked(released, self.transactions.locks.is_locked)
+        unlocked = self.blocked_writes.take_unlocked(released, self.transactions.locks.is_locked)
         for number, write in unlocked:
             self.table.delete(WAITING + _U64.pack(number))
             self._eventual(index, now, write)
@@ -656,9 +656,9 @@ class StateMachine:
         indexes, because each of the writes was sequenced by a separate entry while the key was locked.
         """
         revisions = self.events.separate_revisions(first_event)
-        for back in range(1, min(len(revisions), len(self.placed)) + 1):
-            origin, sequence, _, key = self.placed[-back]
-            self.placed[-back] = (origin, sequence, revisions[-back], key)
+        for back in range(1, min(len(revisions), len(self.recent_eventual)) + 1):
+            origin, sequence, _, key = self.recent_eventual[-back]
+            self.recent_eventual[-back] = (origin, sequence, revisions[-back], key)
 
     # ---- eventual writes -----------------------------------------------------------------------------------
 
@@ -696,7 +696,7 @@ class StateMachine:
         )
         self.sequenced[origin] = sequence
         if self.transactions.locks and self.transactions.locks.is_locked(write.key):
-            number = self.waiting.add(write)
+            number = self.blocked_writes.add(write)
             self.table.put(WAITING + _U64.pack(number), write.encode())
         else:
             self._eventual(index, now, write)
@@ -712,7 +712,7 @@ class StateMachine:
         # Clamp a timestamp from a fast clock to the leader's time plus the maximum clock skew.
         hlc = min(write.hlc, now + (limits.CLOCK_SKEW_MS_MAX << 16))
         adds = write.adds
-        if old is not None and (adds or base >= old.place or origin == (old.node, old.incarnation)):
+        if old is not None and (adds or base >= old.effective_index or origin == (old.node, old.incarnation)):
             # The write is an increment, or its origin had seen or written the old version. It is therefore
             # ordered after that version regardless of clock skew.
             hlc = max(hlc, old.hlc + 1)
@@ -722,7 +722,10 @@ class StateMachine:
             lost = None if value is not None else Superseded(NOT_A_NUMBER, old.revision if old else 0)
         else:
             lost = resolve_conflict(
-                Stamp(hlc, origin.node, origin.incarnation), base, old.current if old else None, self.horizon
+                Stamp(hlc, origin.node, origin.incarnation),
+                base,
+                old.current if old else None,
+                self.gc_threshold,
             )
         if lost is not None or self.events.source.traceparent:
             self.settled.append(Settled(write, index, lost))
@@ -730,16 +733,16 @@ class StateMachine:
             self.events.add(index, key, encode_version(0, 0, 0, hlc, 0, "", 0, value), None, lost)
             self._remember_superseded(SupersededRecord(origin, sequence, key, index, lost, hlc))
         else:
-            strong_index = old.strong_index if old else self.horizon
+            strong_index = old.strong_index if old else self.gc_threshold
             expires, lease = self.expiry.lifetime(
                 0 if value is None else write.ttl_ms, 0, old if write.keep_ttl else None
             )
             self._write(
                 index, key, value, old, hlc, strong_index, origin.node, origin.incarnation, expires, lease
             )
-            self.placed.append((origin, sequence, index, key))
-            if len(self.placed) > limits.PLACED_KEPT_PER_SHARD:
-                self.placed.popleft()
+            self.recent_eventual.append((origin, sequence, index, key))
+            if len(self.recent_eventual) > limits.SEQUENCED_WRITES_PER_SHARD_MAX:
+                self.recent_eventual.popleft()
 
 
 COMMANDS: Final[dict[str, Callable[[StateMachine, Index, replication_pb2.Command], ApplyResult]]] = {

@@ -54,7 +54,7 @@ def prepare(request: PrepareRequest, machine: StateMachine) -> Steps[PrepareResp
     while result is None or isinstance(result, Locked):
         yield locks_of(request.part, machine.sequence_suffix)
         transactions = machine.transactions
-        end = transactions.end_of(txn)
+        end = transactions.outcome_of(txn)
         if end is not None:
             result = AlreadyResolved(end, transactions.horizon)
         elif transactions.is_full and txn not in transactions.prepared:
@@ -64,7 +64,7 @@ def prepare(request: PrepareRequest, machine: StateMachine) -> Steps[PrepareResp
         else:
             result = yield Command(prepare=command)
     if isinstance(result, AlreadyResolved):
-        state = COMMITTED if result.end.committed else ABORTED
+        state = COMMITTED if result.outcome.committed else ABORTED
         return PrepareResponse(
             state=state, why=f"shard {request.shard}: the transaction was aborted", horizon=result.horizon
         )
@@ -81,7 +81,7 @@ def decide(request: DecideRequest, machine: StateMachine) -> Steps[DecideRespons
     """
     txn = txn_of(request.transaction)
     transactions = machine.transactions
-    ended = transactions.ended.get(txn) or transactions.spreading.get(txn)
+    ended = transactions.ended.get(txn) or transactions.unresolved_commits.get(txn)
     client = request.request if request.HasField("request") else None
     command = DecideCommand(
         transaction=request.transaction,
@@ -92,7 +92,7 @@ def decide(request: DecideRequest, machine: StateMachine) -> Steps[DecideRespons
     decision = (
         Decision(ended) if ended else _expect((yield Command(decide=command, request=client)), Decision)
     )
-    end = decision.end
+    end = decision.outcome
     refused = decision.refused
     if isinstance(refused, InvalidRequest):
         raise refused
@@ -111,10 +111,10 @@ def decide(request: DecideRequest, machine: StateMachine) -> Steps[DecideRespons
 def status(request: TransactionStatusRequest, machine: StateMachine) -> Steps[TransactionStatusResponse]:
     """Return the transaction's state at the anchor. With `push`, abort it first if it is undecided."""
     txn = txn_of(request.transaction)
-    end = machine.transactions.end_of(txn)
+    end = machine.transactions.outcome_of(txn)
     if request.push and end is None:
         abort = DecideCommand(transaction=request.transaction, commit=False)
-        end = _expect((yield Command(decide=abort)), Decision).end
+        end = _expect((yield Command(decide=abort)), Decision).outcome
     if end is None:
         return TransactionStatusResponse(state=STATES[machine.transactions.state_of(txn)])
     return TransactionStatusResponse(
@@ -141,7 +141,7 @@ def resolve(request: ResolveRequest, machine: StateMachine) -> Steps[ResolveResp
             succeeded=request.succeeded,
             committed_at=request.committed_at,
         )
-        end = _expect((yield Command(resolve=command)), Decision).end
+        end = _expect((yield Command(resolve=command)), Decision).outcome
         invariant(
             end.committed == request.commit,
             f"transaction {txn} has conflicting outcomes in shard {request.shard}; the first was {end}",

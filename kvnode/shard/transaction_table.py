@@ -72,7 +72,7 @@ class Locked(NamedTuple):
 class AlreadyResolved(NamedTuple):
     """The result of a prepare that had no effect because the transaction is resolved or below the horizon."""
 
-    end: TxnOutcome
+    outcome: TxnOutcome
     horizon: Hlc
 
 
@@ -81,7 +81,7 @@ class TransactionTable:
 
     def __init__(self, releases: int = 0) -> None:
         self.prepared: dict[Txn, Prepared] = {}
-        self.spreading: dict[Txn, TxnOutcome] = {}
+        self.unresolved_commits: dict[Txn, TxnOutcome] = {}
         """On the anchor, the committed transactions that some participant may not have applied yet."""
         self.ended: OrderedDict[Txn, TxnOutcome] = OrderedDict()
         """The remembered outcomes, oldest first."""
@@ -101,14 +101,14 @@ class TransactionTable:
 
     # ---- lookup --------------------------------------------------------------------------------------------
 
-    def end_of(self, txn: Txn) -> TxnOutcome | None:
+    def outcome_of(self, txn: Txn) -> TxnOutcome | None:
         """Return the outcome, or None if the transaction is unresolved here.
 
         A forgotten one counts as aborted.
         """
         return (
             self.ended.get(txn)
-            or self.spreading.get(txn)
+            or self.unresolved_commits.get(txn)
             or (TxnOutcome(committed=False) if self.is_forgotten(txn) else None)
         )
 
@@ -117,14 +117,14 @@ class TransactionTable:
 
         It can no longer prepare.
         """
-        known = txn in self.prepared or txn in self.ended or txn in self.spreading
+        known = txn in self.prepared or txn in self.ended or txn in self.unresolved_commits
         return txn.start <= self.horizon and not known
 
     def state_of(self, txn: Txn) -> State:
         """Return the transaction's state in this shard."""
         if txn in self.prepared:
             return State.PREPARED
-        outcome = self.end_of(txn)
+        outcome = self.outcome_of(txn)
         if outcome is None:
             return State.INIT
         return State.COMMITTED if outcome.committed else State.ABORTED
@@ -166,7 +166,7 @@ class TransactionTable:
         event = Event.COMMIT if command.commit else Event.ABORT
         before = self.state_of(txn)
         after = next_state(ANCHOR, before, event, f"transaction {txn} at its anchor")
-        known = self.end_of(txn)
+        known = self.outcome_of(txn)
         if after is before and known is not None:
             return known, None
         prepared = self._release(txn)
@@ -184,7 +184,7 @@ class TransactionTable:
         txn = txn_of(command.transaction)
         if self.is_forgotten(txn):
             return TxnOutcome(command.commit, command.succeeded, command.committed_at), None
-        outcome = self.end_of(txn)
+        outcome = self.outcome_of(txn)
         if outcome is not None:
             # If the outcomes ever differ, `transaction_requests.resolve` detects it on the leader. Failing
             # here would halt every replica, now and at every restart.
@@ -199,7 +199,7 @@ class TransactionTable:
     def on_forget(self, txns: Iterable[Txn]) -> None:
         """Allow these outcomes to be evicted, because every participant has applied them."""
         for txn in txns:
-            outcome = self.spreading.pop(txn, None)
+            outcome = self.unresolved_commits.pop(txn, None)
             if outcome is not None:
                 self._drop_row(outcome.number, txn)
                 self._remember(txn, replace(outcome, unresolved=()))
@@ -218,10 +218,10 @@ class TransactionTable:
         outcome = replace(outcome, number=self.ends)
         self._changed_ends[outcome.number] = txn
         if outcome.unresolved:
-            self.spreading[txn] = outcome
+            self.unresolved_commits[txn] = outcome
             return outcome
         self.ended[txn] = outcome
-        if len(self.ended) > limits.TRANSACTIONS_ENDED_PER_SHARD_MAX:
+        if len(self.ended) > limits.TRANSACTION_OUTCOMES_PER_SHARD_MAX:
             forgotten, old = self.ended.popitem(last=False)
             self.horizon = max(self.horizon, forgotten.start)
             self._drop_row(old.number, forgotten)
@@ -254,7 +254,7 @@ class TransactionTable:
         changed = self._changed_ends
         self._changed_ends = {}
         for number, txn in changed.items():
-            outcome = None if txn is None else self.ended.get(txn) or self.spreading.get(txn)
+            outcome = None if txn is None else self.ended.get(txn) or self.unresolved_commits.get(txn)
             if txn is None or outcome is None or outcome.number != number:
                 yield number, None
                 continue
@@ -281,4 +281,4 @@ class TransactionTable:
             outcome = TxnOutcome(
                 old.committed, old.succeeded, old.committed_at, tuple(old.unresolved), old.number
             )
-            (self.spreading if outcome.unresolved else self.ended)[txn_of(old.transaction)] = outcome
+            (self.unresolved_commits if outcome.unresolved else self.ended)[txn_of(old.transaction)] = outcome

@@ -81,7 +81,7 @@ class Version(Value):
         )
 
     @property
-    def place(self) -> Index:
+    def effective_index(self) -> Index:
         """The log index at which the last write took effect. Replicas that applied it saw this version."""
         return max(self.revision, self.strong_index)
 

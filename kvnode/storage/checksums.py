@@ -20,7 +20,7 @@ _RESIDUE: Final = 0x48674BC7
 _crc: Final[Callable[[bytes], int]] = google_crc32c.value
 
 
-def sealed(key: bytes, value: bytes) -> bytes:
+def append_checksums(key: bytes, value: bytes) -> bytes:
     """Return `value` with both checksums appended. `key` includes the shard prefix."""
     value += _crc(key).to_bytes(4, "little")
     return value + _crc(key + value).to_bytes(4, "little")
@@ -31,7 +31,7 @@ def is_intact(key: bytes, stored: bytes) -> bool:
     return _crc(key + stored) == _RESIDUE
 
 
-def has_its_key(key: bytes, stored: bytes) -> bool:
+def is_key_intact(key: bytes, stored: bytes) -> bool:
     """Return True if the key matches its checksum, whether or not the value does."""
     return _crc(key + stored[-8:-4]) == _RESIDUE
 
@@ -40,6 +40,6 @@ def shard_of(key: bytes, stored: bytes) -> Shard:
     """Return the shard of a corrupt row, correcting a single flipped bit in the shard prefix."""
     shard = int.from_bytes(key[:2], "big")
     for bit in range(16):
-        if has_its_key((shard ^ 1 << bit).to_bytes(2, "big") + key[2:], stored):
+        if is_key_intact((shard ^ 1 << bit).to_bytes(2, "big") + key[2:], stored):
             return shard ^ 1 << bit
     return shard

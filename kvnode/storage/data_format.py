@@ -21,7 +21,7 @@ import struct
 from typing import Final, NamedTuple
 
 from kvnode import __version__, cluster_version
-from kvnode.errors import RESTORE, UnknownFormat
+from kvnode.errors import RESTORE_ADVICE, UnknownFormat
 from kvnode.storage import frame
 from kvnode.storage.disk import Disk, OutOfSpace
 
@@ -46,7 +46,7 @@ class FormatVersion(NamedTuple):
     release: str = ""
 
 
-def read_mark(disk: Disk, where: str) -> FormatVersion | None:
+def read_format_file(disk: Disk, where: str) -> FormatVersion | None:
     """Read the `FORMAT` file, or return None if it is missing.
 
     `where` is the directory's path for error messages. Raises `UnknownFormat` if the file is malformed.
@@ -58,7 +58,8 @@ def read_mark(disk: Disk, where: str) -> FormatVersion | None:
         found = f"it starts with {data[:40]!r}" if data else "it is empty"
         raise UnknownFormat(
             f"{where}/{FORMAT_NAME} is not a valid format file: {found}, but a line like "
-            f"'kvnode data format {VERSION}' was expected. Nothing was changed. Check the disk; " + RESTORE
+            f"'kvnode data format {VERSION}' was expected. Nothing was changed. Check the disk; "
+            + RESTORE_ADVICE
         )
     release = _RELEASE.search(data)
     return FormatVersion(int(line[1]), release[1].decode() if release else "")
@@ -70,7 +71,7 @@ def version_of(disk: Disk, where: str) -> FormatVersion:
     If `FORMAT` is missing, the segment headers are used, in case only that file was lost. A corrupt segment
     header is ignored here, because WAL recovery reports it.
     """
-    if (stored := read_mark(disk, where)) is not None:
+    if (stored := read_format_file(disk, where)) is not None:
         return stored
     return FormatVersion(
         max(
@@ -102,7 +103,7 @@ def check(stored: FormatVersion, where: str) -> None:
     )
 
 
-def settle(disk: Disk, where: str) -> None:
+def ensure_format(disk: Disk, where: str) -> None:
     """Check that this release supports the directory's format, and write `FORMAT` if it is missing.
 
     If the disk is full, writing the file is left to a later start. Raises `UnknownFormat` before changing
@@ -114,17 +115,17 @@ def settle(disk: Disk, where: str) -> None:
         _write(disk, found.version)
 
 
-def raise_to(disk: Disk, version: int, where: str = "") -> bool:
+def upgrade_to(disk: Disk, version: int, where: str = "") -> bool:
     """Durably upgrade the format version to at least `version`. Return False if the disk is full.
 
     An older release then refuses the directory instead of reporting the new data as corrupt. Raises
     `DiskFailed`.
     """
-    stored = read_mark(disk, where)
+    stored = read_format_file(disk, where)
     if stored is not None and stored.version >= version:
         return True
     _write(disk, version)
-    stored = read_mark(disk, where)
+    stored = read_format_file(disk, where)
     return stored is not None and stored.version >= version
 
 

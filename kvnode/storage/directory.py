@@ -13,7 +13,7 @@ from pathlib import Path
 
 from kvnode.errors import UnusableDirectory
 from kvnode.storage import data_format
-from kvnode.storage.disk import BALLAST_NAME, RealDisk, claim, sync_entries
+from kvnode.storage.disk import BALLAST_NAME, RealDisk, lock_directory, sync_entries
 
 STORE_NAME = "store"
 """The subdirectory that holds the LMDB environment."""
@@ -21,7 +21,7 @@ _OWN_FILE = re.compile(rf"log-.+|snapshot-.+|{BALLAST_NAME}|{data_format.FORMAT_
 """The names of the entries that a node creates. Other entries, such as `lost+found`, are ignored."""
 
 
-def take(directory: str | Path) -> int:
+def lock_data_dir(directory: str | Path) -> int:
     """Lock the data directory for this process, creating it durably if it is missing.
 
     Returns:
@@ -35,12 +35,12 @@ def take(directory: str | Path) -> int:
     """
     path = os.path.abspath(directory)
     _create(path)
-    if found := obstacle(path):
+    if found := find_problem(path):
         raise UnusableDirectory(found)
-    descriptor = claim(path)
+    descriptor = lock_directory(path)
     disk = RealDisk(path)
     try:
-        data_format.settle(disk, path)
+        data_format.ensure_format(disk, path)
     except BaseException:
         os.close(descriptor)
         raise
@@ -49,7 +49,7 @@ def take(directory: str | Path) -> int:
     return descriptor
 
 
-def obstacle(path: str) -> str:
+def find_problem(path: str) -> str:
     """Return why this process cannot use an existing data directory and how to fix it, or "" if it can."""
     where = f"the data directory {path}"
     try:

@@ -50,7 +50,7 @@ class DiskUsage(NamedTuple):
     """The disk space of each directory entry, including the ballast and whole subdirectories."""
 
 
-def claim(directory: str | Path) -> int:
+def lock_directory(directory: str | Path) -> int:
     """Take an exclusive lock on `directory`, and return the file descriptor that holds it.
 
     The lock lasts until the descriptor is closed or the process ends. Raises OSError if another process holds

@@ -122,7 +122,7 @@ def written_end(data: bytes) -> int:
     return 0
 
 
-def judge(
+def find_corruption(
     data: bytes, offset: int, end_of_data: int, sequence: int, log_id: int, previous_crc: int
 ) -> str | None:
     """Decide whether an unreadable frame in the last segment is a torn write or corruption.

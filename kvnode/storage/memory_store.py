@@ -10,7 +10,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 
-from kvnode.errors import DamagedRow
+from kvnode.errors import CorruptRow
 from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.storage.store import StoreUsage
 from kvnode.storage.store_copy import Pace
@@ -47,7 +47,7 @@ class MemoryStore:
         self.free_bytes: Callable[[], int] = lambda: 2**40
         """Returns the free space of the simulated disk that the store shares with the WAL."""
         self.commits = 0
-        self.damaged: dict[Shard, str] = {}
+        self.corrupt_shards: dict[Shard, str] = {}
         self._rng = rng or random.Random(0)
         self._shards: dict[Shard, _Rows] = {}
         self._size_bytes = 0
@@ -86,22 +86,22 @@ class MemoryStore:
         )
         values.update(rows)
         self._install({shard: _Rows(values)})
-        self.damaged.pop(shard, None)
+        self.corrupt_shards.pop(shard, None)
 
     def scrub(self, after: bytes, size_bytes: int) -> tuple[bytes, int]:
         for shard in self._shards:
-            with suppress(DamagedRow):
+            with suppress(CorruptRow):
                 list(self.scan(shard, b"", None))
         return b"", self._size_bytes
 
-    def damage(self, shard: Shard, key: bytes) -> None:
+    def corrupt(self, shard: Shard, key: bytes) -> None:
         """Corrupt a row, so that it fails its checksum until it is written again."""
         self._shards[shard].values[key] = _CorruptValue(self._shards[shard].values[key])
 
     def _checked(self, shard: Shard, key: bytes, value: bytes) -> tuple[bytes, bytes]:
         if type(value) is _CorruptValue:
-            self.damaged[shard] = f"row {key!r} fails its checksum"
-            raise DamagedRow(f"shard {shard}: a stored row is corrupt on this node", shard=shard)
+            self.corrupt_shards[shard] = f"row {key!r} fails its checksum"
+            raise CorruptRow(f"shard {shard}: a stored row is corrupt on this node", shard=shard)
         return key, value
 
     @contextmanager

@@ -29,7 +29,7 @@ from typing import Any, NamedTuple, Protocol, cast
 
 import lmdb
 
-from kvnode.errors import RESTORE, Corrupt, DamagedRow
+from kvnode.errors import RESTORE_ADVICE, Corrupt, CorruptRow
 from kvnode.storage import checksums
 from kvnode.storage.disk import DiskFailed, OutOfSpace, sync_entries
 from kvnode.storage.store_copy import DATA_NAME, CopyFailed, Pace, StoreCopy, remove_copies, used_bytes
@@ -72,9 +72,9 @@ class _NoGain(Exception):
 
 
 class Store(Protocol):
-    """Ordered rows, grouped by shard. Keys have 1 to 509 bytes. Any read may raise `DamagedRow`."""
+    """Ordered rows, grouped by shard. Keys have 1 to 509 bytes. Any read may raise `CorruptRow`."""
 
-    damaged: dict[Shard, str]
+    corrupt_shards: dict[Shard, str]
     """The shards in which a corrupt row was found since they were last replaced, with a description."""
 
     def scrub(self, after: bytes, size_bytes: int) -> tuple[bytes, int]:
@@ -161,7 +161,7 @@ class LmdbStore:
         self._failed: str | None = None
         self._lock = threading.Lock()
         self._read: lmdb.Transaction | None = None
-        self.damaged: dict[Shard, str] = {}
+        self.corrupt_shards: dict[Shard, str] = {}
         self.skipped: dict[Shard, dict[bytes, None]] | None = None
         """If set to a dict, reads treat corrupt rows as absent and record their keys here by shard."""
         self._prefixes: dict[Shard, bytes] = {}
@@ -183,7 +183,7 @@ class LmdbStore:
         except (lmdb.CorruptedError, lmdb.InvalidError, lmdb.VersionMismatchError) as error:
             raise Corrupt(
                 f"the store in {self._directory} is corrupt: {error}. "
-                "The other replicas continue without this node. Check the disk; " + RESTORE,
+                "The other replicas continue without this node. Check the disk; " + RESTORE_ADVICE,
                 file=self._directory,
             ) from error
         except lmdb.DiskError as error:
@@ -224,11 +224,11 @@ class LmdbStore:
         """Verify that a failed lookup ended between two intact keys that enclose `sought`."""
         if is_before_end := cursor.set_range(sought):
             key, value = cursor.item()
-            if key <= sought or not checksums.has_its_key(key, value):
+            if key <= sought or not checksums.is_key_intact(key, value):
                 self._on_corrupt_row(key, value)
         if cursor.prev() if is_before_end else cursor.last():
             key, value = cursor.item()
-            if key >= sought or not checksums.has_its_key(key, value):
+            if key >= sought or not checksums.is_key_intact(key, value):
                 self._on_corrupt_row(key, value)
 
     def scan(self, shard: Shard, start: bytes, end: bytes | None, reverse: bool = False) -> Iterator[Row]:
@@ -269,7 +269,7 @@ class LmdbStore:
         except OutOfSpace:
             self._trim_file()
             raise
-        self.damaged.pop(shard, None)
+        self.corrupt_shards.pop(shard, None)
 
     def _replace(
         self, txn: lmdb.Transaction, cursor: Any, shard: Shard, keep: bytes, rows: Iterable[Row]
@@ -284,13 +284,13 @@ class LmdbStore:
         def is_unwanted(key: bytes, value: bytes) -> bool:
             if keep and key.startswith(prefix + keep):
                 return False
-            if self._uses_overflow_pages(value) and len(large) < REUSED_ROWS_MAX and not self.damaged:
+            if self._uses_overflow_pages(value) and len(large) < REUSED_ROWS_MAX and not self.corrupt_shards:
                 large.add(key)
             return key not in large
 
         # Delete corrupt rows first. While its neighbors are deleted, a corrupt key could become a separator
         # key in a branch page.
-        if shard in self.damaged:
+        if shard in self.corrupt_shards:
             self._delete(cursor, shard, lambda key, value: False)
         self._delete(cursor, shard, is_unwanted)
         pending = iter(rows)
@@ -320,7 +320,7 @@ class LmdbStore:
         found = self._seek(cursor, prefix, False)
         while found:
             key, value = cursor.item()
-            if key[:2] > prefix and checksums.has_its_key(key, value):
+            if key[:2] > prefix and checksums.is_key_intact(key, value):
                 break
             if (
                 (key[:2] == prefix and is_unwanted(key, value))
@@ -342,7 +342,7 @@ class LmdbStore:
         found = (bound is not None and cursor.set_range(bound)) or cursor.last()
         while found and bound is not None:
             key, value = cursor.item()
-            if (key >= bound) == reverse and checksums.has_its_key(key, value):
+            if (key >= bound) == reverse and checksums.is_key_intact(key, value):
                 return True
             found = cursor.next() if reverse else cursor.prev()
         return bool(cursor.last() if reverse else cursor.first())
@@ -365,21 +365,23 @@ class LmdbStore:
         return b"", checked
 
     def _stored(self, key: bytes, value: bytes) -> Row:
-        return key, checksums.sealed(key, value)
+        return key, checksums.append_checksums(key, value)
 
     def _record_corruption(self, key: bytes, stored: bytes) -> Shard:
         shard = checksums.shard_of(key, stored)
-        self.damaged[shard] = f"row {key[2:82]!r} in {self._directory} fails its checksum or is out of order"
+        self.corrupt_shards[shard] = (
+            f"row {key[2:82]!r} in {self._directory} fails its checksum or is out of order"
+        )
         return shard
 
     def _on_corrupt_row(self, key: bytes, stored: bytes) -> None:
-        """Record a corrupt row, and raise `DamagedRow` unless corrupt rows are being skipped.
+        """Record a corrupt row, and raise `CorruptRow` unless corrupt rows are being skipped.
 
         The error omits the key, because it may be a neighboring key that the reader is not allowed to see.
         """
         shard = self._record_corruption(key, stored)
         if self.skipped is None:
-            raise DamagedRow(
+            raise CorruptRow(
                 f"shard {shard}: a stored row is corrupt on this node; other replicas may have it intact",
                 shard=shard,
             )
@@ -434,12 +436,12 @@ class LmdbStore:
         A corrupt key ends the pass.
         """
         run: list[Row] = []
-        if self.damaged or not cursor.set_range(after + b"\0"):
+        if self.corrupt_shards or not cursor.set_range(after + b"\0"):
             return [], b""
         for key, value in pace(cursor.iternext()):
             # A corrupt key must not move, because only at its old position does it reveal that a row is
             # missing.
-            if not checksums.has_its_key(key, value):
+            if not checksums.is_key_intact(key, value):
                 self._record_corruption(key, value)
                 return [], b""
             if not self._uses_overflow_pages(value):
@@ -457,7 +459,7 @@ class LmdbStore:
 
     def compact(self, size_bytes: int, pace: Pace) -> int | None:
         copy = self._copy
-        if copy is None or self.damaged or self._failed is not None:
+        if copy is None or self.corrupt_shards or self._failed is not None:
             raise CopyFailed(
                 "a shard was replaced, moved or found corrupt during the compaction; "
                 "try again when the node is healthy"
@@ -522,7 +524,7 @@ class LmdbStore:
                 is_inside = first <= key and (limit is None or key < limit)
                 if is_inside and checksums.is_intact(key, value):
                     yield key[2:], value[: -checksums.SIZE_BYTES]
-                elif is_inside or not checksums.has_its_key(key, value):
+                elif is_inside or not checksums.is_key_intact(key, value):
                     self._on_corrupt_row(key, value)
                 elif (key < first) == reverse:
                     return

@@ -27,7 +27,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import Final
 
-from kvnode.errors import RESTORE, Corrupt
+from kvnode.errors import RESTORE_ADVICE, Corrupt
 from kvnode.invariant import invariant
 from kvnode.storage import data_format, frame, records
 from kvnode.storage.disk import Disk, OutOfSpace
@@ -72,7 +72,7 @@ class Wal:
         self._clock = clock
         self.sync_s = 0.0
         """The duration of the last sync, in seconds."""
-        self.level = data_format.VERSION
+        self.format_version = data_format.VERSION
         """The format version for the headers of new segments, which follows the cluster version."""
         self.allowance_bytes: int | None = None
         """The WAL's own space limit, which replaces the quota, or None. Two segments are always allowed."""
@@ -103,7 +103,7 @@ class Wal:
         return sum(segment.used_bytes for segment in list(self._segments.values()))
 
     @property
-    def is_short(self) -> bool:
+    def needs_truncation(self) -> bool:
         """True if the WAL has old segments and needs their space for the next one."""
         return len(self._segments) > 1 and not (self._spare_size_bytes and self._may_reserve())
 
@@ -229,7 +229,9 @@ class Wal:
             raise self._corrupt(
                 segment.name, offset, f"frame {self._sequence} is corrupt, and another segment follows"
             )
-        corruption = frame.judge(data, offset, written_end, self._sequence, self._log_id, self._chain_crc)
+        corruption = frame.find_corruption(
+            data, offset, written_end, self._sequence, self._log_id, self._chain_crc
+        )
         if corruption is not None:
             raise self._corrupt(segment.name, offset, corruption)
 
@@ -260,7 +262,7 @@ class Wal:
     def _corrupt(self, name: str, offset: int, found: str) -> Corrupt:
         advice = (
             "Nothing was changed, and the other replicas continue without this node. "
-            "Do not delete only this file. Check the disk; " + RESTORE
+            "Do not delete only this file. Check the disk; " + RESTORE_ADVICE
         )
         return Corrupt(
             f"WAL segment {name} is corrupt at byte {offset}: {found}. {advice}", file=name, offset=offset
@@ -349,7 +351,7 @@ class Wal:
         self._disk.preallocate(SPARE_NAME, needed_bytes, self.allowance_bytes is not None)
         self._spare_size_bytes = max(self._spare_size_bytes, needed_bytes)
         segment = _Segment(self.active_segment + 1, self._spare_size_bytes)
-        parts[0] = _SEGMENT.pack(self.level, 0, 0, segment.number, segment.size_bytes)
+        parts[0] = _SEGMENT.pack(self.format_version, 0, 0, segment.number, segment.size_bytes)
         self._append(SPARE_NAME, segment, parts, kept_bytes, frame.SEGMENT)
         self._disk.rename(SPARE_NAME, segment.name)
         self._disk.sync_directory()
@@ -392,7 +394,7 @@ class Wal:
 
     # Truncation.
 
-    def cut(self, flushed: Mapping[Shard, Index], eventual_flushed_before_segment: int) -> int:
+    def truncate(self, flushed: Mapping[Shard, Index], eventual_flushed_before_segment: int) -> int:
         """Delete the oldest segments that are no longer needed, and return how many were deleted.
 
         Deletion stops at the first segment that must stay, and the active segment always stays. Both

@@ -28,8 +28,8 @@ from kvnode.routing.leader_client import LeaderClient
 from kvnode.routing.local_replicas import LocalReplicas
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.tasks import BackgroundTasks
-from kvnode.shard.evaluate import has_lost, locks_of
-from kvnode.transactions.split import ShardedTxn, attempt_of, joined
+from kvnode.shard.evaluate import can_never_match, locks_of
+from kvnode.transactions.split import ShardedTxn, attempt_of, merge_results
 from kvnode.types import Hlc, Seconds, Shard, Txn
 
 COLLECTIONS_MAX = 4
@@ -79,7 +79,7 @@ class Coordinators:
         self._forgettable: dict[Shard, list[two_phase_commit_pb2.TransactionId]] = {}
 
     @property
-    def under_way(self) -> int:
+    def in_flight(self) -> int:
         """The number of transactions that this node coordinates, plus their background requests to shards."""
         return self._running + len(self._tasks)
 
@@ -133,7 +133,7 @@ class Coordinators:
         parts: ShardedTxn,
         found: dict[Shard, two_phase_commit_pb2.CollectResponse],
     ) -> kv_pb2.TxnResponse:
-        response = joined(request, parts, all(reply.matched for reply in found.values()), found)
+        response = merge_results(request, parts, all(reply.matched for reply in found.values()), found)
         response.served.extend(reply.served for reply in found.values())
         return response
 
@@ -150,7 +150,7 @@ class Coordinators:
         Raise `Conflict`, `DeadlineExpired`, `OutcomeUnknown`, `Overloaded`, `SessionExpired`, or a
         participant's non-retryable error.
         """
-        if self.under_way >= limits.TRANSACTIONS_COORDINATED_MAX:
+        if self.in_flight >= limits.TRANSACTIONS_COORDINATED_MAX:
             raise Overloaded(
                 f"{limits.TRANSACTIONS_COORDINATED_MAX} transactions are in progress on this node, "
                 "which is the maximum; try again later"
@@ -191,14 +191,14 @@ class Coordinators:
         part = parts.parts[parts.anchor]
         locks = self._local.locks
         wanted = locks_of(part, replica.machine.sequence_suffix)
-        until = context.deadline - SPARE_HOLD_TIMES * locks.pace
-        locks.check_time(replica, wanted, until)
+        until = context.deadline - SPARE_HOLD_TIMES * locks.mean_hold_time
+        locks.check_expected_wait(replica, wanted, until)
         await locks.until_free(replica, wanted, replace(context, deadline=until), txn, txn)
         began = self._loop.time()
         try:
             if (
                 not request.otherwise
-                and has_lost(replica.machine, part)
+                and can_never_match(replica.machine, part)
                 and replica.machine.clients.is_new(request.request)
             ):
                 # The request cannot have been executed before, because the entry that commits it also records
@@ -210,7 +210,7 @@ class Coordinators:
             locks.on_decided(self._loop.time() - began)
             return outcome
         finally:
-            locks.give_back(replica, txn)
+            locks.release(replica, txn)
 
     async def _run_once(self, attempt: Attempt, context: RequestContext) -> Outcome:
         """Run one attempt, from the first prepare to the anchor's decision."""
@@ -234,7 +234,9 @@ class Coordinators:
     async def _collect_votes(self, attempt: Attempt, context: RequestContext) -> tuple[ShardRequest, ...]:
         """Collect the votes, and return the requests that follow from them: the decision or the aborts."""
         # Reserve time for the decision. Otherwise a busy node would report a definite failure too late.
-        until = min(context.deadline - self._local.locks.pace, self._loop.time() + self._vote_within)
+        until = min(
+            context.deadline - self._local.locks.mean_hold_time, self._loop.time() + self._vote_within
+        )
         inbox: asyncio.Queue[tuple[ShardRequest, Any]] = asyncio.Queue()
         tasks = [
             self._tasks.start(
@@ -250,7 +252,7 @@ class Coordinators:
                 requests = attempt.on_answer(*await inbox.get())
         except (Exception, asyncio.CancelledError):
             # The call was cancelled, or the node is stopping.
-            self.resolve(attempt, attempt.give_up("its coordinator was cancelled"))
+            self.resolve(attempt, attempt.abort("its coordinator was cancelled"))
             raise
         finally:
             for task in tasks:
@@ -267,13 +269,13 @@ class Coordinators:
     ) -> None:
         reply: Any = NotSent("the node is stopping")
         try:
-            with context.timeline.aside("prepare", {"kvnode.shard": ask.shard}):
+            with context.timeline.parallel_span("prepare", {"kvnode.shard": ask.shard}):
                 reply = await self._send(ask, until)
         finally:
             inbox.put_nowait((ask, reply))
 
     async def _decide(self, attempt: Attempt, decide: ShardRequest, context: RequestContext) -> Outcome:
-        with context.timeline.aside("decide", {"kvnode.shard": decide.shard}):
+        with context.timeline.parallel_span("decide", {"kvnode.shard": decide.shard}):
             reply = await self._send(decide, context.deadline)
         self.resolve(attempt, attempt.on_answer(decide, reply))
         assert attempt.outcome is not None

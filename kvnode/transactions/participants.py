@@ -127,15 +127,15 @@ class Participants:
                 if step is None:
                     await self._local.read_barrier(replica, replica.raft.leader, context)
                 elif isinstance(step, Locks):
-                    locks.give_back(replica, txn)
+                    locks.release(replica, txn)
                     await locks.until_free(replica, step, context, txn, txn)
                 else:
                     result = await self._local.propose(replica, step, context)
         finally:
-            locks.give_back(replica, txn)
+            locks.release(replica, txn)
             if isinstance(request, PrepareRequest) and request.turn:
                 # From here on, the transaction's locks block the next transaction's read.
-                self._local.turns.end(request.turn, request.shard)
+                self._local.contention.release(request.turn, request.shard)
 
     def _served(self, replica: Replica, response: Any) -> Any:
         if isinstance(response, DecideResponse) or (
@@ -154,7 +154,7 @@ class Participants:
         replica = self._leader_replica(request.shard)
         context = self._context(deadline, timeline)
         await self._local.read_barrier(replica, replica.raft.leader, context)
-        if not await self._local.locks.until_quiet(
+        if not await self._local.locks.until_unlocked(
             replica, locks_of(request.part), LOCK_WAIT_ROUNDS_MAX, context
         ):
             raise Conflict(

@@ -19,7 +19,7 @@ import structlog
 from kvapi.v1 import replication_pb2
 from kvnode.errors import KvnodeError, Unavailable
 from kvnode.protocol.two_phase_commit.messages import NotSent
-from kvnode.protocol.two_phase_commit.push import Steps, push, spread
+from kvnode.protocol.two_phase_commit.push import Steps, push, resend_commit
 from kvnode.routing.leader_client import LeaderClient
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.tasks import BackgroundTasks
@@ -31,7 +31,7 @@ from kvnode.types import Seconds, Shard, Txn
 logger = structlog.get_logger(__name__)
 
 REQUEST_TIMEOUT: Seconds = 5.0
-AT_ONCE_PER_ANCHOR_MAX = 16
+IN_FLIGHT_PER_ANCHOR_MAX = 16
 """The limit on concurrent pushes for one anchor, and separately on its concurrent commit resends.
 
 The limit is per anchor, so that a shard without a leader does not block unrelated transactions.
@@ -89,9 +89,9 @@ class Pushes:
         self._backoffs = {key: backoff for key, backoff in self._backoffs.items() if key in known}
         for shard, replica in self._replicas.items():
             transactions = replica.machine.transactions
-            if not replica.is_leader or not (transactions.prepared or transactions.spreading):
+            if not replica.is_leader or not (transactions.prepared or transactions.unresolved_commits):
                 continue
-            for txn in (*transactions.prepared, *transactions.spreading):
+            for txn in (*transactions.prepared, *transactions.unresolved_commits):
                 since = known.get((shard, txn), now)
                 self._since[shard, txn] = since
                 if now - since >= self._push_after:
@@ -104,7 +104,7 @@ class Pushes:
             return  # The shard has moved away while the transaction was in the backlog.
         transactions = replica.machine.transactions
         prepared = transactions.prepared.get(txn)
-        end = transactions.spreading.get(txn)
+        end = transactions.unresolved_commits.get(txn)
         coroutine: Coroutine[Any, Any, Any]
         if prepared is not None:
             group = ("push", prepared.command.anchor)
@@ -115,7 +115,7 @@ class Pushes:
         else:
             return
         due, _ = self._backoffs.get((shard, txn), (0.0, 0.0))
-        full = self._in_flight[group] >= AT_ONCE_PER_ANCHOR_MAX
+        full = self._in_flight[group] >= IN_FLIGHT_PER_ANCHOR_MAX
         if (shard, txn) in self._running or full or self._loop.time() < due:
             coroutine.close()
             if full:
@@ -131,7 +131,7 @@ class Pushes:
         self._running.discard((shard, txn))
         self._in_flight[group] -= 1
         waiting = self._backlog.get(group, {})
-        while waiting and self._in_flight[group] < AT_ONCE_PER_ANCHOR_MAX:
+        while waiting and self._in_flight[group] < IN_FLIGHT_PER_ANCHOR_MAX:
             queued = next(iter(waiting))
             del waiting[queued]
             self.push(*queued)
@@ -139,7 +139,7 @@ class Pushes:
         backoff = min(BACKOFF_MAX, max(BACKOFF_MIN, 2 * self._backoffs.get((shard, txn), (0.0, 0.0))[1]))
         self._backoffs[shard, txn] = (self._loop.time() + backoff, backoff)
 
-    async def end(self, txn: Txn, anchor: Shard) -> bool:
+    async def resolve(self, txn: Txn, anchor: Shard) -> bool:
         """Resolve the transaction in all its shards, and return True if it committed.
 
         Raise `Unavailable` if the anchor or a participant cannot be reached.
@@ -147,7 +147,7 @@ class Pushes:
         shards: dict[Shard, None] = {}
         for replica in self._replicas.values():
             prepared = replica.machine.transactions.prepared.get(txn)
-            spreading = replica.machine.transactions.spreading.get(txn)
+            spreading = replica.machine.transactions.unresolved_commits.get(txn)
             shards.update(
                 dict.fromkeys(
                     prepared.command.participants if prepared else spreading.unresolved if spreading else ()
@@ -172,7 +172,7 @@ class Pushes:
         return committed
 
     async def _resend_commit(self, anchor: Shard, txn: Txn, end: TxnOutcome) -> None:
-        await self._drive(spread(txn, anchor, end.unresolved, end.succeeded, end.committed_at))
+        await self._drive(resend_commit(txn, anchor, end.unresolved, end.succeeded, end.committed_at))
         logger.info(
             "commit resent to participants",
             anchor=anchor,

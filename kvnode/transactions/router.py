@@ -41,9 +41,9 @@ class TransactionRouter:
         try:
             response = await self._serve(request, parts, context)
         finally:
-            self._local.turns.end(request.turn)
+            self._local.contention.release(request.turn)
         if response.served and not context.hops:
-            response.served[-1].session = session.joined(
+            response.served[-1].session = session.merge(
                 [request.session, *(served.session for served in response.served)]
             )
         return response
@@ -110,9 +110,9 @@ class TransactionRouter:
         part = parts.parts[parts.anchor]
         replica = self._local.replicas.get(shard)
         other = (
-            self._router.nearest(shard)
+            self._router.other_replica(shard)
             if replica is None
-            else await self._router.reader_instead(replica, context)
+            else await self._router.leader_if_disk_full(replica, context)
         )
         if other or replica is None:
             forwarded: kv_pb2.TxnResponse = await self._router.forward(
@@ -126,7 +126,7 @@ class TransactionRouter:
             read_set = ReadSet(replica.machine)
             succeeded = read_set.matches(part.compare)
             results = read_set.results(part.then if succeeded else part.otherwise, 0)
-            prepare_index = self._local.locks.lowest_vote(replica, wanted)
+            prepare_index = self._local.locks.lowest_prepare_index(replica, wanted)
             if prepare_index is None or read_set.newest < prepare_index:
                 # Every row that was read is older than every unresolved prepare, so the result is the state
                 # just before the first of them.

@@ -86,7 +86,7 @@ ShardResults = two_phase_commit_pb2.PrepareResponse | two_phase_commit_pb2.Colle
 """A shard's response with the results of both branches."""
 
 
-def joined(
+def merge_results(
     request: kv_pb2.TxnRequest,
     parts: ShardedTxn,
     succeeded: bool,
@@ -121,7 +121,7 @@ def attempt_of(request: kv_pb2.TxnRequest, parts: ShardedTxn, txn: Txn) -> Attem
     """Create the state machine for one attempt of the request."""
 
     def join(succeeded: bool, votes: Votes) -> kv_pb2.TxnResponse:
-        response = joined(request, parts, succeeded, votes, str(txn))
+        response = merge_results(request, parts, succeeded, votes, str(txn))
         for shard, vote in sorted(votes.items()):
             response.read_at.add(shard=shard, revision=vote.index)
         return response

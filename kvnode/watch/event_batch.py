@@ -10,7 +10,7 @@ from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.shard.event_buffer import Event
 
-TURN_US: Final = 4_000
+ITERATION_BUDGET_US: Final = 4_000
 """The microseconds that all watches may use per loop iteration, so that heartbeats and writes proceed.
 
 The cost is estimated instead of measured, so that the simulator schedules the work the same way.
@@ -28,7 +28,7 @@ EXAMINED_PER_BATCH_MAX = 2_000
 class Budget:
     """The time that watches may still use in this loop iteration."""
 
-    left_us: float = TURN_US
+    left_us: float = ITERATION_BUDGET_US
 
 
 @dataclass(slots=True, eq=False)
@@ -51,13 +51,13 @@ class Reader(Protocol):
     """The source of batches for one watch in one shard: a `Watcher` or a `WatchProxy`."""
 
     @property
-    def has_news(self) -> bool:
+    def is_readable(self) -> bool:
         """True if `read` has work to do. The reader calls its `wake` callback when this becomes true."""
 
     def read(self, budget: Budget) -> EventBatch | None:
         """Return the next batch, or None if none is ready. Raise `KvnodeError` if the watch must end."""
 
-    def mark(self) -> EventBatch | None:
+    def progress(self) -> EventBatch | None:
         """Return a progress notification for the position that has been read, if there is one."""
 
     def describe(self, batch: EventBatch, header: kv_pb2.WatchResponse) -> None:

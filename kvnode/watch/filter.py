@@ -9,7 +9,7 @@ import xxhash
 
 from kvapi.v1 import kv_pb2
 from kvnode.routing.ranges import range_bounds
-from kvnode.shard.event_buffer import WHOLE, Event, Source
+from kvnode.shard.event_buffer import ORDINAL_MAX, Event, Source
 from kvnode.shard.state_machine import EVENTUAL
 from kvnode.shard.version import Version, decode_version, is_tombstone
 from kvnode.types import Shard
@@ -57,7 +57,7 @@ class Filter:
         )
 
     @property
-    def stem(self) -> bytes:
+    def common_prefix(self) -> bytes:
         """A prefix that all keys in the range share."""
         start = self.start
         end = self.end
@@ -72,7 +72,7 @@ class Filter:
         """Return True if the key is in the range."""
         return self.start <= key and (self.end is None or key < self.end)
 
-    def wants(self, event: Event) -> bool:
+    def matches(self, event: Event) -> bool:
         """Return True if the watch receives the event."""
         if not self.has(event.key) or (kind := _kind_of(event)) not in self.kinds:
             return False
@@ -82,15 +82,15 @@ class Filter:
             return self.tentative and event.source.cause == EVENTUAL
         return not self.not_writer or _writer_of(event.source) != self.not_writer
 
-    def show_event(
+    def add_event(
         self, response: kv_pb2.WatchResponse, shard: Shard, event: Event, operation_suffix: str
     ) -> kv_pb2.WatchEvent:
         """Add an event to a response. An event without a position is tentative."""
         source = event.source
         encoded = response.events.add(
             kind=_kind_of(event),
-            place=event.place,
-            ordinal=event.position & WHOLE,
+            place=event.index,
+            ordinal=event.position & ORDINAL_MAX,
             cause=source.cause,
             traceparent=source.traceparent,
             writer=_writer_of(source),
@@ -101,15 +101,15 @@ class Filter:
             encoded.item.tentative = not event.position
         elif source.name:
             encoded.transaction_id = source.name
-        if event.lost is not None:
-            encoded.reason, encoded.superseded_by = event.lost
+        if event.superseded is not None:
+            encoded.reason, encoded.superseded_by = event.superseded
         if self.previous and event.old is not None:
             self._fill_item(encoded.previous, event.key, event.old)
         return encoded
 
-    def show_row(self, response: kv_pb2.WatchResponse, key: bytes, version: Version, is_known: bool) -> None:
+    def add_row(self, response: kv_pb2.WatchResponse, key: bytes, version: Version, is_known: bool) -> None:
         """Add a snapshot row to a response. If the client already has this version, omit the value."""
-        encoded = response.events.add(kind=UNCHANGED if is_known else PUT, place=version.place)
+        encoded = response.events.add(kind=UNCHANGED if is_known else PUT, place=version.effective_index)
         self._fill_item(encoded.item, key, version, is_known)
 
     def _fill_item(self, item: kv_pb2.KeyValue, key: bytes, version: Version, is_known: bool = False) -> None:
@@ -128,7 +128,7 @@ class Filter:
 
 
 def _kind_of(event: Event) -> Any:
-    return SUPERSEDED if event.lost is not None else DELETE if is_tombstone(event.row) else PUT
+    return SUPERSEDED if event.superseded is not None else DELETE if is_tombstone(event.row) else PUT
 
 
 def _writer_of(source: Source) -> int:

@@ -26,13 +26,13 @@ from kvnode.routing.router import Router
 from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.tasks import BackgroundTasks
-from kvnode.shard.event_buffer import complete
+from kvnode.shard.event_buffer import last_complete_index
 from kvnode.types import Index, NodeName, Seconds, Shard
 from kvnode.watch.event_batch import Budget, EventBatch, Reader
 from kvnode.watch.proxy import WatchProxy
-from kvnode.watch.start import open_cursor
+from kvnode.watch.start import open_watcher
 from kvnode.watch.stream import Stream, Subscription
-from kvnode.watch.watcher import Watcher, not_here
+from kvnode.watch.watcher import Watcher, no_replica_error
 from kvnode.watch.watcher_group import WatcherGroup
 
 logger = structlog.get_logger(__name__)
@@ -90,7 +90,7 @@ class WatchManager(Subsystem):
 
     def stream(self, user: str = "") -> Stream:
         """Create the stream for a `Watch` call. Raise `Unavailable` if this node is not serving."""
-        self._local.intake.check_serving()
+        self._local.proposer.check_serving()
         stream = Stream(self, user)
         self.streams[stream] = None
         return stream
@@ -110,7 +110,7 @@ class WatchManager(Subsystem):
 
     def admit(self, request: kv_pb2.WatchRequest, user: str) -> Sequence[Shard]:
         """Check a new watch against the limits and return its shards. Raise `Overloaded` or `Unavailable`."""
-        self._local.intake.check_serving()
+        self._local.proposer.check_serving()
         shard_map = self._router.map
         if request.HasField("shard"):
             shards = [request.shard]
@@ -182,14 +182,14 @@ class WatchManager(Subsystem):
         request = subscription.request
         if group is None:
             if request.direct:
-                raise not_here(self._router.me, subscription.shard)
+                raise no_replica_error(self._router.me, subscription.shard)
             return WatchProxy(self._feeds, request, subscription.shard, subscription.wake)
         timeline = self._recorder.begin("watch", request.consistency, None)
         context = RequestContext(
             self.loop.time() + OPEN_TIMEOUT, timeline=timeline, user=subscription.stream.user
         )
         try:
-            watcher = await open_cursor(self._router, group, request, subscription.wake, context)
+            watcher = await open_watcher(self._router, group, request, subscription.wake, context)
         except KvnodeError as error:
             self._recorder.end(timeline, *outcome_of(error))
             raise
@@ -201,15 +201,15 @@ class WatchManager(Subsystem):
         replica = self._local.replicas.get(shard)
         group = self._watcher_groups.get(shard)
         if group is not None and group.replica is not replica:
-            for watcher in self._watcher_groups.pop(shard).cursors():
-                watcher.end(not_here(self._router.me, shard))
+            for watcher in self._watcher_groups.pop(shard).watchers():
+                watcher.end(no_replica_error(self._router.me, shard))
         if replica is not None and shard not in self._watcher_groups:
             self._watcher_groups[shard] = WatcherGroup(replica)
         return self._watcher_groups.get(shard)
 
     def _other_replicas(self, shard: Shard) -> dict[NodeName, bool]:
         others = [name for name in self._router.map.replicas[shard] if name != self._router.me]
-        return dict.fromkeys(sorted(others, key=lambda name: not self._local.answers(name)), True)
+        return dict.fromkeys(sorted(others, key=lambda name: not self._local.is_responsive(name)), True)
 
     # ---- scheduling ----------------------------------------------------------------------------------------
 
@@ -233,7 +233,7 @@ class WatchManager(Subsystem):
         while self._ready and budget.left_us > 0:
             stream, _ = self._ready.popitem(last=False)
             try:
-                stream.take_turn(budget)
+                stream.serve(budget)
             except Exception as error:
                 _abort_stream(stream, error)
         self._is_scheduled = False
@@ -256,7 +256,7 @@ class WatchManager(Subsystem):
         for shard in list(self._watcher_groups):
             if (group := self._watcher_group(shard)) is not None:
                 group.advance()
-                group.pages.clear()
+                group.batch_cache.clear()
                 self.resyncs = self.resyncs + group.resyncs
                 group.resyncs = 0
                 self._end_stale(group)
@@ -272,10 +272,10 @@ class WatchManager(Subsystem):
         if staleness * 1000 > limits.WATCH_STALENESS_MS_MIN:
             error = Unavailable(
                 f"shard {replica.shard}: {self._router.me} may be {staleness:.1f} s behind its leader"
-                f"{self._local.who_is_silent(replica)}; resume the watch at another node",
+                f"{self._local.describe_unreachable(replica)}; resume the watch at another node",
                 shard=replica.shard,
             )
-            for watcher in group.cursors():
+            for watcher in group.watchers():
                 if staleness > watcher.staleness_max:
                     watcher.end(error)
 
@@ -290,7 +290,7 @@ class WatchManager(Subsystem):
         positions = (
             watcher.position for watcher in scanning if replica.machine.events.reaches(watcher.position)
         )
-        return min(map(complete, positions), default=replica.applied)
+        return min(map(last_complete_index, positions), default=replica.applied)
 
     def _evict(self, size_bytes_max: int, up_to: Callable[[Shard], Index]) -> None:
         """Evict events down to `size_bytes_max`, largest buffer first. Each shard keeps its equal share."""
@@ -300,7 +300,7 @@ class WatchManager(Subsystem):
             for replica in sorted(replicas.values(), key=lambda replica: -replica.machine.events.size_bytes):
                 events = replica.machine.events
                 spare = events.size_bytes - size_bytes_max // len(replicas)
-                excess -= events.forget(min(excess, spare), up_to(replica.shard))
+                excess -= events.evict(min(excess, spare), up_to(replica.shard))
 
 
 def _abort_stream(stream: Stream, error: Exception) -> None:

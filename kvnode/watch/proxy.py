@@ -13,7 +13,7 @@ from kvapi.v1 import kv_pb2
 from kvcommon.errors import KvError
 from kvcommon.watch_client import WatchMultiplexer
 from kvnode.errors import KvnodeError
-from kvnode.grpc_status import rebuilt
+from kvnode.grpc_status import rebuild_error
 from kvnode.types import Shard
 from kvnode.watch.event_batch import ENCODE_US, Budget, EventBatch
 
@@ -49,11 +49,11 @@ class WatchProxy:
 
     def on_error(self, error: KvError) -> None:
         """Record the error that ended the remote watch. `read` raises it after the queued responses."""
-        self._error = rebuilt(error.reason, error.message, error.metadata)
+        self._error = rebuild_error(error.reason, error.message, error.metadata)
         self._wake()
 
     @property
-    def has_news(self) -> bool:
+    def is_readable(self) -> bool:
         """True if a response or an error is waiting."""
         return bool(self._unread) or self._error is not None
 
@@ -70,7 +70,7 @@ class WatchProxy:
         budget.left_us -= ENCODE_US
         return EventBatch(response.SerializeToString(), len(response.events))
 
-    def mark(self) -> EventBatch | None:
+    def progress(self) -> EventBatch | None:
         """Return a progress notification, or None if the position is not known yet."""
         if self._served is None:
             return None

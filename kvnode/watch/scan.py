@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from itertools import islice
 
 from kvapi.v1 import kv_pb2
-from kvnode.shard.event_buffer import behind
+from kvnode.shard.event_buffer import position_after
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.version import Version
 from kvnode.types import Index
@@ -31,7 +31,7 @@ class Scan:
         self._filter = watch_filter
         self.known = known
         self.index = state.applied
-        self._seen = behind(self.index)
+        self._seen = position_after(self.index)
         self._next = watch_filter.start
         self.is_done = False
 
@@ -40,11 +40,11 @@ class Scan:
         size = 0
         for key, version in islice(self._versions(), EXAMINED_PER_BATCH_MAX):
             budget.left_us -= VISIT_US
-            if version is not None and version.value is not None and version.place <= self.index:
+            if version is not None and version.value is not None and version.effective_index <= self.index:
                 size += len(key) + len(version.value)
                 if is_full(len(response.events), size):
                     return
-                self._filter.show_row(response, key, version, version.place <= self.known)
+                self._filter.add_row(response, key, version, version.effective_index <= self.known)
                 budget.left_us -= ENCODE_US
             self._seen, self._next = self._after_candidate
 

@@ -15,7 +15,7 @@ from kvnode.watch.watcher import Watcher, position_of, staleness_max
 from kvnode.watch.watcher_group import WatcherGroup
 
 
-async def open_cursor(
+async def open_watcher(
     router: Router,
     group: WatcherGroup,
     request: kv_pb2.WatchRequest,
@@ -52,7 +52,7 @@ async def open_cursor(
     start = token or session_position
     index = start.revision if start else 0
     is_linearizable = request.consistency == STRONG and (
-        token is None or token.history != replica.machine.history
+        token is None or token.history != replica.machine.generation
     )
     if is_linearizable or replica.applied < index or group.staleness(now) > staleness_max(request):
         index = await router.read_index(replica, context)
@@ -68,7 +68,7 @@ async def open_cursor(
     # backup was restored. The replica will never reach it.
     is_foreign = is_other_generation or (
         start is not None
-        and (start.revision > replica.applied or start.history not in (0, replica.machine.history))
+        and (start.revision > replica.applied or start.history not in (0, replica.machine.generation))
     )
     if is_foreign and not request.resync:
         raise Compacted(

@@ -172,7 +172,7 @@ class Stream:
         if self._waiter is not None and (self._due or self._ends or self._is_finished):
             self._manager.on_ready(self)
 
-    def take_turn(self, budget: Budget) -> None:
+    def serve(self, budget: Budget) -> None:
         """Deliver one batch from each queued subscription, as far as the budget allows."""
         if self._waiter is None:
             return
@@ -196,7 +196,7 @@ class Stream:
                     header.also.append(subscription.number)
                 subscription.credit -= header.cost
                 self._manager.events_sent += batch.count
-            if subscription.credit > 0 and subscription.reader.has_news:
+            if subscription.credit > 0 and subscription.reader.is_readable:
                 requeue.append(subscription)
         self._due.update(dict.fromkeys(requeue))
         responses = [
@@ -216,12 +216,12 @@ class Stream:
         if reader is None:
             return None
         try:
-            batch = reader.read(budget) if subscription.credit > 0 and reader.has_news else None
+            batch = reader.read(budget) if subscription.credit > 0 and reader.is_readable else None
         except KvnodeError as error:
             if not (isinstance(error, StaleShardMap) and self._manager.reopen(subscription)):
                 self.end(subscription.number, error)
             return None
-        return reader.mark() if batch is None and is_progress_due else batch
+        return reader.progress() if batch is None and is_progress_due else batch
 
     def _make_header(
         self, subscription: Subscription, reader: Reader, batch: EventBatch

@@ -17,7 +17,14 @@ from kvnode import limits
 from kvnode.errors import Compacted, KvnodeError, Overloaded, StaleShardMap
 from kvnode.routing.local_replicas import LocalReplicas
 from kvnode.routing.responses import ROLES
-from kvnode.shard.event_buffer import ORDINAL_BITS, WHOLE, Event, Position, behind, complete
+from kvnode.shard.event_buffer import (
+    ORDINAL_BITS,
+    ORDINAL_MAX,
+    Event,
+    Position,
+    last_complete_index,
+    position_after,
+)
 from kvnode.shard.state_machine import source_of
 from kvnode.shard.version import encode_version
 from kvnode.types import Index, NodeName, Origin, Seconds, Shard
@@ -47,7 +54,9 @@ SCANS_IN_A_ROW_MAX: Final = 2
 
 def position_of(token: kv_pb2.SessionPosition) -> Position:
     """Return the event buffer position that a resume token stands for."""
-    return max(behind(0), behind(token.revision, min(token.ordinal, WHOLE) or WHOLE))
+    return max(
+        position_after(0), position_after(token.revision, min(token.ordinal, ORDINAL_MAX) or ORDINAL_MAX)
+    )
 
 
 def staleness_max(request: kv_pb2.WatchRequest) -> Seconds:
@@ -57,7 +66,7 @@ def staleness_max(request: kv_pb2.WatchRequest) -> Seconds:
     return (request.max_staleness_ms or limits.WATCH_STALENESS_MS_DEFAULT) / 1000
 
 
-def not_here(node: NodeName, shard: Shard) -> KvnodeError:
+def no_replica_error(node: NodeName, shard: Shard) -> KvnodeError:
     """Return the error for a watch whose shard has no replica on this node."""
     return StaleShardMap(
         f"{node} has no replica of shard {shard}; resume the watch at a node that has one", shard=shard
@@ -99,7 +108,7 @@ class Watcher:
         """The sequence number up to which each origin's tentative writes have been read."""
         self._has_pending = watch_filter.tentative
         self._error: KvnodeError | None = None
-        self._move_to(behind(watchers.applied))
+        self._move_to(position_after(watchers.applied))
 
     # ---- position ------------------------------------------------------------------------------------------
 
@@ -108,7 +117,7 @@ class Watcher:
         if self._group.filter.tentative:
             self._tentative_read = {Origin(at.node, at.incarnation): at.sequence for at in token.origins}
             if token.ByteSize() > TOKEN_TRUSTED_SIZE_BYTES_MAX:
-                known = self._watchers.replica.holder.positions()
+                known = self._watchers.replica.pending_writes.positions()
                 self._tentative_read = {
                     origin: sequence for origin, sequence in self._tentative_read.items() if origin in known
                 }
@@ -124,12 +133,12 @@ class Watcher:
         self._opening = kv_pb2.WatchResponse(state=RESET, again=is_resync)
         self._watchers.scanning[self] = None
         self._watchers.resyncs += is_resync
-        self._move_to(behind(self._scan.index))
+        self._move_to(position_after(self._scan.index))
 
     @property
     def position(self) -> Position:
         """The position up to which events have been read. During a scan, the position of its snapshot."""
-        return behind(self._watchers.applied) if self in self._group.idle else self._position
+        return position_after(self._watchers.applied) if self in self._group.synced else self._position
 
     @property
     def token(self) -> bytes:
@@ -139,17 +148,17 @@ class Watcher:
     def _move_to(self, position: Position) -> None:
         self._position = position
         if position >= self._group.last and self._scan is None:
-            self._group.idle[self] = None
+            self._group.synced[self] = None
             self._watchers.scanning.pop(self, None)
         else:
-            self._group.idle.pop(self, None)
+            self._group.synced.pop(self, None)
 
-    def on_news(self, since: Position) -> None:
+    def notify(self, since: Position) -> None:
         """Leave the synced state, because there may be matching events after `since`."""
         self._position = since
         self.wake()
 
-    def on_held(self) -> None:
+    def notify_pending(self) -> None:
         """Wake the watcher, because the replica has new pending eventual writes."""
         self._has_pending = True
         self.wake()
@@ -162,14 +171,14 @@ class Watcher:
     # ---- the `Reader` interface ----------------------------------------------------------------------------
 
     @property
-    def has_news(self) -> bool:
+    def is_readable(self) -> bool:
         """True if `read` has work to do."""
         if self._error is not None or self._opening is not None:
             return True
         if self._scan is not None:
             # During an installation, the rows are not one consistent state.
             return not self._watchers.replica.installing
-        return self._has_pending or self not in self._group.idle
+        return self._has_pending or self not in self._group.synced
 
     def read(self, budget: Budget) -> EventBatch | None:
         """Return the next batch, or None if none is ready. Raise `KvnodeError` if the watch must end."""
@@ -177,7 +186,7 @@ class Watcher:
             raise self._error
         if self._local.replicas.get(self._watchers.replica.shard) is not self._watchers.replica:
             # The replica has been removed, and its rows are being deleted.
-            raise not_here(self._watchers.replica.me.node, self._watchers.replica.shard)
+            raise no_replica_error(self._watchers.replica.me.node, self._watchers.replica.shard)
         if self._watchers.applied != self._watchers.replica.applied:
             self._watchers.advance()
         if not self._watchers.events.reaches(self.position):
@@ -188,9 +197,9 @@ class Watcher:
             return self._make_batch(opening, self.position)
         if self._scan is not None:
             return self._read_rows(self._scan, budget)
-        return self._read_tentative(budget) if self in self._group.idle else self._read_events(budget)
+        return self._read_tentative(budget) if self in self._group.synced else self._read_events(budget)
 
-    def mark(self) -> EventBatch | None:
+    def progress(self) -> EventBatch | None:
         """Return a progress notification for the current position."""
         position = self.position
         pages = self._batch_cache()
@@ -205,7 +214,7 @@ class Watcher:
         served = header.served
         served.role = ROLES[replica.raft.role]
         served.consistency = self._consistency
-        if self in self._group.idle:
+        if self in self._group.synced:
             staleness = self._watchers.staleness(driver.loop.time())
             if staleness < float("inf"):
                 served.staleness_ms = int(staleness * 1000) + 1
@@ -228,18 +237,20 @@ class Watcher:
             )
         if self._scan is None and not self._may_resync:
             raise Compacted(
-                f"{where}: the watch is at index {complete(self.position)}, but the event buffer starts at "
+                f"{where}: the watch is at index {last_complete_index(self.position)}, but the event buffer starts at "
                 f"index {floor + 1}; resume the watch at another replica, or with resync",
                 shard=replica.shard,
             )
-        self.reset(complete(self.position) if self._scan is None else self._scan.known, is_resync=True)
+        self.reset(
+            last_complete_index(self.position) if self._scan is None else self._scan.known, is_resync=True
+        )
 
     def _read_rows(self, scan: Scan, budget: Budget) -> EventBatch | None:
         if scan.is_done:
             self._scan = None
             self._scans = 0
-            self._move_to(behind(scan.index))
-            return self._make_batch(kv_pb2.WatchResponse(state=SYNCED), behind(scan.index))
+            self._move_to(position_after(scan.index))
+            return self._make_batch(kv_pb2.WatchResponse(state=SYNCED), position_after(scan.index))
         response = kv_pb2.WatchResponse(state=ROWS)
         scan.fill(response, budget)
         return self._make_batch(response, self.position) if response.events else None
@@ -269,19 +280,19 @@ class Watcher:
             position = history.positions[at]
             if position > group.last:
                 break
-            if at - first >= EXAMINED_PER_BATCH_MAX and position & WHOLE == 1:
-                return events, None, behind(complete(position))
+            if at - first >= EXAMINED_PER_BATCH_MAX and position & ORDINAL_MAX == 1:
+                return events, None, position_after(last_complete_index(position))
             budget.left_us -= SKIP_US
             if not group.filter.has(history.keys[at]):
                 continue
             event = history.event(at)
             budget.left_us -= VISIT_US
-            if group.filter.wants(event):
+            if group.filter.matches(event):
                 size += len(event.key) + len(event.row) + (len(event.old.value or b"") if event.old else 0)
                 if is_full(len(events), size):
                     return events, event, _between(events[-1], event)
                 events.append(event)
-        return events, None, behind(self._watchers.applied)
+        return events, None, position_after(self._watchers.applied)
 
     def _encode(self, events: list[Event], following: Event | None, position: Position) -> EventBatch:
         replica = self._watchers.replica
@@ -289,15 +300,15 @@ class Watcher:
         first = events[0]
         response = kv_pb2.WatchResponse(state=EVENTS)
         for event, after in zip(events, [*events[1:], following], strict=True):
-            encoded = self._group.filter.show_event(
+            encoded = self._group.filter.add_event(
                 response, replica.shard, event, self._local.map.operation_suffix
             )
             if after is not None:
-                encoded.more = after.place == event.place
+                encoded.more = after.index == event.index
                 encoded.token = self._token(_between(event, after))
-        if (write := times.write_of(replica.shard, first.place)) is not None:
+        if (write := times.write_of(replica.shard, first.index)) is not None:
             response.commit_us = microseconds(first.at - write.submitted)
-        if replica.is_leader and (commit := times.commit_of(replica.shard, first.place)) is not None:
+        if replica.is_leader and (commit := times.commit_of(replica.shard, first.index)) is not None:
             response.commit_node = commit.by
         batch = self._make_batch(response, position)
         batch.events = events
@@ -317,7 +328,7 @@ class Watcher:
         }
         response = kv_pb2.WatchResponse(state=EVENTS)
         size = 0
-        writes = replica.holder.shown_after(self._tentative_read)
+        writes = replica.pending_writes.visible_after(self._tentative_read)
         budget.left_us -= len(writes)
         self._has_pending = False
         for write in writes:
@@ -333,8 +344,8 @@ class Watcher:
                     0, 0, 0, write.hlc, 0, "", 0, None if write.change is None else write.value
                 )
                 event = Event(0, write.key, row, None, source_of(write), None, 0.0)
-                if watch_filter.wants(event):
-                    encoded = watch_filter.show_event(
+                if watch_filter.matches(event):
+                    encoded = watch_filter.add_event(
                         response, replica.shard, event, self._local.map.operation_suffix
                     )
                     encoded.token = self._token(self.position)
@@ -343,7 +354,7 @@ class Watcher:
 
     def _batch_cache(self) -> BatchCache:
         """Return the shared batch cache, or a throwaway one if the tokens are specific to this watcher."""
-        return {} if self._tentative_read or self._scan is not None else self._watchers.pages
+        return {} if self._tentative_read or self._scan is not None else self._watchers.batch_cache
 
     def _make_batch(self, response: kv_pb2.WatchResponse, position: Position) -> EventBatch:
         replica = self._watchers.replica
@@ -351,7 +362,7 @@ class Watcher:
         served.node = replica.me.node
         served.shard = replica.shard
         served.hlc = replica.clock()
-        served.revision = complete(position)
+        served.revision = last_complete_index(position)
         served.session = self._token(position)
         return EventBatch(response.SerializeToString(), len(response.events))
 
@@ -361,8 +372,8 @@ class Watcher:
         at = token.positions.add(
             shard=replica.shard,
             revision=position >> ORDINAL_BITS,
-            ordinal=(position & WHOLE) % WHOLE,
-            history=replica.machine.history,
+            ordinal=(position & ORDINAL_MAX) % ORDINAL_MAX,
+            history=replica.machine.generation,
             generation=self._local.map.generation,
         )
         if self._scan is not None:
@@ -374,4 +385,4 @@ class Watcher:
 
 def _between(event: Event, following: Event) -> Position:
     """Return the position after `event`, given that `following` is the next matching event."""
-    return event.position if following.place == event.place else behind(event.place)
+    return event.position if following.index == event.index else position_after(event.index)

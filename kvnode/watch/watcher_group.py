@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 from kvnode import limits
-from kvnode.shard.event_buffer import Position, behind, complete
+from kvnode.shard.event_buffer import Position, last_complete_index, position_after
 from kvnode.shard.replica import Replica
 from kvnode.types import Index, Origin, Seconds
 from kvnode.watch.event_batch import EventBatch
@@ -33,7 +33,7 @@ With more candidates, the group is woken untested and examines them later, withi
 class FilterGroup:
     """The watchers that share a filter."""
 
-    __slots__ = ("filter", "idle", "last", "members", "user")
+    __slots__ = ("filter", "last", "members", "synced", "user")
 
     def __init__(self, watch_filter: Filter, last: Position, user: str) -> None:
         self.filter = watch_filter
@@ -41,16 +41,16 @@ class FilterGroup:
         self.user = user
         """The user whose watch created the group, and against whose limit it counts."""
         self.members: dict[Watcher, None] = {}
-        self.idle: dict[Watcher, None] = {}
+        self.synced: dict[Watcher, None] = {}
 
-    def on_news(self, since: Position, last: Position) -> None:
+    def notify(self, since: Position, last: Position) -> None:
         """Wake the synced watchers, because events after `since` and up to `last` may match."""
         self.last = last
-        if self.idle:
-            idle = self.idle
-            self.idle = {}
+        if self.synced:
+            idle = self.synced
+            self.synced = {}
             for watcher in idle:
-                watcher.on_news(since)
+                watcher.notify(since)
 
 
 BatchCache = dict[tuple[FilterGroup | None, Position], tuple[EventBatch, Position]]
@@ -64,7 +64,7 @@ class WatcherGroup:
         self.replica = replica
         self.events = replica.machine.events
         self.applied: Index = replica.applied
-        self.pages: BatchCache = {}
+        self.batch_cache: BatchCache = {}
         """The recently encoded batches, which watchers at the same position share."""
         self.resyncs = 0
         self.scanning: dict[Watcher, None] = {}
@@ -81,14 +81,14 @@ class WatcherGroup:
     def join(self, watcher: Watcher, watch_filter: Filter, user: str) -> FilterGroup:
         """Add a watcher and return its group. Raise `Overloaded` if too many filters share its prefix."""
         self.advance()
-        stem = watch_filter.stem
+        stem = watch_filter.common_prefix
         same_prefix = self._groups.setdefault(stem, {})
         if watch_filter not in same_prefix:
             if not same_prefix:
                 what = "distinct watch filters share this key prefix"
                 self._group_counts[stem] = limits.SharedLimit(what, shard=self.replica.shard)
-            self._group_counts[stem].acquire(user, limits.WATCH_FILTERS_ALIKE_MAX)
-            same_prefix[watch_filter] = FilterGroup(watch_filter, behind(self.applied), user)
+            self._group_counts[stem].acquire(user, limits.WATCH_FILTERS_PER_PREFIX_MAX)
+            same_prefix[watch_filter] = FilterGroup(watch_filter, position_after(self.applied), user)
             self._prefix_lengths[len(stem)] += 1
             self._tentative += watch_filter.tentative
         group = same_prefix[watch_filter]
@@ -98,10 +98,10 @@ class WatcherGroup:
 
     def leave(self, watcher: Watcher, group: FilterGroup) -> None:
         """Remove a watcher, and its group if that becomes empty."""
-        for table in (group.members, group.idle, self.scanning):
+        for table in (group.members, group.synced, self.scanning):
             table.pop(watcher, None)
         if not group.members:
-            stem = group.filter.stem
+            stem = group.filter.common_prefix
             del self._groups[stem][group.filter]
             self._group_counts[stem].release(group.user)
             if not self._groups[stem]:
@@ -111,7 +111,7 @@ class WatcherGroup:
             self._tentative -= group.filter.tentative
             self.events.is_watched = bool(self._groups)
 
-    def cursors(self) -> list[Watcher]:
+    def watchers(self) -> list[Watcher]:
         """Return all watchers."""
         return [watcher for group in self._all() for watcher in group.members]
 
@@ -124,12 +124,12 @@ class WatcherGroup:
 
     def advance(self) -> None:
         """Wake the watchers that may match the events and pending writes since the last call."""
-        since = behind(self.applied)
+        since = position_after(self.applied)
         self.applied = self.replica.applied
         if not self.events.reaches(since):  # A snapshot was installed, so any key may have changed.
             for group in self._all():
-                group.on_news(since, behind(self.applied))
-        elif self._groups and since < behind(self.applied):
+                group.notify(since, position_after(self.applied))
+        elif self._groups and since < position_after(self.applied):
             self._notify_applied(since)
         if self._tentative:
             self._notify_pending()
@@ -146,18 +146,21 @@ class WatcherGroup:
                 if len(candidates) > EVENTS_TRIED_MAX or any(
                     group.filter.has(keys[offset]) for offset in candidates
                 ):
-                    group.on_news(behind(complete(positions[candidates[0]])), positions[candidates[-1]])
+                    group.notify(
+                        position_after(last_complete_index(positions[candidates[0]])),
+                        positions[candidates[-1]],
+                    )
 
     def _notify_pending(self) -> None:
-        holder = self.replica.holder
-        keys = [write.key for write in holder.shown_after(self._pending_seen)]
-        self._pending_seen = {origin: holder.shown(origin) for origin in holder.positions()}
+        holder = self.replica.pending_writes
+        keys = [write.key for write in holder.visible_after(self._pending_seen)]
+        self._pending_seen = {origin: holder.visible_sequence(origin) for origin in holder.positions()}
         prefixes = {stem: None for key in keys for stem in self._prefixes_of(key)}
         for group in (
             group for stem in prefixes for group in self._groups[stem].values() if group.filter.tentative
         ):
             for watcher in group.members:
-                watcher.on_held()
+                watcher.notify_pending()
 
     def _prefixes_of(self, key: bytes) -> list[bytes]:
         """Return the groups' prefixes that match the key, with one lookup for each length in use."""

@@ -183,7 +183,7 @@ def test_arbitrary_session_tokens_are_decoded_or_rejected(parts: list[bytes]) ->
         decoded = [item for part in parts for item in session.decode(part).positions]
     except InvalidRequest:
         return
-    joined = session.decode(session.joined(parts))
+    joined = session.decode(session.merge(parts))
     shards = [position.shard for position in joined.positions]
     assert len(shards) == len(dict.fromkeys(shards))
     for item in decoded:

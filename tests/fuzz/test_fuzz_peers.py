@@ -22,7 +22,7 @@ from kvapi.v1 import (
 from kvnode import cluster_version
 from tests.fuzz.byzantine_fields import without_byzantine_fields
 from tests.fuzz.worlds import NODES, Cluster, run_in_cluster
-from tests.support.cluster_map import HISTORY
+from tests.support.cluster_map import GENERATION
 from tests.support.hypothesis_profile import fuzz
 from tests.support.protobuf_strategies import keys, messages, names, numbers_64
 
@@ -115,7 +115,7 @@ headers = messages(
         "cluster_id": st.just("sim") | names,
         "from_uid": st.sampled_from(("", "n1-disk1", "n2-disk1", "n3-disk1")) | names,
         "protocol_version": st.just(cluster_version.MAX_SUPPORTED) | st.integers(0, 2**32 - 1),
-        "history": st.just(HISTORY) | st.integers(0, 2**64 - 1),
+        "history": st.just(GENERATION) | st.integers(0, 2**64 - 1),
     },
 )
 

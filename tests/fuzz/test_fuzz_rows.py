@@ -159,7 +159,7 @@ def test_arbitrary_wal_records_are_replayed_or_raise_corrupt(found: list[EntryRe
         return
     assert all(
         isinstance(uid, str) and life.incarnation == int(life.incarnation)
-        for uid, life in recovered.lives.items()
+        for uid, life in recovered.incarnations.items()
     )
 
 

@@ -184,11 +184,13 @@ class OutputChecker:
 def check(connection: Connection[Any], streams_max: int = STREAMS_MAX) -> None:
     """Check a connection's invariants between two event loop iterations."""
     if connection.closed is not None:
-        assert connection.held == 0, "a closed connection still holds memory"
+        assert connection.buffered_bytes == 0, "a closed connection still holds memory"
         assert not connection.streams, "a closed connection has streams"
         assert not connection.has_more
         return
-    assert connection.held >= sum(stream.held for stream in connection.streams.values()) >= 0
+    assert (
+        connection.buffered_bytes >= sum(stream.buffered_bytes for stream in connection.streams.values()) >= 0
+    )
     assert len(connection.streams) <= streams_max
     granted = [stream.granted for stream in connection.streams.values()]
     assert sum(granted) == connection.large_messages._granted
@@ -286,8 +288,8 @@ def run(example: Coroutine[Any, Any, None]) -> None:
     The example fails if it leaks a task or an exception reaches the loop.
     """
     loop = Loop()
-    work = limits.WORK_PER_TURN_MAX
-    limits.WORK_PER_TURN_MAX = WORK_PER_TURN
+    work = limits.WORK_PER_ITERATION_MAX
+    limits.WORK_PER_ITERATION_MAX = WORK_PER_TURN
     try:
         with VirtualClock(loop).installed():
             loop.run_until_complete(example)
@@ -295,7 +297,7 @@ def run(example: Coroutine[Any, Any, None]) -> None:
         assert not left, f"leaked tasks: {left}"
         assert not loop.raised, loop.raised
     finally:
-        limits.WORK_PER_TURN_MAX = work
+        limits.WORK_PER_ITERATION_MAX = work
         for task in asyncio.all_tasks(loop):  # Tasks remain only after a failure.
             task.cancel()
         loop.run_until_complete(asyncio.sleep(0))
@@ -324,14 +326,14 @@ async def serve(script: Script, is_valid: bool = False) -> None:
         check(connection)
         await process_input(connection)
         check(connection)
-        assert server._memory.held == connection.held <= MEMORY_BYTES_MAX
+        assert server._memory.buffered_bytes == connection.buffered_bytes <= MEMORY_BYTES_MAX
         assert server.in_flight <= STREAMS_MAX
         if peer.is_closing():
             break
-    assert not is_valid or connection.broken is None, connection.broken
+    assert not is_valid or connection.violation is None, connection.violation
     peer.hang_up()
     check(connection)
-    assert (server.in_flight, server._memory.held, len(server._links)) == (0, 0, 0)
+    assert (server.in_flight, server._memory.buffered_bytes, len(server._protocols)) == (0, 0, 0)
     await _check_tasks_end()
     await server.stop(None)
 
@@ -365,7 +367,7 @@ async def ask(script: Script, is_valid: bool = False) -> None:
         check(connection)
         if peer.is_closing():
             break
-    assert not is_valid or connection.broken is None, connection.broken
+    assert not is_valid or connection.violation is None, connection.violation
     peer.hang_up()
     check(connection)
     await run_iterations()
@@ -373,7 +375,7 @@ async def ask(script: Script, is_valid: bool = False) -> None:
     await channel.close()
     for other in loop.peers:
         other.hang_up()
-        check(other.link.connection)
+        check(other.protocol.connection)
     await run_iterations(50)  # The calls cannot be waiting for a thread or a timer.
     late = [task for task in calls if not task.done()]
     assert not late, f"calls that never end: {late}"

@@ -38,9 +38,9 @@ class EchoStream(cores.ServedStream):
 
     def on_request(self, head: RequestHeaders, ended: bool) -> None:
         super().on_request(head, ended)
-        self.answer_head()
+        self.send_headers()
         if ended:
-            self.answer_end()
+            self.send_trailers()
 
     def on_message(self, compressed: int, message: bytes) -> None:
         super().on_message(compressed, message)
@@ -51,10 +51,10 @@ class EchoStream(cores.ServedStream):
 
     def on_end(self) -> None:
         super().on_end()
-        self.answer_end()
+        self.send_trailers()
 
 
-class ReadingCaller(cores.Caller):
+class ReadingCaller(cores.FakeCall):
     """A client call that reads each response immediately."""
 
     def __init__(self, delivered: list[tuple[int, bytes]]) -> None:
@@ -102,4 +102,4 @@ def play(direction: bytes, data: bytes, sizes: Sequence[int]) -> Outcome:
         at += size
         if at >= len(data):
             break
-    return Outcome(core.closed, output, delivered, core.held, sorted(core.streams))
+    return Outcome(core.closed, output, delivered, core.buffered_bytes, sorted(core.streams))

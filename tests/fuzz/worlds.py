@@ -41,7 +41,7 @@ class Cluster:
             loop, Trace(loop.time), nodes=len(NODES), shards=SHARDS, replication_factor=len(NODES)
         )
         # Arbitrary requests may write the same value twice.
-        self.world.witness.transaction_promises.values_are_unique = False
+        self.world.checker.txn_invariants.values_are_unique = False
         self.outcomes: Counter[str] = Counter()
         self._endpoint = self.world.network.endpoint("fuzz")
         self._tasks: list[asyncio.Task[None]] = []
@@ -69,7 +69,7 @@ class Cluster:
             sent_at=peer.core.clock.hlc.last,
             cluster_id=peer.config.cluster.id,
             protocol_version=peer.peers.headers.level,
-            history=peer.peers.headers.history,
+            history=peer.peers.headers.generation,
             from_incarnation=peer.me.incarnation,
             from_uid=peer.core.identity.uid,
         )
@@ -152,14 +152,14 @@ class Cluster:
                 machine = replica.machine
                 raft = replica.raft
                 if (
-                    replica.holder.size
+                    replica.pending_writes.size
                     or machine.transactions.prepared
-                    or len(machine.waiting)
-                    or replica.waiting
+                    or len(machine.blocked_writes)
+                    or replica.proposals
                 ):
                     return (
-                        f"{name}, shard {shard}: {replica.holder.size} eventual writes pending, "
-                        f"{list(machine.transactions.prepared)} prepared, {len(machine.waiting)} waiting"
+                        f"{name}, shard {shard}: {replica.pending_writes.size} eventual writes pending, "
+                        f"{list(machine.transactions.prepared)} prepared, {len(machine.blocked_writes)} waiting"
                     )
                 if not raft.log.last_index == raft.commit == replica.applied:
                     return (

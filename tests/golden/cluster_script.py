@@ -68,7 +68,7 @@ class ScriptCluster(PureCluster):
         now |= {
             "commit": raft.commit,
             "applied": replica.applied,
-            "held": replica.holder.size,
+            "held": replica.pending_writes.size,
             "offset": raft.log.offset,
         }
         before = self._printed_state.get(node.name, {})
@@ -165,11 +165,11 @@ class ScriptCluster(PureCluster):
 
     def do_spread(self, name: str) -> None:
         """Make the node replicate its pending eventual writes."""
-        self.spread(name)
+        self.replicate_eventual(name)
 
     def do_beat(self, name: str) -> None:
         """Make the node send a round of heartbeats."""
-        self.beat(name)
+        self.send_heartbeats(name)
 
     def do_failed(self, name: str, peer: str) -> None:
         """Notify the node that its failure detector considers the peer failed."""
@@ -185,7 +185,7 @@ class ScriptCluster(PureCluster):
 
     def do_transfer(self, name: str, to: str) -> None:
         """Start a leadership transfer."""
-        self.say(f"  {'started' if self.hand_over(name, to) else 'refused'}")
+        self.say(f"  {'started' if self.transfer_leadership(name, to) else 'refused'}")
 
     def do_flush(self, name: str) -> None:
         """Flush the memtable to the store and compact the log."""
@@ -213,7 +213,7 @@ class ScriptCluster(PureCluster):
             replica = node.replica
             log = " ".join(f"{e.index}/{e.term}" for e in raft.log.slice(raft.log.first_index, 1 << 62))
             cut = f"({raft.log.offset}/{raft.log.offset_term}) " if raft.log.offset else ""
-            held = f" holds {replica.holder.size}" if replica.holder.size else ""
+            held = f" holds {replica.pending_writes.size}" if replica.pending_writes.size else ""
             self.say(
                 f"  {node_name}: {raft.role.value} term {raft.term} leader {raft.leader or 'none'} "
                 f"commit {raft.commit} applied {replica.applied}{held}  log {cut}{log}".rstrip()
@@ -239,9 +239,9 @@ class ScriptCluster(PureCluster):
             reason = kv_pb2.SupersededReason.Name(lost.outcome.reason).removeprefix("SUPERSEDED_REASON_")
             self.say(f"  superseded at {lost.revision}: {reason} by {lost.outcome.by}")
         elif replica.machine.sequenced[origin] >= int(sequence):
-            self.say(f"  applied at {replica.machine.place_of(origin, int(sequence))[0]}")
+            self.say(f"  applied at {replica.machine.find_eventual(origin, int(sequence))[0]}")
         else:
-            self.say("  held" if replica.holder.held(origin) >= int(sequence) else "  unknown")
+            self.say("  held" if replica.pending_writes.held(origin) >= int(sequence) else "  unknown")
 
 
 def describe(message: Message) -> str:

@@ -100,7 +100,7 @@ class ScriptNodes(ExitStack):
     def do_forget(self, name: str) -> None:
         """Evict all events from a node's event buffers."""
         for replica in self._cluster.node(name).replicas.values():
-            replica.machine.events.forget(1 << 60, replica.applied)
+            replica.machine.events.evict(1 << 60, replica.applied)
 
     # ---- writes ------------------------------------------------------------------------------------------
 

@@ -264,7 +264,7 @@ class PureShards:
                 step = steps.send(result)
                 if isinstance(step, Locks):
                     holders = seen.transactions.locks.conflicts(step, txn)
-                    if holders and seen.transactions.end_of(txn) is None:
+                    if holders and seen.transactions.outcome_of(txn) is None:
                         self._wait(shard, txn, message, holders)
                         return
                     continue

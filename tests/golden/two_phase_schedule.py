@@ -68,7 +68,7 @@ class Schedule(PureShards):
         self.reordering = rng.choice((0.0, 0.3, 1.0))
         self.stale_view_chance = rng.choice((0.0, 0.3))
         self.crash_chance = rng.choice((0.0, 0.01, 0.04))
-        self.ends_kept = rng.choice((1, 4, limits.TRANSACTIONS_ENDED_PER_SHARD_MAX))
+        self.ends_kept = rng.choice((1, 4, limits.TRANSACTION_OUTCOMES_PER_SHARD_MAX))
         self.history: list[str] = []
         self.accounts = [f"{name}{shard.number}" for name in "ab" for shard in self.shards]
         self.clients: dict[str, Client] = {}
@@ -103,7 +103,7 @@ class Schedule(PureShards):
             return
         decided = command.decide if command.HasField("decide") else command.resolve
         txn = txn_of(decided.transaction)
-        committed = result.end.committed
+        committed = result.outcome.committed
         assert self.ends.setdefault(txn, committed) is committed, f"{name_of(txn)} has two outcomes"
         if committed and command.HasField("request"):
             first = self.executed.setdefault(command.request.SerializeToString(), txn)
@@ -132,7 +132,7 @@ class Schedule(PureShards):
             transactions = shard.machine.transactions
             assert not transactions.locks, f"shard {shard.number} has locks left"
             assert not transactions.size_bytes
-            assert not len(shard.machine.waiting), f"shard {shard.number} has blocked eventual writes"
+            assert not len(shard.machine.blocked_writes), f"shard {shard.number} has blocked eventual writes"
             assert not shard.queue
             shard.check()
         found = {name: self._balance(name) for name in self.accounts}
@@ -270,7 +270,7 @@ class Schedule(PureShards):
         return [
             (shard.number, txn)
             for shard in self.shards
-            for txn in (*shard.machine.transactions.prepared, *shard.machine.transactions.spreading)
+            for txn in (*shard.machine.transactions.prepared, *shard.machine.transactions.unresolved_commits)
         ]
 
     def _push_some(self) -> None:
@@ -322,7 +322,7 @@ class Schedule(PureShards):
 
     def run(self, steps: int = STEPS) -> None:
         """Create the accounts, run `steps` random events, heal, and check the final state."""
-        with patch.object(limits, "TRANSACTIONS_ENDED_PER_SHARD_MAX", self.ends_kept):
+        with patch.object(limits, "TRANSACTION_OUTCOMES_PER_SHARD_MAX", self.ends_kept):
             for account in self.accounts:
                 put = replication_pb2.PutCommand(key=account.encode(), value=b"%d" % DEPOSIT)
                 self.apply(self.shards[int(account[-1])], Command(put=put))

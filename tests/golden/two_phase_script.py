@@ -225,9 +225,9 @@ def shard_facts(shard: PureShard) -> dict[str, str]:
     facts |= transaction_facts(transactions)
     for key, holders in sorted(holders_of(transactions).items()):
         facts[f"{key} locked by"] = " ".join(holders)
-    for key in sorted(machine.waiting.keys()):
+    for key in sorted(machine.blocked_writes.keys()):
         facts[f"{key.decode()} awaits"] = " ".join(
-            f"{w.origin.node}.{w.origin.incarnation}.{w.sequence}" for w in machine.waiting.at_key(key)
+            f"{w.origin.node}.{w.origin.incarnation}.{w.sequence}" for w in machine.blocked_writes.at_key(key)
         )
     for (origin, sequence), record in machine.superseded.items():
         reason = kv_pb2.SupersededReason.Name(record.outcome.reason).removeprefix("SUPERSEDED_REASON_")
@@ -254,7 +254,7 @@ def holders_of(transactions: TransactionTable) -> dict[str, list[str]]:
 def transaction_facts(transactions: TransactionTable) -> dict[str, str]:
     """Return the state of each transaction that the shard retains, and its horizon."""
     facts = {name_of(txn): "PREPARED" for txn in transactions.prepared}
-    for txn, end in transactions.spreading.items():
+    for txn, end in transactions.unresolved_commits.items():
         facts[name_of(txn)] = (
             f"{format_txn_outcome(end)} (unresolved in {' '.join(map(str, end.unresolved))})"
         )

@@ -14,7 +14,7 @@ from kvnode.errors import KvnodeError
 from kvnode.protocol.two_phase_commit.attempt import Aborted
 from kvnode.protocol.two_phase_commit.messages import InDoubt, NotSent, ShardRequest
 from kvnode.protocol.two_phase_commit.participant import State
-from kvnode.protocol.two_phase_commit.push import Steps, push, spread
+from kvnode.protocol.two_phase_commit.push import Steps, push, resend_commit
 from kvnode.routing.leader_client import RETRYABLE
 from kvnode.transactions.split import attempt_of, split
 from kvnode.types import Hlc, Shard, Txn
@@ -106,12 +106,12 @@ class PurePush:
         self.txn = txn
         transactions = world.shards[shard].machine.transactions
         prepared = transactions.prepared.get(txn)
-        end = transactions.spreading.get(txn)
+        end = transactions.unresolved_commits.get(txn)
         self._unanswered: list[ShardRequest] = []
         if prepared is not None:
             self._advance(push(txn, prepared.command.anchor, (shard,)), None)
         elif end is not None:
-            self._advance(spread(txn, shard, end.unresolved, end.succeeded, end.committed_at), None)
+            self._advance(resend_commit(txn, shard, end.unresolved, end.succeeded, end.committed_at), None)
 
     def on_answer(self, ask: ShardRequest, answer: Any) -> None:
         """Record a response, and send the next requests once all responses have arrived."""

@@ -169,14 +169,18 @@ def format_apply_result(result: ApplyResult) -> str:
     if isinstance(result, Vote):
         return "yes" if result.matched else "yes, its comparison fails"
     if isinstance(result, AlreadyResolved):
-        return f"no, {format_txn_outcome(result.end)} already"
+        return f"no, {format_txn_outcome(result.outcome)} already"
     if isinstance(result, Locked):
         return "locked by " + " ".join(map(name_of, result.holders))
     if isinstance(result, Decision):
         why = ": the request was executed before" * (result.executed is not None)
         if result.forgotten:
             return "forgotten"
-        return format_txn_outcome(result.end) + why + (f": {result.refused.reason}" if result.refused else "")
+        return (
+            format_txn_outcome(result.outcome)
+            + why
+            + (f": {result.refused.reason}" if result.refused else "")
+        )
     if isinstance(result, WriteResult):
         return f"done, revision {result.revision}"
     if isinstance(result, KvnodeError):

@@ -18,7 +18,7 @@ from kvctl.playground.cluster import Playground
 from tests.sim.workloads.backups import contents
 from tests.support import harness
 from tests.support.cluster import create_cluster, start_cluster
-from tests.support.restored import everything, in_place_of, kvnode, restore
+from tests.support.restored import create_replacement_cluster, kvnode, read_all, restore
 from tests.support.secured import SETTINGS, as_admin, certify, kvctl
 
 ACCOUNTS = [f"account/{number}" for number in range(12)]
@@ -51,12 +51,12 @@ async def test_backup_under_load_comes_back_on_other_shards_and_grows_to_all_nod
     balances = [int(seen.value) for key, seen in saved.items() if key.startswith(b"account/")]
     assert (sum(balances), any(balances)) == (0, True)
     assert before == {key: saved[key].value for key in before}
-    new = in_place_of(old, "new", 3)
+    new = create_replacement_cluster(old, "new", 3)
     restore(file, new)
     try:
         new.start("n1")
         async with harness.connect(new, 60) as kv, harness.connect_node(new.endpoints[0]) as first:
-            assert await everything(kv) == saved
+            assert await read_all(kv) == saved
             with pytest.raises(grpc.RpcError, match="when all replicas are in place"):
                 await first.kv.Put(kv_pb2.PutRequest(key=b"early"), timeout=10)
             for name in ("n2", "n3"):
@@ -64,7 +64,7 @@ async def test_backup_under_load_comes_back_on_other_shards_and_grows_to_all_nod
             await kv.delete("late")
             harness.await_agreement(new)
             new.kill("n1")
-            assert await everything(kv) == saved
+            assert await read_all(kv) == saved
             assert 300 < (await kv.get("expires")).ttl_remaining <= 500
         assert (len(kvctl(new, "user", "list")["users"]), kvctl(new, "token", "list")["tokens"]) == (2, [])
     finally:
@@ -93,7 +93,7 @@ async def test_client_that_has_seen_the_lost_time_misses_nothing_after_a_restore
                 token = changes.resume_token
             old.down()
             for name in ("first", "second"):
-                restore(file, new := in_place_of(old, name, shards))
+                restore(file, new := create_replacement_cluster(old, name, shards))
                 with new:
                     assert (await kv.get("k/a")).text == "saved"
                     with pytest.raises(errors.SessionInvalid, match="restore"):
@@ -111,7 +111,7 @@ async def test_client_that_has_seen_the_lost_time_misses_nothing_after_a_restore
                         assert lock.fencing_token > fence
                     last = written[-1]
                     fence = lock.fencing_token
-                    missing = set(await everything(kv))
+                    missing = set(await read_all(kv))
                     with (
                         nullcontext()
                         if shards == 2
@@ -141,7 +141,7 @@ def test_restore_that_must_not_be_is_refused_in_words_and_leaves_nothing(tmp_pat
         assert (
             kvctl(old, "backup", "verify", file, "--max-age", 0, exit_code=1)["error"]["reason"] == "TOO_OLD"
         )
-        new = in_place_of(old, "new", 1)
+        new = create_replacement_cluster(old, "new", 1)
         assert "is truncated" in restore(half, new, exit_code=65)
         restore(file, new, "--allow-underreplicated")
         try:
@@ -157,7 +157,7 @@ def test_restore_command_that_all_nodes_run_makes_one_cluster(tmp_path: Path) ->
     with start_cluster(2, directory=tmp_path, shards=1) as old:
         kvctl(old, "put", "k", "v")
         kvctl(old, "backup", file)
-    new = in_place_of(old, "new", 1)
+    new = create_replacement_cluster(old, "new", 1)
     for name in (*new.names, "n1"):
         restore(file, new, "--on-every-node", "--allow-underreplicated", on=name)
     with new:
@@ -167,7 +167,7 @@ def test_restore_command_that_all_nodes_run_makes_one_cluster(tmp_path: Path) ->
         shutil.rmtree(new.node("n1").data_path)
         restore(file, new, "--on-every-node")
         assert not new.node("n1").data_path.exists()
-    split = in_place_of(old, "split", 1)
+    split = create_replacement_cluster(old, "split", 1)
     for name in split.names:
         restore(file, split, "--allow-underreplicated", on=name)
     try:
@@ -232,7 +232,7 @@ async def test_flipped_bit_is_never_served_but_repaired_or_named_by_salvage(tmp_
                 harness.await_log(old, "n2", '"event":"repaired from')
                 assert (await node.kv.Get(request, timeout=10)).value == b"precious"
             await kv.put_many({f"later/{number}": "v" for number in range(50)})
-            expected = await everything(kv)
+            expected = await read_all(kv)
         harness.await_agreement(old)
         left = old.node("n2").data_path
         assert b"in use" in kvnode("salvage", left, exit_code=1).stderr
@@ -247,4 +247,4 @@ async def test_flipped_bit_is_never_served_but_repaired_or_named_by_salvage(tmp_
     restore(tmp_path / "salvaged", new := create_cluster(tmp_path / "new", 1, 2, None))
     with new:
         async with harness.connect(new) as kv:
-            assert await everything(kv) == {key: row for key, row in expected.items() if key != b"k"}
+            assert await read_all(kv) == {key: row for key, row in expected.items() if key != b"k"}

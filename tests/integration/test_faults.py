@@ -17,7 +17,7 @@ from kvapi.v1 import cluster_pb2, fault_pb2, fault_pb2_grpc, kv_pb2
 from kvclient.errors import NoSpace
 from kvctl.cli.errors import CliError
 from kvctl.playground.cluster import Playground
-from kvctl.remote.faults import DISABLED, FaultClient, clock_fault, cut, disk_fault, link_fault
+from kvctl.remote.faults import DISABLED, FaultClient, clock_fault, disk_fault, drop_all, link_fault
 from tests.support import harness
 from tests.support.cluster import start_cluster
 
@@ -98,7 +98,7 @@ async def test_node_that_hears_nobody_steps_down_while_its_requests_arrive(
     lone = await asyncio.to_thread(harness.leader_name, cluster, KEY)
     address = cluster.node(lone).address
     other = next(name for name in cluster.names if name != lone)
-    faults.inject(address, cut(direction="in"), for_s=600)
+    faults.inject(address, drop_all(direction="in"), for_s=600)
     await harness.until_async(lambda: _leads_nothing(cluster, lone), what="the end of its leaderships")
     await harness.until_async(
         lambda: _put_at(cluster, other, b"one way", timeout=2), what="a write without it"
@@ -253,7 +253,7 @@ def test_fault_out_of_bounds_is_refused_with_its_field(cluster: Playground, faul
     """The server's own check, as a client sees it; and each injection is a warning in the node's log."""
     address = cluster.node("n1").address
     with pytest.raises(CliError) as caught:
-        faults.inject(address, cut("n4"))
+        faults.inject(address, drop_all("n4"))
     assert (caught.value.reason, caught.value.metadata["field"]) == ("INVALID_ARGUMENT", "fault.link.peer")
     faults.inject(address, link_fault("n2", delay_ms=1))
     faults.heal(address)
@@ -269,7 +269,7 @@ async def test_node_that_was_not_told_to_serves_no_faults() -> None:
         async with harness.connect_node(address) as node:
             stub: Any = fault_pb2_grpc.FaultStub(node.channel)
             with pytest.raises(grpc.RpcError) as caught:
-                await stub.InjectFault(fault_pb2.InjectFaultRequest(fault=cut()), timeout=30)
+                await stub.InjectFault(fault_pb2.InjectFaultRequest(fault=drop_all()), timeout=30)
             assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
         with grpc.insecure_channel(address) as channel:
             services = await asyncio.to_thread(ProtoReflectionDescriptorDatabase(channel).get_services)

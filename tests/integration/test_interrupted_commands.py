@@ -20,7 +20,7 @@ from kvcommon.backup_format import BackupFile
 from kvctl.playground.cluster import Playground
 from tests.support import harness
 from tests.support.cluster import start_cluster
-from tests.support.restored import in_place_of
+from tests.support.restored import create_replacement_cluster
 
 TIMEOUT_S = 60
 KEYS = 200
@@ -118,7 +118,7 @@ def test_terminated_restore_can_be_repeated(filled: Playground, tmp_path: Path) 
     """A half-restored data directory would be refused as not empty."""
     with kvctl(filled, "backup", "-") as process:
         backup = process.communicate(timeout=TIMEOUT_S)[0]
-    node = in_place_of(filled, tmp_path.name, 2).node("n1")
+    node = create_replacement_cluster(filled, tmp_path.name, 2).node("n1")
     words = ("restore", "-", "--config", node.config_path, "--node.data_dir", tmp_path)
     with started("kvnode", *words) as process:
         process.stdin.write(backup[:-100])

@@ -21,12 +21,12 @@ import kvclient
 from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
 from kvcommon.histogram import Histogram, merged
 from kvcommon.otlp_json import JsonLinesExporter
-from kvctl.availability.fetch import Collected, collect
+from kvctl.availability.fetch import AvailabilityRecords, collect
 from kvctl.availability.merge import availability
 from kvctl.availability.model import Availability
 from kvctl.playground.cluster import Playground
 from kvctl.remote.admin import Admin
-from kvctl.traces.format import duration_words
+from kvctl.traces.format import format_duration
 from kvctl.traces.latency import read_latency
 from tests.support import harness
 from tests.support.cluster import STABLE_LEADERS, start_cluster
@@ -128,7 +128,7 @@ def made(tmp_path_factory: pytest.TempPathFactory, browser_path: str) -> Made:
     return Made(path, killed, puts, availability(told.answers, told.missing, told.replicas))
 
 
-def _settled(admin: Admin, killed: str) -> Collected | None:
+def _settled(admin: Admin, killed: str) -> AvailabilityRecords | None:
     """What nodes tell, once it does not change any more: they hear of a restart, and record it, one after the other."""
     first = collect(admin)
     second = collect(admin)
@@ -212,8 +212,8 @@ def test_page_shows_what_the_cluster_counted(page: Page, made: Made) -> None:
     rows = {tuple(cells[:2]): cells for cells in cells_of(page, "#latency table")}
     put = rows["put", "strong"]
     assert put[2] == f"{made.puts.count:,}"
-    assert put[4] == duration_words(made.puts.percentile(50) * 1000)
-    assert put[8] == duration_words(made.puts.max_us * 1000)
+    assert put[4] == format_duration(made.puts.percentile(50) * 1000)
+    assert put[8] == format_duration(made.puts.max_us * 1000)
     assert int(rows["put", "strong in the client"][2]) == PUTS + 1
     assert int(rows["get", "strong in the client"][2]) == GETS
     assert int(rows["txn", "strong in the client"][2]) == TXNS

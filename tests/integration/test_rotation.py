@@ -16,7 +16,7 @@ import pytest
 import kvclient
 from kvapi.v1 import kv_pb2, kv_pb2_grpc, members_pb2, members_pb2_grpc
 from kvclient import Credentials, errors
-from kvcommon.auth_channel import LOOK_INTERVAL_S
+from kvcommon.auth_channel import RELOAD_INTERVAL_S
 from kvcommon.transport import async_channel, blocking_channel
 from kvctl.playground.cluster import Playground
 from tests.support import harness
@@ -79,7 +79,7 @@ async def test_cluster_under_load_gets_tls_and_another_authority_without_a_faile
                     await plain.get("k")
                 for step in (authority.trust, authority.sign, authority.retire):
                     await await_line(cluster, cluster.names, "certificates reloaded", step)
-                    await after.progress(delay_s=LOOK_INTERVAL_S)
+                    await after.progress(delay_s=RELOAD_INTERVAL_S)
                 with pytest.raises(grpc.RpcError, match="UNAVAILABLE"):
                     await health.read()
                 wrong_key = partial((authority.directory / "n1/tls.key").write_bytes, admin.private_key)

@@ -26,7 +26,7 @@ import kvapi.v1
 import kvclient
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
 from kvclient import Credentials, errors
-from kvcommon.credentials import PLAIN
+from kvcommon.credentials import NO_CREDENTIALS
 from kvcommon.transport import TRANSPORTS, async_channel, blocking_channel
 from kvctl.ca import CertificateAuthority
 from kvctl.playground.cluster import Playground
@@ -108,7 +108,7 @@ class House:
             CertificateAuthority.create(authority.directory.with_name("foreign")).directory / "admin"
         )
         self.who |= {
-            "plain": PLAIN,
+            "plain": NO_CREDENTIALS,
             "anonymous": Credentials(trusted),
             "foreign": replace(foreign, ca_certs=trusted),
         }

@@ -24,7 +24,7 @@ from kvctl.playground.cluster import Playground
 from kvctl.remote.admin import Admin
 from kvctl.remote.faults import FaultClient, disk_fault
 from kvctl.traces.critical_path import critical_path
-from kvctl.traces.read import Reading, read_files
+from kvctl.traces.read import ReadStatus, read_files
 from kvctl.traces.store import TraceStore
 from tests.support import harness
 from tests.support.cluster import STABLE_LEADERS, start_cluster
@@ -80,7 +80,7 @@ def complete(cluster: Playground, client_file: Path) -> TraceStore:
 
     def read() -> TraceStore | None:
         store = TraceStore()
-        store.add(read_files([cluster.directory, client_file], Reading()))
+        store.add(read_files([cluster.directory, client_file], ReadStatus()))
         unserved = """select count(*) as number from requests where by_client and error = '' and node = ''"""
         if store.query(unserved)[0]["number"] == 0:
             return store

@@ -20,7 +20,7 @@ from kvapi.v1 import kv_pb2, observability_pb2
 from kvcommon.otlp_json import JsonLinesExporter
 from kvctl.playground.cluster import Playground
 from kvctl.traces.node import Node
-from kvctl.traces.read import Reading, decode, read_files
+from kvctl.traces.read import ReadStatus, decode, read_files
 from kvctl.traces.span import Span
 from kvctl.traces.tree import Trace, build
 from tests.integration.launcher import node_command
@@ -36,7 +36,7 @@ COVERED_MIN = 0.95
 def spans_of(cluster: Playground, *files: Path) -> list[Span]:
     """Everything that nodes, and a client, have written into their files."""
     paths = [cluster.node(name).data_path.parent / "spans.jsonl" for name in cluster.names]
-    return list(read_files([path for path in (*paths, *files) if path.exists()], Reading()))
+    return list(read_files([path for path in (*paths, *files) if path.exists()], ReadStatus()))
 
 
 def traces_of(spans: list[Span]) -> Iterator[Trace]:
@@ -177,13 +177,13 @@ async def test_superseded_write_leaves_a_trace_though_nobody_samples(cluster: Pl
             eventual = kv_pb2.PutRequest(key=key, value=b"e", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
             await asyncio.gather(strong, behind.kv.Put(eventual, timeout=30))
             answer = await behind.cluster.Traces(observability_pb2.TracesRequest(), timeout=30)
-            names = {span.attributes.get("kvnode.outcome") for span in decode(answer.lines, Reading())}
+            names = {span.attributes.get("kvnode.outcome") for span in decode(answer.lines, ReadStatus())}
             if "superseded" in names:
                 break
         else:
             pytest.fail("none of 200 eventual writes beside strong ones was superseded")
     (span, *_) = [
-        s for s in decode(answer.lines, Reading()) if s.attributes.get("kvnode.outcome") == "superseded"
+        s for s in decode(answer.lines, ReadStatus()) if s.attributes.get("kvnode.outcome") == "superseded"
     ]
     assert (span.name, span.attributes["kvnode.sampled_by"]) == ("kvnode.eventual.apply", "superseded")
     assert span.attributes["kvnode.cause"] == "SUPERSEDED_REASON_STRONG_WRITE"

@@ -16,7 +16,7 @@ from kvctl.ca import CertificateAuthority
 from tests.sim.workloads.backups import contents
 from tests.support import harness
 from tests.support.cluster import create_cluster
-from tests.support.restored import everything, restore
+from tests.support.restored import read_all, restore
 
 from .bank import TOTAL, balance_of
 from .faults import Fault, FaultTarget
@@ -76,7 +76,7 @@ class BackupRestore(Fault):
         try:
             await asyncio.to_thread(new.up)
             async with harness.connect(new, 30) as kv:
-                found = await everything(kv)
+                found = await read_all(kv)
         finally:
             await asyncio.to_thread(new.down)
         with (directory / "backup").open("rb") as file:

@@ -73,8 +73,8 @@ SETTINGS = {
 }
 LIMITS = {
     "CLIENT_SESSIONS_PER_SHARD_MAX": 64,
-    "TRANSACTIONS_ENDED_PER_SHARD_MAX": 512,
-    "PLACED_KEPT_PER_SHARD": 512,
+    "TRANSACTION_OUTCOMES_PER_SHARD_MAX": 512,
+    "SEQUENCED_WRITES_PER_SHARD_MAX": 512,
 }
 """Lower values for kvnode/limits.py. With the real limits, these tables would take hours to fill."""
 LAUNCHER = (

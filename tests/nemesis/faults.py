@@ -291,7 +291,7 @@ class InjectedFault(Fault):
 def _partition(left: Iterable[str], right: Iterable[str]) -> list[tuple[str, fault_pb2.InjectedFault]]:
     """Return faults that drop all traffic between two sides, at both ends to cover forwarded requests."""
     right = list(right)
-    return [pair for a in left for b in right for pair in ((a, faults.cut(b)), (b, faults.cut(a)))]
+    return [pair for a in left for b in right for pair in ((a, faults.drop_all(b)), (b, faults.drop_all(a)))]
 
 
 class Partition(InjectedFault):
@@ -339,7 +339,7 @@ class OneWay(InjectedFault):
 
     async def injections(self, target: FaultTarget) -> list[tuple[str, fault_pb2.InjectedFault]]:
         """Drop the messages at the sender."""
-        return [(self.nodes[0], faults.cut(self.nodes[1], direction="out"))]
+        return [(self.nodes[0], faults.drop_all(self.nodes[1], direction="out"))]
 
 
 class Bridge(InjectedFault):

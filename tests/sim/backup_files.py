@@ -8,7 +8,7 @@ from contextlib import nullcontext
 from typing import NamedTuple
 from unittest.mock import MagicMock, patch
 
-from kvcommon.backup_format import BackupFile, encoded
+from kvcommon.backup_format import BackupFile, encode_backup
 from kvcommon.hashing import shard_of
 from kvctl.cli.errors import CliError
 from kvctl.cli.options import Context
@@ -58,7 +58,7 @@ def rows_of(data: bytes) -> dict[bytes, Row]:
 
 def verifies(data: bytes) -> bool:
     """Return True if `kvctl backup verify` accepts the file."""
-    with patch.object(backup_command, "reading", lambda _: nullcontext(io.BytesIO(data))):
+    with patch.object(backup_command, "open_input", lambda _: nullcontext(io.BytesIO(data))):
         try:
             backup_command.backup(QUIET, ["verify", "-"])
         except CliError:
@@ -70,7 +70,7 @@ def damaged(data: bytes, rng: random.Random) -> bytes:
     """Return the file truncated, with a flipped bit, or without one of its chunks."""
     at = rng.randrange(len(data))
     file = BackupFile(io.BytesIO(data))
-    parts = list(encoded(file.header, file))
+    parts = list(encode_backup(file.header, file))
     del parts[rng.randrange(1, len(parts) - 1)]
     flipped = data[:at] + bytes([data[at] ^ 1 << rng.randrange(8)]) + data[at + 1 :]
     return rng.choice((data[:at], flipped, b"".join(parts)))
@@ -89,7 +89,7 @@ def restore_into(
     restore.restore(config, cluster_map, file.header, file, disk, store, now_ms)
 
 
-def why_not_restored(
+def describe_restore_mismatch(
     config: Config, data: bytes, rows: dict[bytes, Row], now_ms: int, rng: random.Random
 ) -> str:
     """Restore the file into an empty store. Return how that differs from `rows`, or "" if it does not."""
@@ -107,7 +107,7 @@ def why_not_restored(
                     f"shard {shard} begins at index {state.applied}, "
                     f"and has {key!r} at revision {version.revision}"
                 )
-            lease = state.expiry.leases.living.get(version.lease)
+            lease = state.expiry.leases.active.get(version.lease)
             ttl_ms = lease.ttl_ms if lease else max(0, version.expires - 1)
             found[key] = Row(
                 version.value or b"",
@@ -135,22 +135,22 @@ def exported(data: bytes) -> bytes:
     shards = len(file.header.cut)
     chunks = [chunk for chunk in file if chunk.keys]
     cut = MagicMock(shards=range(shards))
-    cut.of_shard = lambda shard: [chunk for chunk in chunks if shard_of(chunk.keys[0], shards) == shard]
+    cut.read_shard = lambda shard: [chunk for chunk in chunks if shard_of(chunk.keys[0], shards) == shard]
     lines = io.BytesIO()
     with (
         patch("kvctl.remote.backup_stream.BackupStream", return_value=cut),
-        patch.object(import_export, "writing", lambda _: nullcontext(lines)),
+        patch.object(import_export, "open_output", lambda _: nullcontext(lines)),
     ):
         import_export.export(QUIET)
     return lines.getvalue()
 
 
-def why_not_exported(lines: bytes, rows: dict[bytes, Row]) -> str:
+def describe_export_mismatch(lines: bytes, rows: dict[bytes, Row]) -> str:
     """Compare the lines with the sorted rows that have no lease.
 
     Return the difference, or "" if there is none.
     """
-    found = [jsonl.decoded(line) for line in lines.splitlines()]
+    found = [jsonl.decode_line(line) for line in lines.splitlines()]
     expected = [
         (key, row.value, row.ttl_ms / 1000 or None) for key, row in sorted(rows.items()) if not row.has_lease
     ]

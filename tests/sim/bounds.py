@@ -15,7 +15,7 @@ from kvnode.shard import client_sessions
 from kvnode.watch import scan, watcher
 
 SMALL: tuple[tuple[object, str, tuple[int, ...]], ...] = (
-    (limits, "TRANSACTIONS_ENDED_PER_SHARD_MAX", (4, 32)),
+    (limits, "TRANSACTION_OUTCOMES_PER_SHARD_MAX", (4, 32)),
     (limits, "TRANSACTIONS_PREPARED_PER_SHARD_MAX", (2, 4)),
     (limits, "TRANSACTION_WAITING_EVENTUAL_MAX", (1, 4)),
     (limits, "CLIENT_SESSIONS_PER_SHARD_MAX", (6, 12)),

@@ -19,13 +19,13 @@ from kvnode.config.settings import Node as NodeConfig
 from kvnode.node import Node
 from kvnode.protocol.raft import leader
 from tests.support.compilation import IS_COMPILED
-from tests.support.loggers import forget_configured_loggers
+from tests.support.loggers import reset_loggers
 
 from .loop import SimulatedLoop
 from .machine import SimNode
 from .sdk_client import SdkClient, simulated_sdk
 from .trace import Trace
-from .trace_hash import unwitnessed
+from .trace_hash import checker_disabled
 from .wire import SimulatedChannel
 from .world import World, log_to
 
@@ -123,8 +123,8 @@ def simulated_cluster(nodes: int = 3, shards: int = 1) -> Iterator[SimulatedClus
         loop, Trace(lambda: loop.now), nodes=nodes, shards=shards, replication_factor=min(3, nodes)
     )
     log_to(cluster)
-    cluster.witness.transaction_promises.values_are_unique = False
-    with simulated_sdk(cluster), unwitnessed() if IS_COMPILED else nullcontext():
+    cluster.checker.txn_invariants.values_are_unique = False
+    with simulated_sdk(cluster), checker_disabled() if IS_COMPILED else nullcontext():
         try:
             loop.run_until_complete(cluster.start())
             yield cluster
@@ -133,7 +133,7 @@ def simulated_cluster(nodes: int = 3, shards: int = 1) -> Iterator[SimulatedClus
         finally:
             cluster.over = True
             loop.shut_down()
-            forget_configured_loggers()
+            reset_loggers()
 
 
 def on_simulated_cluster(

@@ -21,7 +21,7 @@ def write_to(shard: Shard, shards: int) -> kv_pb2.PutRequest:
     return kv_pb2.PutRequest(key=key, value=b"x")
 
 
-async def demand_progress(world: World, when: str, through: Sequence[str], bound: float) -> None:
+async def require_progress(world: World, when: str, through: Sequence[str], bound: float) -> None:
     """Require a strong write on each shard and a transaction over all shards to succeed within `bound`
     seconds.
 
@@ -67,18 +67,18 @@ def disagreement(world: World) -> str:
             replica = sim.node.replicas.get(shard)
             if replica is None:
                 continue
-            if replica.holder.size:
+            if replica.pending_writes.size:
                 held = [
                     (write.origin.node, write.origin.incarnation, write.sequence)
-                    for write in replica.holder.writes()
+                    for write in replica.pending_writes.writes()
                 ][:5]
-                return f"shard {shard}: {name} still has {replica.holder.size} pending writes: {held}"
+                return f"shard {shard}: {name} still has {replica.pending_writes.size} pending writes: {held}"
             machine = replica.machine
-            if machine.transactions.prepared or len(machine.waiting):
+            if machine.transactions.prepared or len(machine.blocked_writes):
                 locked = list(map(str, machine.transactions.prepared))
                 return (
                     f"shard {shard}: {name} holds locks for {locked}, "
-                    f"{len(machine.waiting)} eventual writes wait for them"
+                    f"{len(machine.blocked_writes)} eventual writes wait for them"
                 )
             raft = replica.raft
             if raft.log.last_index != raft.commit or replica.applied != raft.commit:
@@ -86,8 +86,8 @@ def disagreement(world: World) -> str:
                     f"shard {shard}: {name} applied {replica.applied}, "
                     f"committed {raft.commit} of {raft.log.last_index}"
                 )
-            if replica.waiting:
-                return f"shard {shard}: {name} has proposals waiting at {list(replica.waiting)}"
+            if replica.proposals:
+                return f"shard {shard}: {name} has proposals waiting at {list(replica.proposals)}"
             states[name] = (replica.applied, replica.machine.state_hash)
         if len(set(states.values())) > 1:
             return f"shard {shard}: {states}"

@@ -24,7 +24,7 @@ from kvnode.errors import KvnodeError
 from kvnode.peer.transport import PeerUnreachable
 from kvnode.routing.shard_map import make_shard_map
 from kvnode.types import Shard, Txn
-from tests.support.loggers import forget_configured_loggers
+from tests.support.loggers import reset_loggers
 
 from .loop import SimulatedLoop, SimulationError, run
 from .machine import SimNode
@@ -226,7 +226,7 @@ class QuietWorld(World):
 
     def _die(self, crash: Crash) -> None:
         self.network.set_quality(SILENT if crash.power else KILLED)
-        leaders = [self.witness.leading[shard][0] for shard in crash.victims if shard in self.witness.leading]
+        leaders = [self.checker.leading[shard][0] for shard in crash.victims if shard in self.checker.leading]
         for name in dict.fromkeys(leaders):
             sim = self.nodes[name]
             self.counts["died"] += 1
@@ -239,7 +239,7 @@ class QuietWorld(World):
     @property
     def is_available(self) -> bool:
         """True if every shard has a leader and a majority."""
-        return len(self.witness.leading) == SHARDS and len(self.live()) >= 2
+        return len(self.checker.leading) == SHARDS and len(self.live()) >= 2
 
 
 # ---- One run ----
@@ -277,8 +277,8 @@ class CrashRun:
         await self._until(
             lambda: (
                 ""
-                if {s: n for s, (n, _) in world.witness.leading.items()} == preferred
-                else f"{world.witness.leading}"
+                if {s: n for s, (n, _) in world.checker.leading.items()} == preferred
+                else f"{world.checker.leading}"
             )
         )
         request = await self._set_up()
@@ -375,7 +375,7 @@ class CrashRun:
 
     def _prepared(self) -> Iterator[tuple[Shard, Txn]]:
         """Yield the transactions that are prepared on each shard's leader."""
-        for shard, (name, _) in self.world.witness.leading.items():
+        for shard, (name, _) in self.world.checker.leading.items():
             node = self.world.nodes[name].node
             for txn in node.replicas[shard].machine.transactions.prepared if node else ():
                 yield shard, txn
@@ -389,14 +389,14 @@ class CrashRun:
                     return f"{name} is dead"
                 replica = sim.node.replicas[shard]
                 transactions = replica.machine.transactions
-                if transactions.prepared or transactions.spreading:
+                if transactions.prepared or transactions.unresolved_commits:
                     return (
                         f"{name}, shard {shard}: prepared {transactions.prepared}, "
-                        f"unresolved commits {transactions.spreading}"
+                        f"unresolved commits {transactions.unresolved_commits}"
                     )
                 if (
                     not replica.applied == replica.raft.commit == replica.raft.log.last_index
-                    or replica.waiting
+                    or replica.proposals
                 ):
                     return (
                         f"{name}, shard {shard}: applied {replica.applied} of {replica.raft.log.last_index}"
@@ -404,7 +404,7 @@ class CrashRun:
                 states[name] = (replica.applied, replica.machine.state_hash)
             if len(set(states.values())) > 1:
                 return f"shard {shard}: {states}"
-        return "" if self.world.is_available else f"leaders: {self.world.witness.leading}"
+        return "" if self.world.is_available else f"leaders: {self.world.checker.leading}"
 
     # ---- Final checks ----
 
@@ -497,7 +497,7 @@ def run_point(point: Point) -> Outcome:
     except SimulationError as error:
         outcome.violations.append(str(error)[:3000])
     finally:
-        forget_configured_loggers()
+        reset_loggers()
     if any(crash.event >= len(outcome.events) for crash in point.crashes) and not outcome.violations:
         outcome.violations.append(f"the run has only {len(outcome.events)} events")
     outcome.tail = traces[0].tail(400) if outcome.violations else ""

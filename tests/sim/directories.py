@@ -63,7 +63,7 @@ class Directories:
         """Replace the node's disk with an empty one. This may also happen before bootstrap."""
         if sim.lost:
             return
-        has_data = bool(self.world.witness.hashes)
+        has_data = bool(self.world.checker.hashes)
         if has_data and (
             self._wiped >= self._wipes_max or not any(other.has_joined for other in self._others(sim))
         ):
@@ -120,7 +120,9 @@ class Directories:
         """
         others = self._others(sim)
         for other in others:
-            known = other.node.peers.headers.lives._known.get(copy.uid) if other.node is not None else None
+            known = (
+                other.node.peers.headers.incarnations._known.get(copy.uid) if other.node is not None else None
+            )
             if known is None or known.incarnation <= copy.starts:
                 return None
         return [(other.name, other.life) for other in others] or None

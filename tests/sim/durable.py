@@ -145,7 +145,7 @@ class DurableNode:
         found = self.shard(shard).entries.get(index)
         return found is not None and term in (None, found)
 
-    def check_start(self, replica: Replica) -> list[str]:
+    def check_incarnation(self, replica: Replica) -> list[str]:
         """Return the durable state that a recovered replica has lost, and reset the model to what it
         recovered.
         """
@@ -182,7 +182,7 @@ class DurableNode:
             expected = model.entries.get(index)
             if expected is not None and raft.log.term(index) != expected:
                 missing.append(f"entry {index} of term {expected} became term {raft.log.term(index)}")
-        held = {(w.origin.node, w.origin.incarnation, w.sequence) for w in replica.holder.writes()}
+        held = {(w.origin.node, w.origin.incarnation, w.sequence) for w in replica.pending_writes.writes()}
         for origin, sequences in model.eventual.items():
             placed = machine.sequenced[origin]
             for sequence in sequences:
@@ -210,6 +210,6 @@ class DurableNode:
         model.last = raft.log.last_index
         for index in range(raft.log.offset + 1, raft.log.last_index + 1):
             model.entries[index] = raft.log.term(index) or 0
-        for write in replica.holder.writes():
+        for write in replica.pending_writes.writes():
             model.eventual.setdefault(write.origin, {})[write.sequence] = None
         self._shards[replica.shard] = model

@@ -169,7 +169,7 @@ class Faults:
         """Stop and repair all faults. The nodes in `dead`, and those that lost their disk, stay down."""
         self.running = False
         world = self.world
-        world.places.running = False
+        world.crash_points.running = False
         world.network.heal()
         world.network.set_quality(LinkQuality())
         for node in world.nodes.values():
@@ -231,8 +231,8 @@ class Faults:
         """
         names = self.rng.sample(self._places, self.rng.choice((1, 3, 10)))
         if self.rng.random() < 0.5:
-            names = [name for name in names if self.world.places.reached[name] < 1000] or names
-        self.world.places.plan(names, power=self.rng.random() < 0.5)
+            names = [name for name in names if self.world.crash_points.reached[name] < 1000] or names
+        self.world.crash_points.plan(names, power=self.rng.random() < 0.5)
 
     async def _pause(self, node: SimNode) -> None:
         if node.group is not None:

@@ -85,7 +85,7 @@ class InvariantChecker:
         self.on_replica: Callable[[Replica], None] = lambda replica: None
         self.eventual_revisions: dict[bytes, Index] = {}
         """The revision of every eventual put that took effect, by its unique value."""
-        self.places: dict[str, Index] = {}
+        self.eventual_indexes: dict[str, Index] = {}
         """The log index of every eventual write that took effect, by operation id."""
         self.lowered_revisions: dict[str, Index] = {}
         """The revisions of eventual writes that were replaced within their entry, by operation id."""
@@ -104,7 +104,7 @@ class InvariantChecker:
         self.leaders: dict[tuple[Shard, Term], tuple[NodeName, int]] = {}
         self.leading: dict[Shard, tuple[NodeName, Term]] = {}
         self.raft_invariants = RaftInvariants(world)
-        self.transaction_promises = TxnInvariants(world)
+        self.txn_invariants = TxnInvariants(world)
         self.bounds = LimitInvariants(world)
         self.staleness = Staleness(world)
         self.lock_age = LockAge(world)
@@ -149,12 +149,12 @@ class InvariantChecker:
             )
 
         node.core.wal.write = write_and_note  # type: ignore[method-assign]
-        self._world.places.watch_log(sim, node)
+        self._world.crash_points.watch_log(sim, node)
         self.raft_invariants.on_start(sim, node)
         self.bounds.watch_node(sim, node)
         self.leader_invariants.watch_backups(sim, node)
         for replica in node.replicas.values():
-            for missing in sim.durable.check_start(replica):
+            for missing in sim.durable.check_incarnation(replica):
                 self._world.violate(
                     "a restart recovers all durable state", f"{sim.name}, shard {replica.shard}: {missing}"
                 )
@@ -229,12 +229,12 @@ class InvariantChecker:
         self.raft_invariants.watch(sim, replica)
         self.leader_invariants.watch_replica(sim, replica)
         self.replica_invariants.watch_replica(sim, replica)
-        self.transaction_promises.watch(sim, replica)
+        self.txn_invariants.watch(sim, replica)
         self.bounds.watch(sim, node, replica)
         self.staleness.watch(replica)
         self.lock_age.watch(sim, replica)
         self.on_replica(replica)
-        self._world.places.watch_replica(sim, replica)
+        self._world.crash_points.watch_replica(sim, replica)
 
     def _watch_tokens(self, node: Node, replica: Replica) -> None:
         """Record the eventual writes whose session timestamp was clamped."""
@@ -252,7 +252,7 @@ class InvariantChecker:
 
         replica.accept = accept_and_note  # type: ignore[method-assign]
 
-    def was_cut_down(self, operation: str) -> bool:
+    def was_clamped(self, operation: str) -> bool:
         """Return True if an eventual write's timestamp, or its session's, was clamped."""
         stamped = self.stamps.get(operation)
         return operation in self._clamped_tokens or (
@@ -288,14 +288,14 @@ class InvariantChecker:
         """
         events = replica.machine.events
         for event in map(events.event, range(first_event, len(events.keys))):
-            if event.lost is None:
+            if event.superseded is None:
                 revision = decode_version(event.row).revision
                 if revision <= self.revisions.get(event.key, 0):
                     self._world.violate(
                         "one value per revision", f"key {event.key!r} has revision {revision} again"
                     )
                 self.revisions[event.key] = revision
-                if revision != event.place and event.source.cause == kv_pb2.EVENT_CAUSE_EVENTUAL:
+                if revision != event.index and event.source.cause == kv_pb2.EVENT_CAUSE_EVENTUAL:
                     self.lowered_revisions[f"{replica.shard}.{event.source.name}{self._operation_suffix}"] = (
                         revision
                     )
@@ -363,7 +363,7 @@ class InvariantChecker:
                 )
                 if placed:
                     applied = self._note_eventual(shard, revision, placed[0], applied)
-                    self.places[applied.operation_id] = machine.applied + 1
+                    self.eventual_indexes[applied.operation_id] = machine.applied + 1
                 self.applied.setdefault(shard, {}).setdefault(machine.applied + 1, []).append(applied)
 
         def place_and_note(index: Index, now: int, eventual: Write) -> None:
@@ -386,7 +386,7 @@ class InvariantChecker:
 
         def collect_and_note(horizon: Index) -> None:
             collect(horizon)
-            self.horizons.setdefault(shard, {})[machine.horizon] = None
+            self.horizons.setdefault(shard, {})[machine.gc_threshold] = None
 
         machine._write = write_and_note  # type: ignore[method-assign]
         machine._eventual = place_and_note  # type: ignore[method-assign]

@@ -37,12 +37,12 @@ class LeaderInvariants:
     def watch_replica(self, sim: SimNode, replica: Replica) -> None:
         """Check the replica on each call of `ready`."""
         raft: Any = replica.raft
-        on_lead = raft.on_lead
+        on_heartbeat = raft.on_heartbeat
         ready = replica.ready
 
         def on_lead_and_note(sender: NodeName, lead: failure_detection_pb2.ShardLead, now: Seconds) -> Any:
             self._heard_at[replica.shard, lead.term, sim.name] = self._world.loop.now
-            return on_lead(sender, lead, now)
+            return on_heartbeat(sender, lead, now)
 
         def ready_and_check(now: Seconds) -> Ready:
             if replica.is_leader and raft.settings.leader_lease:
@@ -50,7 +50,7 @@ class LeaderInvariants:
             self._check_accepts_leader(sim, replica)
             return ready(now)
 
-        raft.on_lead = on_lead_and_note
+        raft.on_heartbeat = on_lead_and_note
         replica.ready = ready_and_check  # type: ignore[method-assign]
 
     def _check_lease(self, sim: SimNode, replica: Replica, now: Seconds) -> None:
@@ -75,7 +75,7 @@ class LeaderInvariants:
 
     def _check_accepts_leader(self, sim: SimNode, replica: Replica) -> None:
         """Check that the replica would not reject its leader's messages as invalid, however far it lags."""
-        name, term = self._world.witness.leading.get(replica.shard, ("", 0))
+        name, term = self._world.checker.leading.get(replica.shard, ("", 0))
         if term > replica.raft.term and (reason := validation.validate_leader(replica.raft, name, term)):
             self._world.violate(
                 "a replica accepts the leader of a later term", f"{sim.name}, term {term}: {reason}"

@@ -45,7 +45,7 @@ def replica_queues(node: Node, replica: Replica) -> list[Queue]:
     requests = len(
         [
             1
-            for waiting in replica.waiting.by_index.values()
+            for waiting in replica.proposals.by_index.values()
             if not isinstance(waiting.token, RenewalBatch | None)
         ]
     )
@@ -65,17 +65,17 @@ def state_machine_tables(replica: Replica) -> Iterator[Queue]:
     machine = replica.machine
     transactions = replica.machine.transactions
     yield "prepared transactions", len(transactions.prepared), limits.TRANSACTIONS_PREPARED_PER_SHARD_MAX
-    yield "ended transactions", len(transactions.ended), limits.TRANSACTIONS_ENDED_PER_SHARD_MAX
+    yield "ended transactions", len(transactions.ended), limits.TRANSACTION_OUTCOMES_PER_SHARD_MAX
     yield "client sessions", len(machine.clients), limits.CLIENT_SESSIONS_PER_SHARD_MAX
     # The leader checks the limit before it proposes an entry, so the entries in flight may exceed it.
     in_flight = limits.SEQUENCE_ENTRIES_IN_FLIGHT_MAX * limits.SEQUENCE_ENTRY_WRITES_MAX
     yield (
         "blocked eventual writes",
-        len(machine.waiting),
+        len(machine.blocked_writes),
         limits.TRANSACTION_WAITING_EVENTUAL_MAX + in_flight,
     )
-    yield "superseded writes", len(machine.superseded), limits.SUPERSEDED_KEPT_PER_SHARD
-    yield "sequenced eventual writes", len(machine.placed), limits.PLACED_KEPT_PER_SHARD
+    yield "superseded writes", len(machine.superseded), limits.SUPERSEDED_WRITES_PER_SHARD_MAX
+    yield "sequenced eventual writes", len(machine.recent_eventual), limits.SEQUENCED_WRITES_PER_SHARD_MAX
 
 
 def node_queues(node: Node) -> list[Queue]:
@@ -85,10 +85,10 @@ def node_queues(node: Node) -> list[Queue]:
     shards = node.config.cluster.shards
     size = 0
     for replica in node.replicas.values():
-        for proposal in replica.waiting.by_index.values():
+        for proposal in replica.proposals.by_index.values():
             if not isinstance(proposal.token, RenewalBatch | None):
                 size += proposal.size_bytes
-    pushed = 2 * shards * pushes.AT_ONCE_PER_ANCHOR_MAX
+    pushed = 2 * shards * pushes.IN_FLIGHT_PER_ANCHOR_MAX
     return [
         ("bytes of proposals", size, limits.PROPOSED_SIZE_BYTES_MAX),
         ("forwards", router.forwards_in_flight, with_reserves(limits.FORWARDS_IN_FLIGHT_MAX)),
@@ -97,7 +97,7 @@ def node_queues(node: Node) -> list[Queue]:
         ("pushed transactions", len(node.serving.two_phase.pushes._tasks), pushed),
         *[
             (f"appends to {peer}", link.appends._in_flight, limits.APPENDS_IN_FLIGHT_MAX)
-            for peer, link in node.peers.outbox._links.items()
+            for peer, link in node.peers.outbox._clients.items()
         ],
     ]
 
@@ -108,26 +108,26 @@ def nonempty_queues(node: Node) -> Iterator[str]:
         if size and not what.startswith("appends"):
             yield f"{size} {what}"
     for shard, replica in node.replicas.items():
-        waits = replica.waits
-        lock_queue = node.serving.local.locks.lines.get(shard)
+        waits = replica.waiters
+        lock_queue = node.serving.local.locks.queues.get(shard)
         where = f"in shard {shard}"
         counts = {
-            "proposals": len(replica.waiting),
-            "bytes of proposals": replica.waiting.size_bytes,
+            "proposals": len(replica.proposals),
+            "bytes of proposals": replica.proposals.size_bytes,
             "strong reads": len(replica.raft.reads),
             "waits for an index": len(waits._for_applied),
             "waits for a change": len(waits._for_change),
             "waits for a leader": len(waits._for_leader),
             "lock waiters": node.serving.local.locks.waiting(shard),
             "claimed locks": lock_queue.claims.count if lock_queue else 0,
-            "transactions in the contention queue": node.serving.local.turns.waiting(shard),
+            "transactions in the contention queue": node.serving.local.contention.waiting(shard),
             "waits for acks": sum(
                 not future.done() for _, _, future in node.serving.local._ack_waiters.get(shard, ())
             ),
-            "eventual writes": replica.holder.size,
-            "blocked eventual writes": len(replica.machine.waiting),
+            "eventual writes": replica.pending_writes.size,
+            "blocked eventual writes": len(replica.machine.blocked_writes),
             "prepared transactions": len(replica.machine.transactions.prepared),
-            "unresolved commits": len(replica.machine.transactions.spreading),
+            "unresolved commits": len(replica.machine.transactions.unresolved_commits),
         }
         yield from (f"{count} {what} {where}" for what, count in counts.items() if count)
     if node.serving.watches.count:
@@ -166,7 +166,7 @@ class LimitInvariants:
         """Check the replica's queues on each call of `ready`, and the deadline of each proposal."""
         ready = replica.ready
         propose = replica.propose
-        recovered_count = replica.holder.size
+        recovered_count = replica.pending_writes.size
         applied = -1
 
         def ready_and_check(now: Seconds) -> Any:
@@ -176,7 +176,7 @@ class LimitInvariants:
             # Recovery may load more writes than the limit, until the replayed log shows which are sequenced.
             pending = (
                 "eventual writes",
-                replica.holder.size,
+                replica.pending_writes.size,
                 max(recovered_count, limits.PENDING_EVENTUAL_PER_SHARD_MAX),
             )
             self.check(sim, replica.shard, (pending,))

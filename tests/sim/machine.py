@@ -15,7 +15,7 @@ from kvapi.v1 import kv_pb2, members_pb2
 from kvnode.api.auth.interceptor import AuthInterceptor
 from kvnode.api.peer_service import PeerService
 from kvnode.environment import Environment
-from kvnode.errors import Corrupt, NotAMember, OldCopy, WrongCluster
+from kvnode.errors import Corrupt, NotAMember, StaleDataDir, WrongCluster
 from kvnode.invariant import InvariantViolated
 from kvnode.membership.bootstrap import Bootstrapper, NoCluster
 from kvnode.membership.replica_manager import KEEP_NO_ROWS
@@ -30,7 +30,7 @@ from kvnode.shard.superseded import parse_operation_id
 from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.storage.memory_store import MemoryStore
 from kvnode.types import NodeName, Shard
-from tests.support.cluster_map import founded
+from tests.support.cluster_map import bootstrap_map
 from tests.support.node_services import dispatch
 
 from .disk import SimulatedDisk
@@ -79,7 +79,7 @@ class SimNode:
         """True if the data directory is a stale copy."""
         self.has_joined = False
         """True if the data directory belongs to a cluster and holds its map."""
-        self.belongs = name in world.founders
+        self.belongs = name in world.initial_members
         """True if the node is a member of the cluster, or has been asked to join."""
         self.damage = ""
         """A description of the corruption on the disk, or ""."""
@@ -116,8 +116,8 @@ class SimNode:
             self.durable = copy.durable.copied(self.store)
         self.all_durable.append(self.durable)
         self._watch_store()
-        self.world.places.watch_disk(self)
-        self.world.places.watch_store(self)
+        self.world.crash_points.watch_disk(self)
+        self.world.crash_points.watch_store(self)
 
     def limit_disk(self, capacity_bytes: int) -> None:
         """Make the WAL and the store share a disk of this size."""
@@ -192,8 +192,8 @@ class SimNode:
             on_fatal=self._on_fatal,
             on_removed=self._on_removed,
         )
-        is_initial_member = world.is_founded and self.name in world.founders and self.disks == 1
-        first_map = founded(world.config, world.founders) if is_initial_member else None
+        is_initial_member = world.is_founded and self.name in world.initial_members and self.disks == 1
+        first_map = bootstrap_map(world.config, world.initial_members) if is_initial_member else None
         if first_map is not None and world.first_rules is not None:
             first_map.access.CopyFrom(world.first_rules)
         self._run_node(environment, first_map)
@@ -223,7 +223,7 @@ class SimNode:
             self.starting = False
         self.node = node
         self.has_joined = True
-        world.witness.watch(self, node)
+        world.checker.watch(self, node)
         node.start()
         self.server = SimulatedServer(world.network, self._watch_request, partial(watch_call, self))
         authenticator = self._create_authenticator(node)
@@ -245,8 +245,8 @@ class SimNode:
         It starts with the stored rules.
         """
         authenticator = Authenticator(node.config.security, Audit(node.loop, self._wall_s), self._wall_s)
-        node.add_map_listener(authenticator.follow)
-        authenticator.is_informed = True
+        node.add_map_listener(authenticator.apply_cluster_map)
+        authenticator.has_current_rules = True
         return authenticator
 
     def _bootstrap(self, environment: Environment, uid: str) -> None:
@@ -265,7 +265,7 @@ class SimNode:
             """Serve only introductions, like `kvnode.api.bootstrap_server`."""
             if isinstance(request, members_pb2.IntroduceRequest):
                 return await bootstrapper.handle(request)
-            raise NotAMember(f"this node is not serving yet: {bootstrapper.waits_for}")
+            raise NotAMember(f"this node is not serving yet: {bootstrapper.wait_reason}")
 
         world.network.register(self.name, handle)
         world.note(self.name, "waits to join a cluster")
@@ -288,16 +288,16 @@ class SimNode:
     def _on_removed(self) -> None:
         """Exit the process, because the node was removed from the cluster."""
         assert self.node is not None
-        if any(replica.holder.size for replica in self.node.core.replica_set.stored.values()):
+        if any(replica.pending_writes.size for replica in self.node.core.replica_set.stored.values()):
             self.lost = True  # It was removed while it was down, so writes that only it had are lost.
         self.belongs = False
         self.world.outside(0.0, self.kill, "removed")
 
     async def _handle(self, request: Any) -> Any:
         assert self.node is not None
-        at_arrival = self.world.witness.log_at_arrival(self, request)
+        at_arrival = self.world.checker.log_at_arrival(self, request)
         response = await self.node.peer_handler.handle(request)
-        self.world.witness.check_peer_response(self, request, response, at_arrival)
+        self.world.checker.check_peer_response(self, request, response, at_arrival)
         return response
 
     async def _forward(self, request: Any, timeout: float, hops: int) -> Any:
@@ -312,7 +312,7 @@ class SimNode:
             )
         finally:
             if self.life == life:
-                self.world.witness.bounds.check_response_time(self, loop.time(), deadline, timeout, request)
+                self.world.checker.bounds.check_response_time(self, loop.time(), deadline, timeout, request)
         check(response)
         return response
 
@@ -336,7 +336,7 @@ class SimNode:
                 if getattr(part, "operation_id", ""):
                     self._check_acknowledged(node, part.operation_id)
                     if hasattr(part, "acks"):
-                        self.world.witness.raft_invariants.check_acks(self, part.operation_id, part.acks)
+                        self.world.checker.raft_invariants.check_acks(self, part.operation_id, part.acks)
 
         return check
 
@@ -351,7 +351,7 @@ class SimNode:
             )
 
     def _on_fatal(self, error: BaseException) -> None:
-        if isinstance(error, OldCopy) and self.is_copy:
+        if isinstance(error, StaleDataDir) and self.is_copy:
             self.world.counts["old copies ended"] += 1
             self.failed = True
             self.damage = "an old copy"
@@ -393,8 +393,8 @@ class SimNode:
         self.world.note(self.name, why)
         self.group.kill()
         self.world.network.crash(self.name)
-        self.world.witness.forget_leader(self.name)
-        self.world.witness.raft_invariants.on_end(self)
+        self.world.checker.forget_leader(self.name)
+        self.world.checker.raft_invariants.on_end(self)
         self.group = self.node = self.log_worker = self.store_worker = None
         self.disk.on_sync = None
         self.waiting = False

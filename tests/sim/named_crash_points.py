@@ -243,7 +243,7 @@ class CrashPoints:
             for kind in kinds:
                 self.within(sim, f"after logging of {kind}")
 
-        log.write, log.cut = instrumented, self.around(sim, "cut of the log", log.cut)
+        log.write, log.truncate = instrumented, self.around(sim, "cut of the log", log.truncate)
 
     def watch_replica(self, sim: SimNode, replica: Replica) -> None:
         """Add crash points to a replica's applies, flushes, snapshot installations and role changes."""

@@ -75,7 +75,7 @@ def check_statuses(world: World, workload: Workload) -> list[Violation]:
 
 def _expected(world: World, outcome: EventualWrite) -> EventualWrite:
     return replace(
-        outcome, revision=world.witness.lowered_revisions.get(outcome.operation_id, outcome.revision)
+        outcome, revision=world.checker.lowered_revisions.get(outcome.operation_id, outcome.revision)
     )
 
 

@@ -166,8 +166,8 @@ class RaftInvariants:
                     # It is committed, but the checker records no timestamp for it while it is blocked by a
                     # lock.
                     continue
-                operation = self._world.witness.operation_id(shard, origin, sequence)
-                if operation not in self._world.witness.stamps and not any(
+                operation = self._world.checker.operation_id(shard, origin, sequence)
+                if operation not in self._world.checker.stamps and not any(
                     sequence in other.durable.shard(shard).eventual.get(origin, {}) for other in others
                 ):
                     self._world.violate(

@@ -110,7 +110,7 @@ class RecordedClient(Client):
         if len(shards) != len(dict.fromkeys(shards)):
             self.world.violate("a session's token has each shard once", f"{record}: {shards}")
 
-    async def look(self, keys: Sequence[bytes]) -> Transaction:
+    async def read(self, keys: Sequence[bytes]) -> Transaction:
         """Run a read-only transaction."""
         return await self.txn([], [get(key) for key in keys])
 

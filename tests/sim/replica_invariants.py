@@ -45,13 +45,13 @@ class ReplicaInvariants:
 
         A wrong grant breaks a lease, and a wrong refusal blocks elections.
         """
-        on_lead = raft.on_lead
+        on_heartbeat = raft.on_heartbeat
         on_request_vote = raft.on_request_vote
         promised_until = -math.inf
 
         def on_lead_and_note(sender: NodeName, lead: failure_detection_pb2.ShardLead, now: Seconds) -> Any:
             nonlocal promised_until
-            follows = on_lead(sender, lead, now)
+            follows = on_heartbeat(sender, lead, now)
             if follows and not lead.without_lease:
                 promised_until = now + raft.settings.election_timeout_min
             return follows
@@ -64,7 +64,7 @@ class ReplicaInvariants:
             is_eligible = (
                 request.last_log_term,
                 request.last_log_index,
-            ) >= own_log and not raft.hears_leader(now)
+            ) >= own_log and not raft.has_live_leader(now)
             on_request_vote(request, token, now)
             if not is_new_election:
                 return
@@ -77,12 +77,12 @@ class ReplicaInvariants:
             elif now < promised_until and not request.leadership_transfer:
                 self._world.violate("no vote while a leader's lease relies on the voter", message)
 
-        raft.on_lead = on_lead_and_note
+        raft.on_heartbeat = on_lead_and_note
         raft.on_request_vote = on_request_vote_and_check
 
     def _watch_proposals(self, where: str, replica: Any) -> None:
         """Check that no replica applies a proposal that failed with `NoLeader`, which is a definite error."""
-        add = replica.waiting.add
+        add = replica.proposals.add
         apply = replica.machine.apply
         ready = replica.ready
         proposed: dict[object, EntryId] = {}
@@ -109,13 +109,13 @@ class ReplicaInvariants:
                     settle(entry, False)
             return due
 
-        replica.waiting.add = add_and_note
+        replica.proposals.add = add_and_note
         replica.machine.apply = apply_and_check
         replica.ready = ready_and_check
 
     def _watch_history(self, where: str, events: Any) -> None:
         """Check that a watch cannot resume from before an evicted event (invariant 17)."""
-        forget = events.forget
+        forget = events.evict
 
         def forget_and_check(size_bytes: int, up_to: Index) -> Any:
             before = list(events.positions)
@@ -127,4 +127,4 @@ class ReplicaInvariants:
                 )
             return freed
 
-        events.forget = forget_and_check
+        events.evict = forget_and_check

@@ -9,14 +9,14 @@ from typing import Any, NamedTuple
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader, BeginBackupRequest
 from kvclient import AsyncClient
 from kvnode.backup import restore
-from tests.support.loggers import forget_configured_loggers
+from tests.support.loggers import reset_loggers
 
 from .cluster import SimulatedCluster, simulated_cluster
 from .loop import SimulatedLoop
 from .machine import EPOCH_MS
 from .sdk_client import simulated_sdk
 from .trace import Trace
-from .trace_hash import unwitnessed
+from .trace_hash import checker_disabled
 from .workloads.backups import backup_stub, read_backup
 from .world import log_to
 
@@ -93,7 +93,7 @@ def in_restored_cluster(
         return await work(cluster)
 
     # The invariant checker can follow only logs that it has seen from their first entry.
-    with simulated_sdk(cluster), unwitnessed():
+    with simulated_sdk(cluster), checker_disabled():
         try:
             result = loop.run_until_complete(main())
             assert not loop.unhandled, loop.unhandled
@@ -102,4 +102,4 @@ def in_restored_cluster(
         finally:
             cluster.over = True
             loop.shut_down()
-            forget_configured_loggers()
+            reset_loggers()

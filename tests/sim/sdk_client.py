@@ -121,7 +121,7 @@ class SdkClient(Client):
         self._connections += 1
         rng = self.world.loop.random(f"sdk {self.name} {self._connections}")
         members = self.world.config.cluster.members
-        addresses = [members[name] for name in self.world.founders]
+        addresses = [members[name] for name in self.world.initial_members]
         endpoints = given or rng.sample(addresses, rng.randint(1, len(addresses)))
         return AsyncClient(
             parse_uri(f"kv://{','.join(endpoints)}?max_inflight={rng.choice((1, 2, 2, 8))}"), None, rng
@@ -167,9 +167,9 @@ class SdkClient(Client):
             kv_pb2.DeleteRequest: self._delete,
             kv_pb2.TxnRequest: self._txn,
         }
-        return await self.told(calls[type(request)](request, timeout), timeout, request)
+        return await self.checked_call(calls[type(request)](request, timeout), timeout, request)
 
-    async def told(self, work: Awaitable[Any], timeout: float, request: object) -> Any:
+    async def checked_call(self, work: Awaitable[Any], timeout: float, request: object) -> Any:
         """Await an SDK call, check that it met its timeout, and translate its error into a `KvnodeError`."""
         world = self.world
         started = self.world.loop.time()

@@ -41,8 +41,8 @@ def check_read_your_writes(world: World, workload: Workload) -> list[Violation]:
         later = False
         if read.seen > 0:
             shown = by_key[read.key][read.seen - 1]
-            seen = shown.operation_id or world.witness.operation_ids.get(shown.operation.value, "")
-            may_be_later = not shown.is_in_token or world.witness.was_cut_down(missed.operation_id)
+            seen = shown.operation_id or world.checker.operation_ids.get(shown.operation.value, "")
+            may_be_later = not shown.is_in_token or world.checker.was_clamped(missed.operation_id)
             later = may_be_later and _is_later(world, seen, missed.operation_id)
         if included or later or outcome.state is EventualState.SUPERSEDED:
             world.counts["a session's later write lost against its earlier"] += 1
@@ -53,7 +53,7 @@ def check_read_your_writes(world: World, workload: Workload) -> list[Violation]:
 
 
 def _is_later(world: World, seen: str, missed: str) -> bool:
-    stamps = world.witness.stamps
+    stamps = world.checker.stamps
     return seen in stamps and missed in stamps and stamps[seen].submitted >= stamps[missed].counted
 
 
@@ -61,7 +61,7 @@ def check_writes_follow_reads(world: World, workload: Workload) -> list[Violatio
     """Check that a session's eventual write is newer than the version that the session has read."""
     applied = [
         write
-        for by_index in world.witness.applied.values()
+        for by_index in world.checker.applied.values()
         for writes in by_index.values()
         for write in writes
     ]
@@ -72,7 +72,7 @@ def check_writes_follow_reads(world: World, workload: Workload) -> list[Violatio
         hlc = clocks.get(write.operation_id)
         if hlc is None or not seen_hlc or write.operation_id.split(".")[1] in lost:
             continue
-        if world.witness.was_cut_down(write.operation_id):
+        if world.checker.was_clamped(write.operation_id):
             continue
         world.counts["session writes that follow a read"] += 1
         if hlc <= seen_hlc:

@@ -20,10 +20,10 @@ from typing import Any, NamedTuple, Protocol, TextIO
 
 from kvclient import Change, KvError
 from kvnode.protocol.raft import leader
-from tests.support.loggers import forget_configured_loggers
+from tests.support.loggers import reset_loggers
 
 from .bounds import small_bounds
-from .convergence import demand_progress, disagreement
+from .convergence import disagreement, require_progress
 from .faults import Faults
 from .history import (
     EventualState,
@@ -48,19 +48,19 @@ from .trace import Trace
 from .transactions import TransactionWorkload
 from .wire import FAST_PATH
 from .workload import WeakRead, Workload, kind_of
-from .workloads.backups import CHAIN, Backups
-from .workloads.bootstrap import Founding
+from .workloads.backups import CHAIN, BackupWorkload
+from .workloads.bootstrap import BootstrapScenario
 from .workloads.counters import SumWorkload
-from .workloads.disk_filler import Hoarder
-from .workloads.full_store import Filling
+from .workloads.disk_filler import DiskFiller
+from .workloads.full_store import FullStoreScenario
 from .workloads.hot_key import check_hot_key
-from .workloads.locks import Holders
-from .workloads.membership import unsettled
+from .workloads.locks import LockWorkload
+from .workloads.membership import unfinished_change
 from .workloads.queues import Queues
 from .workloads.revocation import Revocations, authenticate_sdk_clients
 from .workloads.sdk import SdkWorkload
 from .workloads.tenants import Tenants
-from .workloads.upgrade import Releases
+from .workloads.upgrade import UpgradeWorkload
 from .workloads.watches import Watchers
 from .world import World, log_to
 
@@ -232,23 +232,23 @@ class Simulation:
             self.world, clients=self.world.loop.random("sums").choice((2, 4, 8)) * mix.sums
         )
         self.watchers = Watchers(self.world, clients=mix.watchers)
-        self.holders = Holders(
+        self.holders = LockWorkload(
             self.world, clients=mix.holders, pause_probability=mix.holder_pause_probability
         )
-        self.backups = Backups(self.world, self.transactions, mix.backup_pause_s_mean)
+        self.backups = BackupWorkload(self.world, self.transactions, mix.backup_pause_s_mean)
         self.queues = Queues(self.world)
         optional: tuple[tuple[object, Background], ...] = (
             (mix.backup_pause_s_mean, self.backups),
             (mix.access, Revocations(self.world, lambda: self.faults.running)),
             (mix.access, Tenants(self.world)),
             (mix.queues, self.queues),
-            (mix.small_disks, Hoarder(self.world)),
+            (mix.small_disks, DiskFiller(self.world)),
         )
         self._background = [workload for is_wanted, workload in optional if is_wanted]
         self._successor = legacy and Successor(
             self.world, legacy, migration == "import", self.holders, self.queues
         )
-        self.releases = Releases(self.world, self.faults.operators)
+        self.releases = UpgradeWorkload(self.world, self.faults.operators)
         self.fault_time = rng.uniform(5.0, mix.fault_time_s_max) + 10.0 * (scenario == "expiry")
         if scenario in MIGRATIONS:
             self.fault_time /= 2
@@ -266,7 +266,7 @@ class Simulation:
     async def _run(self) -> None:
         world = self.world
         log_to(world)
-        for name in world.founders:
+        for name in world.initial_members:
             world.outside(self.rng.uniform(0.0, 0.2), world.nodes[name].start)
         await world.sleep(self.rng.uniform(0.0, 3.0))
         self.workload.start()
@@ -282,7 +282,7 @@ class Simulation:
         if self.scenario == "levels":
             self.releases.start()
         faults = self.loop.create_task(self.faults.run(), name="faults")
-        await world.sleep_unless_broken(self.fault_time)
+        await world.sleep_until_violation(self.fault_time)
         self.faults.running = False
         await faults
         if world.violations:
@@ -365,7 +365,7 @@ class Simulation:
                             session_token=self.backups.session_token,
                             watch_token=watch.resume_token,
                             watched=watched,
-                            revisions=world.witness.revisions,
+                            revisions=world.checker.revisions,
                             fencing_token=self.holders.fencing_token,
                             newest_in_queues=self.queues.newest,
                         )
@@ -379,9 +379,7 @@ class Simulation:
             return []
         self.faults.heal()
         await self.world.sleep(3.0)
-        return (
-            [] if self.faults.operators.misses_somebody else await self.faults.operators.break_off_a_change()
-        )
+        return [] if self.faults.operators.has_lost_member else await self.faults.operators.interrupt_change()
 
     def _choose_dead(self) -> list[str]:
         """Choose the nodes to keep down. Together with lost disks, they are a minority of every shard."""
@@ -395,7 +393,7 @@ class Simulation:
     async def _demand_progress(self, when: str, dead: list[str]) -> None:
         nodes = self.world.nodes.items()
         through = [name for name, node in nodes if name not in dead and not node.lost and node.belongs]
-        await demand_progress(self.world, when, through, self.progress_bound)
+        await require_progress(self.world, when, through, self.progress_bound)
 
     async def _demand_progress_without_calls_to_a_leader(self) -> None:
         """Block all calls to the leader of shard 0, and require progress through the other nodes (invariant
@@ -415,7 +413,7 @@ class Simulation:
     async def _converge(self) -> None:
         world = self.world
         start = self.loop.now
-        while (different := disagreement(world) or unsettled(world)) and not world.violations:
+        while (different := disagreement(world) or unfinished_change(world)) and not world.violations:
             if self.loop.now - start > 2 * self.progress_bound:
                 world.violate("replicas converge after healing", different)
                 return
@@ -433,7 +431,7 @@ class Simulation:
     async def _drain(self) -> None:
         """Check that all queues drain once the clients have stopped."""
         start = self.loop.now
-        while left := self.world.witness.bounds.undrained():
+        while left := self.world.checker.bounds.undrained():
             if self.loop.now - start > self.progress_bound:
                 self.world.violate("queues drain when idle", left)
                 return
@@ -477,7 +475,7 @@ class Simulation:
                     outcome.revision if outcome.state is EventualState.APPLIED and not is_ambiguous else None
                 )
                 if revision is None and operation.value is not None:
-                    revision = world.witness.eventual_revisions.get(operation.value)
+                    revision = world.checker.eventual_revisions.get(operation.value)
                 if (
                     revision is None
                     and write.operation_id
@@ -489,7 +487,7 @@ class Simulation:
                     workload.history.fail(operation, "never sequenced")
                 else:
                     workload.history.unknown(operation, "eventual", revision=revision)
-            elif operation.value is not None and operation.value in world.witness.eventual_revisions:
+            elif operation.value is not None and operation.value in world.checker.eventual_revisions:
                 found.append(
                     Violation(
                         "a definite failure has no effect",
@@ -498,10 +496,10 @@ class Simulation:
                 )
         for shard in range(world.config.cluster.shards):
             applied = [
-                w for _, writes in sorted(world.witness.applied.get(shard, {}).items()) for w in writes
+                w for _, writes in sorted(world.checker.applied.get(shard, {}).items()) for w in writes
             ]
             found += check_eventual_contract(
-                outcomes.get(shard, []), applied, horizons=world.witness.horizons.get(shard, ())
+                outcomes.get(shard, []), applied, horizons=world.checker.horizons.get(shard, ())
             )
             found += check_acknowledged_applied(
                 (o for o in workload.history.operations if o.shard == shard and o.outcome == "ok"), applied
@@ -510,9 +508,9 @@ class Simulation:
         found += check_writes_follow_reads(world, workload)
         found += check_statuses(world, workload)
         found += check_weak_reads(
-            workload.weak_reads, workload.history.operations, world.witness.eventual_revisions
+            workload.weak_reads, workload.history.operations, world.checker.eventual_revisions
         )
-        found += world.witness.transaction_promises.check()
+        found += world.checker.txn_invariants.check()
         found += check_revision_order(workload.history.operations)
         if not found:
             # The transaction workload checks all operations on its own keys.
@@ -565,7 +563,13 @@ def simulate(
     started = time.perf_counter()
     migration = migration_of(scenario, seed)
     simulation = partial(Simulation, migration=migration)
-    phases = Founding if scenario == "founding" else Filling if scenario == "space" else simulation
+    phases = (
+        BootstrapScenario
+        if scenario == "founding"
+        else FullStoreScenario
+        if scenario == "space"
+        else simulation
+    )
     name = f"{scenario}/{seed}"
     first = _run_cluster(result, name, lambda loop, trace: phases(loop, trace, scenario, without), sink, tail)
     if migration and result.ok:
@@ -579,7 +583,7 @@ def _run_cluster(
     result: Result, name: str, phases: Callable[[SimulatedLoop, Trace], Any], sink: TextIO | None, tail: int
 ) -> Any:
     """Run one cluster's phases on a new loop, add the outcome to `result`, and return the phases object."""
-    started_runs: list[tuple[Simulation | Founding | Filling, Trace]] = []
+    started_runs: list[tuple[Simulation | BootstrapScenario | FullStoreScenario, Trace]] = []
 
     async def main(loop: SimulatedLoop) -> None:
         trace = Trace(lambda: loop.now, sink=sink)
@@ -616,15 +620,15 @@ def _run_cluster(
 
         result.violations.append(Violation("the harness works", "".join(traceback.format_exception(error))))
     finally:
-        forget_configured_loggers()
+        reset_loggers()
     if started_runs:
         simulation, trace = started_runs[0]
         world = simulation.world
         result.violations += world.violations
         result.faults += world.faults + world.network.faults
         result.counts.update({**world.counts, FAST_PATH: world.network.messages[FAST_PATH]})
-        result.places += world.places.reached
-        result.crashes += world.places.crashes
+        result.places += world.crash_points.reached
+        result.crashes += world.crash_points.crashes
         if unlisted_points := unlisted(result.places):
             result.violations.append(
                 Violation("the harness works", f"unlisted crash points: {unlisted_points}")

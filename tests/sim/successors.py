@@ -28,7 +28,7 @@ from .invariant_checker import Written
 from .rights import REVOKED_RIGHTS
 from .sdk_client import SdkClient
 from .workloads.backups import CHAIN
-from .workloads.locks import Holders
+from .workloads.locks import LockWorkload
 from .workloads.queues import QUEUES, Queues
 from .workloads.revocation import Admin
 from .world import World
@@ -59,7 +59,7 @@ class Successor:
     """The workload of the lost cluster's operator and clients."""
 
     def __init__(
-        self, world: World, legacy: Legacy, is_import: bool, holders: Holders, queues: Queues
+        self, world: World, legacy: Legacy, is_import: bool, holders: LockWorkload, queues: Queues
     ) -> None:
         self._world = world
         self._legacy = legacy
@@ -70,12 +70,12 @@ class Successor:
         self._written: dict[bytes, list[bytes]] = {}
         """The values that the new cluster has written to each key."""
         self._is_running = True
-        world.witness.on_written.append(self._on_written)
+        world.checker.on_written.append(self._on_written)
         holders.inherit({row.value: row.ttl_ms / 1000 for row in self._rows.values() if row.ttl_ms})
         if is_import:
             queues.is_waiting = True
             # An import repeats the lines whose outcome is unknown.
-            world.witness.transaction_promises.values_are_unique = False
+            world.checker.txn_invariants.values_are_unique = False
         else:
             holders.fencing_token = legacy.fencing_token
             queues.newest = dict(legacy.newest_in_queues)
@@ -83,12 +83,12 @@ class Successor:
 
     def _restore(self) -> None:
         world = self._world
-        sim = world.nodes[self._rng.choice(world.founders)]
+        sim = world.nodes[self._rng.choice(world.initial_members)]
         restore_into(
             world.config_of(sim.name), self._legacy.backup, sim.disk, sim.store, sim.wall_ms(), self._rng
         )
         values = {key: row.value for key, row in self._rows.items()}
-        world.witness.on_restored(sim.durable.flushed(0), values, self._legacy.revisions)
+        world.checker.on_restored(sim.durable.flushed(0), values, self._legacy.revisions)
 
     def start(self) -> None:
         """Start the clients."""
@@ -131,7 +131,9 @@ class Successor:
 
         After an error, resume as with `--from-line`.
         """
-        data = exported(self._legacy.backup) + jsonl.encoded(*FOREIGN_TICKET) + jsonl.encoded(*OLD_ITEM)
+        data = (
+            exported(self._legacy.backup) + jsonl.encode_line(*FOREIGN_TICKET) + jsonl.encode_line(*OLD_ITEM)
+        )
         from_line = 1
         while True:
             lines = jsonl.Lines(io.BytesIO(data))
@@ -213,7 +215,7 @@ class Successor:
         world = self._world
         legacy = self._legacy
         stubs: list[Any] = [
-            kv_pb2_grpc.KVStub(Admin(world).channel(name, "old client")) for name in world.founders
+            kv_pb2_grpc.KVStub(Admin(world).channel(name, "old client")) for name in world.initial_members
         ]
         credentials = (("authorization", f"Bearer {legacy.access_token}"),)
         while self._is_running:

@@ -11,7 +11,7 @@ from kvnode.errors import KvnodeError
 from .client import Client
 from .machine import SimNode
 from .network import LinkQuality
-from .txn_invariants import ANYBODYS
+from .txn_invariants import REPEATABLE_VALUE
 from .workloads.membership import Operators
 from .workloads.txn import spread
 from .world import World
@@ -53,7 +53,7 @@ class TargetedFaults:
             await self._world.sleep(self._rng.uniform(0.0, 0.02))
             for sim in self._world.live():
                 if sim.node is not None and any(
-                    replica.is_leader and replica.waiting for replica in sim.node.replicas.values()
+                    replica.is_leader and replica.proposals for replica in sim.node.replicas.values()
                 ):
                     return sim
         return None
@@ -90,9 +90,9 @@ class TargetedFaults:
         snapshot.
         """
         world = self._world
-        if not world.witness.leading:
+        if not world.checker.leading:
             return
-        shard, (name, _term) = self._rng.choice(sorted(world.witness.leading.items()))
+        shard, (name, _term) = self._rng.choice(sorted(world.checker.leading.items()))
         world.network.partition([name], [other for other in world.nodes if other != name])
         client = Client(world, "burst", self._rng)
         client.home = name
@@ -100,7 +100,7 @@ class TargetedFaults:
 
         async def put() -> None:
             with suppress(KvnodeError):
-                await client.ask(kv_pb2.PutRequest(key=key, value=ANYBODYS), 0.5)
+                await client.ask(kv_pb2.PutRequest(key=key, value=REPEATABLE_VALUE), 0.5)
 
         for _number in range(self._rng.choice((30, 100, 200))):
             world.loop.create_task(put(), name="burst")
@@ -121,7 +121,7 @@ class TargetedFaults:
             await self._operators.actions()["node joins"](absent)
             await world.sleep(self._rng.uniform(0.5, 1.5))
             if leaders := sorted(
-                name for name, _term in world.witness.leading.values() if name != absent.name
+                name for name, _term in world.checker.leading.values() if name != absent.name
             ):
                 sim = world.nodes[self._rng.choice(leaders)]
                 sim.kill()

@@ -51,7 +51,7 @@ class FakeWorld:
 
     def _link(self, source: str, target: str) -> Any:
         return self.links.setdefault(
-            (source, target), SimpleNamespace(is_cut=False, flapping=0, quality=LinkQuality())
+            (source, target), SimpleNamespace(is_partitioned=False, flapping=0, quality=LinkQuality())
         )
 
     def _node(self, name: str) -> Any:
@@ -101,8 +101,8 @@ def test_queue_over_its_limit_is_detected(
     world = FakeWorld()
     sim = world.nodes["n1"]
     replica = sim.node.replicas[0]
-    replica.waiting.by_index.update({index: SimpleNamespace(token=object()) for index in range(waiting)})
-    replica.waiting.by_index[99] = SimpleNamespace(token=None)
+    replica.proposals.by_index.update({index: SimpleNamespace(token=object()) for index in range(waiting)})
+    replica.proposals.by_index[99] = SimpleNamespace(token=None)
     locks = LockWaitQueue(None, lambda: 0, lambda: None, lambda shard, txn: None)  # type: ignore[arg-type]
     node: Any = SimpleNamespace(serving=SimpleNamespace(local=SimpleNamespace(locks=locks)))
     LimitInvariants(world).check(sim, 0, replica_queues(node, replica))  # type: ignore[arg-type]
@@ -179,7 +179,7 @@ def test_stuck_lock_is_detected_only_while_shards_are_healthy(fault: str) -> Non
     poll_until(world, age, SETTLED_AFTER + age.age_max - 0.3)
     assert world.rules == []
     if fault == "cut":
-        world._link("n1", "n2").is_cut = world._link("n3", "n1").is_cut = True
+        world._link("n1", "n2").is_partitioned = world._link("n3", "n1").is_partitioned = True
     elif fault == "behind":
         for other in world.nodes["n1"].node.replicas[0].raft.progress.values():
             other.mode = Mode.SNAPSHOT
@@ -218,9 +218,9 @@ def test_lock_age_counts_from_when_the_leaders_reconnected() -> None:
     age = LockAge(world)  # type: ignore[arg-type]
     world.prepared[Txn(1, b"a")] = SimpleNamespace(command=SimpleNamespace(anchor=1, participants=[0, 1]))
     link = world._link("n1", "n2")
-    link.is_cut = True
+    link.is_partitioned = True
     poll_until(world, age, 5.0)
-    link.is_cut = False
+    link.is_partitioned = False
     poll_until(world, age, 5.0 + SETTLED_AFTER + age.age_max - 0.3)
     assert world.rules == []
     poll_until(world, age, 5.0 + SETTLED_AFTER + age.age_max + 0.5)

@@ -26,7 +26,7 @@ def _check(reported: int, revision: int, truth: EventualState, lost: bool = Fals
         statuses=[(SimpleNamespace(operation_id="0.n1.1.1"), answer)], outcome_of=lambda _: outcome
     )
     world: Any = SimpleNamespace(nodes={"n1": SimpleNamespace(name="n1", lost=lost)}, counts=Counter())
-    world.witness = SimpleNamespace(lowered_revisions={})
+    world.checker = SimpleNamespace(lowered_revisions={})
     return check_statuses(world, workload)
 
 

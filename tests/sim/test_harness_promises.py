@@ -28,7 +28,7 @@ class FakeWorld:
 
     def __init__(self) -> None:
         self.rules: list[str] = []
-        self.witness: Any = None
+        self.checker: Any = None
         self.nodes: dict[str, Any] = {name: self._node(name) for name in ("n1", "n2", "n3")}
 
     @staticmethod
@@ -151,7 +151,7 @@ def test_eventual_write_lost_with_a_removed_replica_is_detected(
 ) -> None:
     """The replica on n1 is removed while it has a pending write."""
     world = FakeWorld()
-    world.witness = SimpleNamespace(stamps=placed, operation_id=operation_id)
+    world.checker = SimpleNamespace(stamps=placed, operation_id=operation_id)
     for name in held_by:
         world.nodes[name].durable.model.eventual = {Origin("n1", 1): {7: None}}
     RaftInvariants(world).check_replica_removed(world.nodes["n1"], 0)  # type: ignore[arg-type]
@@ -169,7 +169,7 @@ def test_replica_that_forgets_its_previous_log_end_is_detected(floor: tuple[int,
     disk.on_replaced(0)
     log = SimpleNamespace(offset=0, last_index=0)
     raft = SimpleNamespace(term=0, vote="", floor=floor, log=log)
-    replica: Any = SimpleNamespace(shard=0, raft=raft, holder=SimpleNamespace(writes=list))
+    replica: Any = SimpleNamespace(shard=0, raft=raft, pending_writes=SimpleNamespace(writes=list))
     assert (disk.on_replica_added(replica) == []) == passes
 
 
@@ -185,9 +185,9 @@ def test_restart_without_a_log_passes_only_if_the_replica_was_being_removed(
     disk.on_write([EntryRecord(0, 0, 0, 0, b"")] if is_removed else [])
     raft = SimpleNamespace(term=0, vote="", floor=floor, log=RaftLog(0, 0))
     replica: Any = SimpleNamespace(
-        shard=0, raft=raft, holder=SimpleNamespace(writes=list), machine=SimpleNamespace(applied=0)
+        shard=0, raft=raft, pending_writes=SimpleNamespace(writes=list), machine=SimpleNamespace(applied=0)
     )
-    assert (disk.check_start(replica) == []) == passes
+    assert (disk.check_incarnation(replica) == []) == passes
 
 
 @pytest.mark.parametrize(("acks", "passes"), [(1, True), (2, True), (3, False)])

@@ -18,11 +18,11 @@ SECOND = "0.n2.1.1"
 
 def _world(stamps: dict[str, Timestamps], clamped_tokens: tuple[str, ...] = ()) -> Any:
     applied = [SimpleNamespace(operation_id=name, hlc=stamped.counted) for name, stamped in stamps.items()]
-    witness: Any = SimpleNamespace(
+    checker: Any = SimpleNamespace(
         stamps=stamps, applied={0: {1: applied}}, _clamped_tokens=dict.fromkeys(clamped_tokens)
     )
-    witness.was_cut_down = lambda operation: InvariantChecker.was_cut_down(witness, operation)
-    return SimpleNamespace(witness=witness, nodes={}, counts=Counter())
+    checker.was_clamped = lambda operation: InvariantChecker.was_clamped(checker, operation)
+    return SimpleNamespace(checker=checker, nodes={}, counts=Counter())
 
 
 def _read(**changes: Any) -> Any:

@@ -22,14 +22,14 @@ def _noop(*_: object) -> None:
 
 
 @contextmanager
-def unwitnessed() -> Iterator[None]:
+def checker_disabled() -> Iterator[None]:
     """Disable the invariant checker and all violation reports for the duration of the block."""
     with patch.object(InvariantChecker, "watch", _noop), patch("tests.sim.world.World.violate", _noop):
         yield
 
 
 if __name__ == "__main__":
-    with unwitnessed():
+    with checker_disabled():
         result = simulate(sys.argv[2], sys.argv[1])
     assert not result.violations, result.violations
     print(IS_COMPILED, result.steps, result.trace_hash)

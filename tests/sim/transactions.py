@@ -161,7 +161,7 @@ class TransactionWorkload:
         keys = invariant.keys_to_check()
         state = dict[bytes, Seen]()
         for _ in range(LAST_READS_MAX):
-            record = await client.look(keys[len(state) : len(state) + KEYS_READ_AT_ONCE])
+            record = await client.read(keys[len(state) : len(state) + KEYS_READ_AT_ONCE])
             state.update(record.reads)
             if len(state) == len(keys):
                 return state
@@ -179,7 +179,7 @@ class TransactionWorkload:
         operations = project(
             self.transactions.all, lambda key: shard_of(key, self.world.config.cluster.shards)
         )
-        for shard, by_index in self.world.witness.applied.items():
+        for shard, by_index in self.world.checker.applied.items():
             applied = [write for writes in by_index.values() for write in writes]
             violations += check_acknowledged_applied((o for o in operations if o.shard == shard), applied)
         if not violations:

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from .world import World
 
 
-ANYBODYS = b"x"
-"""The only value that may be written to a key repeatedly, as `convergence.demand_progress` does."""
+REPEATABLE_VALUE = b"x"
+"""The only value that may be written to a key repeatedly, as `convergence.require_progress` does."""
 
 
 class Footprint:
@@ -69,7 +69,7 @@ class TxnInvariants:
 
         def write_and_check(revision: Index, key: bytes, value: bytes | None, *rest: Any) -> None:
             self._check_unlocked(sim, replica, key)
-            if self.values_are_unique and value is not None and value != ANYBODYS:
+            if self.values_are_unique and value is not None and value != REPEATABLE_VALUE:
                 self._check_written_once(sim, shard, key, value, machine.applied + 1)
             write(revision, key, value, *rest)
 

@@ -174,12 +174,12 @@ class ServerContext:
         return Status(self._code, self._details, self._trailing, response if self._code is Code.OK else b"")
 
 
-class PromptedCall:
+class InlineCall:
     """The subset of `kvwire.ServerCall` that an inline handler uses."""
 
     def __init__(self, network: Network, call: _ServerCall, peer: str) -> None:
         self.head = SimpleNamespace(metadata=call.metadata)
-        self.link = SimpleNamespace(peer=peer, auth_context={})
+        self.protocol = SimpleNamespace(peer=peer, auth_context={})
         self.task = None
         self.connection = SimpleNamespace(received_at=network._loop.now)
         self.deadline = None if call.timeout == math.inf else network._loop.time() + call.timeout
@@ -190,13 +190,13 @@ class PromptedCall:
         self.on_respond: Callable[[bytes], None] = lambda data: None
 
     @property
-    def is_over(self) -> bool:
+    def done(self) -> bool:
         """True if the call no longer needs a response."""
         return self.status.done()
 
     def respond(self, data: bytes) -> None:
         """End the call with OK and a response."""
-        if not self.is_over:
+        if not self.done:
             self.on_respond(data)
         self._end(Status(Code.OK, response=data))
 
@@ -206,7 +206,7 @@ class PromptedCall:
             metadata = ((DETAILS_KEY, to_status(Overloaded(details)).SerializeToString()),)
         self._end(Status(next(known for known in Code if known.value[0] == code), details, checked(metadata)))
 
-    def shed_alike(self, ending: bytes, is_wanted: Callable[[float], bool]) -> None:
+    def shed_connection(self, ending: bytes, is_wanted: Callable[[float], bool]) -> None:
         """Do nothing. The simulator makes an admission decision for each call."""
 
     def serve(self) -> None:
@@ -275,7 +275,7 @@ class SimulatedServer:
         """Register a service's method handlers, as in grpc.aio."""
         self._registered |= {f"/{service}/{name}": handler for name, handler in handlers.items()}
 
-    def add_prompts(self, service: str, handlers: dict[str, Callable[[Any, bytes], bool]]) -> None:
+    def add_inline_handlers(self, service: str, handlers: dict[str, Callable[[Any, bytes], bool]]) -> None:
         """Register a service's inline handlers, as in kvwire."""
         self._inline_handlers |= {f"/{service}/{name}": handler for name, handler in handlers.items()}
 
@@ -313,7 +313,7 @@ class SimulatedServer:
         request = handler.request_deserializer(data)
         watched = self._watch(request) if self._watch is not None else None
         peer = call.connection.peer
-        inline_call = PromptedCall(self._network, call, peer)
+        inline_call = InlineCall(self._network, call, peer)
         check_rights = self._watch_rights(call.metadata, request)
         if check_rights is not None:
             inline_call.on_respond = lambda answer: check_rights(

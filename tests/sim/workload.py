@@ -255,7 +255,7 @@ class Workload:
             except KvnodeError:
                 return
             if level == BOUNDED:
-                self.world.witness.staleness.check(request, response, asked_at)
+                self.world.checker.staleness.check(request, response, asked_at)
                 if response.tentative:
                     self.world.violate("a bounded read shows nothing tentative", str(response))
             if response.found:
@@ -412,12 +412,12 @@ class Workload:
         world = self.world
         operation = write.operation
         acknowledged = write.acks > 0
-        if write.operation_id in world.witness.superseded:
-            place, by = world.witness.superseded[write.operation_id]
+        if write.operation_id in world.checker.superseded:
+            place, by = world.checker.superseded[write.operation_id]
             return EventualWrite(
                 write.operation_id, operation.key, acknowledged, EventualState.SUPERSEDED, place, by
             )
-        revision = world.witness.places.get(write.operation_id)
+        revision = world.checker.eventual_indexes.get(write.operation_id)
         if revision is not None:
             return EventualWrite(
                 write.operation_id, operation.key, acknowledged, EventualState.APPLIED, revision

@@ -18,7 +18,7 @@ from kvnode.config.settings import Cluster, Config
 from kvnode.config.settings import Node as NodeConfig
 from kvnode.storage.disk import DiskFailed
 from kvnode.types import NodeName
-from tests.support.loggers import forget_configured_loggers
+from tests.support.loggers import reset_loggers
 
 from .history import Violation
 from .invariant_checker import InvariantChecker
@@ -90,12 +90,12 @@ class World:
         self.over = False
         """True once the run has ended. Violations during teardown are ignored."""
         self.network = Network(loop, loop.random("network"), trace=trace)
-        self.places = CrashPoints(lambda sim, place, power: sim.die(place, power))
+        self.crash_points = CrashPoints(lambda sim, place, power: sim.die(place, power))
         self.network.on_crash_point = lambda name, place: (
-            name in self.nodes and self.places.reach(self.nodes[name], place)
+            name in self.nodes and self.crash_points.reach(self.nodes[name], place)
         )
         self.config = self._random_config(nodes + spares, shards, replication_factor)
-        self.founders = list(self.config.cluster.members)[:nodes]
+        self.initial_members = list(self.config.cluster.members)[:nodes]
         self.is_founded = is_founded
         if leader_lease is not None:
             election = self.config.election.model_copy(update={"leader_lease": leader_lease})
@@ -105,13 +105,13 @@ class World:
         """The `cluster.members` setting of the nodes whose configuration files are not kept up to date."""
         if spares and not is_founded:
             # Bootstrap waits for all configured nodes, so the initial members list only each other.
-            founders = {name: self.config.cluster.members[name] for name in self.founders}
+            founders = {name: self.config.cluster.members[name] for name in self.initial_members}
             self.listed = dict.fromkeys(founders, founders)
         self.nodes = {name: SimNode(self, name) for name in self.config.cluster.members}
         self.counts: Counter[str] = Counter()
         self.on_configured: Callable[[SimNode, Replica], None] = lambda sim, replica: None
         """Called when a leader has appended a configuration change, before it is replicated."""
-        self.witness = InvariantChecker(self)
+        self.checker = InvariantChecker(self)
         self._sleeper: asyncio.Future[None] | None = None
 
     def _random_config(self, nodes: int, shards: int, replication_factor: int) -> Config:
@@ -176,7 +176,7 @@ class World:
         self.loop.call_later(seconds, lambda: None if future.done() else future.set_result(None))
         await future
 
-    async def sleep_unless_broken(self, seconds: float) -> None:
+    async def sleep_until_violation(self, seconds: float) -> None:
         """Sleep in virtual time, but wake up early on a violation."""
         self._sleeper = future = self.loop.create_future()
         self.loop.call_later(seconds, lambda: None if future.done() else future.set_result(None))
@@ -219,5 +219,5 @@ def log_to(world: World) -> None:
             world.note("", repr(error))
         raise structlog.DropEvent
 
-    forget_configured_loggers()
+    reset_loggers()
     structlog.configure(processors=[into_trace])

@@ -6,12 +6,12 @@ from collections.abc import Collection
 
 from kvnode import cluster_version
 from kvnode.config.settings import Config
-from kvnode.protocol.placement.cluster_map import ClusterMap, InitialMember, found
+from kvnode.protocol.placement.cluster_map import ClusterMap, InitialMember, initial_map
 
-HISTORY = 7
+GENERATION = 7
 
 
-def founded(config: Config, names: Collection[str] = ()) -> ClusterMap:
+def bootstrap_map(config: Config, names: Collection[str] = ()) -> ClusterMap:
     """Return the initial map for the configured members in `names`, or for all if `names` is empty.
 
     Each member's data directory id is its name followed by "-disk1".
@@ -19,6 +19,6 @@ def founded(config: Config, names: Collection[str] = ()) -> ClusterMap:
     cluster = config.cluster
     members = {name: address for name, address in cluster.members.items() if not names or name in names}
     initial_members = {name: InitialMember(address, f"{name}-disk1") for name, address in members.items()}
-    return found(
-        initial_members, cluster.shards, cluster.replication_factor, HISTORY, cluster_version.MAX_SUPPORTED
+    return initial_map(
+        initial_members, cluster.shards, cluster.replication_factor, GENERATION, cluster_version.MAX_SUPPORTED
     )

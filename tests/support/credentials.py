@@ -6,7 +6,7 @@ from pathlib import Path
 
 from kvnode.config.settings import Config
 from kvnode.doctor.certificates import check_certificates
-from kvnode.doctor.target import look
+from kvnode.doctor.target import inspect_target
 
 TOKEN = f"kvt_{'a' * 12}_{'b' * 64}"
 
@@ -18,7 +18,7 @@ def config_with(directory: Path) -> Config:
 
 def diagnosis(directory: Path) -> str:
     """Return the warnings and problems that the doctor reports."""
-    found = check_certificates(look(config_with(directory), "", None))
+    found = check_certificates(inspect_target(config_with(directory), "", None))
     return "; ".join(
         f"{finding.severity}: {finding.found} {finding.advice}"
         for finding in found

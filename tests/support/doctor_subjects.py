@@ -44,13 +44,13 @@ def make_config(data_dir: object = "nowhere", **settings: str) -> Config:
     return Config.load(None, {"security.allow_insecure": "true", **flags}, {})
 
 
-def alone(config: Config) -> Config:
+def without_peers_listed(config: Config) -> Config:
     """Return a copy of `config` whose `cluster.members` lists only the node itself."""
     members = {config.node.name: config.node.advertise}
     return config.model_copy(update={"cluster": config.cluster.model_copy(update={"members": members})})
 
 
-def make_subject(data_dir: Path, pid: int = 0, **settings: str) -> Target:
+def make_target(data_dir: Path, pid: int = 0, **settings: str) -> Target:
     """Return a doctor target for n1, run by the current user."""
     return Target(make_config(data_dir, **settings), "", str(data_dir), os.geteuid(), pid)
 
@@ -58,7 +58,7 @@ def make_subject(data_dir: Path, pid: int = 0, **settings: str) -> Target:
 def stopped_node(directory: Path, records: Iterable[Record] = (), identity: Identity | None = None) -> None:
     """Fill `directory` with the files that a node leaves after it has started and stopped once."""
     disk = RealDisk(directory)
-    data_format.settle(disk, str(directory))
+    data_format.ensure_format(disk, str(directory))
     store = LmdbStore(directory / "store", 1024**3)
     log = Wal(disk, SEGMENT_SIZE_BYTES)
     list(log.recover())

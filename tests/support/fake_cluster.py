@@ -42,7 +42,7 @@ class Fault:
     """A fault to inject into one RPC. If `before` is set, the node returns that error without executing."""
 
     before: Refusal | None = None
-    lose_answer: bool = False
+    lose_response: bool = False
     """If True, the node executes the request and then fails the RPC as if the connection had broken."""
     stall: asyncio.Event | None = None
     """An event that the node waits for before it executes the request."""
@@ -204,7 +204,7 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
             response = execute()
         except Refusal as refusal:
             await context.abort(refusal.code, refusal.message, refusal.trailing())
-        if fault.lose_answer:
+        if fault.lose_response:
             await context.abort(grpc.StatusCode.UNAVAILABLE, "Stream removed (Socket closed)")
         return response
 

@@ -17,7 +17,7 @@ from kvnode.runtime.request_context import RequestContext
 from kvnode.storage.memory_store import MemoryStore
 from tests.sim.disk import SimulatedDisk
 from tests.sim.loop import SimulatedLoop, run
-from tests.support.cluster_map import founded
+from tests.support.cluster_map import bootstrap_map
 from tests.support.node_services import dispatch
 
 EPOCH_MS = 1_700_000_000_000
@@ -95,14 +95,14 @@ class InMemoryCluster:
             on_fatal=_fail,
             on_removed=lambda: None,
         )
-        return Node(config, env, founded(config))
+        return Node(config, env, bootstrap_map(config))
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Advance virtual time until `condition` is true."""
         while not condition():
             await asyncio.sleep(0.01)
 
-    async def led(self) -> None:
+    async def wait_for_leaders(self) -> None:
         """Wait until every replica knows its leader and has caught up."""
         replicas = [replica for node in self.nodes.values() for replica in node.replicas.values()]
         await self.until(lambda: all(replica.raft.leader and replica.caught_up for replica in replicas))
@@ -137,7 +137,7 @@ def on_in_memory_cluster(test: Callable[[InMemoryCluster], Awaitable[None]]) -> 
     def in_virtual_time() -> None:
         async def main(loop: SimulatedLoop) -> None:
             nodes = InMemoryCluster(loop)
-            await nodes.led()
+            await nodes.wait_for_leaders()
             await test(nodes)
             await nodes.stop()
 

@@ -7,7 +7,7 @@ import sys
 import structlog
 
 
-def forget_configured_loggers() -> None:
+def reset_loggers() -> None:
     """Restore structlog's defaults, also in kvnode's loggers, which cache their settings on first use."""
     structlog.reset_defaults()
     for name, module in list(sys.modules.items()):

@@ -19,7 +19,7 @@ from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.core import RaftSettings
 from kvnode.protocol.raft.messages import Answer
 from kvnode.protocol.raft.role import Role
-from kvnode.protocol.ready import DurableMark, Ready, Reply
+from kvnode.protocol.ready import DurablePosition, Ready, Reply
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK, replay
 from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.replica import Replica
@@ -43,7 +43,7 @@ class Message:
     to: NodeName
     kind: str
     body: Any
-    life: int = 0
+    incarnation: int = 0
 
 
 @dataclass(slots=True)
@@ -51,7 +51,7 @@ class PeerRequest:
     """Identifies the peer request that a response belongs to."""
 
     source: NodeName
-    life: int
+    incarnation: int
     kind: str
 
 
@@ -60,7 +60,7 @@ class Write:
     """The records that one `Ready` needs on disk, and the responses that wait for them."""
 
     records: list[Record]
-    mark: DurableMark | None
+    mark: DurablePosition | None
     answers: Sequence[Answer] = ()
     accepted: Sequence[Reply] = ()
     then: Callable[[], None] | None = None
@@ -72,7 +72,7 @@ class Disk:
 
     records: list[Record] = field(default_factory=list)
     store: MemoryStore = field(default_factory=MemoryStore)
-    life: int = 0
+    incarnation: int = 0
 
 
 class PureNode:
@@ -82,7 +82,7 @@ class PureNode:
         self.name = name
         self.disk = Disk()
         self.up = False
-        self.life = 0
+        self.incarnation = 0
         self.offset = 0.0
         self.rate = 1.0
         self.skew_ms = 0
@@ -148,9 +148,9 @@ class PureCluster:
         """Start a node from the contents of its disk."""
         node = self.nodes[name]
         disk = node.disk
-        disk.life += 1
+        disk.incarnation += 1
         node.up = True
-        node.life = disk.life
+        node.incarnation = disk.incarnation
         node.pending.clear()
         node.echoes.clear()
         found = replay(disk.records).shard(SHARD)
@@ -158,7 +158,7 @@ class PureCluster:
         position = StateMachine.position(disk.store.get(SHARD, META))
         node.replica = Replica(
             shard=SHARD,
-            me=Origin(name, node.life),
+            me=Origin(name, node.incarnation),
             voters=self.names,
             table=node.table,
             log=found.log(SHARD, position.index, position.term, self.retained),
@@ -172,7 +172,7 @@ class PureCluster:
         )
         now = self.now(name)
         node.replica.restore_local_rows(disk.store.scan(SHARD, LOCAL, bytes([LOCAL[0] + 1])), now)
-        node.replica.restore_held(found.eventual, now)
+        node.replica.restore_pending(found.eventual, now)
         self.drain(node)
 
     def start_all(self) -> None:
@@ -243,7 +243,7 @@ class PureCluster:
         for reply in ready.replies:
             self.on_reply(node, reply)
         if ready.round_wanted:
-            self.beat(node.name)
+            self.send_heartbeats(node.name)
 
     def durable(self, name: NodeName, writes: int | None = None) -> None:
         """Make the node's first `writes` pending writes durable, or all of them if `writes` is None."""
@@ -267,7 +267,7 @@ class PureCluster:
         for answer in write.answers:
             request = answer.token
             assert isinstance(request, PeerRequest)
-            self._send(node.name, request.source, request.kind, answer.message, request.life)
+            self._send(node.name, request.source, request.kind, answer.message, request.incarnation)
         for reply in write.accepted:
             self.on_reply(node, reply)
         if write.then is not None:
@@ -335,7 +335,7 @@ class PureCluster:
         node.replica.accept(key, value, 0, token, self.now(name))
         self.drain(node)
 
-    def beat(self, name: NodeName) -> None:
+    def send_heartbeats(self, name: NodeName) -> None:
         """Start a heartbeat round, and send a heartbeat to every peer."""
         node = self.nodes[name]
         if not node.up:
@@ -347,21 +347,21 @@ class PureCluster:
             leader.on_round_started(raft, node.round)
         for peer in self.names:
             if peer != name:
-                lead = node.replica.lead(peer, now) if node.replica.is_leader else None
+                lead = node.replica.make_heartbeat(peer, now) if node.replica.is_leader else None
                 self._send(name, peer, "heartbeat?", (lead, node.round, node.echoes.get(peer), now))
 
-    def spread(self, name: NodeName) -> None:
+    def replicate_eventual(self, name: NodeName) -> None:
         """Send pending eventual writes to every peer that may lack them."""
         node = self.nodes[name]
         if node.up:
             for peer in self.names:
                 if peer != name:
-                    for batch in node.replica.holder.batches_for(
+                    for batch in node.replica.pending_writes.batches_for(
                         peer, node.replica.raft.leader, 64, 1 << 20, self.now(name)
                     ):
                         self._send(name, peer, "eventual?", batch)
 
-    def hand_over(self, name: NodeName, to: NodeName) -> bool:
+    def transfer_leadership(self, name: NodeName, to: NodeName) -> bool:
         """Start a leadership transfer, and return whether it started."""
         node = self.nodes[name]
         started = node.replica.is_leader and leader.start_transfer(node.replica.raft, to, self.now(name))
@@ -389,11 +389,13 @@ class PureCluster:
         if not keep:
             self.network.remove(message)
         node = self.nodes[message.to]
-        if not node.up or (message.life and message.life != node.life):
+        if not node.up or (message.incarnation and message.incarnation != node.incarnation):
             if not keep and message.kind.endswith("?"):
                 self._fail(message)
             return
-        request = PeerRequest(message.source, self.nodes[message.source].life, message.kind.replace("?", "!"))
+        request = PeerRequest(
+            message.source, self.nodes[message.source].incarnation, message.kind.replace("?", "!")
+        )
         handler = getattr(
             self, "_on_" + message.kind.replace("?", "").replace("!", "_answer").replace("-", "_")
         )
@@ -409,7 +411,7 @@ class PureCluster:
         requester = message.source if message.kind.endswith("?") else message.to
         peer = message.to if message.kind.endswith("?") else message.source
         node = self.nodes[requester]
-        if not node.up or (message.life and message.life != node.life):
+        if not node.up or (message.incarnation and message.incarnation != node.incarnation):
             return
         raft = node.replica.raft
         now = self.now(requester)
@@ -450,9 +452,9 @@ class PureCluster:
         lead, round_, echo, sent_at = body
         ack = None
         if lead is not None:
-            accepted = node.replica.on_lead(source, lead, echo, now)
+            accepted = node.replica.on_heartbeat(source, lead, echo, now)
             ack = failure_detection_pb2.ShardAck(shard=SHARD, term=node.replica.raft.term, accepted=accepted)
-        self._send(node.name, source, "heartbeat!", (ack, round_, now, sent_at), request.life)
+        self._send(node.name, source, "heartbeat!", (ack, round_, now, sent_at), request.incarnation)
 
     def _on_heartbeat_answer(
         self, node: PureNode, source: NodeName, body: Any, request: PeerRequest, now: Seconds
@@ -460,7 +462,7 @@ class PureCluster:
         ack, round_, stamp, sent_at = body
         node.echoes[source] = stamp
         if ack is not None:
-            node.replica.raft.on_lead_ack(source, ack, round_, sent_at, now)
+            node.replica.raft.on_heartbeat_ack(source, ack, round_, sent_at, now)
 
     def _on_eventual(
         self, node: PureNode, source: NodeName, body: Any, request: PeerRequest, now: Seconds
@@ -470,7 +472,7 @@ class PureCluster:
     def _on_eventual_answer(
         self, node: PureNode, source: NodeName, body: Any, request: PeerRequest, now: Seconds
     ) -> None:
-        node.replica.holder.on_peer_holds(source, Origin(body.node, body.incarnation), body.held)
+        node.replica.pending_writes.on_peer_holds(source, Origin(body.node, body.incarnation), body.held)
 
     def _on_snapshot(
         self, node: PureNode, source: NodeName, body: Any, request: PeerRequest, now: Seconds
@@ -478,9 +480,9 @@ class PureCluster:
         term, index, index_term, rows = body
         replica = node.replica
         if not replica.raft.on_snapshot_offered(source, term, now) or replica.installing:
-            self._send(node.name, source, "snapshot!", (index, False), request.life)
+            self._send(node.name, source, "snapshot!", (index, False), request.incarnation)
         elif index <= replica.applied:
-            self._send(node.name, source, "snapshot!", (index, True), request.life)
+            self._send(node.name, source, "snapshot!", (index, True), request.incarnation)
         else:
             self._install(node, index, index_term, rows, request)
 
@@ -494,7 +496,7 @@ class PureCluster:
             node.table.reset()
             node.replica.on_snapshot_installed(index, term)
             node.replica.installing = False
-            self._send(node.name, request.source, "snapshot!", (index, True), request.life)
+            self._send(node.name, request.source, "snapshot!", (index, True), request.incarnation)
 
         # Entries that were appended earlier must precede the snapshot marker in the WAL.
         self.drain(node)

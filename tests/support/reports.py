@@ -75,7 +75,7 @@ def availability(node: str = "n2", why: str = "silent", leader: str = "n1") -> A
 def report(**changes: Any) -> Report:
     """Return a report of a live cluster without slow requests. `changes` overrides its fields."""
     given: dict[str, Any] = {
-        "sources": Sources(AT_MS, asked=["127.0.0.1:7401"], spans=100, requests=20),
+        "sources": Sources(AT_MS, queried=["127.0.0.1:7401"], spans=100, requests=20),
         "cluster_id": "0123456789abcdef",
         "members": [
             Member(name, f"127.0.0.1:740{at}", "ACTIVE", 1, 1, ())

@@ -36,12 +36,12 @@ def restore(file: Path, cluster: Playground, *more: str, exit_code: int = 0, on:
     ).stderr.decode()
 
 
-def in_place_of(old: Playground, name: str, shards: int) -> Playground:
+def create_replacement_cluster(old: Playground, name: str, shards: int) -> Playground:
     """Create a new cluster with the addresses of `old`, without starting it."""
     port = int(old.endpoints[0].rpartition(":")[2])
     return create_cluster(old.directory.with_name(name), len(old.names), shards, None, base_port=port)
 
 
-async def everything(kv: kvclient.AsyncClient) -> dict[bytes, Any]:
+async def read_all(kv: kvclient.AsyncClient) -> dict[bytes, Any]:
     """Return the value, revision and version of every key."""
     return {item.key: (item.value, item.revision, item.version) async for item in kv.range(prefix="")}

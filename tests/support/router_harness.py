@@ -210,7 +210,7 @@ class RouterHarness:
             leader.on_round_started(replica.raft, self._round)
             ack = failure_detection_pb2.ShardAck(term=replica.raft.term, accepted=True)
             if self.answers_rounds:
-                replica.raft.on_lead_ack("2", ack, self._round, now, now)
+                replica.raft.on_heartbeat_ack("2", ack, self._round, now, now)
                 self.driver.wake(shard)
 
     # ---- transport ----

@@ -66,7 +66,7 @@ class Machine:
     ) -> object:
         """Prepare this shard's part of a transaction."""
         prepare = replication_pb2.PrepareCommand(
-            transaction=named(txn), anchor=anchor, participants=participants, part=part
+            transaction=txn_to_proto(txn), anchor=anchor, participants=participants, part=part
         )
         return self.do(Command(prepare=prepare), hlc)
 
@@ -81,7 +81,7 @@ class Machine:
     ) -> object:
         """Apply the decision of a transaction that is anchored on this shard."""
         decide = replication_pb2.DecideCommand(
-            transaction=named(txn), commit=commit, succeeded=succeeded, response=response
+            transaction=txn_to_proto(txn), commit=commit, succeeded=succeeded, response=response
         )
         return self.do(Command(decide=decide), hlc, request)
 
@@ -90,13 +90,13 @@ class Machine:
     ) -> object:
         """Apply the outcome of a transaction in which this shard is a participant."""
         resolve = replication_pb2.ResolveCommand(
-            transaction=named(txn), commit=commit, succeeded=succeeded, committed_at=committed_at
+            transaction=txn_to_proto(txn), commit=commit, succeeded=succeeded, committed_at=committed_at
         )
         return self.do(Command(resolve=resolve), hlc)
 
     def forget(self, *txns: Txn) -> object:
         """Mark commit decisions as resolved on all participants."""
-        return self.do(Command(forget=replication_pb2.ForgetCommand(transactions=map(named, txns))))
+        return self.do(Command(forget=replication_pb2.ForgetCommand(transactions=map(txn_to_proto, txns))))
 
     def rows(self) -> list[tuple[bytes, bytes]]:
         """Return all rows that a flush or a snapshot would contain."""
@@ -143,7 +143,7 @@ def txn(number: int, start: int | None = None) -> Txn:
     return Txn(number if start is None else start, b"%016d" % number)
 
 
-def named(txn_id: Txn) -> two_phase_commit_pb2.TransactionId:
+def txn_to_proto(txn_id: Txn) -> two_phase_commit_pb2.TransactionId:
     """Convert a transaction id to its protobuf form."""
     return two_phase_commit_pb2.TransactionId(start=txn_id.start, id=txn_id.id)
 

@@ -17,7 +17,7 @@ from kvnode.transactions.two_phase_commit import TwoPhaseCommit
 from kvnode.types import Txn
 from tests.sim.loop import SimulatedLoop, run
 from tests.support.router_harness import RouterHarness
-from tests.support.state_machine import Part, named, part
+from tests.support.state_machine import Part, part, txn_to_proto
 
 PUSH_AFTER = 1.0
 TICK_INTERVAL = 0.05
@@ -33,7 +33,7 @@ class TwoPhaseHarness(RouterHarness):
         super().__init__(loop, shards)
         self.recovers = False
         transport: Any = self
-        self.observer = Telemetry()
+        self.telemetry = Telemetry()
         self.two_phase = TwoPhaseCommit(
             self.router,
             self.local,
@@ -41,7 +41,7 @@ class TwoPhaseHarness(RouterHarness):
             self._clock,
             PUSH_AFTER,
             random.Random(0),
-            self.observer.recorder,
+            self.telemetry.recorder,
         )
         self.pushed: list[Txn] = []
         self._tick()
@@ -55,7 +55,7 @@ class TwoPhaseHarness(RouterHarness):
             self.two_phase.pushes.step()
         self.loop.call_later(TICK_INTERVAL, self._tick)
 
-    def note_pushes(self) -> None:
+    def record_pushes(self) -> None:
         """Record pushes in `pushed` instead of performing them."""
         self.local.locks.push = lambda shard, txn: self.pushed.append(txn)
 
@@ -86,7 +86,7 @@ class TwoPhaseHarness(RouterHarness):
         return await self.propose(
             shard,
             prepare=replication_pb2.PrepareCommand(
-                transaction=named(txn), anchor=anchor, participants=participants, part=work
+                transaction=txn_to_proto(txn), anchor=anchor, participants=participants, part=work
             ),
         )
 
@@ -97,11 +97,14 @@ class TwoPhaseHarness(RouterHarness):
     async def decide(self, txn: Txn, commit: bool = True, shard: int = 0) -> Any:
         """Write a transaction's decision to the log of `shard`, its anchor."""
         return await self.propose(
-            shard, decide=replication_pb2.DecideCommand(transaction=named(txn), commit=commit, succeeded=True)
+            shard,
+            decide=replication_pb2.DecideCommand(
+                transaction=txn_to_proto(txn), commit=commit, succeeded=True
+            ),
         )
 
 
-async def turns(count: int = 50) -> None:
+async def yield_to_loop(count: int = 50) -> None:
     """Run `count` event loop iterations without advancing virtual time."""
     for _ in range(count):
         await asyncio.sleep(0)

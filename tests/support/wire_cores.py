@@ -13,11 +13,11 @@ from kvwire.client.connection import ClientConnection
 from kvwire.client.stream import ClientStream, Status
 from kvwire.core import frames
 from kvwire.core.connection import Connection
-from kvwire.core.headers import RequestHeaders, ResponseHead
+from kvwire.core.headers import RequestHeaders, ResponseHeaders
 from kvwire.core.hpack import HeadersTooLarge, encode
 from kvwire.core.memory_quota import MemoryQuota
 from kvwire.core.message_queue import MessageQueue
-from kvwire.core.stream import MessageRefused, Stream
+from kvwire.core.stream import MessageRejected, Stream
 from kvwire.server.connection import ServerConnection
 
 MEMORY_BYTES = 1 << 30
@@ -73,7 +73,7 @@ class ServedStream(Stream):
         self.inbox = MessageQueue(self)
         self.head: RequestHeaders | None = None
         self.ended = False
-        self.refused: MessageRefused | None = None
+        self.refused: MessageRejected | None = None
         self.reset: tuple[int | None, str] | None = None
 
     def on_request(self, head: RequestHeaders, ended: bool) -> None:
@@ -84,7 +84,7 @@ class ServedStream(Stream):
     def on_request_too_large(self, error: HeadersTooLarge, ended: bool) -> None:
         """Reject the call with RESOURCE_EXHAUSTED, as the real server does."""
         self.remote_ended = ended
-        self.answer_end(b"8")
+        self.send_trailers(b"8")
 
     def on_message(self, compressed: int, message: bytes) -> None:
         if not self.local_ended:
@@ -94,10 +94,10 @@ class ServedStream(Stream):
         assert not self.ended, "a stream ended twice"
         self.ended = True
 
-    def on_refused(self, refused: MessageRefused) -> None:
+    def on_rejected(self, refused: MessageRejected) -> None:
         """End the call with RESOURCE_EXHAUSTED, as the real server does."""
         self.refused = refused
-        self.answer_end(b"8")
+        self.send_trailers(b"8")
 
     def on_reset(self, code: int | None, why: str) -> None:
         assert self.reset is None, "a stream was reset twice"
@@ -110,11 +110,11 @@ class ServedStream(Stream):
             self.connection.put(frames.rst_stream(self.id, frames.NO_ERROR))
         self.close()
 
-    def answer_head(self) -> None:
+    def send_headers(self) -> None:
         """Send the response headers."""
         self.connection.put(self.connection.header_frames(self.id, RESPONSE, 0))
 
-    def answer_end(self, status: bytes = b"0") -> None:
+    def send_trailers(self, status: bytes = b"0") -> None:
         """Send trailers with the given status, unless the stream has already ended."""
         if not self.is_closed and not self.local_ended:
             block = encode(b"grpc-status", status)
@@ -128,7 +128,7 @@ class ServedStream(Stream):
             self.inbox.clear()
 
 
-class Caller:
+class FakeCall:
     """A fake client call that records the callbacks of its `ClientStream`."""
 
     is_cancelled_when_forgotten = False
@@ -136,7 +136,7 @@ class Caller:
     def __init__(self) -> None:
         self.stream: ClientStream | None = None
         self.inbox: MessageQueue | None = None
-        self.initial: ResponseHead | None = None
+        self.initial: ResponseHeaders | None = None
         self.status: Status | None = None
         self.unprocessed = False
 
@@ -150,7 +150,7 @@ class Caller:
     def time_remaining(self) -> None:
         """Return None, because the call has no deadline."""
 
-    def on_initial(self, head: ResponseHead) -> None:
+    def on_initial(self, head: ResponseHeaders) -> None:
         assert self.initial is None
         self.initial = head
 

@@ -12,13 +12,13 @@ from tests.packaging import stage
 from tests.systemd.deployment import CERTIFICATES, Deployment, Hosts, print_journal
 from tests.systemd.sandbox.machine import Machine
 from tests.systemd.sandbox.network import Network
-from tests.systemd.sandbox.requirements import why_not
+from tests.systemd.sandbox.requirements import skip_reason
 
 
 @pytest.fixture(scope="session")
 def installed() -> Path:
     """Return the staged output of `make install`, which the machines mount."""
-    if reason := why_not() or stage.why_not():
+    if reason := skip_reason() or stage.why_not():
         pytest.skip(f"cannot boot a systemd sandbox: {reason}")
     return stage.staged()
 

@@ -126,14 +126,14 @@ class Deployment:
 
         return self.machine.call(lambda: asyncio.run(connected()))
 
-    def in_place_of(self, name: str, *command: str) -> dict[str, object]:
+    def run_in_unit(self, name: str, *command: str) -> dict[str, object]:
         """Run `command` in a node's unit instead of kvnode, and return its parsed JSON output."""
         unit = f"kvnode@{name}.service"
         drop_in = (
             f"[Service]\nType=oneshot\nRestart=no\nWatchdogSec=0\nExecStart=\nExecStart={' '.join(command)}\n"
         )
         self.machine.add_drop_in(unit, "instead", drop_in)
-        since = self.machine.mark()
+        since = self.machine.journal_cursor()
         self.machine.run("systemctl", "start", unit)
         self.machine.remove_drop_in(unit, "instead")
         output = "\n".join(

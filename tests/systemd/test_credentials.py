@@ -66,7 +66,7 @@ def test_secret_reaches_the_collector_but_not_the_dump_or_the_journal(secret: De
     assert set(collector.headers) == {SECRET}
     # A relative path is resolved against the state directory.
     assert host.machine.path("/var/lib/kvnode/n1/spans.jsonl").stat().st_size
-    dump = host.in_place_of("n1", "/opt/kvnode/bin/kvnode config dump --config /etc/kvnode/n1.toml -o json")
+    dump = host.run_in_unit("n1", "/opt/kvnode/bin/kvnode config dump --config /etc/kvnode/n1.toml -o json")
     assert "5f2b7c" not in json.dumps(dump)
     assert "credential" in dump["origins"]["tracing.otlp_headers"]  # type: ignore[index]
     assert not [entry for entry in host.machine.journal("kvnode@n1") if "5f2b7c" in entry.message]

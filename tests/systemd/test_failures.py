@@ -33,7 +33,7 @@ def crash_loop_cursor(one_host: Deployment) -> str:
     # This fixture runs again if other modules ran in between.
     one_host.machine.run("systemctl", "stop", CRASH_LOOPING)
     one_host.machine.run("systemctl", "reset-failed", CRASH_LOOPING, check=False)
-    since = one_host.machine.mark()
+    since = one_host.machine.journal_cursor()
     one_host.machine.run("systemctl", "start", "--no-block", CRASH_LOOPING)
     return since
 
@@ -75,7 +75,7 @@ def test_node_is_not_restarted_after_a_permanent_error(
     """A restart cannot fix an invalid configuration, an unknown data format or a failed disk."""
     machine = host.machine
     prepare(host)
-    since = machine.mark()
+    since = machine.journal_cursor()
     assert machine.run("systemctl", "start", unit, check=False).returncode
     shown = machine.show(unit, "ActiveState", "Result", "NRestarts", "ExecMainStatus")
     assert shown == {
@@ -90,7 +90,7 @@ def test_node_is_not_restarted_after_a_permanent_error(
 
 def test_node_that_hangs_at_startup_is_aborted_with_a_traceback(host: Deployment) -> None:
     machine = host.machine
-    since = machine.mark()
+    since = machine.journal_cursor()
     assert machine.run("systemctl", "start", HANGING, check=False).returncode
     assert machine.show(HANGING, "Result")["Result"] == "timeout"
     messages = [entry.message for entry in machine.journal(HANGING, since=since)]

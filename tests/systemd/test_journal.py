@@ -29,7 +29,7 @@ async def _put_that_fails(address: str) -> None:
 def test_failed_request_is_logged_with_its_trace_id(host: Deployment) -> None:
     """An operator can then find the log line for a client's error with `journalctl | grep`."""
     host.start_all()
-    since = host.machine.mark()
+    since = host.machine.journal_cursor()
     host.machine.call(lambda: asyncio.run(_put_that_fails(host.addresses["n1"])))
 
     def logged() -> list[dict[str, object]]:

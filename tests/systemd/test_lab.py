@@ -57,6 +57,6 @@ def test_halted_machine_leaves_no_process_mount_or_cgroup(installed: Path, tmp_p
 
 def test_skip_reason_names_the_missing_requirement(installed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(requirements.PROGRAMS, "nodebian", ("noprogram",))
-    assert requirements.why_not.__wrapped__() == "needs noprogram from the Debian package nodebian"
+    assert requirements.skip_reason.__wrapped__() == "needs noprogram from the Debian package nodebian"
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
-    assert requirements.why_not.__wrapped__() == "needs root, for namespaces and mounts"
+    assert requirements.skip_reason.__wrapped__() == "needs root, for namespaces and mounts"

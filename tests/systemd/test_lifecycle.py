@@ -36,7 +36,7 @@ def test_systemctl_start_returns_only_once_the_node_is_serving(host: Deployment)
     # Bootstrap the cluster first: a node that waits for the other initial members reports readiness earlier.
     host.start_all()
     host.stop()
-    since = host.machine.mark()
+    since = host.machine.journal_cursor()
     host.start()
     for address in host.addresses.values():
         ip, _, port = address.partition(":")
@@ -85,7 +85,7 @@ def test_watchdog_restarts_a_hung_node(host: Deployment) -> None:
     keys = [f"hung/{number}" for number in range(20)]
     host.with_client(lambda client: _write(client, keys))
     before = host.restarts("n2")
-    since = machine.mark()
+    since = machine.journal_cursor()
     machine.run("kvctl", "--endpoints", host.addresses["n2"], "fault", "disk", "n2", "--delay", "60000")
     host.with_client(lambda client: _write(client, keys))
     host.await_restart("n2", before)
@@ -107,7 +107,7 @@ def test_node_under_load_shuts_down_gracefully(host: Deployment) -> None:
     """The node transfers its leaderships, exits with 0 and is not restarted. No request fails."""
     host.start_all()
     busiest = max(host.names, key=host.leads)
-    since = host.machine.mark()
+    since = host.machine.journal_cursor()
     unit = f"kvnode@{busiest}"
 
     async def stop_under_load(client: kvclient.AsyncClient) -> downtime.Record:

@@ -17,7 +17,7 @@ def node(host: Deployment) -> Iterator[Deployment]:
     """Start all nodes, and restore the configuration of n1 after the test."""
     host.start_all()
     yield host
-    since = host.machine.mark()
+    since = host.machine.journal_cursor()
     host.write_configuration("n1")
     host.machine.run("systemctl", "reload", UNIT)
     _reloaded(host, since)
@@ -38,7 +38,7 @@ def _reloaded(host: Deployment, since: str) -> dict[str, object]:
 def test_reload_applies_reloadable_settings_and_reports_the_others(node: Deployment) -> None:
     """The log level changes at once. The status line lists the settings that need a restart."""
     pid = node.pid("n1")
-    since = node.machine.mark()
+    since = node.machine.journal_cursor()
     node.write_configuration("n1", {"log.level": '"debug"', "election.timeout_ms_min": "900"})
     node.machine.run("systemctl", "reload", UNIT)
     assert _reloaded(node, since)["applied"] == ["log.level = 'debug' (was 'info')"]
@@ -52,7 +52,7 @@ def test_reload_applies_reloadable_settings_and_reports_the_others(node: Deploym
 def test_reload_of_an_invalid_file_fails_and_changes_nothing(node: Deployment) -> None:
     """The config check fails first and logs the reason, so the node is never signaled."""
     pid = node.pid("n1")
-    since = node.machine.mark()
+    since = node.machine.journal_cursor()
     node.write_configuration("n1", {"log.level": '"debug"', "election.timeout_min": "900"})
     assert node.machine.run("systemctl", "reload", UNIT, check=False).returncode
     entries = node.machine.journal(UNIT, since=since)

@@ -90,7 +90,7 @@ def test_unit_allows_only_what_a_node_needs(host: Deployment, neighbour: tuple[s
     """A node can reach its own state and private networks, but no other node, program or public address."""
     host.machine.write("/etc/kvnode/probe.py", PROBE.read_text())
     program = ("/opt/kvnode/bin/python", "/etc/kvnode/probe.py", "/var/lib/kvnode/probe")
-    answers = host.in_place_of("probe", *program, *neighbour)
+    answers = host.run_in_unit("probe", *program, *neighbour)
     assert answers == NEEDED | REFUSED_BY_THE_UNIT | REFUSED_BY_THE_OTHER_UNIT | REFUSED_TO_ITS_USER
 
 

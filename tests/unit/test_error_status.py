@@ -16,9 +16,9 @@ CLASSES = [
     for cls in vars(errors).values()
     if isinstance(cls, type)
     and issubclass(cls, KvnodeError)
-    and cls not in (KvnodeError, InvalidRequest, errors.DamagedRow)
+    and cls not in (KvnodeError, InvalidRequest, errors.CorruptRow)
 ]
-"""The errors that round-trip unchanged. `DamagedRow` is local to a node and is sent as `Corrupt`."""
+"""The errors that round-trip unchanged. `CorruptRow` is local to a node and is sent as `Corrupt`."""
 
 
 class FailedRpc(grpc.RpcError):

@@ -247,7 +247,9 @@ class AttackHarness:
     def _wait_for_decompression(self) -> None:
         """Block until the decompression threads are idle, so that the counts do not depend on their speed."""
         barrier = threading.Barrier(DECOMPRESSION_THREADS)
-        futures.wait([self.server.unpackers.submit(barrier.wait) for _ in range(DECOMPRESSION_THREADS)])
+        futures.wait(
+            [self.server.decompression_executor.submit(barrier.wait) for _ in range(DECOMPRESSION_THREADS)]
+        )
 
     def _uncounted(self, parts: Iterable[bytes]) -> Iterator[bytes]:
         """Yield the parts without counting the work of producing them."""

@@ -159,7 +159,7 @@ async def outcome(call: Coroutine[Any, Any, Any] | Any) -> grpc.StatusCode:
 
 def buffered_bytes(channel: Any) -> int:
     """Return the bytes buffered by all connections of the channel."""
-    return sum(link.connection.held for link in channel._subchannel._links)
+    return sum(link.connection.buffered_bytes for link in channel._subchannel._protocols)
 
 
 @pytest.mark.parametrize("name", FATAL)

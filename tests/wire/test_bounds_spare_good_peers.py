@@ -48,7 +48,7 @@ async def count(requests: AsyncIterator[bytes], context: Context) -> bytes:
 
 async def settled(server: Any) -> None:
     """Wait until the server has no buffered bytes and no calls in flight."""
-    await eventually(lambda: not (server._memory.held or server.in_flight))
+    await eventually(lambda: not (server._memory.buffered_bytes or server.in_flight))
 
 
 async def test_thousands_of_rejected_calls_do_not_close_the_connection(rig: Rig) -> None:
@@ -98,7 +98,7 @@ async def test_write_fails_after_server_ends_stream_early(rig: Rig) -> None:
         await soon(call.write(b"late"))
     assert [await call.read(), await call.read(), await call.read()] == [b"one", b"two", grpc.aio.EOF]
     assert await soon(channel.unary_unary(path("Echo"))(b"x")) == b"x"
-    assert connection.held == 0
+    assert connection.buffered_bytes == 0
 
 
 async def test_peer_with_zero_header_table_can_decode_first_response(rig: Rig) -> None:
@@ -190,14 +190,14 @@ async def test_memory_limit_evicts_largest_connection_even_if_it_never_reads(rig
         await non_reader.stop_reading()
         wide = h2.settings({h2.INITIAL_WINDOW_SIZE: 2**31 - 1}) + h2.window_update(0, 2**30)
         await non_reader.send(wide, h2.request(1, path("Big")), h2.data(1, h2.message(b"x"), end=True))
-        await eventually(lambda: server._memory.held >= 4 * MIB)
+        await eventually(lambda: server._memory.buffered_bytes >= 4 * MIB)
         for stream in range(1, 20, 2):
             half = (
                 h2.data(stream, h2.message(bytes(16_000), length=3 * MIB))
                 + h2.data(stream, bytes(16_000)) * 15
             )
             await other.send(h2.request(stream, path("Count")), half)
-        await eventually(lambda: len(server._links) == 1)
+        await eventually(lambda: len(server._protocols) == 1)
         assert not other.ended
 
 

@@ -65,7 +65,7 @@ async def test_busy_process_pauses_longer_after_costly_handshakes(computed_s: fl
     handshakes = Handshakes(
         loop, kvwire.ssl_server_credentials([authority().server]), lambda sock, is_secure: None
     )
-    handshakes.on_computed(computed_s)
+    handshakes.on_handshake_done(computed_s)
     with ExitStack() as stack, patch("time.process_time", count().__next__):
         client, accepted = map(stack.enter_context, socket.socketpair())
         client.sendall(TLS_RECORD)
@@ -124,11 +124,11 @@ async def test_connection_limit_evicts_unauthenticated_connections_first(
 
     def gate(call: kvwire.ServerCall) -> bool:
         if call.path == path("Known"):
-            server.strangers.pop(call.link, None)
+            server.unauthenticated.pop(call.protocol, None)
         return True
 
     server = kvwire.server(handlers=[service(Known=unary_unary(peer), Open=unary_unary(peer))])
-    server.gate, address = gate, f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    server.header_filter, address = gate, f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     await server.start()
     known, anonymous, late = channels = [kvwire.insecure_channel(address) for _ in range(3)]
     try:
@@ -136,7 +136,7 @@ async def test_connection_limit_evicts_unauthenticated_connections_first(
         await soon(anonymous.unary_unary(path("Open"))(b""))
         await soon(late.unary_unary(path("Known"))(b""))
         assert await soon(known.unary_unary(path("Known"))(b"")) == first
-        assert not server.strangers
+        assert not server.unauthenticated
     finally:
         await asyncio.gather(*(channel.close() for channel in channels), server.stop(0))
 

@@ -14,7 +14,7 @@ from kvctl.availability.outcomes import success_rates
 from kvctl.traces.span import Span
 
 
-def of_clients(
+def client_success_rates(
     spans: Iterable[Span], from_ms: int | None = None, to_ms: int | None = None
 ) -> tuple[SuccessRate, ...]:
     """Return the success rates of the operations that started within the window, by the clients' clocks.

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 @dataclass
-class Collected:
+class AvailabilityRecords:
     """The availability records of a cluster, and the placement of its shards."""
 
     answers: list[cluster_pb2.AvailabilityResponse] = field(default_factory=list)
@@ -23,7 +23,7 @@ class Collected:
     """The nodes that host each shard."""
 
 
-def collect(admin: Admin) -> Collected:
+def collect(admin: Admin) -> AvailabilityRecords:
     """Query all members concurrently.
 
     Raises:
@@ -31,7 +31,7 @@ def collect(admin: Admin) -> Collected:
     """
     request = cluster_pb2.AvailabilityRequest()
     answers = admin.every(lambda stub, timeout_s: stub.Availability.future(request, timeout=timeout_s))
-    collected = Collected()
+    collected = AvailabilityRecords()
     failures = []
     for member, answer in answers.items():
         if isinstance(answer, CliError):

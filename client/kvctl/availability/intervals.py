@@ -25,7 +25,7 @@ class Interval:
 Intervals = tuple[Interval, ...]
 
 
-def united(intervals: Iterable[Interval]) -> Intervals:
+def union(intervals: Iterable[Interval]) -> Intervals:
     """Return the union of the intervals, merging those that overlap or touch."""
     result: list[Interval] = []
     for interval in sorted(interval for interval in intervals if interval.ms > 0):
@@ -36,7 +36,7 @@ def united(intervals: Iterable[Interval]) -> Intervals:
     return tuple(result)
 
 
-def clipped(intervals: Iterable[Interval], window: Interval) -> Intervals:
+def clip(intervals: Iterable[Interval], window: Interval) -> Intervals:
     """Return the parts of the intervals that lie within `window`."""
     within = (
         Interval(max(interval.from_ms, window.from_ms), min(interval.to_ms, window.to_ms))
@@ -45,7 +45,7 @@ def clipped(intervals: Iterable[Interval], window: Interval) -> Intervals:
     return tuple(interval for interval in within if interval.ms > 0)
 
 
-def without(intervals: Iterable[Interval], removed: Iterable[Interval]) -> Intervals:
+def subtract(intervals: Iterable[Interval], removed: Iterable[Interval]) -> Intervals:
     """Return the set difference `intervals - removed`. Both must be sorted and disjoint."""
     result: list[Interval] = []
     holes = tuple(removed)
@@ -65,7 +65,7 @@ def without(intervals: Iterable[Interval], removed: Iterable[Interval]) -> Inter
     return tuple(result)
 
 
-def shared_by(sets: Iterable[Iterable[Interval]], count_min: int) -> Intervals:
+def covered_by_at_least(sets: Iterable[Iterable[Interval]], count_min: int) -> Intervals:
     """Return the times that at least `count_min` of the sets contain."""
     changes = sorted(
         (at, step)
@@ -82,7 +82,7 @@ def shared_by(sets: Iterable[Iterable[Interval]], count_min: int) -> Intervals:
         elif step < 0 and depth == count_min:
             result.append(Interval(began, at))
         depth += step
-    return united(result)
+    return union(result)
 
 
 def total_ms(intervals: Iterable[Interval]) -> int:

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from kvapi.v1 import cluster_pb2
 from kvctl.availability import nodes, observers, outcomes, shards
-from kvctl.availability.intervals import Interval, clipped, shared_by, united
+from kvctl.availability.intervals import Interval, clip, covered_by_at_least, union
 from kvctl.availability.model import (
     Availability,
     NodeAvailability,
@@ -76,7 +76,7 @@ def availability(
         nodes=tuple(_node(node_histories[name], within, end_ms, name in answered) for name in names),
         shards=shard_availability,
         system=_system(shard_availability),
-        outcomes=outcomes.of_nodes(answers),
+        outcomes=outcomes.node_success_rates(answers),
         clients=clients,
         counted={answer.node: Interval(answer.started_ms, answer.at_ms) for answer in answers},
     )
@@ -123,7 +123,7 @@ def _clip_outages(outages: Iterable[Outage], window: Interval, end_ms: int) -> t
 
 
 def _node(history: nodes.NodeHistory, window: Interval, end_ms: int, answers: bool) -> NodeAvailability:
-    known = clipped(
+    known = clip(
         history.times(*(state for state in ReportedState if state is not ReportedState.NONE)), window
     )
     outages = _clip_outages(_node_outages(history), window, end_ms)
@@ -139,9 +139,9 @@ def _node(history: nodes.NodeHistory, window: Interval, end_ms: int, answers: bo
         figures=figures(known, outages),
         outages=outages,
         observed=known,
-        recovering=clipped(history.times(ReportedState.DEGRADED), window),
+        recovering=clip(history.times(ReportedState.DEGRADED), window),
         starts=tuple(at_ms for at_ms in history.starts if window.from_ms <= at_ms < window.to_ms),
-        answers=answers,
+        responded=answers,
     )
 
 
@@ -166,9 +166,9 @@ def _node_outages(history: nodes.NodeHistory) -> list[Outage]:
 
 
 def _shard(history: shards.ShardHistory, window: Interval, end_ms: int) -> ShardAvailability:
-    observed = clipped(history.observed, window)
+    observed = clip(history.observed, window)
     outages = _clip_outages(history.outages, window, end_ms)
-    led = tuple((name, interval) for name, whole in history.led for interval in clipped([whole], window))
+    led = tuple((name, interval) for name, whole in history.leaderships for interval in clip([whole], window))
     leader = led[-1][0] if led and led[-1][1].to_ms == window.to_ms else ""
     elections = tuple(
         election for election in history.elections if window.from_ms <= election.at_ms <= window.to_ms
@@ -184,10 +184,10 @@ def _system(found: Sequence[ShardAvailability]) -> SystemAvailability:
     The cluster counts as observed while all shards that have any record are observed.
     """
     known = [shard for shard in found if shard.observed]
-    observed = shared_by([shard.observed for shard in known], len(known)) if known else ()
+    observed = covered_by_at_least([shard.observed for shard in known], len(known)) if known else ()
     outages = []
-    down = united(outage.interval for shard in known for outage in shard.outages)
-    for interval in (part for whole in observed for part in clipped(down, whole)):
+    down = union(outage.interval for shard in known for outage in shard.outages)
+    for interval in (part for whole in observed for part in clip(down, whole)):
         parts = [
             (shard.shard, outage)
             for shard in known

@@ -99,7 +99,7 @@ class NodeAvailability:
     """The times at which the node was up but reported that it was catching up or low on disk space."""
     starts: tuple[int, ...] = ()
     """The start times of the node's process."""
-    answers: bool = True
+    responded: bool = True
     """True if the node returned its own record."""
 
 
@@ -133,7 +133,7 @@ class ShardAvailability:
     """The time since the shard's first known leader."""
     elections: tuple[Election, ...]
     """The elections within the window, oldest first."""
-    led: tuple[tuple[str, Interval], ...] = ()
+    leaderships: tuple[tuple[str, Interval], ...] = ()
     """Each leader within the window, with the interval in which it led."""
 
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from itertools import groupby, pairwise
 from typing import NamedTuple
 
-from kvctl.availability.intervals import Interval, Intervals, contains, united
+from kvctl.availability.intervals import Interval, Intervals, contains, union
 from kvctl.availability.observers import Observer, ReportedState, StateChange
 from kvctl.availability.voting import NO_VERDICT, ObserverVotes, Verdict
 
@@ -51,7 +51,7 @@ class NodeHistory:
 
     def times(self, *states: ReportedState) -> Intervals:
         """Return the times at which the node was in one of `states`."""
-        return united(period.interval for period in self.periods if period.state in states)
+        return union(period.interval for period in self.periods if period.state in states)
 
     def state_at(self, at_ms: int) -> ReportedState:
         matching = (
@@ -80,7 +80,7 @@ def histories(observers: Sequence[Observer], names: Sequence[str], end_ms: int) 
 
 
 def _dead(periods: Iterable[StateInterval]) -> Intervals:
-    return united(period.interval for period in periods if period.state.dead)
+    return union(period.interval for period in periods if period.state.dead)
 
 
 # ---- Reports from other nodes ----
@@ -267,12 +267,12 @@ def _unexplained_starts(starts: Sequence[int], known: Sequence[StateInterval]) -
 
     At such a start the node was up just before, and no outage was in progress or had just ended.
     """
-    up = united(
+    up = union(
         period.interval for period in known if period.state in (ReportedState.UP, ReportedState.DEGRADED)
     )
     # A dead interval that begins exactly at the start is a separate outage, so shift it by 1 ms. A REPAIR
     # interval that begins then belongs to the start.
-    down = united(
+    down = union(
         Interval(s.interval.from_ms + s.state.dead, s.interval.to_ms + MARGIN_MS)
         for s in known
         if s.state.down

@@ -12,7 +12,7 @@ from typing import Final
 from kvapi.v1 import cluster_pb2, kv_pb2
 from kvctl.availability.model import Availability, SuccessRate
 from kvctl.cli.format import time_text
-from kvctl.traces.format import listed
+from kvctl.traces.format import join_names
 
 ANSWERS: Final = (
     "OK",
@@ -32,7 +32,7 @@ NOT_COUNTED: Final = ("CANCELLED",)
 PREFIX = "CONSISTENCY_"
 
 
-def is_owed(outcome: str) -> bool:
+def is_unanswered(outcome: str) -> bool:
     """Return True if the outcome means that the cluster failed to serve the request."""
     return outcome not in ANSWERS + NOT_COUNTED
 
@@ -49,23 +49,23 @@ def success_rates(counts: Mapping[tuple[str, str, str], int]) -> tuple[SuccessRa
             consistency,
             kind,
             answered=sum(count for outcome, count in kind.items() if outcome in ANSWERS),
-            unanswered=sum(count for outcome, count in kind.items() if is_owed(outcome)),
+            unanswered=sum(count for outcome, count in kind.items() if is_unanswered(outcome)),
         )
         for (operation, consistency), kind in by_kind.items()
     )
 
 
-def lost_text(found: Availability) -> str:
+def lost_counts_text(found: Availability) -> str:
     """Return a sentence that names the nodes whose request counts were lost in a restart, or "" if none."""
     lost = found.lost_counts
     if not lost:
         return ""
     latest = time_text(max(found.counted[name].from_ms for name in lost))
     when = f"at {latest}" if len(lost) == 1 else f"(most recently at {latest})"
-    return f"{listed(lost)} restarted {when}, so earlier request counts are missing."
+    return f"{join_names(lost)} restarted {when}, so earlier request counts are missing."
 
 
-def of_nodes(answers: Iterable[cluster_pb2.AvailabilityResponse]) -> tuple[SuccessRate, ...]:
+def node_success_rates(answers: Iterable[cluster_pb2.AvailabilityResponse]) -> tuple[SuccessRate, ...]:
     """Return the success rates that the nodes counted since they started.
 
     Calls to other services, such as "cluster.Status", are excluded. So are internal requests, such as

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from kvapi.v1 import cluster_pb2
-from kvctl.availability.intervals import Interval, Intervals, shared_by, united, without
+from kvctl.availability.intervals import Interval, Intervals, covered_by_at_least, subtract, union
 from kvctl.availability.model import Election, Outage
 from kvctl.availability.nodes import MARGIN_MS, NodeHistory
 from kvctl.availability.observers import ReportedState
@@ -26,7 +26,7 @@ class ShardHistory:
 
     shard: int
     observed: Intervals
-    led: tuple[tuple[str, Interval], ...]
+    leaderships: tuple[tuple[str, Interval], ...]
     elections: tuple[Election, ...]
     outages: tuple[Outage, ...]
 
@@ -71,7 +71,7 @@ def _election(event: cluster_pb2.LeadershipEvent) -> Election:
 def _no_majority(replicas: Sequence[str], nodes: Mapping[str, NodeHistory]) -> Intervals:
     """Return the times at which at least half of the replicas were dead."""
     dead = [nodes[name].dead for name in replicas if name in nodes]
-    return shared_by(dead, (len(replicas) + 1) // 2) if replicas else ()
+    return covered_by_at_least(dead, (len(replicas) + 1) // 2) if replicas else ()
 
 
 def _leaderless_since(
@@ -110,10 +110,10 @@ def _history(
             until = end_ms if leaderless_since is None else leaderless_since
         until = _end_of_process(nodes.get(election.leader), election.at_ms, until)
         dead = nodes[election.leader].dead if election.leader in nodes else ()
-        for interval in without(united([Interval(election.at_ms, until)]), united([*dead, *no_majority])):
+        for interval in subtract(union([Interval(election.at_ms, until)]), union([*dead, *no_majority])):
             led.append((election.leader, interval))
-    observed = united([Interval(elections[0].at_ms, end_ms)])
-    gaps = without(observed, united(interval for _, interval in led))
+    observed = union([Interval(elections[0].at_ms, end_ms)])
+    gaps = subtract(observed, union(interval for _, interval in led))
     outages = tuple(_outage(gap, elections, replicas, nodes) for gap in gaps)
     return ShardHistory(shard, observed, tuple(led), tuple(elections), outages)
 

@@ -17,7 +17,7 @@ def as_json(found: Availability) -> dict[str, Any]:
         "clock_spread_ms": found.clock_spread_ms,
         "system": _figures(found.system.figures) | {"outages": _outages(found.system.outages)},
         "nodes": [
-            {"name": node.name, "state": node.state, "answers": node.answers}
+            {"name": node.name, "state": node.state, "answers": node.responded}
             | _figures(node.figures)
             | {
                 "outages": _outages(node.outages),
@@ -37,7 +37,11 @@ def as_json(found: Availability) -> dict[str, Any]:
             | _figures(shard.figures)
             | {"outages": _outages(shard.outages), "observed": _intervals(shard.observed)}
             | {"elections": [_election(election) for election in shard.elections]}
-            | {"leaderships": [{"leader": leader} | _interval(interval) for leader, interval in shard.led]}
+            | {
+                "leaderships": [
+                    {"leader": leader} | _interval(interval) for leader, interval in shard.leaderships
+                ]
+            }
             for shard in found.shards
         ],
         "requests": [_rate(rate) for rate in found.outcomes],

@@ -18,7 +18,7 @@ from typing import Any
 from kvctl.bench.plan import Plan
 from kvctl.bench.samples import Failed, Message, Ready
 from kvctl.bench.worker import Go, Stop, work
-from kvctl.cli.errors import CliError, ExitCode, by_reason
+from kvctl.cli.errors import CliError, ExitCode, error_for_reason
 
 BEGIN_IN_S = 0.05
 """The delay before a phase starts, which gives every worker time to receive the `Go` message."""
@@ -130,7 +130,7 @@ def _receive(pipe: Connection[Any, Any]) -> Message:
     if isinstance(message, Failed):
         if not message.reason:
             raise RuntimeError(f"a worker process of the load generator failed\n{message.message}")
-        raise by_reason(message.reason, message.message.rstrip("."))
+        raise error_for_reason(message.reason, message.message.rstrip("."))
     return message
 
 

@@ -26,7 +26,7 @@ from kvctl.bench.format import (
 from kvctl.bench.latency import Latency
 from kvctl.bench.plan import Plan
 from kvctl.bench.results import OUTCOME_UNKNOWN, KindResult, Recorder
-from kvctl.bench.samples import CUT_SHORT, microseconds
+from kvctl.bench.samples import INTERRUPTED, microseconds
 from kvctl.cli.errors import CODES_BY_REASON, ExitCode
 from kvctl.cli.format import count_text, time_text
 from kvctl.cli.output import Part, Renderable, Result
@@ -48,7 +48,7 @@ WIDTH_MAX = 100
 ERROR_DESCRIPTIONS = {
     "COMPARE_FAILED": "another client wrote the key first",
     "CONFLICT": "conflict with another transaction",
-    CUT_SHORT: "in flight at Ctrl-C",
+    INTERRUPTED: "in flight at Ctrl-C",
 }
 STATISTICS = ("average", "min", "p50", "p95", "p99", "p99_9", "max")
 HEADERS = (
@@ -80,7 +80,7 @@ class Report:
             return CODES_BY_REASON.get(self.total.errors.most_common(1)[0][0], ExitCode.INTERNAL)
         return ExitCode.OK
 
-    def answer(self, *, timeline: bool = False) -> Result:
+    def to_result(self, *, timeline: bool = False) -> Result:
         """Return the command's result. `timeline` adds the results of each interval to the JSON."""
         return Result(self.json(timeline=timeline), self._parts(), self.exit_code)
 
@@ -94,7 +94,7 @@ class Report:
             start = "scheduled start" if self.plan.rate is not None else "start"
             remark = f"Latencies are in ms from each operation's {start}, and include failed operations."
             parts += [Table(headers, rows, right=" ".join(headers[1:])), "", remark]
-        return [*parts, *(Renderable(partial(_wrap, sentence), WIDTH_MAX) for sentence in self.sentences())]
+        return [*parts, *(Renderable(partial(_wrap, sentence), WIDTH_MAX) for sentence in self.notes())]
 
     def _rows(self) -> list[list[str]]:
         kinds = self.recorder.kinds
@@ -117,7 +117,7 @@ class Report:
             f"{result.unknown:,}",
         ]
 
-    def sentences(self) -> list[str]:
+    def notes(self) -> list[str]:
         """Return the notes that help to interpret the numbers."""
         notes = []
         if self.interrupted:
@@ -151,7 +151,7 @@ class Report:
     def _open_loop_notes(self, rate: float, throughput: float) -> list[str]:
         total = self.total
         notes = []
-        keeps_up = not total.left_over and (
+        keeps_up = not total.unstarted and (
             throughput >= KEPT_UP_SHARE * rate or total.ended_in_time >= KEPT_UP_SHARE * total.ended
         )
         if not keeps_up:
@@ -159,9 +159,9 @@ class Report:
                 f"The cluster completed only {rate_text(throughput)} of {number_text(rate)} operations/s. "
                 "Latencies include the time that operations were queued."
             )
-        if total.left_over:
+        if total.unstarted:
             notes.append(
-                f"{count_text(total.left_over, 'operation')} could not be started before the end of the run. "
+                f"{count_text(total.unstarted, 'operation')} could not be started before the end of the run. "
                 "Their time in the queue is included in the latencies, but they are not counted."
             )
         waited = total.latency.summary()
@@ -169,7 +169,7 @@ class Report:
         if (
             waited is not None
             and served is not None
-            and (total.left_over or waited.p99 > QUEUEING_FACTOR * served.p99)
+            and (total.unstarted or waited.p99 > QUEUEING_FACTOR * served.p99)
         ):
             notes.append(
                 f"Once started, operations took {span_text(served.p50)} (p50) and {span_text(served.p99)} "
@@ -205,8 +205,8 @@ class Report:
             notes.append(
                 f"{count_text(total.unknown, 'write')} may or may not have taken effect (OUTCOME_UNKNOWN)."
             )
-        if total.absent:
-            notes.append(f"{count_text(total.absent, 'read')} found no key; {self._not_found_hint()}.")
+        if total.not_found:
+            notes.append(f"{count_text(total.not_found, 'read')} found no key; {self._not_found_hint()}.")
         return notes
 
     def _not_found_hint(self) -> str:
@@ -234,7 +234,7 @@ class Report:
     def _wakeup_delays(self) -> Latency:
         late = Latency()
         for finished in self.recorder.finished:
-            late.record(microseconds(finished.wakes_late_us))
+            late.record(microseconds(finished.wakeup_delays_us))
         return late
 
     # JSON output.
@@ -257,7 +257,7 @@ class Report:
                 "cpu_shares": [round(finished.cpu_share, 3) for finished in recorder.finished],
                 "wakeup_delay_ms": _latency_json(self._wakeup_delays()),
             },
-            "notes": self.sentences(),
+            "notes": self.notes(),
         }
         if timeline:
             found["timeline"] = [
@@ -276,12 +276,12 @@ class Report:
         return {
             "count": result.ended,
             "per_second": round(result.succeeded_in_time / self.seconds, 1) if self.seconds else 0.0,
-            "not_started": result.left_over,
+            "not_started": result.unstarted,
             "latency_ms": _latency_json(result.latency),
             "service_ms": _latency_json(result.service if self.plan.rate is not None else result.latency),
             "errors": errors,
             "outcome_unknown": result.unknown,
-            "not_found": result.absent,
+            "not_found": result.not_found,
         }
 
 

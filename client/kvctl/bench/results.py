@@ -37,8 +37,8 @@ class KindResult:
     succeeded_in_time: int = 0
     errors: Counter[str] = field(default_factory=Counter)
     """The number of failed operations, by reason."""
-    absent: int = 0
-    left_over: int = 0
+    not_found: int = 0
+    unstarted: int = 0
     """The number of scheduled operations that never started. Their time in the queue is in `latency`."""
 
     @property
@@ -59,8 +59,8 @@ class KindResult:
         self.ended_in_time += other.ended_in_time
         self.succeeded_in_time += other.succeeded_in_time
         self.errors.update(other.errors)
-        self.absent += other.absent
-        self.left_over += other.left_over
+        self.not_found += other.not_found
+        self.unstarted += other.unstarted
 
 
 class Live(NamedTuple):
@@ -135,7 +135,7 @@ class Recorder:
             result.ended_in_time += len(latencies) * sample.in_time
             result.succeeded_in_time += succeeded_in_time
             result.errors.update(kind_sample.errors)
-            result.absent += kind_sample.absent
+            result.not_found += kind_sample.not_found
             result.service.record(microseconds(kind_sample.services_us))
             interval.by_kind.setdefault(kind, Latency()).record(latencies)
             interval.succeeded_in_time += succeeded_in_time
@@ -146,9 +146,9 @@ class Recorder:
 
     def _on_finished(self, process: int, finished: Finished) -> None:
         last = self._intervals.setdefault(self._positions[process], _Interval())
-        for kind, data in finished.left_over.items():
+        for kind, data in finished.unstarted.items():
             waited = microseconds(data)
-            self.kinds[kind].left_over += len(waited)
+            self.kinds[kind].unstarted += len(waited)
             last.by_kind.setdefault(kind, Latency()).record(waited)
         self.finished.append(finished)
         del self._positions[process]

@@ -20,7 +20,7 @@ from kvctl.bench.results import Recorder
 from kvctl.bench.samples import Message, Progress
 from kvctl.cli.errors import CliError
 from kvctl.cli.format import count_text
-from kvctl.remote.connection_errors import NOT_THERE, nobody_answers
+from kvctl.remote.connection_errors import CONNECTION_FAILURE_REASONS, unreachable_error
 
 
 def run(plan: Plan, hdr: Path | None) -> Iterator[Report]:
@@ -37,9 +37,9 @@ def run(plan: Plan, hdr: Path | None) -> Iterator[Report]:
             try:
                 processes.connect()
             except CliError as failure:
-                if failure.reason not in NOT_THERE:
+                if failure.reason not in CONNECTION_FAILURE_REASONS:
                     raise
-                raise nobody_answers(plan.endpoints, failure.message, failure.reason) from None
+                raise unreachable_error(plan.endpoints, failure.message, failure.reason) from None
             if plan.load:
                 _run_key_phase(plan, processes, display, "Loading")
             report = _measure(plan, processes, display, Recorder(plan, log)) if plan.measures else None

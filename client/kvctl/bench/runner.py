@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from kvclient import KvError
 from kvctl.bench.operations import Perform, Target
-from kvctl.bench.samples import CUT_SHORT, Notes
+from kvctl.bench.samples import INTERRUPTED, SampleBuffer
 from kvctl.bench.schedule import ArrivalSchedule
 
 DRAIN_S_MAX = 1.0
@@ -30,7 +30,7 @@ class Runner:
         self._schedule: ArrivalSchedule | None = None
         self._callers: list[asyncio.Task[None]] = []
 
-    async def run(self, schedule: ArrivalSchedule, samples: Notes) -> None:
+    async def run(self, schedule: ArrivalSchedule, samples: SampleBuffer) -> None:
         """Run the callers until the schedule is exhausted. An unexpected exception cancels all of them."""
         self._schedule = schedule
         self._callers = [
@@ -54,7 +54,7 @@ class Runner:
         for caller in self._callers:
             caller.cancel()
 
-    async def _call(self, target: Target, schedule: ArrivalSchedule, samples: Notes) -> None:
+    async def _call(self, target: Target, schedule: ArrivalSchedule, samples: SampleBuffer) -> None:
         now = asyncio.get_running_loop().time
         take = schedule.take
         next_kind = self._next_kind
@@ -67,11 +67,11 @@ class Runner:
             began = now()
             try:
                 if await perform[kind](target):
-                    samples.absent[kind] += 1
+                    samples.not_found[kind] += 1
             except KvError as error:
                 samples.errors[kind][error.reason] += 1
             except asyncio.CancelledError:
-                samples.errors[kind][CUT_SHORT] += 1
+                samples.errors[kind][INTERRUPTED] += 1
                 latencies[kind].append(int((now() - due) * 1e6))
                 raise
             ended = now()

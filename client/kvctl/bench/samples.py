@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 LATENCY_CODE = "Q"
 """The `array` type code for latencies, which are whole microseconds."""
-CUT_SHORT = "INTERRUPTED"
+INTERRUPTED = "INTERRUPTED"
 """The error reason recorded for operations that were cancelled after Ctrl-C."""
 
 
@@ -27,7 +27,7 @@ class KindSample(NamedTuple):
     """The bytes of an `array` of latencies from the actual start. It is empty in a closed loop."""
     errors: Mapping[str, int]
     """The number of failed operations, by reason."""
-    absent: int
+    not_found: int
     """The number of reads that found no key."""
 
 
@@ -42,14 +42,14 @@ class Sample(NamedTuple):
 
 
 @dataclass
-class Notes:
+class SampleBuffer:
     """Buffers latencies and errors by kind of operation until they are sent to the parent process."""
 
     kinds: Iterable[str]
     latencies: dict[str, array[int]] = field(init=False)
     services: dict[str, array[int]] = field(init=False)
     errors: dict[str, Counter[str]] = field(init=False)
-    absent: Counter[str] = field(init=False, default_factory=Counter)
+    not_found: Counter[str] = field(init=False, default_factory=Counter)
 
     def __post_init__(self) -> None:
         self.latencies = {kind: array(LATENCY_CODE) for kind in self.kinds}
@@ -64,7 +64,7 @@ class Notes:
                 services = self.services[kind]
                 errors = self.errors[kind]
                 taken[kind] = KindSample(
-                    latencies.tobytes(), services.tobytes(), dict(errors), self.absent.pop(kind, 0)
+                    latencies.tobytes(), services.tobytes(), dict(errors), self.not_found.pop(kind, 0)
                 )
                 del latencies[:], services[:]
                 errors.clear()
@@ -86,11 +86,11 @@ class Finished(NamedTuple):
 
     ended_s: float
     """The seconds from the start to the end of the measurement, or to the last operation if that is later."""
-    left_over: Mapping[str, bytes]
+    unstarted: Mapping[str, bytes]
     """The time in the queue of operations that never started, by kind, encoded as in `KindSample`."""
     cpu_share: float
     """The fraction of one core that the worker used during the measurement."""
-    wakes_late_us: bytes
+    wakeup_delays_us: bytes
     """The delays of the worker's own timer wake-ups, encoded as in `KindSample`."""
 
 

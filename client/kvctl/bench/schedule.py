@@ -75,7 +75,7 @@ class OpenLoop(ArrivalSchedule):
         self._due = next(arrivals, math.inf)
         self._idle: deque[asyncio.Future[float | None]] = deque()
         self._timer: asyncio.TimerHandle | None = None
-        self.wakes_late_s = array("d")
+        self.wakeup_delays_s = array("d")
         """The delays of the timer wake-ups. They are caused by this process, not by the cluster."""
 
     async def take(self) -> float | None:
@@ -97,7 +97,7 @@ class OpenLoop(ArrivalSchedule):
         now = self._loop.time()
         idle = self._idle
         if self._due <= now:  # Otherwise a caller that just became free has already taken the operation.
-            self.wakes_late_s.append(now - self._due)
+            self.wakeup_delays_s.append(now - self._due)
         while idle and self._due <= now and self._due < self._until:
             waiter = idle.popleft()
             if not waiter.done():
@@ -120,7 +120,7 @@ class OpenLoop(ArrivalSchedule):
             self._timer = None
         self._release_idle()
 
-    def left_over(self) -> Iterator[float]:
+    def unstarted(self) -> Iterator[float]:
         """Yield the seconds that each unstarted operation had waited when the run ended.
 
         This consumes the arrivals, so call it only once, after all callers have exited.

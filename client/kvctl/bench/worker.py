@@ -26,7 +26,7 @@ from kvctl.bench.operations import Operations, Target
 from kvctl.bench.plan import Plan
 from kvctl.bench.precise_loop import precise_loop
 from kvctl.bench.runner import Runner
-from kvctl.bench.samples import LATENCY_CODE, Failed, Finished, Message, Notes, Progress, Ready, Sample
+from kvctl.bench.samples import LATENCY_CODE, Failed, Finished, Message, Progress, Ready, Sample, SampleBuffer
 from kvctl.bench.schedule import ArrivalSchedule, ClosedLoop, OpenLoop, even, poisson
 from kvctl.bench.workload import Workload
 from kvctl.cli.interrupts import TERMINATION_SIGNALS
@@ -147,13 +147,13 @@ class Worker:
         return OpenLoop(loop, itertools.islice(arrivals, operations), until)
 
     async def _warm_up(self, begin: float, runner: Runner) -> None:
-        await runner.run(self._schedule(begin, begin + self.plan.warmup_s, None), Notes(self.plan.mix))
+        await runner.run(self._schedule(begin, begin + self.plan.warmup_s, None), SampleBuffer(self.plan.mix))
 
     async def _measure(self, begin: float, runner: Runner, workload: Workload) -> None:
         plan = self.plan
         loop = asyncio.get_running_loop()
         until = begin + plan.duration_s
-        samples = Notes(plan.mix)
+        samples = SampleBuffer(plan.mix)
         schedule = self._schedule(begin, until, plan.operations_of(self.index))
         flushes = _Flushes(begin, plan.interval_s, until, samples, self._send)
         cpu_began = time.process_time()
@@ -168,9 +168,9 @@ class Worker:
         left_over: dict[str, array[int]] = {}
         late: array[int] = array(LATENCY_CODE)
         if isinstance(schedule, OpenLoop):
-            for waited_s in schedule.left_over():
+            for waited_s in schedule.unstarted():
                 left_over.setdefault(workload.kind(), array(LATENCY_CODE)).append(int(waited_s * 1e6))
-            late.extend(int(seconds * 1e6) for seconds in schedule.wakes_late_s)
+            late.extend(int(seconds * 1e6) for seconds in schedule.wakeup_delays_s)
         waited = {kind: values.tobytes() for kind, values in left_over.items()}
         ends_with_last_operation = self._stopped or plan.operations is not None
         # At a low rate, the last operation of a timed run may complete long before the planned end.
@@ -218,13 +218,18 @@ class _Flushes:
     """Sends the buffered samples several times per interval, and at the end of the measurement."""
 
     def __init__(
-        self, begin: float, interval_s: float, until: float, samples: Notes, send: Callable[[Message], None]
+        self,
+        begin: float,
+        interval_s: float,
+        until: float,
+        samples: SampleBuffer,
+        send: Callable[[Message], None],
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._until = until
         self._samples = samples
         self._send = send
-        self._flush_times = flush_moments(begin, interval_s, until)
+        self._flush_times = flush_times(begin, interval_s, until)
         self._wait()
 
     def _wait(self) -> None:
@@ -241,7 +246,7 @@ class _Flushes:
         self._send(Sample(self._interval, self._loop.time() <= self._until, self._samples.take()))
 
 
-def flush_moments(begin: float, interval_s: float, until: float) -> Iterator[tuple[float, int]]:
+def flush_times(begin: float, interval_s: float, until: float) -> Iterator[tuple[float, int]]:
     """Yield the time of each flush with the number of its interval.
 
     Flushes divide each interval into equal parts, and there is an extra flush at `until`.

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any
 
-from kvctl.cli.stdio import painted, wrapped
+from kvctl.cli.stdio import styled, wrapped
 
 if TYPE_CHECKING:
     import grpc
@@ -138,7 +138,7 @@ HINTS = {
 
 _GRPC_PREFIX = re.compile(r"failed to connect to all addresses; last error: \w+: \S+: ")
 """Matches the start of gRPC's connection errors, which only repeats the address."""
-SILENT = " is unreachable: "
+UNREACHABLE_SEPARATOR = " is unreachable: "
 """Separates the address from the cause in the message of a connection error."""
 NO_ANSWER = "no answer"
 
@@ -205,7 +205,7 @@ class CliError(Exception):
             print(json.dumps({"error": error}), file=sys.stderr)
             return
         message = wrapped(f"error: {printable(self.message)}", sys.stderr).removeprefix("error:")
-        print(painted("error:", "red", sys.stderr) + message, file=sys.stderr)
+        print(styled("error:", "red", sys.stderr) + message, file=sys.stderr)
         if self.log_tail:
             print("\n".join(f"  | {printable(line)}" for line in self.log_tail.split("\n")), file=sys.stderr)
         if self.hint:
@@ -235,7 +235,7 @@ def not_installed(error: ModuleNotFoundError) -> CliError | None:
     return usage(f"kvctl needs {package}, which is not installed; {advice}")
 
 
-def by_reason(reason: str, message: str, metadata: Mapping[str, str] | None = None) -> CliError:
+def error_for_reason(reason: str, message: str, metadata: Mapping[str, str] | None = None) -> CliError:
     """Return the error for an `ErrorInfo.reason`, with the matching exit code and hint."""
     from kvcommon.errors import TLS_ADVICE
 
@@ -262,13 +262,13 @@ def from_rpc_error(error: grpc.RpcError, address: str, channel: object = None) -
             for detail in status_pb2.Status.FromString(value).details:
                 info = error_details_pb2.ErrorInfo()
                 if detail.Unpack(info) and info.domain == "kvnode":
-                    return by_reason(info.reason, message, dict(info.metadata) | metadata)
+                    return error_for_reason(info.reason, message, dict(info.metadata) | metadata)
     if _GRPC_PREFIX.match(message) and (problem := explain_tls_failure(message, credentials_of(channel))):
-        message = f"{address}{SILENT}{problem.cause}"
+        message = f"{address}{UNREACHABLE_SEPARATOR}{problem.cause}"
         metadata[TLS_ADVICE] = problem.advice
     elif reason == "UNAVAILABLE":
         refused = "connection refused" in message.lower()
-        message = f"{address}{SILENT}{'connection refused' if refused else _GRPC_PREFIX.sub('', message)}"
+        message = f"{address}{UNREACHABLE_SEPARATOR}{'connection refused' if refused else _GRPC_PREFIX.sub('', message)}"
     elif reason == "DEADLINE_EXCEEDED":
         message = f"{address} did not respond before the timeout"
-    return by_reason(reason, message, metadata)
+    return error_for_reason(reason, message, metadata)

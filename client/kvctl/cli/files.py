@@ -21,7 +21,7 @@ def output_name(file: str) -> str:
 
 
 @contextmanager
-def writing(file: str, mode: int = 0o666) -> Iterator[BinaryIO]:
+def open_output(file: str, mode: int = 0o666) -> Iterator[BinaryIO]:
     """Open an output file that is replaced atomically on success, or standard output for "-"."""
     if file != "-":
         with atomic_write(Path(file), mode) as target:
@@ -32,7 +32,7 @@ def writing(file: str, mode: int = 0o666) -> Iterator[BinaryIO]:
 
 
 @contextmanager
-def reading(file: str) -> Iterator[BinaryIO]:
+def open_input(file: str) -> Iterator[BinaryIO]:
     """Open an input file, or standard input for "-"."""
     if file == "-":
         yield standard_input()

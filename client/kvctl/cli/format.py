@@ -13,7 +13,7 @@ HLC_COUNTER_BITS = 16
 """The number of low bits of an HLC timestamp that hold the counter. The rest is Unix milliseconds."""
 
 
-def as_plain(message: Any, *, wire_names: bool = False) -> dict[str, Any]:
+def message_json(message: Any, *, wire_names: bool = False) -> dict[str, Any]:
     """Convert a protobuf message to JSON values, keyed by proto field name.
 
     64-bit integers stay numbers, and singular bytes fields are omitted. Enum values use their display names,
@@ -26,10 +26,10 @@ def as_plain(message: Any, *, wire_names: bool = False) -> dict[str, Any]:
             fields[field.name] = dict(value)
         elif field.is_repeated:
             fields[field.name] = [
-                as_plain(item, wire_names=wire_names) if field.message_type else item for item in value
+                message_json(item, wire_names=wire_names) if field.message_type else item for item in value
             ]
         elif field.message_type is not None:
-            fields[field.name] = as_plain(value, wire_names=wire_names)
+            fields[field.name] = message_json(value, wire_names=wire_names)
         elif field.has_presence and not message.HasField(field.name):
             fields[field.name] = None
         elif field.enum_type is not None:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from kvctl.cli.errors import NO_ANSWER, CliError
-from kvctl.cli.format import as_plain, enum_name, size_text
+from kvctl.cli.format import enum_name, message_json, size_text
 from kvctl.cli.output import Notice
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ def status_json(
     """
     if isinstance(response, CliError):
         return {"name": name, "address": address, "answers": False, "error": response.message}
-    fields = as_plain(response, wire_names=wire_names)
+    fields = message_json(response, wire_names=wire_names)
     for shard in fields["shards"]:
         shard["state_hash"] = f"{shard['state_hash']:016x}"
     return {"name": name, "address": address, "answers": True, **fields}

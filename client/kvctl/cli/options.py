@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Annotated, Any, get_type_hints
 import typer
 
 from kvctl.cli.errors import CliError, ExitCode, not_installed, usage
-from kvctl.cli.output import Encoding, Output, Result, everything, show
+from kvctl.cli.output import Encoding, Output, Result, show, wide_output
 from kvctl.cli.stdio import STANDARD_OUTPUT, discard_output
 from kvctl.cli.usage_errors import Command, Program
 from kvctl.playground.current import last_playground, playground_endpoints
@@ -128,7 +128,7 @@ Base64Option = Annotated[
 ]
 
 
-Answers = Generator[Result, None, None]
+Results = Generator[Result, None, None]
 """The return type of a command that yields several results over time."""
 
 
@@ -143,10 +143,10 @@ class Transport(StrEnum):
 class Context:
     """The common options of one command invocation."""
 
-    endpoints_given: str | None = None
+    endpoints_option: str | None = None
     directory: Path | None = None
     output: Output = Output.TABLE
-    timeout_given_s: float | None = None
+    timeout_option_s: float | None = None
     encoding: Encoding = Encoding.TEXT
 
     @property
@@ -157,7 +157,7 @@ class Context:
     @property
     def timeout_s(self) -> float:
         """The timeout of the command in seconds."""
-        return self.timeout_given_s or TIMEOUT_S
+        return self.timeout_option_s or TIMEOUT_S
 
     @property
     def endpoints(self) -> list[str]:
@@ -166,8 +166,8 @@ class Context:
         The sources are, in order: --endpoints, --dir, KVCTL_ENDPOINTS, the playground started last, and
         `DEFAULT_ENDPOINT`.
         """
-        if self.endpoints_given:
-            return parse_endpoints(self.endpoints_given, "--endpoints")
+        if self.endpoints_option:
+            return parse_endpoints(self.endpoints_option, "--endpoints")
         if self.playground is not None:
             return playground_endpoints(self.playground)
         if from_environment := os.environ.get("KVCTL_ENDPOINTS"):
@@ -177,7 +177,7 @@ class Context:
     @property
     def playground(self) -> Path | None:
         """The directory of the selected playground, or None if the command does not target one."""
-        if self.endpoints_given:
+        if self.endpoints_option:
             return None
         return self.directory or (None if os.environ.get("KVCTL_ENDPOINTS") else last_playground())
 
@@ -216,10 +216,10 @@ def merge(root: Context | None, options: dict[str, Any]) -> Context:
         else merged.encoding
     )
     return Context(
-        endpoints_given=options["endpoints"] or merged.endpoints_given,
+        endpoints_option=options["endpoints"] or merged.endpoints_option,
         directory=options["directory"] or merged.directory,
         output=options.get("output") or merged.output,
-        timeout_given_s=options["timeout"] or merged.timeout_given_s,
+        timeout_option_s=options["timeout"] or merged.timeout_option_s,
         encoding=encoding,
     )
 
@@ -257,7 +257,7 @@ def command(
         timeout: The annotation of --timeout, for commands in which it has a different scope.
     """
 
-    def register(function: Callable[..., Result | Answers]) -> Callable[..., Result | Answers]:
+    def register(function: Callable[..., Result | Results]) -> Callable[..., Result | Results]:
         hints = get_type_hints(function, include_extras=True)
         own = list(inspect.signature(function).parameters.values())[1:]
         possible = _COMMON | {"timeout": timeout} | (_BYTES if takes_bytes else {})
@@ -284,10 +284,10 @@ def command(
             merged = root or Context()
             try:
                 merged = merge(root, options)
-                everything.set(merged.output is Output.WIDE)
+                wide_output.set(merged.output is Output.WIDE)
                 code = _show_all(function(merged, **given), merged.output)
             except BaseException as error:
-                code = report(error, merged.as_json or options.get("output") is Output.JSON)
+                code = report_error(error, merged.as_json or options.get("output") is Output.JSON)
             if code:
                 raise SystemExit(int(code))
 
@@ -311,7 +311,7 @@ def command(
     return register
 
 
-def _show_all(results: Result | Answers, output: Output) -> ExitCode:
+def _show_all(results: Result | Results, output: Output) -> ExitCode:
     """Print a command's results as they arrive, and return the first non-zero exit code."""
     if isinstance(results, Result):
         show(results, output)
@@ -324,7 +324,7 @@ def _show_all(results: Result | Answers, output: Output) -> ExitCode:
     return code
 
 
-def report(error: BaseException, as_json: bool) -> ExitCode:
+def report_error(error: BaseException, as_json: bool) -> ExitCode:
     """Print an error and return its exit code. Exceptions that request an exit are re-raised."""
     from kvctl.playground.files import PlaygroundError
 

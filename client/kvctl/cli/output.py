@@ -22,13 +22,13 @@ from typing import Any
 
 from kvctl.cli.errors import ExitCode, printable, usage
 from kvctl.cli.format import size_text
-from kvctl.cli.stdio import as_shown, clear, has_colours, painted, wrapped
+from kvctl.cli.stdio import as_encoded, clear, has_colours, styled, wrapped
 from kvctl.cli.table import ELLIPSIS, HEADER, Table, layout
 
 LINE_PART_WIDTH_MAX = 60
 """The maximum width in characters of a key or value inside a line of terminal output."""
 
-everything: ContextVar[bool] = ContextVar("everything", default=False)
+wide_output: ContextVar[bool] = ContextVar("everything", default=False)
 """True with `-o wide`, which shows all columns and truncates nothing."""
 
 
@@ -73,24 +73,24 @@ class Encoding(Enum):
 
     def shorten(self, data: bytes) -> str:
         """Encode bytes for display. On a terminal, truncate long data and append its size."""
-        if everything.get() or not sys.stdout.isatty():
+        if wide_output.get() or not sys.stdout.isatty():
             return self.encode(data)
         text = self.encode(data[: 4 * (LINE_PART_WIDTH_MAX + 1)])  # A character has at most four bytes.
         if len(text) <= LINE_PART_WIDTH_MAX:
             return text
         return f"{text[: LINE_PART_WIDTH_MAX - 12]}{ELLIPSIS} {size_text(len(data))}"
 
-    def alone(self, data: bytes) -> bytes | Renderable:
+    def format_value(self, data: bytes) -> bytes | Renderable:
         """Format a value that is printed on its own.
 
         A pipe or file receives the exact bytes and a newline. On a terminal, control characters other than
         newline and tab are escaped.
         """
         if self is not Encoding.TEXT:
-            return as_it_is(self.encode(data))
+            return verbatim(self.encode(data))
         if not sys.stdout.isatty():
             return data + b"\n"
-        return as_it_is(printable(data.decode("utf-8", "backslashreplace"), keep="\n\t"))
+        return verbatim(printable(data.decode("utf-8", "backslashreplace"), keep="\n\t"))
 
     def json_field(self, name: str, data: bytes) -> dict[str, str]:
         """Return a JSON field whose name identifies the encoding: `name`, `name_hex` or `name_base64`.
@@ -110,7 +110,7 @@ class Notice:
     """A message that is printed to standard error, so that it does not mix with the command's output."""
 
     text: str
-    aside: bool = False
+    terminal_only: bool = False
     """If True, the message is dimmed, and is printed only on a terminal."""
 
 
@@ -123,7 +123,7 @@ class Renderable:
     """The width to use when there is no terminal."""
 
 
-def as_it_is(text: str) -> Renderable:
+def verbatim(text: str) -> Renderable:
     """Return a `Renderable` that prints `text` without wrapping it."""
     return Renderable(lambda width: text)
 
@@ -168,10 +168,10 @@ def _print(part: Part) -> None:
         sys.stdout.buffer.write(part)
     elif isinstance(part, str):
         print(wrapped(printable(part, keep="\n"), sys.stdout))
-    elif not part.aside:
+    elif not part.terminal_only:
         note(part.text)
     elif sys.stderr.isatty():
-        print(painted(printable(part.text), "dim", sys.stderr), file=sys.stderr)
+        print(styled(printable(part.text), "dim", sys.stderr), file=sys.stderr)
 
 
 def note(text: str) -> None:
@@ -196,21 +196,21 @@ def _print_table(table: Table) -> None:
     """Print a table. On a terminal, fit it to the width unless `-o wide` was given."""
     width = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
     paint = _paint if has_colours(sys.stdout) else lambda text, _: text
-    lines, was_truncated = layout(table, width, everything=everything.get(), paint=paint, clean=_sanitize)
+    lines, was_truncated = layout(table, width, everything=wide_output.get(), paint=paint, clean=_sanitize)
     print("\n".join(lines))
     if was_truncated:
         print(
-            painted(f"{ELLIPSIS} marks truncated text; use -o wide to see all of it", "dim", sys.stderr),
+            styled(f"{ELLIPSIS} marks truncated text; use -o wide to see all of it", "dim", sys.stderr),
             file=sys.stderr,
         )
 
 
 def _sanitize(text: str) -> str:
-    return as_shown(printable(text), sys.stdout)
+    return as_encoded(printable(text), sys.stdout)
 
 
 def _paint(text: str, word: str) -> str:
-    return painted(text, _STYLES.get(word, ""), sys.stdout)
+    return styled(text, _STYLES.get(word, ""), sys.stdout)
 
 
 _STYLES = {

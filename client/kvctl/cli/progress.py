@@ -26,7 +26,7 @@ class Progress:
         self._started_at = time.monotonic()
         self._shown_at = 0.0
 
-    def reach(self, number: int, total: int = 0) -> None:
+    def advance_to(self, number: int, total: int = 0) -> None:
         """Record that `number` items are complete. `total` is 0 if it is unknown."""
         self.number = number
         self.seconds = time.monotonic() - self._started_at
@@ -41,7 +41,7 @@ class Progress:
 
 
 @contextmanager
-def pace(action: str, noun: str, quiet: bool) -> Iterator[Progress]:
+def track_progress(action: str, noun: str, quiet: bool) -> Iterator[Progress]:
     """Show progress while the block runs, and report how much was completed if the block fails.
 
     `action` is a label such as "Deleting", and `noun` names one item, such as "key".

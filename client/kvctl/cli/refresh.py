@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from kvctl.cli.errors import CliError, ExitCode
-from kvctl.cli.options import Answers
+from kvctl.cli.options import Results
 from kvctl.cli.output import Result
 
 INTERVAL_S = 2.0
@@ -21,7 +21,7 @@ EveryOption = Annotated[
 ]
 
 
-def watched(fetch: Callable[[], Result], every_s: float | None) -> Answers:
+def refresh_periodically(fetch: Callable[[], Result], every_s: float | None) -> Results:
     """Yield the result of `fetch` periodically until interrupted.
 
     An unavailable cluster is shown as a result, and does not end the loop.

@@ -135,7 +135,7 @@ def discard_output() -> None:
     os.close(null)
 
 
-def as_shown(text: str, stream: TextIO) -> str:
+def as_encoded(text: str, stream: TextIO) -> str:
     """Return `text` as the stream will encode it, so that its width can be measured."""
     if text.isascii() or not stream.encoding or stream.errors != "kvctl":
         return text
@@ -162,7 +162,7 @@ def wrapped(text: str, stream: TextIO) -> str:
     )
 
 
-def painted(text: str, style: str, stream: TextIO) -> str:
+def styled(text: str, style: str, stream: TextIO) -> str:
     """Apply a style from `_STYLES` to `text` if the stream supports colours."""
     return f"\x1b[{_STYLES[style]}m{text}\x1b[0m" if style and text and has_colours(stream) else text
 

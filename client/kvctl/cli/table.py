@@ -70,7 +70,7 @@ class Column:
         self.is_right = is_right
         self.is_data = is_data
         self.width = max(map(cell_len, (head, *cells)))
-        self.was_cut = False
+        self.was_truncated = False
 
     def width_min(self, *, truncate: bool) -> int:
         """Return the minimum width. Text other than data is truncated only if `truncate` is set."""
@@ -94,7 +94,7 @@ class Column:
 
     def _truncate(self, line: str) -> str:
         """Truncate a line in the middle, because names often differ only at the end."""
-        self.was_cut = True
+        self.was_truncated = True
         end = (self.width - 1) // 2
         return set_cell_size(line, self.width - 1 - end) + ELLIPSIS + set_cell_size(line[::-1], end)[::-1]
 
@@ -137,7 +137,7 @@ class Layout(NamedTuple):
     """A rendered table."""
 
     lines: list[str]
-    was_cut: bool
+    was_truncated: bool
     """True if any cell was truncated."""
 
 
@@ -170,7 +170,7 @@ def layout(
         fit(columns, width)
         rendered_blocks = [_lines(block, paint, is_whole=False) for block in blocks(columns, width)]
         lines = [line for block in rendered_blocks for line in ("", *block)][1:]
-    return Layout([*title, *lines], any(column.was_cut for column in columns))
+    return Layout([*title, *lines], any(column.was_truncated for column in columns))
 
 
 def _lines(columns: Sequence[Column], paint: Paint, *, is_whole: bool) -> list[str]:

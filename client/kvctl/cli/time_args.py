@@ -11,7 +11,7 @@ _AGO = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|min|h|d)")
 _SECONDS = {"ms": 0.001, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
 
 
-def moment_ms(option: str, text: str, now_s: float) -> int:
+def parse_time_ms(option: str, text: str, now_s: float) -> int:
     """Return Unix milliseconds for a duration before `now_s`, such as "15m", or for an ISO 8601 time.
 
     A time without a zone is UTC, like all times that kvctl prints.

@@ -20,9 +20,9 @@ from kvctl.cli.errors import printable, usage
 from kvctl.cli.format import duration_text, time_text
 from kvctl.cli.options import CLUSTER, Context, app, command
 from kvctl.cli.output import Notice, Part, Renderable, Result, note
-from kvctl.cli.stdio import painted
+from kvctl.cli.stdio import styled
 from kvctl.cli.table import Table
-from kvctl.cli.time_args import moment_ms
+from kvctl.cli.time_args import parse_time_ms
 
 if TYPE_CHECKING:
     from kvctl.availability.model import Availability, Figures, Outage, ShardAvailability, SuccessRate
@@ -92,21 +92,21 @@ def show(
 
 def _window(from_: str, to: str) -> tuple[int | None, int | None]:
     now_s = time.time()
-    begin = moment_ms("--since", from_, now_s) if from_ else None
-    end = moment_ms("--to", to, now_s) if to else None
+    begin = parse_time_ms("--since", from_, now_s) if from_ else None
+    end = parse_time_ms("--to", to, now_s) if to else None
     if begin is not None and (end if end is not None else int(now_s * 1000)) <= begin:
         raise usage("the period ends before it starts", "for example, use --from 2h --to 1h")
     return begin, end
 
 
 def _clients(paths: Iterable[Path], window: tuple[int | None, int | None]) -> tuple[SuccessRate, ...]:
-    from kvctl.availability.clients import of_clients
-    from kvctl.traces.read import Reading, read_files
+    from kvctl.availability.clients import client_success_rates
+    from kvctl.traces.read import ReadStatus, read_files
 
-    reading = Reading()
-    found = of_clients(read_files(paths, reading), *window)
-    if reading.damaged_lines:
-        note(f"skipped {reading.damaged_lines:,} corrupt lines in the trace files")
+    reading = ReadStatus()
+    found = client_success_rates(read_files(paths, reading), *window)
+    if reading.corrupt_lines:
+        note(f"skipped {reading.corrupt_lines:,} corrupt lines in the trace files")
     if not found:
         note("the traces contain no client operations in this period")
     return found
@@ -126,7 +126,7 @@ def _warnings(found: Availability) -> Iterable[str]:
 
 def _text_parts(found: Availability, outages: bool) -> list[Part]:
     """Return the text output: the timeline and the tables."""
-    from kvctl.availability.outcomes import lost_text
+    from kvctl.availability.outcomes import lost_counts_text
 
     window = found.window
     observers = ", ".join(found.observers)
@@ -152,7 +152,7 @@ def _text_parts(found: Availability, outages: bool) -> list[Part]:
         (
             f"Requests counted by the nodes since each started: {counted}",
             found.outcomes,
-            lost_text(found),
+            lost_counts_text(found),
         ),
         ("Operations seen by clients, including retries", found.clients, ""),
     ):
@@ -289,4 +289,4 @@ def _render_timeline(found: Availability, width: int) -> str:
 
 
 def _painted(cell: Cell, count: int) -> str:
-    return painted(SYMBOLS[cell] * count, _COLOURS[cell], sys.stdout)
+    return styled(SYMBOLS[cell] * count, _COLOURS[cell], sys.stdout)

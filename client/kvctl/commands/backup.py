@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from kvctl.cli.errors import CliError, ExitCode, usage
-from kvctl.cli.files import output_name, reading, sync, writing
+from kvctl.cli.files import open_input, open_output, output_name, sync
 from kvctl.cli.format import count_text, duration_text, size_text, time_text
 from kvctl.cli.options import CLUSTER, OPTIONS, Context, app, command
 from kvctl.cli.output import Notice, Result
-from kvctl.cli.progress import Progress, pace
+from kvctl.cli.progress import Progress, track_progress
 
 if TYPE_CHECKING:
     from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
@@ -83,19 +83,19 @@ def backup(
 
 
 def _save(context: Context, file: str, rate: float, pause_ms: int) -> Result:
-    from kvcommon.backup_format import encoded
+    from kvcommon.backup_format import encode_backup
     from kvctl.remote.backup_stream import BackupStream
 
     if file == "-" and sys.stdout.isatty():
         raise usage("cannot write a backup to a terminal", "pass a FILE, or redirect the output")
     size = 0
     with (
-        writing(file, 0o600) as target,
+        open_output(file, 0o600) as target,
         BackupStream(context, b"", rate * 1024 * 1024, pause_ms) as stream,
-        pace("Saving", "key", context.as_json) as progress,
+        track_progress("Saving", "key", context.as_json) as progress,
     ):
         stream.begun.header.taken_ms = int(time.time() * 1000)  # This host usually verifies the age, too.
-        for part in encoded(stream.begun.header, _counted(stream, progress)):
+        for part in encode_backup(stream.begun.header, _counted(stream, progress)):
             target.write(part)
             size += len(part)
             if size % SYNC_INTERVAL_BYTES < len(part):
@@ -115,7 +115,7 @@ def _verify(context: Context, file: str, max_age: float | None) -> Result:
     from kvcommon.backup_format import BackupFile, InvalidBackup
 
     try:
-        with reading(file) as source, pace("Reading", "key", context.as_json) as progress:
+        with open_input(file) as source, track_progress("Reading", "key", context.as_json) as progress:
             found = BackupFile(source)
             expiring = sum(sum(map(bool, chunk.ttls_ms)) for chunk in _counted(found, progress))
     except InvalidBackup as error:
@@ -154,7 +154,7 @@ def _verify(context: Context, file: str, max_age: float | None) -> Result:
 
 def _counted(chunks: Iterable[BackupChunk], progress: Progress) -> Iterator[BackupChunk]:
     for chunk in chunks:
-        progress.reach(progress.number + len(chunk.keys))
+        progress.advance_to(progress.number + len(chunk.keys))
         yield chunk
 
 

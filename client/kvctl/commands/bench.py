@@ -14,10 +14,10 @@ from kvctl.cli.errors import usage
 from kvctl.cli.options import (
     CLUSTER,
     TIMEOUT_S,
-    Answers,
     Context,
     OperationTimeout,
     ReadConsistency,
+    Results,
     Transport,
     WriteConsistency,
     app,
@@ -269,7 +269,7 @@ def bench(
             "--timeline", help="Include the results of each interval. Needs -o json.", rich_help_panel=RESULTS
         ),
     ] = False,
-) -> Answers:
+) -> Results:
     """Measure the throughput and latency of a cluster.
 
     By default, a fixed number of callers send requests as fast as the cluster responds, which measures
@@ -288,7 +288,7 @@ def bench(
     plan = Plan(
         endpoints=tuple(call.endpoints),
         transport=transport.value,
-        timeout_s=call.timeout_given_s or TIMEOUT_S,
+        timeout_s=call.timeout_option_s or TIMEOUT_S,
         rate=rate,
         arrivals=arrivals.value,
         concurrency=concurrency or (CLOSED_LOOP_CONCURRENCY if rate is None else OPEN_LOOP_CONCURRENCY),
@@ -322,7 +322,7 @@ def bench(
     was_measured = False
     for report in run(plan, hdr):
         was_measured = True
-        yield report.answer(timeline=timeline)
+        yield report.to_result(timeline=timeline)
     if not clean and (load or was_measured):
         key_options = f" --keys {keys}" * (keys != KEYS) + f" --prefix {shlex.quote(prefix)}" * (
             prefix != PREFIX
@@ -331,4 +331,4 @@ def bench(
             f"the keys {prefix}… were kept; to delete them: "
             f"kvctl bench --clean --no-load --operations 0{key_options}"
         )
-        yield Result(parts=[Notice(notice, aside=True)])
+        yield Result(parts=[Notice(notice, terminal_only=True)])

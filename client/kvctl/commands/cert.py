@@ -18,7 +18,7 @@ from kvctl.cli.interrupts import uninterrupted
 from kvctl.cli.options import SECURITY, Context, app, command, parse_endpoints
 from kvctl.cli.output import Notice, Result
 from kvctl.cli.table import Table
-from kvctl.node_config import config_of
+from kvctl.node_config import render_config
 
 if TYPE_CHECKING:
     from kvctl.ca import CertificateAuthority
@@ -147,7 +147,7 @@ def new(
         authority = CertificateAuthority.create(cluster_dir, issuer, trust_domain)
         for name, address in members.items():
             authority.issue("node", name, [address.rpartition(":")[0], *(hosts or ())])
-            config = config_of(
+            config = render_config(
                 name, cluster_id, shards, members, has_tls=True, home=home, trust_domain=trust_domain
             )
             (cluster_dir / f"{name}.toml").write_text(config, "utf-8")

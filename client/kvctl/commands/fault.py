@@ -16,7 +16,7 @@ import typer
 
 from kvctl.cli.completion import complete_node
 from kvctl.cli.errors import NO_ANSWER, CliError, usage
-from kvctl.cli.format import as_plain
+from kvctl.cli.format import message_json
 from kvctl.cli.format_faults import ends_in, fault_text
 from kvctl.cli.options import CLUSTER, Context, app, command
 from kvctl.cli.output import Notice, Result
@@ -74,12 +74,12 @@ class Nodes:
 
     def try_call(self, name: str, rpc: Callable[[str], Any]) -> Any:
         """Return a node's response, or record the node as unreachable and return None."""
-        from kvctl.remote.admin import MOVES_ON
+        from kvctl.remote.admin import NODE_UNREACHABLE_REASONS
 
         try:
             return rpc(self.address(name))
         except CliError as failure:
-            if failure.reason not in MOVES_ON:
+            if failure.reason not in NODE_UNREACHABLE_REASONS:
                 raise
             self.unreachable[name] = failure
             return None
@@ -215,7 +215,7 @@ def partition(
 
     kvctl fault partition n1
     """
-    from kvctl.remote.faults import cut
+    from kvctl.remote.faults import drop_all
 
     with open_nodes(context) as nodes:
         left = _group(first, nodes)
@@ -226,7 +226,9 @@ def partition(
             raise usage(
                 "the other side of the partition is empty", f"the nodes are {', '.join(nodes.addresses)}"
             )
-        return injected_result(nodes, nodes.inject_between([(a, b) for a in left for b in right], cut, for_))
+        return injected_result(
+            nodes, nodes.inject_between([(a, b) for a in left for b in right], drop_all, for_)
+        )
 
 
 def _group(text: str, nodes: Nodes) -> list[str]:
@@ -336,7 +338,7 @@ def heal(
     skipped = skipped_nodes(nodes, disabled)
     healed = [f"healed  {name}  {fault.id}  {fault_text(fault)}" for name, fault in rows]
     nothing = "there was nothing to heal" + (" on the reachable nodes" if nodes.unreachable else "")
-    notes = [Notice(f"{name}: {reason}", aside=True) for name, reason in skipped.items()]
+    notes = [Notice(f"{name}: {reason}", terminal_only=True) for name, reason in skipped.items()]
     data = {"healed": [fault_json(name, fault) for name, fault in rows], "skipped": skipped}
     return Result(data, [*(healed or [nothing]), *notes])
 
@@ -381,7 +383,7 @@ def skipped_nodes(nodes: Nodes, disabled: Iterable[str] = ()) -> dict[str, str]:
 def fault_json(node: str, fault: fault_pb2.InjectedFault) -> dict[str, Any]:
     """Return a fault as JSON values."""
     kind = fault.WhichOneof("fault") or "unknown"
-    what = {kind: as_plain(getattr(fault, kind))} if kind != "unknown" else {}
+    what = {kind: message_json(getattr(fault, kind))} if kind != "unknown" else {}
     times = {"duration_ms": fault.duration_ms, "remaining_ms": fault.remaining_ms}
     return {"node": node, "id": fault.id, "kind": kind, **what, **times}
 

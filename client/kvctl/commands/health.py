@@ -73,7 +73,7 @@ def health(
         "warnings": list(report.warnings),
         "nodes": report.nodes,
     }
-    return Result(data, parts_of(report), ExitCode.UNAVAILABLE if report.problems else ExitCode.OK)
+    return Result(data, format_health(report), ExitCode.UNAVAILABLE if report.problems else ExitCode.OK)
 
 
 def check_health(context: Context) -> Health:
@@ -91,7 +91,7 @@ def check_health(context: Context) -> Health:
         responses = admin.every(
             lambda stub, timeout_s: stub.Status.future(request, timeout=timeout_s), topology.members
         )
-    return judge(topology, {member.name: response for member, response in responses.items()})
+    return evaluate_health(topology, {member.name: response for member, response in responses.items()})
 
 
 def _check_identity(
@@ -129,7 +129,7 @@ def _address_problems(
     return problems
 
 
-def judge(
+def evaluate_health(
     topology: cluster_pb2.TopologyResponse, responses: Mapping[str, cluster_pb2.StatusResponse | CliError]
 ) -> Health:
     """Evaluate the cluster's health from each node's status and each leader's report of follower lag."""
@@ -214,7 +214,7 @@ def judge(
     )
 
 
-def parts_of(report: Health) -> list[Part]:
+def format_health(report: Health) -> list[Part]:
     """Format the result as a table of nodes, followed by the warnings and the verdict."""
     parts: list[Part] = []
     if report.nodes:

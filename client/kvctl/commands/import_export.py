@@ -14,13 +14,13 @@ from typing import Annotated
 import typer
 
 from kvctl.cli.errors import CliError, ExitCode, usage
-from kvctl.cli.files import output_name, reading, writing
+from kvctl.cli.files import open_input, open_output, output_name
 from kvctl.cli.format import count_text
 from kvctl.cli.options import KEYS, Context, OperationTimeout, app, command
 from kvctl.cli.output import Notice, Result, note
-from kvctl.cli.progress import pace
-from kvctl.formats.etcd_import import lines_of_etcd
-from kvctl.formats.jsonl import InvalidLine, Item, Lines, encoded, is_coordination_key
+from kvctl.cli.progress import track_progress
+from kvctl.formats.etcd_import import etcd_to_jsonl
+from kvctl.formats.jsonl import InvalidLine, Item, Lines, encode_line, is_coordination_key
 from kvctl.remote.store import failure_of, open_client
 
 SNAPSHOT_REQUIREMENTS = {"PERMISSION_DENIED": "a role that can read all keys"} | dict.fromkeys(
@@ -57,13 +57,17 @@ def export(
     file = output_name(file)
     items = _items(context, context.encoding.decode(prefix, "PREFIX"), pause_ms)
     skipped = 0
-    with writing(file) as target, closing(items), pace("Exporting", "key", context.as_json) as progress:
+    with (
+        open_output(file) as target,
+        closing(items),
+        track_progress("Exporting", "key", context.as_json) as progress,
+    ):
         for item, lease in items:
             if lease or is_coordination_key(item.key):
                 skipped += 1
             else:
-                target.write(encoded(*item))
-                progress.reach(progress.number + 1)
+                target.write(encode_line(*item))
+                progress.advance_to(progress.number + 1)
     messages = [f"skipped {count_text(skipped, 'key')} of leases, locks or barriers"] if skipped else []
     if file != "-":
         return Result(
@@ -78,7 +82,7 @@ def export(
                 )
             ]
         )
-    return Result(parts=[*map(Notice, messages), Notice(f"exported  {progress}", aside=True)])
+    return Result(parts=[*map(Notice, messages), Notice(f"exported  {progress}", terminal_only=True)])
 
 
 def _items(context: Context, prefix: bytes, pause_ms: int) -> Generator[tuple[Item, int], None, None]:
@@ -102,7 +106,7 @@ def _items(context: Context, prefix: bytes, pause_ms: int) -> Generator[tuple[It
         return
 
     def of_shard(shard: int) -> Iterator[tuple[Item, int]]:
-        for chunk in stream.of_shard(shard):
+        for chunk in stream.read_shard(shard):
             items = map(Item, chunk.keys, chunk.values, (ttl_ms / 1000 or None for ttl_ms in chunk.ttls_ms))
             yield from zip(items, chunk.leases or [0] * len(chunk.keys), strict=True)
 
@@ -137,11 +141,11 @@ def import_(
     from kvclient import KvError
 
     with (
-        reading(file) as source,
+        open_input(file) as source,
         open_client(context) as client,
-        pace("Importing", "key", context.as_json) as progress,
+        track_progress("Importing", "key", context.as_json) as progress,
     ):
-        lines = Lines(lines_of_etcd(source) if etcd else source)
+        lines = Lines(etcd_to_jsonl(source) if etcd else source)
         lines.skip(from_line - 1)
         if lines.number < from_line - 1:
             raise usage(f"cannot start at line {from_line}: the input ends at line {lines.number}")
@@ -149,7 +153,7 @@ def import_(
         try:
             while written := client.put_many(_next_batch(items), keep_ttl=keep_ttl):
                 lines.settle()
-                progress.reach(progress.number + written)
+                progress.advance_to(progress.number + written)
         except InvalidLine as error:
             raise _with_resume_hint(usage(f"line {lines.number} {error}"), lines.number) from None
         except KvError as error:
@@ -160,8 +164,8 @@ def import_(
         except BaseException:  # Ctrl-C, or an error while reading the file.
             note(_resume_hint(lines.settled + 1))
             raise
-    messages = [f"skipped {count_text(lines.left_out, 'key')} of locks or barriers"] if lines.left_out else []
-    return Result({"keys": progress.number, "skipped": lines.left_out}, [*messages, f"imported  {progress}"])
+    messages = [f"skipped {count_text(lines.skipped, 'key')} of locks or barriers"] if lines.skipped else []
+    return Result({"keys": progress.number, "skipped": lines.skipped}, [*messages, f"imported  {progress}"])
 
 
 def _next_batch(items: Iterator[Item]) -> Iterator[Item]:

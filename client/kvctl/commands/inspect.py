@@ -11,7 +11,7 @@ import typer
 
 from kvctl.cli.completion import complete_node, complete_shard
 from kvctl.cli.errors import CliError, check_name, usage
-from kvctl.cli.format import as_plain, duration_text, enum_name, hlc_time, time_text
+from kvctl.cli.format import duration_text, enum_name, hlc_time, message_json, time_text
 from kvctl.cli.options import CLUSTER, Context, LimitOption, app, command
 from kvctl.cli.output import Result, note
 from kvctl.cli.table import Table
@@ -44,7 +44,7 @@ def locate(context: Context, key: KeyArgument) -> Result:
     rows = [[shown, response.shard, response.leader or "none", ", ".join(response.replicas), response.epoch]]
     headers = ["key", "shard", "leader", "replicas", "epoch"]
     table = Table(headers, rows, right="shard epoch", wide="epoch", data="key")
-    return Result(context.encoding.json_field("key", request.key) | as_plain(response), [table])
+    return Result(context.encoding.json_field("key", request.key) | message_json(response), [table])
 
 
 @command(app, "liveness", panel=CLUSTER)
@@ -69,7 +69,7 @@ def liveness(context: Context) -> Result:
     headers = ["node", "address", "state", "incarnation", "phi", "last heard", "uid"]
     title = f"As seen by {address}, epoch {response.epoch}"
     table = Table(headers, rows, title, right="incarnation phi last heard", wide="uid")
-    return Result({"as_seen_by": address, **as_plain(response)}, [table])
+    return Result({"as_seen_by": address, **message_json(response)}, [table])
 
 
 @command(app, "topology", panel=CLUSTER)
@@ -83,7 +83,8 @@ def topology(context: Context) -> Result:
     ]
     title = f"Cluster {response.cluster_id}, epoch {response.epoch}, hash {response.key_hash}"
     return Result(
-        as_plain(response), [Table(["shard", "leader", "term", "replicas"], rows, title, right="shard term")]
+        message_json(response),
+        [Table(["shard", "leader", "term", "replicas"], rows, title, right="shard term")],
     )
 
 
@@ -116,7 +117,7 @@ def transfer_leader(
     text = f"{response.leader} leads shard {shard} in term {response.term}"
     if already_leader:
         text = f"{response.leader} already leads shard {shard} in term {response.term}"
-    return Result({"shard": shard, **as_plain(response), "already_leader": already_leader}, [text])
+    return Result({"shard": shard, **message_json(response), "already_leader": already_leader}, [text])
 
 
 @command(app, "superseded", takes_bytes=True, panel=CLUSTER)
@@ -150,7 +151,7 @@ def superseded(
             writes += response.writes
     writes = sorted(writes, key=lambda write: -write.hlc)[:limit]
     data = [
-        context.encoding.json_field("key", write.key) | as_plain(write) | {"time": hlc_time(write.hlc)}
+        context.encoding.json_field("key", write.key) | message_json(write) | {"time": hlc_time(write.hlc)}
         for write in writes
     ]
     rows = [
@@ -203,7 +204,8 @@ def events(
     ]
     seen = sorted(seen, key=lambda row: -row[0].at_ms)[:limit]
     data = [
-        {"observer": observer, "time": time_text(event.at_ms), **as_plain(event)} for event, observer in seen
+        {"observer": observer, "time": time_text(event.at_ms), **message_json(event)}
+        for event, observer in seen
     ]
     state = message_pb2.NodeState
     rows = [

@@ -18,9 +18,9 @@ from kvctl.atomic_write import atomic_write
 from kvctl.cli.errors import CliError, ExitCode, usage
 from kvctl.cli.format import count_text, duration_text, hlc_time, size_text
 from kvctl.cli.format_kv import item_json, items_json, served_json, served_text
-from kvctl.cli.options import KEYS, Answers, Context, ReadConsistency, WriteConsistency, app, command
-from kvctl.cli.output import Notice, Part, Result, as_it_is, note
-from kvctl.cli.progress import pace
+from kvctl.cli.options import KEYS, Context, ReadConsistency, Results, WriteConsistency, app, command
+from kvctl.cli.output import Notice, Part, Result, note, verbatim
+from kvctl.cli.progress import track_progress
 from kvctl.cli.stdio import read_input
 from kvctl.cli.table import Table
 from kvctl.remote.delete_prefix import delete_all, keys_text
@@ -124,7 +124,7 @@ def _write_result(context: Context, key: bytes, result: Any, **more: Any) -> Res
         "acks": result.acks,
         "served": served_json(result.served),
     }
-    return Result(data, [text, Notice(served_text(result.served), aside=True)])
+    return Result(data, [text, Notice(served_text(result.served), terminal_only=True)])
 
 
 @command(app, "put", "set", takes_bytes=True, panel=KEYS)
@@ -194,7 +194,10 @@ def get(
     remark = f"{tentative}revision {found.revision}, version {found.version}{left}; {served}"
     return Result(
         {**key_json, "found": True, **item_json(context, name, found), "served": served_data},
-        [found.value if raw else context.encoding.alone(found.value), Notice(remark, aside=True)],
+        [
+            found.value if raw else context.encoding.format_value(found.value),
+            Notice(remark, terminal_only=True),
+        ],
     )
 
 
@@ -253,9 +256,9 @@ def _delete_all(context: Context, prefix: bytes, yes: bool) -> Result:
             note(summary)
             if not typer.confirm("Delete them?", err=True):
                 return Result({**prefix_json, "deleted": 0}, ["nothing was deleted"])
-        with pace("Deleting", "key", context.as_json) as progress:
+        with track_progress("Deleting", "key", context.as_json) as progress:
             for deleted in delete_all(client, prefix):
-                progress.reach(deleted, count)
+                progress.advance_to(deleted, count)
     return Result(
         {**prefix_json, "deleted": progress.number},
         [f"deleted  {progress}" if progress.number else "no key has this prefix"],
@@ -407,7 +410,7 @@ def _range_result(context: Context, items: list[KeyValue], token: bytes, keys_on
     encode = context.encoding.encode
     parts: list[Part]
     if keys_only:
-        parts = [as_it_is("\n".join(encode(item.key) for item in items))] if items else []
+        parts = [verbatim("\n".join(encode(item.key) for item in items))] if items else []
     else:
         rows = [
             [
@@ -437,7 +440,7 @@ def write_status(
     wait: Annotated[
         bool, typer.Option("--wait", "-w", help="Wait until the write is committed or the timeout expires.")
     ] = False,
-) -> Answers:
+) -> Results:
     """Show the status of an eventual write: pending, applied, superseded or settled.
 
     Exits with code 1 if the write is unknown, and with code 4 if --wait times out.
@@ -471,7 +474,7 @@ def write_status(
     }
     parts: list[Part] = [
         f"{result.state.name.lower()}{revision_text}{cause_text}",
-        Notice(served_text(result.served), aside=True),
+        Notice(served_text(result.served), terminal_only=True),
     ]
     yield Result(data, parts, ExitCode.OK if is_known else ExitCode.NOT_FOUND)
     if wait and result.state is WriteState.PENDING:

@@ -14,11 +14,11 @@ import typer
 
 from kvctl.cli.errors import CliError, ExitCode, check_name, usage
 from kvctl.cli.format import duration_text, time_text
-from kvctl.cli.options import CLUSTER, Answers, Context, app, command
+from kvctl.cli.options import CLUSTER, Context, Results, app, command
 from kvctl.cli.output import Notice, Part, Result
 from kvctl.cli.refresh import INTERVAL_S, EveryOption
 from kvctl.cli.table import Table
-from kvctl.trace_sources import FilesArgument, SampledBy, opened
+from kvctl.trace_sources import FilesArgument, SampledBy, open_store
 
 if TYPE_CHECKING:
     from kvctl.traces.latency import Row, Snapshot
@@ -47,7 +47,7 @@ def latency(
         bool, typer.Option("--watch", "-w", help="Refresh continuously, showing the latest interval.")
     ] = False,
     every: EveryOption = None,
-) -> Result | Answers:
+) -> Result | Results:
     """Show request latency by operation, consistency and stage.
 
     The count, average, minimum, maximum and percentiles cover all requests since each node started, or the
@@ -93,7 +93,7 @@ def _matches(name: str, operation: str) -> bool:
 def _from_files(call: Context, paths: list[Path], sampled_by: str, select_rows: Any) -> Result:
     from kvctl.traces.latency import latency_of_traces
 
-    with opened(call, paths) as store:
+    with open_store(call, paths) as store:
         rows = select_rows(latency_of_traces(store, sampled_by))
         unsampled = store.count("sampled_by in ('slow', 'failed', 'superseded')")
         total = store.count("not background")
@@ -115,7 +115,7 @@ def _fetch(call: Context) -> Snapshot:
     with call.admin() as admin:
         snapshot = read_latency(admin)
     if not snapshot.nodes:
-        reason = "; ".join(snapshot.silent.values())
+        reason = "; ".join(snapshot.unreachable.values())
         raise CliError(ExitCode.UNAVAILABLE, "UNAVAILABLE", "no node returned latency statistics", reason)
     return snapshot
 
@@ -132,7 +132,7 @@ def _intervals(call: Context, every_s: float) -> Iterator[Snapshot]:
         except CliError as failure:
             if failure.is_denial:
                 raise
-            yield Snapshot(silent=dict.fromkeys(earlier.nodes, failure.message))
+            yield Snapshot(unreachable=dict.fromkeys(earlier.nodes, failure.message))
             continue
         yield now.since(earlier)
         earlier = now
@@ -148,11 +148,13 @@ def _title(snapshot: Snapshot) -> str:
         title = "since each node's start: " + ", ".join(
             f"{name} {duration_text(period_s)}" for name, period_s in seconds.items()
         )
-    return title + (f"; no response from {', '.join(sorted(snapshot.silent))}" if snapshot.silent else "")
+    return title + (
+        f"; no response from {', '.join(sorted(snapshot.unreachable))}" if snapshot.unreachable else ""
+    )
 
 
 def _parts(title: str, rows: Sequence[Row]) -> list[Part]:
-    from kvctl.traces.format import duration_words
+    from kvctl.traces.format import format_duration
 
     if not rows:
         return [title, "no requests"]
@@ -162,7 +164,7 @@ def _parts(title: str, rows: Sequence[Row]) -> list[Part]:
             row.consistency,
             {"": "total", "client": "total, client"}.get(row.stage, f"  {row.stage}"),
             f"{row.summary.count:,}",
-            *(duration_words(getattr(row.summary, figure) * 1000) for figure in FIGURES),
+            *(format_duration(getattr(row.summary, figure) * 1000) for figure in FIGURES),
         ]
         for row in rows
     ]
@@ -207,6 +209,8 @@ def _json(snapshot: Snapshot, rows: Sequence[Row]) -> dict[str, Any]:
             }
             for name, node in sorted(snapshot.nodes.items())
         ],
-        "unreachable": [{"node": name, "error": reason} for name, reason in sorted(snapshot.silent.items())],
+        "unreachable": [
+            {"node": name, "error": reason} for name, reason in sorted(snapshot.unreachable.items())
+        ],
         "series": [_row_json(row) for row in rows],
     }

@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from kvctl.cli.errors import CliError, ExitCode, by_reason
+from kvctl.cli.errors import CliError, ExitCode, error_for_reason
 from kvctl.cli.options import KEYS, Context, OperationTimeout, app, command
 from kvctl.cli.output import Result, note
 from kvctl.remote.store import open_client
@@ -56,7 +56,7 @@ def lock(
     76.
     """
     from kvclient import KvError
-    from kvctl.locking.supervised_process import exit_like, guarded, inherited
+    from kvctl.locking.supervised_process import exit_like, inherit_process_state, run_supervised
 
     path = shutil.which(argv[0])
     if path is None and os.sep in argv[0] and os.path.exists(argv[0]):
@@ -71,7 +71,7 @@ def lock(
         raise CliError(
             ExitCode.COMMAND_NOT_FOUND, "COMMAND_NOT_FOUND", f"the program {argv[0]!r} was not found", hint
         )
-    program = inherited(path, argv)
+    program = inherit_process_state(path, argv)
     if credentials := os.environb.get(b"KVCLIENT_CREDENTIALS"):  # --credentials also applies to the command.
         program.environment[b"KVCLIENT_CREDENTIALS"] = credentials
     with open_client(context, waits_for_cluster=wait != 0) as client:
@@ -87,10 +87,10 @@ def lock(
                 )
         with client.semaphore(name, limit, ttl=ttl, wait_timeout=wait, lock_delay=GRACE_S + 1) as held:
             program.environment[b"KVCTL_LOCK_TOKEN"] = b"%d" % held.fencing_token
-            outcome = guarded(program, lambda: held.ttl_remaining, GRACE_S)
+            outcome = run_supervised(program, lambda: held.ttl_remaining, GRACE_S)
             if outcome.expired:
                 held.check()
-                raise by_reason(
+                raise error_for_reason(
                     "LOCK_LOST",
                     f"lock {name} was not renewed within {ttl:g} s, so the command was terminated",
                 )

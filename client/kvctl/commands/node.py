@@ -15,11 +15,11 @@ import typer
 
 from kvctl.cli.completion import complete_node
 from kvctl.cli.errors import CliError, ExitCode, usage
-from kvctl.cli.format import as_plain, count_text, enum_name, size_text
-from kvctl.cli.options import CLUSTER, Answers, Context, app, command, parse_endpoints
+from kvctl.cli.format import count_text, enum_name, message_json, size_text
+from kvctl.cli.options import CLUSTER, Context, Results, app, command, parse_endpoints
 from kvctl.cli.output import Notice, Result, spinner
 from kvctl.cli.table import Table
-from kvctl.node_config import config_of
+from kvctl.node_config import render_config
 
 if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2
@@ -92,7 +92,7 @@ def _table(response: cluster_pb2.NodesResponse) -> Result:
             )
         )
     wide = "" if any(node.zone for node in response.nodes) else "zone"
-    return Result(as_plain(response), [Table(headers, rows, title, wide=wide), *notes])
+    return Result(message_json(response), [Table(headers, rows, title, wide=wide), *notes])
 
 
 @command(group, "list")
@@ -124,11 +124,11 @@ def _fill_leads(context: Context, response: cluster_pb2.NodesResponse) -> None:
 
 def _change(
     context: Context, request: cluster_pb2.ChangeMembersRequest, wait: bool, is_done: Callable[..., bool]
-) -> Answers:
+) -> Results:
     """Submit a membership change. With `wait`, yield progress until `is_done` holds and no replica moves."""
     with context.admin() as admin:
         _, response = admin.any(lambda stub, timeout_s: stub.ChangeMembers(request, timeout=timeout_s))
-    yield Result(as_plain(response), [response.decided, *map(Notice, response.warnings)])
+    yield Result(message_json(response), [response.decided, *map(Notice, response.warnings)])
     if not wait:
         return
     began = time.monotonic()
@@ -153,11 +153,11 @@ def _change(
                     if progress
                     else Result(parts=[])
                 )
-            if context.timeout_given_s and time.monotonic() - began > context.timeout_given_s:
+            if context.timeout_option_s and time.monotonic() - began > context.timeout_option_s:
                 raise CliError(
                     ExitCode.UNAVAILABLE,
                     "DEADLINE_EXCEEDED",
-                    f"not done after {context.timeout_given_s:g} s: {progress}",
+                    f"not done after {context.timeout_option_s:g} s: {progress}",
                     "the change continues in the background; see kvctl node list",
                 )
             time.sleep(POLL_INTERVAL_S)
@@ -200,7 +200,7 @@ def add(
         Path | None, typer.Option("--config", help="Write the new node's configuration to this file.")
     ] = None,
     wait: WaitOption = False,
-) -> Answers:
+) -> Results:
     """Add a node to the cluster.
 
     The node joins when it starts, receives its share of the shards, and then begins to serve. Adding a
@@ -229,7 +229,7 @@ def add(
         }
         credentials = Credentials.of_environment()
         has_tls = bool(credentials.ca_certs)
-        text = config_of(
+        text = render_config(
             name,
             topology.cluster_id,
             len(topology.shards),
@@ -255,7 +255,7 @@ def replace(
         ),
     ] = "",
     wait: WaitOption = False,
-) -> Answers:
+) -> Results:
     """Replace a node that has lost its data.
 
     After a disk failure, start the node with an empty data directory, then run this command. The empty node
@@ -273,7 +273,7 @@ def drain(
     node: NodeArgument,
     replication_factor: ReplicationFactorOption = 0,
     wait: WaitOption = False,
-) -> Answers:
+) -> Results:
     """Move all replicas off a running node.
 
     The node stays a member. Use kvctl node add to make it host shards again.
@@ -296,7 +296,7 @@ def remove(
     node: NodeArgument,
     replication_factor: ReplicationFactorOption = 0,
     wait: WaitOption = False,
-) -> Answers:
+) -> Results:
     """Move all replicas off a node and remove it from the cluster.
 
     The node may be up or down. A running node shuts down when it has been removed.
@@ -317,7 +317,7 @@ def compact(
             metavar="[NODE]", help="Node to compact (default: all nodes).", autocompletion=complete_node
         ),
     ] = "",
-) -> Answers:
+) -> Results:
     """Return the store's free pages to the file system, one node at a time.
 
     The nodes keep serving. Each needs enough free disk space for a copy of its live data. Writes reuse free
@@ -348,7 +348,7 @@ def compact(
 
 
 @command(group, "finish-upgrade")
-def finish_upgrade(context: Context) -> Answers:
+def finish_upgrade(context: Context) -> Results:
     """Finalize a rolling upgrade, which enables the features of the new release.
 
     Until then, every node can be rolled back to the previous release. Afterwards, no node can.
@@ -364,7 +364,7 @@ def set_replication_factor(
     context: Context,
     count: Annotated[int, typer.Argument(min=1, max=7, metavar="COUNT", help="Replicas per shard.")],
     wait: WaitOption = False,
-) -> Answers:
+) -> Results:
     """Set the number of replicas per shard.
 
     If there are too few nodes, the remaining replicas are created when more nodes are added.

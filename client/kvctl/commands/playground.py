@@ -17,11 +17,11 @@ from kvctl.cli.completion import complete_daemon
 from kvctl.cli.errors import ExitCode
 from kvctl.cli.format import duration_text
 from kvctl.cli.format_status import failure_notes
-from kvctl.cli.options import PLAYGROUND, Answers, Context, Transport, app, command
+from kvctl.cli.options import PLAYGROUND, Context, Results, Transport, app, command
 from kvctl.cli.output import Notice, Result, note, spinner
 from kvctl.cli.table import Table
 from kvctl.playground.current import directory_of, forget_playground, remember_playground
-from kvctl.playground.logs import LogFile, in_order
+from kvctl.playground.logs import LogFile, merge_by_time
 
 if TYPE_CHECKING:
     from kvctl.playground.cluster import Node, NodeStatus, Playground
@@ -128,7 +128,7 @@ def up(
     )
     try:
         with spinner(f"Starting {len(playground.names)} nodes …", call.as_json):
-            started = playground.up(call.timeout_given_s or SERVE_TIMEOUT_S)
+            started = playground.up(call.timeout_option_s or SERVE_TIMEOUT_S)
     except PlaygroundError as error:
         if is_new and not error.in_progress:
             # Delete a cluster that never started, so that the next attempt can use different options.
@@ -175,7 +175,7 @@ def _short_path(directory: Path) -> str:
 
 def _for_each_node(
     call: Context, playground: Playground, names: Iterable[str], act: Callable[[str], tuple[str, float]]
-) -> Answers:
+) -> Results:
     """Call `act` for each node in turn, and yield the results.
 
     `act` returns a message and the seconds that it took. Messages are printed as they arrive, and JSON is
@@ -223,7 +223,7 @@ def add(
                     cluster_pb2.ChangeMembersRequest(add=added), timeout=wait_s
                 )
             )
-        playground.start(name, call.timeout_given_s or SERVE_TIMEOUT_S, expect_join=True)
+        playground.start(name, call.timeout_option_s or SERVE_TIMEOUT_S, expect_join=True)
     seconds = time.monotonic() - began
     notice = f"{name} joined after {duration_text(seconds)}; follow the rebalancing with: kvctl node list"
     return Result({**node_json(playground.node(name)), "seconds": round(seconds, 3)}, [name, Notice(notice)])
@@ -245,7 +245,7 @@ def remove(
     request = cluster_pb2.ChangeMembersRequest(remove=cluster_pb2.RemoveNode(name=name))
     with spinner(f"Removing {name} …", call.as_json), call.admin() as admin:
         admin.any(lambda stub, wait_s: stub.ChangeMembers(request, timeout=wait_s))
-        playground.wait_removed(name, call.timeout_given_s or REMOVE_TIMEOUT_S)
+        playground.wait_removed(name, call.timeout_option_s or REMOVE_TIMEOUT_S)
         playground.forget(name)
     seconds = time.monotonic() - began
     return Result(
@@ -254,14 +254,14 @@ def remove(
 
 
 @command(group, "start")
-def start(call: Context, names: NamesArgument) -> Answers:
+def start(call: Context, names: NamesArgument) -> Results:
     """Start nodes and wait until they respond."""
     playground = open_playground(call)
 
     def act(name: str) -> tuple[str, float]:
         before = playground.node(name)
         with spinner(f"Starting {name} …", call.as_json):
-            seconds = playground.start(name, call.timeout_given_s or SERVE_TIMEOUT_S)
+            seconds = playground.start(name, call.timeout_option_s or SERVE_TIMEOUT_S)
         pid = playground.node(name).pid
         if before.state == "running":
             return f"{name} is already running (pid {pid})", seconds
@@ -271,14 +271,14 @@ def start(call: Context, names: NamesArgument) -> Answers:
 
 
 @command(group, "stop")
-def stop(call: Context, names: NamesArgument) -> Answers:
+def stop(call: Context, names: NamesArgument) -> Results:
     """Stop nodes gracefully with SIGTERM, in parallel. Each node first transfers its leaderships."""
     from kvctl.playground.daemons import STOP_TIMEOUT_S
 
     playground = open_playground(call)
     was_running = _has_process(playground, names)
     with spinner(f"Stopping {', '.join(was_running)} …", call.as_json):
-        seconds = playground.stop_all(was_running, call.timeout_given_s or STOP_TIMEOUT_S)
+        seconds = playground.stop_all(was_running, call.timeout_option_s or STOP_TIMEOUT_S)
 
     def act(name: str) -> tuple[str, float]:
         message = (
@@ -292,10 +292,10 @@ def stop(call: Context, names: NamesArgument) -> Answers:
 
 
 @command(group, "restart")
-def restart(call: Context, names: OptionalNamesArgument = None) -> Answers:
+def restart(call: Context, names: OptionalNamesArgument = None) -> Results:
     """Restart nodes gracefully, one at a time. Each node must respond before the next one is stopped."""
     playground = open_playground(call)
-    timeout_s = call.timeout_given_s or SERVE_TIMEOUT_S
+    timeout_s = call.timeout_option_s or SERVE_TIMEOUT_S
     names = names or playground.names
 
     def act(name: str) -> tuple[str, float]:
@@ -313,7 +313,7 @@ def restart(call: Context, names: OptionalNamesArgument = None) -> Answers:
 
 
 @command(group, "kill")
-def kill(call: Context, names: NamesArgument) -> Answers:
+def kill(call: Context, names: NamesArgument) -> Results:
     """Kill nodes with SIGKILL to simulate a crash."""
     playground = open_playground(call)
     was_running = _has_process(playground, names)
@@ -326,7 +326,7 @@ def kill(call: Context, names: NamesArgument) -> Answers:
 
 
 @command(group, "pause")
-def pause(call: Context, names: NamesArgument) -> Answers:
+def pause(call: Context, names: NamesArgument) -> Results:
     """Pause nodes with SIGSTOP. They keep their connections open but stop responding."""
     playground = open_playground(call)
 
@@ -338,7 +338,7 @@ def pause(call: Context, names: NamesArgument) -> Answers:
 
 
 @command(group, "resume")
-def resume(call: Context, names: NamesArgument) -> Answers:
+def resume(call: Context, names: NamesArgument) -> Results:
     """Resume paused nodes with SIGCONT."""
     playground = open_playground(call)
 
@@ -424,7 +424,7 @@ def down(
 
     playground = open_playground(call)
     with spinner("Stopping all nodes …", call.as_json):
-        seconds = playground.down(purge=purge, timeout_s=call.timeout_given_s or STOP_TIMEOUT_S)
+        seconds = playground.down(purge=purge, timeout_s=call.timeout_option_s or STOP_TIMEOUT_S)
     if purge:
         forget_playground(playground.directory)
     longest = max(seconds.values(), default=0.0)
@@ -447,11 +447,11 @@ def logs(
     lines: Annotated[
         int, typer.Option("--lines", "-n", min=0, help="Number of recent lines to show for each node.")
     ] = LOG_LINES,
-) -> Answers:
+) -> Results:
     """Show the logs of the nodes, merged by time. When piped, the output is the original JSON lines."""
     playground = open_playground(call)
     files = [LogFile(playground.node(name).log_path) for name in names or playground.names]
-    yield Result(parts=in_order(line for file in files for line in file.last(lines)))
+    yield Result(parts=merge_by_time(line for file in files for line in file.tail(lines)))
     while follow:
         time.sleep(LOG_POLL_INTERVAL_S)
-        yield Result(parts=in_order(line for file in files for line in file.more()))
+        yield Result(parts=merge_by_time(line for file in files for line in file.read_new()))

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvctl.cli.errors import CliError, usage
-from kvctl.cli.files import output_name, writing
+from kvctl.cli.files import open_output, output_name
 from kvctl.cli.format import size_text
 from kvctl.cli.options import CLUSTER, Context, app, command
 from kvctl.cli.output import Result, note
@@ -60,7 +60,7 @@ def report(
     content = page(found).encode("utf-8", "backslashreplace")
     if output_name(output) == STDOUT:
         return Result(parts=[content])
-    with writing(output) as target:
+    with open_output(output) as target:
         target.write(content)
     data = {"file": output, "size_bytes": len(content), "requests": found.sources.requests}
     return Result(data, [f"{output}: {size_text(len(content))}"])
@@ -68,34 +68,36 @@ def report(
 
 def _collect(call: Context, files: list[Path], limit: int) -> Report:
     """Collect the report's data. Missing sources are noted on standard error and in the report."""
-    from kvctl.report.fetch import Live, ask
-    from kvctl.report.gather import make
+    from kvctl.report.fetch import LiveData, fetch_live
+    from kvctl.report.gather import build_report
     from kvctl.report.model import Sources
-    from kvctl.traces.read import Reading, read_files
+    from kvctl.traces.read import ReadStatus, read_files
     from kvctl.traces.store import TraceStore
 
     sources = Sources(int(time.time() * 1000))
-    live: Live | None = None
-    reading = Reading()
+    live: LiveData | None = None
+    reading = ReadStatus()
     with TraceStore() as store:
         if files:
             store.add(read_files(files, reading))
             sources.files = [str(file) for file in reading.files]
-        if not files or call.endpoints_given or call.directory:
-            sources.asked = call.endpoints
+        if not files or call.endpoints_option or call.directory:
+            sources.queried = call.endpoints
             try:
-                live = ask(sources.asked, call.timeout_given_s or TIMEOUT_S, store)
-                sources.silent = live.silent
+                live = fetch_live(sources.queried, call.timeout_option_s or TIMEOUT_S, store)
+                sources.unreachable = live.unreachable
                 sources.denied = live.denied
             except CliError as failure:
                 if not files:
                     raise
-                (sources.denied if failure.is_denial else sources.silent)["the cluster"] = failure.message
-        sources.damaged_lines = reading.damaged_lines
+                (sources.denied if failure.is_denial else sources.unreachable)["the cluster"] = (
+                    failure.message
+                )
+        sources.corrupt_lines = reading.corrupt_lines
         missing = (
             f"no data for {node}: {reason}"
-            for node, reason in sorted((sources.silent | sources.denied).items())
+            for node, reason in sorted((sources.unreachable | sources.denied).items())
         )
         for text in (*notes(reading), *missing):
             note(text)
-        return make(store, live, sources, limit)
+        return build_report(store, live, sources, limit)

@@ -16,7 +16,7 @@ from kvctl.cli.completion import complete_node
 from kvctl.cli.errors import CliError, ExitCode, check_name, printable
 from kvctl.cli.format import duration_text, size_text
 from kvctl.cli.options import CLUSTER, Context, app, command
-from kvctl.cli.output import Result, as_it_is
+from kvctl.cli.output import Result, verbatim
 from kvctl.cli.table import Table
 
 if TYPE_CHECKING:
@@ -79,7 +79,7 @@ def stats(
 ) -> Result:
     """Show the key metrics of every node, since it started or for a given duration."""
     if raw:
-        return Result(parts=[as_it_is(printable(_raw_metrics(call, node), keep="\n").removesuffix("\n"))])
+        return Result(parts=[verbatim(printable(_raw_metrics(call, node), keep="\n").removesuffix("\n"))])
     before: Nodes = {}
     answers = _fetch(call, node)
     if duration_s:
@@ -135,7 +135,7 @@ def _parsed(answer: NodeSample | CliError, before: NodeSample | CliError | None)
 def node_json(name: str, address: str, answer: NodeStats | CliError) -> dict[str, Any]:
     if isinstance(answer, CliError):
         return {"name": name, "address": address, "answers": False, "error": answer.message}
-    return {"name": name, "address": address, "answers": True, "metrics": answer.plain()}
+    return {"name": name, "address": address, "answers": True, "metrics": answer.to_json()}
 
 
 def stats_table(nodes: Mapping[str, NodeStats | CliError], duration_s: float = 0.0) -> Table:
@@ -206,14 +206,14 @@ def _duration(seconds: float | None) -> str:
 
 def _unanswered(node: NodeStats, duration_s: float) -> str:
     """Format the share of unanswered requests, as defined by `kvctl availability`."""
-    from kvctl.availability.outcomes import NOT_COUNTED, is_owed
+    from kvctl.availability.outcomes import NOT_COUNTED, is_unanswered
 
     outcomes = [
         (labels["outcome"], count)
         for labels, count in node.values("kvnode_requests_total", operation=REQUESTS)
     ]
     total = sum(count for outcome, count in outcomes if outcome not in NOT_COUNTED)
-    unanswered = sum(count for outcome, count in outcomes if is_owed(outcome))
+    unanswered = sum(count for outcome, count in outcomes if is_unanswered(outcome))
     return f"{unanswered / total * 100:.2f} %" if total else NOTHING
 
 

@@ -10,9 +10,9 @@ import typer
 from kvctl.cli.errors import CliError
 from kvctl.cli.format import duration_text, enum_name, size_text
 from kvctl.cli.format_status import failure_notes, leads_text, state_text, status_json, used_text
-from kvctl.cli.options import CLUSTER, Answers, Context, app, command
+from kvctl.cli.options import CLUSTER, Context, Results, app, command
 from kvctl.cli.output import Part, Result
-from kvctl.cli.refresh import EveryOption, watched
+from kvctl.cli.refresh import EveryOption, refresh_periodically
 from kvctl.cli.table import Table
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ def status(
     ] = False,
     watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh until Ctrl-C.")] = False,
     every: EveryOption = None,
-) -> Result | Answers:
+) -> Result | Results:
     """Show each node's state, leaderships, memory and disk usage, including unreachable nodes."""
 
     def fetch_result() -> Result:
@@ -43,7 +43,7 @@ def status(
         ]
         return Result(data, [*parts, "", shards_table(nodes)] if shards else parts)
 
-    return watched(fetch_result, every) if watch or every else fetch_result()
+    return refresh_periodically(fetch_result, every) if watch or every else fetch_result()
 
 
 def fetch_statuses(context: Context) -> Nodes:

@@ -15,7 +15,14 @@ from kvctl.cli.errors import usage
 from kvctl.cli.options import CLUSTER, Context, app, command
 from kvctl.cli.output import Notice, Result
 from kvctl.cli.table import Table
-from kvctl.trace_sources import FilesArgument, SampledBy, filter_of, none_found, opened, split
+from kvctl.trace_sources import (
+    FilesArgument,
+    SampledBy,
+    build_filter,
+    empty_result_message,
+    open_store,
+    split,
+)
 
 OptionalTraceArgument = Annotated[
     list[str] | None,
@@ -90,7 +97,7 @@ def list_(
     """List traced requests, slowest first, with the longest wait of each."""
     from kvctl.traces import tables
 
-    chosen = filter_of(
+    chosen = build_filter(
         operation=operation,
         sampled_by=sampled_by or "",
         min_ms=min_ms,
@@ -100,13 +107,13 @@ def list_(
         where=where,
         background=background,
     )
-    with opened(call, _paths(files), operation=operation, node=node) as store:
+    with open_store(call, _paths(files), operation=operation, node=node) as store:
         found = store.requests(chosen.where, chosen.parameters, limit=limit)
         total = store.count(chosen.where, chosen.parameters)
         remark = (
             f"showing {len(found)} of {total:,}; use --limit to see more"
             if found
-            else none_found(store, errors=errors)
+            else empty_result_message(store, errors=errors)
         )
     notes = [Notice(remark)] if total > len(found) or not found else []
     table = [tables.requests_table(found)] if found else []
@@ -123,7 +130,7 @@ def show(call: Context, arguments: TraceArgument) -> Result:
     ids, paths = split(arguments)
     if len(ids) != 1:
         raise usage("exactly one trace id is required", "run kvctl trace list to see the available traces")
-    with opened(call, paths) as store:
+    with open_store(call, paths) as store:
         trace = store.trace(ids[0])
         explanations = [store.explain(trace, request) for request in trace.requests()[:1]]
     return Result(tables.trace_json(trace, explanations), tables.trace_parts(trace, explanations))
@@ -152,16 +159,16 @@ def explain(
         raise usage(
             "a trace id and --slowest cannot be combined", "kvctl trace explain TRACE_ID, or --slowest N"
         )
-    chosen = filter_of(
+    chosen = build_filter(
         operation=operation, sampled_by=sampled_by or "", since=since, errors=errors, node=node, where=where
     )
-    with opened(call, paths, operation=operation, node=node) as store:
+    with open_store(call, paths, operation=operation, node=node) as store:
         if ids:
             wanted = [(trace, request) for trace in map(store.trace, ids) for request in trace.requests()]
         else:
             wanted = store.slowest(chosen.where, chosen.parameters, slowest or 3)
         found = [store.explain(trace, request) for trace, request in wanted]
-        nothing = [] if found else [Notice(none_found(store, errors=errors))]
+        nothing = [] if found else [Notice(empty_result_message(store, errors=errors))]
     sentences = [f"{item.trace_id[: tables.ID_SHOWN]}  {item.text}" for item in found]
     return Result({"explanations": [tables.explanation_json(item) for item in found]}, [*sentences, *nothing])
 
@@ -190,14 +197,15 @@ def critical_path(
             "at most one trace id is allowed",
             "use kvctl trace critical-path TRACE_ID [FILE]..., or omit the id to aggregate all requests",
         )
-    chosen = filter_of(
+    chosen = build_filter(
         operation=operation, sampled_by=sampled_by or "", min_ms=min_ms, since=since, node=node, where=where
     )
-    with opened(call, paths, operation=operation, node=node) as store:
+    with open_store(call, paths, operation=operation, node=node) as store:
         if not ids:
             parts = store.paths(chosen.where, chosen.parameters)
             return Result(
-                tables.paths_json(parts), [tables.paths_table(parts) if parts else Notice(none_found(store))]
+                tables.paths_json(parts),
+                [tables.paths_table(parts) if parts else Notice(empty_result_message(store))],
             )
         trace = store.trace(ids[0])
     if not (requests := trace.requests()):
@@ -243,9 +251,9 @@ def diff(
         )
     samples = []
     for group in [paths] if a else [paths[:1], paths[1:]]:
-        with opened(call, group, operation=operation) as store:
+        with open_store(call, group, operation=operation) as store:
             for condition in (a, b) if a else ("",):
-                chosen = filter_of(operation=operation, sampled_by=sampled_by or "", where=condition)
+                chosen = build_filter(operation=operation, sampled_by=sampled_by or "", where=condition)
                 samples.append(store.samples(chosen.where, chosen.parameters))
     found = compare(samples[0], samples[1])
     parts = tables.difference_parts(found) or [Notice("the two sets have no kind of request in common")]
@@ -259,12 +267,12 @@ def sql(
     files: FilesArgument = None,
 ) -> Result:
     """Query traces with DuckDB SQL. `describe requests` lists the columns of that table."""
-    from kvctl.traces.tables import plain_value
+    from kvctl.traces.tables import json_value
 
-    with opened(call, _paths(files)) as store:
+    with open_store(call, _paths(files)) as store:
         rows = store.query(query)
     cells = [["" if value is None else value for value in row.values()] for row in rows]
-    json_rows = [{name: plain_value(value) for name, value in row.items()} for row in rows]
+    json_rows = [{name: json_value(value) for name, value in row.items()} for row in rows]
     return Result(json_rows, [Table(list(rows[0]), cells)] if rows else [])
 
 

@@ -16,7 +16,7 @@ from typer.core import TyperGroup
 
 from kvctl.cli.completion import complete_shard
 from kvctl.cli.errors import CliError, ExitCode
-from kvctl.cli.format import as_plain, count_text, duration_text, hlc_time
+from kvctl.cli.format import count_text, duration_text, hlc_time, message_json
 from kvctl.cli.format_kv import item_json, items_json, served_json, served_text
 from kvctl.cli.format_status import failure_notes
 from kvctl.cli.options import KEYS, Context, LimitOption, app, command
@@ -153,7 +153,7 @@ def _result_parts(context: Context, operations: Sequence[Operation], result: Txn
             value = "" if operation.keys_only else f"  {shorten(item.value)}"
             parts.append(f"  {shorten(item.key)}{value}  revision {item.revision}")
     name = f"transaction {result.transaction_id}; " if result.transaction_id else ""
-    return [*parts, Notice(name + "; ".join(map(served_text, result.served)), aside=True)]
+    return [*parts, Notice(name + "; ".join(map(served_text, result.served)), terminal_only=True)]
 
 
 def _outcome_text(context: Context, operation: Operation, outcome: Any) -> str:
@@ -217,7 +217,7 @@ class ClusterReports(NamedTuple):
 
 def _collect(admin: Admin, request: cluster_pb2.TransactionsRequest) -> ClusterReports:
     """Collect the reports of all nodes. Raise `CliError` if no node responds."""
-    from kvctl.txn_report import ReplicaTxnStatus, in_order
+    from kvctl.txn_report import ReplicaTxnStatus, sort_reports
 
     topology = admin.topology()
     responses = admin.every(
@@ -249,7 +249,7 @@ def _collect(admin: Admin, request: cluster_pb2.TransactionsRequest) -> ClusterR
     ]
     hot_keys.sort(key=lambda hot: -(hot.in_line + hot.for_locks))
     addresses = {member.name: member.address for member in responses}
-    return ClusterReports(in_order(reports), leaders, addresses, sorted(failures), hot_keys)
+    return ClusterReports(sort_reports(reports), leaders, addresses, sorted(failures), hot_keys)
 
 
 def _collect_transaction(admin: Admin, transaction_id: str) -> ClusterReports:
@@ -275,7 +275,7 @@ def _report_json(context: Context, report: ReplicaTxnStatus) -> dict[str, Any]:
         field: [context.encoding.json_field(name, key) for key in getattr(info, field)]
         for field, name in fields
     }
-    return {"node": report.node, **as_plain(info), **keys}
+    return {"node": report.node, **message_json(info), **keys}
 
 
 def _unreachable_notices(unreachable: Sequence[str]) -> list[Notice]:
@@ -330,7 +330,7 @@ def list_(
     data = {
         "transactions": [_report_json(context, report) for report in reports],
         "hot_keys": [
-            {**as_plain(hot), **context.encoding.json_field("key", hot.key)} for hot in collected.hot_keys
+            {**message_json(hot), **context.encoding.json_field("key", hot.key)} for hot in collected.hot_keys
         ],
         "no_answer": collected.unreachable,
     }
@@ -363,19 +363,19 @@ def show(context: Context, transaction_id: IdArgument) -> Result:
 
     Exits with code 1 if no node knows the transaction.
     """
-    from kvctl.txn_report import anchor_of, keys_text, standing, started, state_name
+    from kvctl.txn_report import anchor_of, keys_text, merge_reports, start_hlc, state_name
 
     with context.admin() as admin:
         collected = _collect_transaction(admin, transaction_id)
-    status = standing(collected.reports, collected.leaders)
+    status = merge_reports(collected.reports, collected.leaders)
     anchor = anchor_of(collected.reports)
     data = {
         "transaction_id": transaction_id,
-        "started": hlc_time(started(transaction_id)),
+        "started": hlc_time(start_hlc(transaction_id)),
         "anchor": anchor,
         "decision": status.decision or None,
         "waits_for": status.waits_for,
-        "summary": status.sentence,
+        "summary": status.summary,
         "replicas": [_report_json(context, report) for report in collected.reports],
         "no_answer": collected.unreachable,
     }
@@ -395,7 +395,7 @@ def show(context: Context, transaction_id: IdArgument) -> Result:
         ]
         rows.append([*row, reads, info.waiting_eventual])
     decides = "" if anchor is None else f"; its anchor is shard {anchor}"
-    sentences = f"{status.sentence}\nStarted {hlc_time(started(transaction_id))}{decides}."
+    sentences = f"{status.summary}\nStarted {hlc_time(start_hlc(transaction_id))}{decides}."
     headers = ["shard", "node", "role", "state", "vote", "age", "writes", "reads", "waiting"]
     return Result(
         data,

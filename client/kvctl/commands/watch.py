@@ -12,8 +12,8 @@ import typer
 
 from kvctl.cli.errors import usage
 from kvctl.cli.format_kv import item_json
-from kvctl.cli.options import KEYS, Answers, Context, OperationTimeout, WriteConsistency, app, command
-from kvctl.cli.output import Notice, Result, as_it_is, note
+from kvctl.cli.options import KEYS, Context, OperationTimeout, Results, WriteConsistency, app, command
+from kvctl.cli.output import Notice, Result, note, verbatim
 from kvctl.remote.store import open_client
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ def watch(
     consistency: Annotated[
         WriteConsistency, typer.Option("--consistency", "-c", help="With eventual, include tentative writes.")
     ] = WriteConsistency.STRONG,
-) -> Answers:
+) -> Results:
     """Print changes to keys as they happen, until Ctrl-C.
 
     If a node fails, the watch resumes automatically on another node.
@@ -76,14 +76,14 @@ def watch(
     }
     with open_client(context) as client, client.watch(**options) as changes:
         if not context.as_json:
-            yield Result(parts=[Notice("watching; press Ctrl-C to stop", aside=True)])
+            yield Result(parts=[Notice("watching; press Ctrl-C to stop", terminal_only=True)])
         for change in itertools.islice(_until_interrupted(changes), count):
             line = (
                 json.dumps(_change_json(context, change, changes.resume_token, explain))
                 if context.as_json
                 else _change_text(context, change, explain)
             )
-            yield Result(parts=[as_it_is(line)])
+            yield Result(parts=[verbatim(line)])
 
 
 def _until_interrupted(changes: Watch) -> Iterator[Change | Resync]:

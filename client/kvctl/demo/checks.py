@@ -58,7 +58,7 @@ class Checks:
         except PlaygroundError:
             return None
 
-    def agreement(self) -> tuple[int, float]:
+    def wait_for_convergence(self) -> tuple[int, float]:
         """Wait until the replicas of every shard have the same applied index and state hash.
 
         Returns:
@@ -81,7 +81,9 @@ class Checks:
                     return equal, time.monotonic() - began
                 time.sleep(POLL_INTERVAL_S)
 
-    async def settled(self, client: kvclient.AsyncClient, operation_id: str) -> kvclient.WriteStatus | None:
+    async def wait_for_outcome(
+        self, client: kvclient.AsyncClient, operation_id: str
+    ) -> kvclient.WriteStatus | None:
         """Poll an eventual write until its outcome is final or the timeout expires.
 
         Returns:
@@ -99,7 +101,7 @@ class Checks:
             await asyncio.sleep(POLL_INTERVAL_S)
         return result
 
-    async def patiently(self, operation: Callable[[], Awaitable[T]]) -> T:
+    async def retry(self, operation: Callable[[], Awaitable[T]]) -> T:
         """Retry an idempotent operation until it succeeds or the timeout expires, to ride out elections."""
         deadline = time.monotonic() + CONVERGENCE_TIMEOUT_S
         while True:

@@ -26,7 +26,7 @@ INDENT = 9
 """The indentation of text under a chapter title, which equals the width of the title's timestamp."""
 
 
-class Story:
+class Narrator:
     """Prints chapters, facts and claims, with colours on a terminal and as plain text otherwise."""
 
     def __init__(self, console: Console | None = None) -> None:
@@ -42,7 +42,7 @@ class Story:
         self.claims: list[tuple[bool, str]] = []
 
     @property
-    def held(self) -> bool:
+    def passed(self) -> bool:
         """True if no claim has failed so far."""
         return all(ok for ok, _ in self.claims)
 
@@ -122,7 +122,10 @@ class Story:
                     row.consistency,
                     f"{row.operations:,}",
                     f"{row.failed:,}",
-                    *map(ms, (row.average_ms, row.min_ms, row.p50_ms, row.p95_ms, row.p99_ms, row.max_ms)),
+                    *map(
+                        format_ms,
+                        (row.average_ms, row.min_ms, row.p50_ms, row.p95_ms, row.p99_ms, row.max_ms),
+                    ),
                 ]
                 for row in rows
             ],
@@ -132,7 +135,7 @@ class Story:
 
     def end(self) -> None:
         """Print the summary, including every failed claim."""
-        if self.held:
+        if self.passed:
             self._console.print(
                 f"\n[bold green]All {len(self.claims)} claims verified[/] in {self.seconds:.1f} s.\n"
             )
@@ -145,13 +148,13 @@ class Story:
                 self._console.print(f"  ✗ {escape(text)}")
 
 
-def ms(value_ms: float) -> str:
+def format_ms(value_ms: float) -> str:
     """Format milliseconds with three significant digits, such as 0.85 ms, 12.3 ms or 1.24 s."""
     if value_ms >= 1000:
         return f"{value_ms / 1000:.2f} s"
     return f"{value_ms:.3g} ms" if value_ms < 100 else f"{value_ms:.0f} ms"
 
 
-def span(seconds: float) -> str:
+def format_seconds(seconds: float) -> str:
     """Format a duration given in seconds, such as 850 ms or 1.24 s."""
-    return ms(seconds * 1000)
+    return format_ms(seconds * 1000)

@@ -31,7 +31,7 @@ from kvcommon.transport import TRANSPORT_DEFAULT, async_channel
 from kvctl.cli.errors import CliError, ExitCode
 from kvctl.demo.checks import CONVERGENCE_TIMEOUT_S, NODE_TIMEOUT_S, Checks
 from kvctl.demo.load import BUSY_TAG, Load, longest_gap_s
-from kvctl.demo.narrator import Story, span
+from kvctl.demo.narrator import Narrator, format_seconds
 from kvctl.demo.transfers import SUCCESS, TELLERS, Transfers
 from kvctl.playground.cluster import Playground, PlaygroundError, free_base_port
 
@@ -62,7 +62,7 @@ class Measurements:
 class Demo:
     """One run of the demo's scenario."""
 
-    def __init__(self, playground: Playground, narrator: Story, transport: str = "") -> None:
+    def __init__(self, playground: Playground, narrator: Narrator, transport: str = "") -> None:
         self.playground = playground
         self.narrator = narrator
         self.figures = Measurements()
@@ -106,7 +106,7 @@ class Demo:
             narrator.fact(f"{node.name}  [bold]{node.address}[/]  pid {node.pid}")
         narrator.fact(
             f"{self.playground.shards} shards, each with {NODES} replicas and an elected leader, "
-            f"are ready after [bold]{span(elapsed())}[/]"
+            f"are ready after [bold]{format_seconds(elapsed())}[/]"
         )
 
     async def serve(self, load: Load) -> None:
@@ -124,7 +124,7 @@ class Demo:
         self.figures.values["steady_gap_s"] = round(gap, 4)
         self.narrator.fact(
             f"{len(load.ledger.strong):,} strong and {len(load.ledger.eventual):,} eventual puts were "
-            f"acknowledged. The longest gap between writes on the busy shard was [bold]{span(gap)}[/]."
+            f"acknowledged. The longest gap between writes on the busy shard was [bold]{format_seconds(gap)}[/]."
         )
 
     async def crash(self, client: kvclient.AsyncClient, transfers: Transfers) -> None:
@@ -139,7 +139,7 @@ class Demo:
         self.victim_shards = set(led)
         self.busy_shard = location.shard
         narrator.chapter(f"Crash {victim}, the leader of the busy shard, with kill -9 during transfers")
-        await transfers.volley()
+        await transfers.burst()
         self.killed_at = time.monotonic()
         playground.kill(victim)
         figures.values |= {"victim": victim, "busy_shard": location.shard, "shards_led": led}
@@ -157,7 +157,7 @@ class Demo:
             await asyncio.to_thread(playground.start, victim)
         behind = await asyncio.to_thread(self.checks.entries_behind, victim)
         narrator.fact(
-            f"{victim} responded after [bold]{span(elapsed())}[/], {behind:,} log entries behind the leaders."
+            f"{victim} responded after [bold]{format_seconds(elapsed())}[/], {behind:,} log entries behind the leaders."
         )
         with narrator.waiting(f"waiting for {victim} to catch up …"):
             caught_up_s = await asyncio.to_thread(self.checks.catch_up, victim)
@@ -167,7 +167,7 @@ class Demo:
         else:
             narrator.claim(
                 True,
-                f"{victim} caught up with the leaders in [bold]{span(caught_up_s)}[/] while under load",
+                f"{victim} caught up with the leaders in [bold]{format_seconds(caught_up_s)}[/] while under load",
             )
         with narrator.waiting("running the load …"):
             await asyncio.sleep(AFTER_S)
@@ -196,32 +196,32 @@ class Demo:
         figures.values["failures"] = dict(ledger.failures)
         self.narrator.chapter("Measure the impact of the crash")
         self.narrator.fact(
-            f"The busy shard acknowledged no strong write for [bold]{span(gaps['busy'])}[/]. "
-            f"Before the crash, its longest gap was {span(figures.values['steady_gap_s'])}."
+            f"The busy shard acknowledged no strong write for [bold]{format_seconds(gaps['busy'])}[/]. "
+            f"Before the crash, its longest gap was {format_seconds(figures.values['steady_gap_s'])}."
         )
         if survivors_led:
             self.narrator.fact(
                 "On the shards that the surviving nodes already led, the longest gap was "
-                f"[bold]{span(gaps['led_by_survivors'])}[/]."
+                f"[bold]{format_seconds(gaps['led_by_survivors'])}[/]."
             )
         failed = ", ".join(f"{count} {reason}" for reason, count in ledger.failures.most_common()) or "none"
         self.narrator.fact(f"Failures among {load.issued:,} operations: [bold]{failed}[/].")
 
     async def audit(self, transfers: Transfers) -> None:
         """Verify that every transfer was atomic and succeeded, including those in flight during the crash."""
-        book = transfers.book
+        book = transfers.completed
         wrong = transfers.wrong_sums
-        others = Counter(transfer.reported for transfer in book if transfer.reported != SUCCESS)
+        others = Counter(transfer.outcome for transfer in book if transfer.outcome != SUCCESS)
         during_crash_s = [
             transfer.ended - self.killed_at
             for transfer in book
             if transfer.began <= self.killed_at < transfer.ended
         ]
-        balanced = await self.checks.patiently(transfers.balanced)
+        balanced = await self.checks.retry(transfers.balanced)
         self.figures.values |= {
             "transfers": len(book),
             "transfers_without_success": dict(others),
-            "transfers_rejected": dict(transfers.refusals),
+            "transfers_rejected": dict(transfers.rejections),
             "transfers_during_crash_s": [round(seconds, 4) for seconds in during_crash_s],
             "audits": transfers.audits,
             "audits_wrong": len(wrong),
@@ -240,7 +240,7 @@ class Demo:
         elif during_crash_s:
             outcome = (
                 f"all succeeded, including {len(during_crash_s)} in flight during the crash, "
-                f"which completed within [bold]{span(max(during_crash_s))}[/]"
+                f"which completed within [bold]{format_seconds(max(during_crash_s))}[/]"
             )
         else:
             outcome = "none was in flight during the crash"
@@ -270,15 +270,15 @@ class Demo:
         resumed_at = time.monotonic()
         narrator.fact(f"Resumed {' and '.join(others)} with SIGCONT.")
         with narrator.waiting("converging …"):
-            status = await self.checks.settled(client, operation_id)
+            status = await self.checks.wait_for_outcome(client, operation_id)
         applied_s = time.monotonic() - resumed_at
         figures.values |= {"isolated_state": state_name(status), "isolated_converged_s": round(applied_s, 4)}
         value = await client.get(b"isolated")
         seen_s = time.monotonic() - resumed_at
         if narrator.claim(
             state_name(status) == "APPLIED" and value is not None and value.value == b"hello",
-            f"the write is {state_name(status).lower()} after [bold]{span(applied_s)}[/], "
-            f"and a strong read returns it after [bold]{span(seen_s)}[/]",
+            f"the write is {state_name(status).lower()} after [bold]{format_seconds(applied_s)}[/], "
+            f"and a strong read returns it after [bold]{format_seconds(seen_s)}[/]",
         ):
             assert value is not None
             narrator.fact(f"The write has revision {value.revision} in shard {value.served.shard}.")
@@ -296,7 +296,7 @@ class Demo:
         self.figures.values[f"{key.decode()}_accepted_s"] = round(time.monotonic() - began, 4)
         self.narrator.fact(
             f"{isolated} wrote the eventual put {key.decode()} = {value.decode()!r} to disk "
-            f"and acknowledged it after [bold]{span(time.monotonic() - began)}[/]."
+            f"and acknowledged it after [bold]{format_seconds(time.monotonic() - began)}[/]."
         )
         get: kv_pb2.GetResponse = await stub.Get(
             kv_pb2.GetRequest(key=key, consistency=kv_pb2.CONSISTENCY_EVENTUAL), timeout=NODE_TIMEOUT_S
@@ -320,7 +320,7 @@ class Demo:
         self.narrator.claim(
             bool(error_code),
             f"a strong put on {isolated} is not acknowledged without a quorum "
-            f"({error_code or 'OK'} after {span(elapsed_s)})",
+            f"({error_code or 'OK'} after {format_seconds(elapsed_s)})",
         )
 
     async def supersede(self, client: kvclient.AsyncClient) -> None:
@@ -330,7 +330,7 @@ class Demo:
         playground = self.playground
         isolated, *others = playground.names
         narrator.chapter("Create a conflict: a strong write supersedes an eventual write")
-        await self.checks.patiently(lambda: client.put(b"contested", b"before", timeout=NODE_TIMEOUT_S))
+        await self.checks.retry(lambda: client.put(b"contested", b"before", timeout=NODE_TIMEOUT_S))
         for name in others:
             playground.kill(name)
         narrator.fact(f"Killed {' and '.join(others)} with kill -9.")
@@ -341,21 +341,21 @@ class Demo:
             began = time.monotonic()
             with narrator.waiting(f"starting {' and '.join(others)} …"):
                 await asyncio.gather(*(asyncio.to_thread(playground.start, name) for name in others))
-                strong = await self.checks.patiently(
+                strong = await self.checks.retry(
                     lambda: client.put(b"contested", b"strong", timeout=NODE_TIMEOUT_S)
                 )
             majority_s = time.monotonic() - began
             figures.values["majority_back_s"] = round(majority_s, 4)
             narrator.fact(
                 f"Paused {isolated} and restarted {' and '.join(others)}. "
-                f"Within [bold]{span(majority_s)}[/], they elected leaders and "
+                f"Within [bold]{format_seconds(majority_s)}[/], they elected leaders and "
                 f"committed contested = 'strong' as revision {strong.revision}."
             )
         finally:
             playground.resume(isolated)
         resumed_at = time.monotonic()
         with narrator.waiting(f"resuming {isolated} …"):
-            status = await self.checks.settled(client, operation_id)
+            status = await self.checks.wait_for_outcome(client, operation_id)
         settled_s = time.monotonic() - resumed_at
         value = await client.get(b"contested")
         figures.values |= {"contested_state": state_name(status), "contested_settled_s": round(settled_s, 4)}
@@ -363,7 +363,7 @@ class Demo:
             status is not None
             and state_name(status) == "SUPERSEDED"
             and status.superseded_by == strong.revision,
-            f"[bold]{span(settled_s)}[/] after {isolated} resumed, its write is {state_name(status).lower()}"
+            f"[bold]{format_seconds(settled_s)}[/] after {isolated} resumed, its write is {state_name(status).lower()}"
             + (
                 f" by revision {status.superseded_by} ({status.reason.name.lower().replace('_', ' ')})"
                 if status
@@ -412,7 +412,7 @@ class Demo:
             not ledger.stale_strong_reads,
             f"{len(ledger.stale_strong_reads) or 'no'} strong reads missed an acknowledged write",
         )
-        shards, seconds = await asyncio.to_thread(self.checks.agreement)
+        shards, seconds = await asyncio.to_thread(self.checks.wait_for_convergence)
         self.figures.values |= {"shards_agreeing": shards, "agreement_s": round(seconds, 4)}
         narrator.claim(
             shards == self.playground.shards,
@@ -457,7 +457,7 @@ def run_demo(
     Raises:
         CliError: A claim failed.
     """
-    narrator = Story()
+    narrator = Narrator()
     narrator.title(
         "kvnode demo: a replicated key-value store under load and failures",
         f"{NODES} nodes run as separate processes on this machine. All numbers are measured during this run.",
@@ -494,13 +494,13 @@ def run_demo(
             claims = [{"passed": ok, "claim": text} for ok, text in narrator.claims]
             figures = {
                 "seconds": round(narrator.seconds, 3),
-                "passed": narrator.held,
+                "passed": narrator.passed,
                 "claims": claims,
                 **demo.figures.values,
             }
             json_path.write_text(json.dumps(figures, indent=2) + "\n")
     narrator.end()
-    if not narrator.held:
+    if not narrator.passed:
         raise CliError(
             ExitCode.PLAYGROUND,
             "CLAIM_FAILED",

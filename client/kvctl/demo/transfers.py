@@ -37,7 +37,7 @@ class Transfer(NamedTuple):
 
     began: float
     ended: float
-    reported: str
+    outcome: str
     """SUCCESS, or the reason of the failure that the client saw."""
 
     @property
@@ -83,8 +83,8 @@ class Transfers:
     """Runs the tellers and the auditor, and records their results."""
 
     def __init__(self, client: AsyncClient) -> None:
-        self.book: list[Transfer] = []
-        self.refusals: Counter[str] = Counter()
+        self.completed: list[Transfer] = []
+        self.rejections: Counter[str] = Counter()
         """The number of rejected attempts, by reason. Rejected transfers are retried."""
         self.audits = 0
         self.wrong_sums = list[int]()
@@ -125,7 +125,7 @@ class Transfers:
         self._stop.set()
         self._may_begin.set()
 
-    async def volley(self) -> None:
+    async def burst(self) -> None:
         """Start a transfer on all tellers at once, and return while at least one is in flight.
 
         On a busy machine, all transfers may complete before this task wakes up. It then starts another burst.
@@ -134,7 +134,7 @@ class Transfers:
             self._may_begin.clear()
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._idle.wait(), BURST_WAIT_S_MAX)
-            usual_s = min((transfer.seconds for transfer in self.book[-TELLERS:]), default=0.0)
+            usual_s = min((transfer.seconds for transfer in self.completed[-TELLERS:]), default=0.0)
             await asyncio.sleep(TELLER_PAUSE_S)
             self._may_begin.set()
             await asyncio.sleep(usual_s / 3)
@@ -156,7 +156,7 @@ class Transfers:
             if not self._in_flight:
                 self._idle.set()
             if reported:
-                self.book.append(Transfer(began, time.monotonic(), reported))
+                self.completed.append(Transfer(began, time.monotonic(), reported))
             await asyncio.sleep(TELLER_PAUSE_S)
 
     async def _transfer_with_retries(self, pair: Pair) -> str:
@@ -165,9 +165,9 @@ class Transfers:
 
         while True:
             try:
-                return await pair.transfer(1 + len(self.book) % 9)
+                return await pair.transfer(1 + len(self.completed) % 9)
             except KvError as error:
-                self.refusals[error.reason] += 1
+                self.rejections[error.reason] += 1
                 if self._stop.is_set():
                     return ""
                 await asyncio.sleep(AUDITOR_PAUSE_S)

@@ -11,7 +11,7 @@ from kvctl.cli.format import count_text
 from kvctl.cli.output import note
 
 
-def lines_of_etcd(source: BinaryIO) -> BinaryIO:
+def etcd_to_jsonl(source: BinaryIO) -> BinaryIO:
     """Return one line per key, or raise a usage error if the input is not etcdctl's JSON.
 
     etcdctl prints a single object, so the whole input is held in memory.

@@ -52,7 +52,7 @@ class Lines:
         """The number of the line that was read last."""
         self.settled = 0
         """The number of the last line that the caller has finished processing."""
-        self.left_out = 0
+        self.skipped = 0
         """The number of lock and barrier keys that were skipped."""
         self._file = file
         self._pending: list[int] = []
@@ -83,15 +83,15 @@ class Lines:
                 raise InvalidLine(f"is longer than {size_text(LINE_SIZE_BYTES_MAX)}")
             if line.isspace():
                 continue
-            item = decoded(line)
+            item = decode_line(line)
             if is_coordination_key(item.key):
-                self.left_out += 1
+                self.skipped += 1
             else:
                 self._pending.append(self.number)
                 yield item
 
 
-def encoded(key: bytes, value: bytes, ttl: float | None = None) -> bytes:
+def encode_line(key: bytes, value: bytes, ttl: float | None = None) -> bytes:
     """Return the line for a key, including the newline. Bytes that are not UTF-8 are encoded as base64."""
     encode = Encoding.TEXT.json_field
     return (
@@ -102,7 +102,7 @@ def encoded(key: bytes, value: bytes, ttl: float | None = None) -> bytes:
     )
 
 
-def decoded(line: bytes) -> Item:
+def decode_line(line: bytes) -> Item:
     """Parse one line. Raise `InvalidLine` if it is malformed."""
     try:
         fields = _DECODER.decode(line.decode("utf-8-sig"))

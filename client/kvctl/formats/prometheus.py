@@ -81,7 +81,7 @@ class NodeMetrics:
             below = counts[bound]
         return lower
 
-    def plain(self) -> list[dict[str, Any]]:
+    def to_json(self) -> list[dict[str, Any]]:
         """Return all metric families as JSON values."""
         return [
             {

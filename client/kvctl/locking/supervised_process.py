@@ -39,7 +39,7 @@ process group.
 """
 
 
-def inherited(path: str, arguments: Sequence[str]) -> Command:
+def inherit_process_state(path: str, arguments: Sequence[str]) -> Command:
     """Describe a command that inherits kvctl's initial process state.
 
     Call this before connecting, because sockets may be inheritable.
@@ -67,7 +67,7 @@ def _initial_environment() -> dict[bytes, bytes]:
     return {name: value for name, _, value in (entry.partition(b"=") for entry in entries) if name}
 
 
-def guarded(command: Command, remaining_s: Callable[[], float], grace_s: float) -> Outcome:
+def run_supervised(command: Command, remaining_s: Callable[[], float], grace_s: float) -> Outcome:
     """Run a command, and return when it and all its descendants have exited.
 
     The command takes over kvctl's standard input and output. The signal handlers stay in place afterwards, so

@@ -28,8 +28,8 @@ from kvctl.playground.files import (
     NodeRecord,
     PlaygroundError,
     PlaygroundFiles,
-    check_same,
     check_settings,
+    check_unchanged,
     flatten,
     new_record,
     next_node,
@@ -132,7 +132,7 @@ class Playground:
                 if files.exists():
                     record = files.load()
                     wanted = {"nodes": nodes, "base_port": base_port, "shards": shards, "zones": zones}
-                    check_same(files.directory, record, wanted)
+                    check_unchanged(files.directory, record, wanted)
                     if transport is None and not flat and command is None:
                         return cls(files.directory)
                 else:
@@ -146,7 +146,7 @@ class Playground:
                     check_config(files, record)
             except PlaygroundError:
                 if not files.exists():
-                    files.abandon()
+                    files.remove_if_empty()
                 raise
             for name in record.nodes:
                 files.write_config(record, name)
@@ -232,7 +232,7 @@ class Playground:
         """
         started: list[str] = []
         try:
-            with self._files.changing() as record:
+            with self._files.edit() as record:
                 for name in record.nodes:
                     self._files.write_config(record, name)
                 for name in record.nodes:
@@ -241,7 +241,7 @@ class Playground:
             self.wait_serving(timeout_s)
         except PlaygroundError as error:
             if not error.in_progress:
-                self._daemons.end(started, STOP_TIMEOUT_S)
+                self._daemons.terminate(started, STOP_TIMEOUT_S)
             raise
         return started
 
@@ -251,13 +251,13 @@ class Playground:
         A node that is still running after `timeout_s` is killed. With `purge`, all files of the playground
         are deleted as well.
         """
-        seconds = self._daemons.end(self.names, timeout_s)
+        seconds = self._daemons.terminate(self.names, timeout_s)
         if purge:
             with self._files.locked():
                 for name in self._files.load().nodes:
                     shutil.rmtree(self._files.node_directory(name), ignore_errors=True)
                 self._files.record_path.unlink()
-            self._files.abandon()
+            self._files.remove_if_empty()
         return seconds
 
     def wait_serving(self, timeout_s: float = UP_TIMEOUT_S) -> float:
@@ -271,19 +271,19 @@ class Playground:
         Raises:
             PlaygroundError: A node died, or the timeout expired.
         """
-        from kvctl.remote.probe import missing_to_serve
+        from kvctl.remote.probe import readiness_problems
 
         def check(probe: ClusterProbe) -> list[str]:
             names = [node.name for node in self._running_nodes()]
             if not names:
                 return ["no node is running"]
-            return missing_to_serve(names, probe.topology(names), self.shards)
+            return readiness_problems(names, probe.topology(names), self.shards)
 
         return self._wait(check, timeout_s, "the cluster is not ready")
 
     def wait_caught_up(self, name: str, timeout_s: float = UP_TIMEOUT_S) -> float:
         """Wait until a node has applied as much as the leader in every shard. Return the seconds waited."""
-        from kvctl.remote.probe import shards_behind
+        from kvctl.remote.probe import lagging_shards
 
         def check(probe: ClusterProbe) -> list[str]:
             others = [node.name for node in self._running_nodes() if node.name != name]
@@ -291,7 +291,7 @@ class Playground:
             statuses = probe.status(others) | probe.status([name])
             if name not in statuses:
                 return [f"{name} is not responding"]
-            return [f"{name} is behind in shard {shard}" for shard in shards_behind(name, statuses)]
+            return [f"{name} is behind in shard {shard}" for shard in lagging_shards(name, statuses)]
 
         return self._wait(check, timeout_s, f"{name} has not caught up")
 
@@ -331,7 +331,7 @@ class Playground:
                 the node is still waiting to join after a few seconds. The node then keeps running.
         """
         began = time.monotonic()
-        with self._files.changing() as record:
+        with self._files.edit() as record:
             if name in record.nodes:
                 # The membership may have changed since the file was written.
                 self._files.write_config(record, name)
@@ -354,7 +354,7 @@ class Playground:
         The node waits until it is added to the cluster, for example with `kvctl node add`. If the playground
         has zones, `zone` defaults to the one with the fewest nodes.
         """
-        with self._files.changing() as record:
+        with self._files.edit() as record:
             name, node = next_node(record, zone)
             record.nodes[name] = node
             self._files.write_config(record, name)
@@ -367,8 +367,8 @@ class Playground:
 
     def forget(self, name: str, timeout_s: float = STOP_TIMEOUT_S) -> None:
         """Stop a node that has been removed from the cluster, and delete its files."""
-        self._daemons.end([name], timeout_s)
-        with self._files.changing() as record:
+        self._daemons.terminate([name], timeout_s)
+        with self._files.edit() as record:
             del record.nodes[name]
         shutil.rmtree(self._files.node_directory(name), ignore_errors=True)
 
@@ -382,7 +382,7 @@ class Playground:
 
     def stop_all(self, names: Iterable[str], timeout_s: float = STOP_TIMEOUT_S) -> dict[str, float]:
         """Stop several nodes in parallel, like `stop`, and return the seconds that each took to exit."""
-        results = self._daemons.signal_end(names, signal.SIGTERM, timeout_s)
+        results = self._daemons.signal_and_wait(names, signal.SIGTERM, timeout_s)
         for name, (_, ended) in results.items():
             if not ended:
                 raise PlaygroundError(
@@ -398,7 +398,7 @@ class Playground:
 
     def kill_all(self, names: Iterable[str]) -> dict[str, float]:
         """Kill several nodes at the same time, and return the seconds until each process was gone."""
-        results = self._daemons.signal_end(names, signal.SIGKILL, STOP_TIMEOUT_S)
+        results = self._daemons.signal_and_wait(names, signal.SIGKILL, STOP_TIMEOUT_S)
         return {name: seconds for name, (seconds, _) in results.items()}
 
     def pause(self, name: str) -> None:
@@ -407,11 +407,11 @@ class Playground:
         Raises:
             PlaygroundError: The node is not running.
         """
-        self._daemons.freeze(name, signal.SIGSTOP, ProcessState.PAUSED)
+        self._daemons.set_state(name, signal.SIGSTOP, ProcessState.PAUSED)
 
     def resume(self, name: str) -> None:
         """Resume a paused node with SIGCONT. Raise PlaygroundError if the node has no process."""
-        self._daemons.freeze(name, signal.SIGCONT, ProcessState.RUNNING)
+        self._daemons.set_state(name, signal.SIGCONT, ProcessState.RUNNING)
 
     # Helpers.
 
@@ -439,7 +439,7 @@ class Playground:
                 raise PlaygroundError(
                     f"{node.name} ({node.address}) exited unexpectedly",
                     hint=f"see the full log: {node.log_path}",
-                    log_tail=self._files.last_words(node.name) or "(the log is empty)",
+                    log_tail=self._files.crash_log(node.name) or "(the log is empty)",
                 )
         return [node for node in nodes if node.state == "running"]
 

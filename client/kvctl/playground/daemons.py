@@ -116,7 +116,7 @@ class Daemons:
             raise PlaygroundError(f"cannot start {name}: cannot run {command[0]}: {error.strerror}") from None
         return True
 
-    def signal_end(
+    def signal_and_wait(
         self, names: Iterable[str], signum: signal.Signals, timeout_s: float
     ) -> dict[str, tuple[float, bool]]:
         """Send a signal to the nodes and wait for them to exit. Nodes that exit are recorded as stopped.
@@ -134,23 +134,23 @@ class Daemons:
                     # A paused process handles SIGTERM only after it has been resumed.
                     process.send_signal(running, signal.SIGCONT)
         results = {name: _wait_for_exit(running, began, timeout_s) for name, running in processes.items()}
-        with self._files.changing() as record:
+        with self._files.edit() as record:
             for name, (_, ended) in results.items():
                 if ended and record.nodes[name].process == processes[name]:
                     record.nodes[name].process = None
         return results
 
-    def end(self, names: Iterable[str], timeout_s: float) -> dict[str, float]:
+    def terminate(self, names: Iterable[str], timeout_s: float) -> dict[str, float]:
         """Stop the nodes with SIGTERM, then SIGKILL after `timeout_s`. Return the seconds that each took."""
-        results = self.signal_end(names, signal.SIGTERM, timeout_s)
+        results = self.signal_and_wait(names, signal.SIGTERM, timeout_s)
         still_running = [name for name, (_, ended) in results.items() if not ended]
-        killed = self.signal_end(still_running, signal.SIGKILL, STOP_TIMEOUT_S)
+        killed = self.signal_and_wait(still_running, signal.SIGKILL, STOP_TIMEOUT_S)
         return {
             name: seconds + (killed[name][0] if name in killed else 0.0)
             for name, (seconds, _) in results.items()
         }
 
-    def freeze(self, name: str, signum: signal.Signals, state: ProcessState) -> None:
+    def set_state(self, name: str, signum: signal.Signals, state: ProcessState) -> None:
         """Send a signal to a node and wait until its process is in `state`, or raise PlaygroundError."""
         running = record_of(self._files.load(), name).process
         if running is None or not process.send_signal(running, signum):

@@ -235,7 +235,7 @@ def next_node(record: ClusterRecord, zone: str | None = None) -> tuple[str, Node
     return f"n{number}", NodeRecord(f"{HOST}:{record.base_port + number - 1}", zone=node_zone)
 
 
-def check_same(directory: Path, record: ClusterRecord, wanted: Mapping[str, int | None]) -> None:
+def check_unchanged(directory: Path, record: ClusterRecord, wanted: Mapping[str, int | None]) -> None:
     """Raise PlaygroundError if a value in `wanted` differs from that of the existing cluster."""
     actual = {
         "nodes": len(record.nodes),
@@ -333,14 +333,14 @@ class PlaygroundFiles:
             fcntl.flock(lock, fcntl.LOCK_EX)
             yield
 
-    def abandon(self) -> None:
+    def remove_if_empty(self) -> None:
         """Delete the lock file, and also the directory if it is then empty."""
         (self.directory / ".lock").unlink(missing_ok=True)
         if not any(self.directory.iterdir()):
             self.directory.rmdir()
 
     @contextmanager
-    def changing(self) -> Iterator[ClusterRecord]:
+    def edit(self) -> Iterator[ClusterRecord]:
         """Lock the directory, yield its record, and save the record afterwards.
 
         The record is saved even if the block raises, so that processes started in the block are not lost.
@@ -406,7 +406,7 @@ class PlaygroundFiles:
         except FileNotFoundError:
             return 0
 
-    def last_words(self, name: str, lines_max: int = 15) -> str:
+    def crash_log(self, name: str, lines_max: int = 15) -> str:
         """Return the log lines that best explain why a node's latest process exited.
 
         The excerpt starts with the first critical line, or else the first error, followed by the last lines.

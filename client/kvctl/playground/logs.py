@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from kvctl.cli.errors import printable
-from kvctl.cli.output import Renderable, as_it_is
-from kvctl.cli.stdio import painted, wrapped
+from kvctl.cli.output import Renderable, verbatim
+from kvctl.cli.stdio import styled, wrapped
 
 STYLES = {"warning": "yellow", "error": "red", "critical": "red"}
 LEADING_FIELDS = ("timestamp", "level", "node", "event")
@@ -25,11 +25,11 @@ class LogFile:
         self._path = path
         self._offset_bytes = 0
 
-    def last(self, lines: int) -> list[str]:
+    def tail(self, lines: int) -> list[str]:
         """Read to the end of the file and return the last `lines` lines."""
-        return list(deque(self.more(), lines))
+        return list(deque(self.read_new(), lines))
 
-    def more(self) -> Iterable[str]:
+    def read_new(self) -> Iterable[str]:
         """Yield the complete lines written since the last read. Start over if the file was truncated."""
         try:
             with self._path.open("rb") as file:
@@ -44,14 +44,14 @@ class LogFile:
             return
 
 
-def in_order(lines: Iterable[str]) -> list[Renderable]:
+def merge_by_time(lines: Iterable[str]) -> list[Renderable]:
     """Sort log lines by timestamp, and format them if the output is a terminal.
 
     Lines without a timestamp come first, because a node prints them before its logging is set up.
     """
     entries = [(_fields(line), line) for line in lines]
     entries.sort(key=lambda entry: str(entry[0].get("timestamp", "")))
-    return [as_it_is(_format_line(fields, line) if sys.stdout.isatty() else line) for fields, line in entries]
+    return [verbatim(_format_line(fields, line) if sys.stdout.isatty() else line) for fields, line in entries]
 
 
 def _fields(line: str) -> dict[str, Any]:
@@ -71,4 +71,4 @@ def _format_line(fields: dict[str, Any], line: str) -> str:
     more = " ".join(f"{name}={value}" for name, value in fields.items() if name not in LEADING_FIELDS)
     text = f"{time_of_day}  {fields.get('node', '')}  {level:<7}  {fields['event']}  {more}"
     text = printable(text.replace("NODE_STATE_", ""))
-    return painted(wrapped(text, sys.stdout), STYLES.get(level, ""), sys.stdout)
+    return styled(wrapped(text, sys.stdout), STYLES.get(level, ""), sys.stdout)

@@ -13,9 +13,9 @@ import grpc
 
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc
 from kvcommon.errors import TLS_ADVICE
-from kvctl.cli.errors import SILENT, CliError
+from kvctl.cli.errors import UNREACHABLE_SEPARATOR, CliError
 from kvctl.remote.channels import Channels
-from kvctl.remote.connection_errors import nobody_answers
+from kvctl.remote.connection_errors import unreachable_error
 
 Response = TypeVar("Response")
 ATTEMPT_TIMEOUT_S_MIN = 0.5
@@ -24,7 +24,7 @@ ATTEMPT_TIMEOUT_S_MIN = 0.5
 The total timeout is divided among the endpoints, because a frozen node accepts connections but never
 responds.
 """
-MOVES_ON = ("UNAVAILABLE", "NOT_A_MEMBER", "DEADLINE_EXCEEDED")
+NODE_UNREACHABLE_REASONS = ("UNAVAILABLE", "NOT_A_MEMBER", "DEADLINE_EXCEEDED")
 """The error reasons that concern only one node, so that the next endpoint is worth trying."""
 
 
@@ -66,12 +66,12 @@ class Admin(Channels):
                 return address, call(stub(self.channel(address)), self._attempt_timeout_s(left))
             except grpc.RpcError as error:
                 failure = self.failure_of(error, address)
-                if failure.reason not in MOVES_ON:
+                if failure.reason not in NODE_UNREACHABLE_REASONS:
                     raise failure from None
         assert failure is not None
-        _, _, cause = failure.message.partition(SILENT)
+        _, _, cause = failure.message.partition(UNREACHABLE_SEPARATOR)
         if cause:
-            raise nobody_answers(self.endpoints, cause, tls_advice=failure.metadata.get(TLS_ADVICE, ""))
+            raise unreachable_error(self.endpoints, cause, tls_advice=failure.metadata.get(TLS_ADVICE, ""))
         if len(self.endpoints) > 1:
             failure.message = f"none of {', '.join(self.endpoints)} responded; last error: {failure.message}"
         raise failure
@@ -88,7 +88,7 @@ class Admin(Channels):
         unreachable = {
             address
             for address, response in responses.items()
-            if isinstance(response, CliError) and response.reason in MOVES_ON
+            if isinstance(response, CliError) and response.reason in NODE_UNREACHABLE_REASONS
         }
         given = [endpoint for endpoint in self.endpoints if endpoint not in responses]
         if unreachable and given:

@@ -35,7 +35,7 @@ class BackupStream(Channels):
         self, context: Context, prefix: bytes = b"", bytes_per_s: float = 16 * 1024 * 1024, hold_ms: int = 0
     ) -> None:
         super().__init__()
-        self._step_timeout_s = context.timeout_given_s or STEP_TIMEOUT_S
+        self._step_timeout_s = context.timeout_option_s or STEP_TIMEOUT_S
         self._bytes_per_s = bytes_per_s
         self._due = time.monotonic()
         with context.admin() as admin:
@@ -78,7 +78,7 @@ class BackupStream(Channels):
         self._heartbeats.join()
         super().close()
 
-    def of_shard(self, shard: int) -> Iterator[backup_pb2.BackupChunk]:
+    def read_shard(self, shard: int) -> Iterator[backup_pb2.BackupChunk]:
         """Yield the chunks of one shard in key order."""
         return self._read([shard])
 

@@ -16,7 +16,7 @@ from kvcommon.credentials import Credentials, node_dns_name
 from kvcommon.tls_errors import CLOSED_AFTER_HANDSHAKE, NO_TLS, TlsProblem, explain_tls_failure
 from kvctl.cli.errors import CliError, ExitCode
 
-NOT_THERE = ("CONNECT_FAILED", "CONNECTION_LOST", "UNAVAILABLE", "DEADLINE_EXCEEDED")
+CONNECTION_FAILURE_REASONS = ("CONNECT_FAILED", "CONNECTION_LOST", "UNAVAILABLE", "DEADLINE_EXCEEDED")
 """The SDK's error reasons that suggest a connection problem, for which the addresses are probed."""
 PROBE_TIMEOUT_S = 0.5
 """The timeout of each step of a probe."""
@@ -28,24 +28,26 @@ HTTP_1 = b"GET /metrics HTTP/1.1\r\nHost: kvctl\r\nConnection: close\r\n\r\n"
 
 REFUSED = "connection refused"
 UNKNOWN_HOST = "the host name does not resolve"
-HOST_SILENT = "the host does not respond"
-SILENT = "it accepts connections but does not respond"
+HOST_UNRESPONSIVE = "the host does not respond"
+UNRESPONSIVE = "it accepts connections but does not respond"
 METRICS = "it is a node's metrics port, not its gRPC port"
 HTTP = "it speaks HTTP/1, not gRPC"
 TLS = "it speaks only TLS"
-STRANGER = "it speaks another protocol, not gRPC"
+OTHER_PROTOCOL = "it speaks another protocol, not gRPC"
 
 ADVICE = {
     UNKNOWN_HOST: "check the spelling, or use an IP address: --endpoints 10.0.0.1:7401",
-    SILENT: "the node may be hung, or this may be another service; see the node's log",
+    UNRESPONSIVE: "the node may be hung, or this may be another service; see the node's log",
     TLS: "if this is a kvnode, pass --credentials DIR",
-} | dict.fromkeys((METRICS, HTTP, STRANGER), "pass the node's node.listen address: --endpoints HOST:PORT")
+} | dict.fromkeys(
+    (METRICS, HTTP, OTHER_PROTOCOL), "pass the node's node.listen address: --endpoints HOST:PORT"
+)
 DEFAULT_ADVICE = (
     "start a playground with kvctl cluster up, check it with kvctl cluster status, or pass other --endpoints"
 )
 
 
-def nobody_answers(
+def unreachable_error(
     endpoints: Sequence[str], transport_error: str, reason: str = "UNAVAILABLE", tls_advice: str = ""
 ) -> CliError:
     """Probe the endpoints, and return the error for a command that could reach none of them.
@@ -54,12 +56,12 @@ def nobody_answers(
     that error is a TLS failure.
     """
     with ThreadPoolExecutor(len(endpoints)) as executor:
-        findings = list(executor.map(look_at, endpoints))
+        findings = list(executor.map(diagnose_endpoint, endpoints))
     # A busy node may delay a handshake beyond PROBE_TIMEOUT_S, so a TLS failure that the command saw takes
     # precedence over a probe that timed out.
     findings = [
         TlsProblem(transport_error, tls_advice)
-        if tls_advice and found in ("", SILENT)
+        if tls_advice and found in ("", UNRESPONSIVE)
         else found or transport_error
         for found in findings
     ]
@@ -73,7 +75,7 @@ def nobody_answers(
     return CliError(ExitCode.UNAVAILABLE, reason, message, next(filter(None, hints), DEFAULT_ADVICE))
 
 
-def look_at(endpoint: str) -> str | TlsProblem:
+def diagnose_endpoint(endpoint: str) -> str | TlsProblem:
     """Return the problem with an endpoint, or "" if a gRPC server accepts the connection."""
     credentials = Credentials.of_environment()
     try:
@@ -87,12 +89,14 @@ def look_at(endpoint: str) -> str | TlsProblem:
     except socket.gaierror:
         return UNKNOWN_HOST
     except OSError as error:
-        return HOST_SILENT if isinstance(error, TimeoutError) else (error.strerror or str(error)).lower()
+        return (
+            HOST_UNRESPONSIVE if isinstance(error, TimeoutError) else (error.strerror or str(error)).lower()
+        )
     if reply is None:
-        return SILENT
+        return UNRESPONSIVE
     if reply.startswith(b"HTTP/1."):
         return METRICS if b"\nkvnode_" in reply else HTTP
-    return TLS if _speaks_tls(endpoint) else STRANGER
+    return TLS if _speaks_tls(endpoint) else OTHER_PROTOCOL
 
 
 def _probe_tls(endpoint: str, credentials: Credentials) -> str | TlsProblem | None:
@@ -107,7 +111,7 @@ def _probe_tls(endpoint: str, credentials: Credentials) -> str | TlsProblem | No
                 connection, server_hostname=node_dns_name("", credentials.required_trust_domain)
             )
         except TimeoutError:
-            return SILENT
+            return UNRESPONSIVE
         except OSError as error:
             problem = (
                 explain_tls_failure(str(error), credentials) if isinstance(error, ssl.SSLError) else None
@@ -119,7 +123,7 @@ def _probe_tls(endpoint: str, credentials: Credentials) -> str | TlsProblem | No
             secure.sendall(HTTP_2)
             return "" if secure.recv(1) else explain_tls_failure(CLOSED_AFTER_HANDSHAKE, credentials)
         except TimeoutError:
-            return SILENT
+            return UNRESPONSIVE
         except OSError as error:
             return explain_tls_failure(f"{CLOSED_AFTER_HANDSHAKE}: {error}", credentials)
 

@@ -46,7 +46,7 @@ def link_fault(
     return fault_pb2.InjectedFault(link=link)
 
 
-def cut(peer: str = "", *, direction: Direction = "both") -> fault_pb2.InjectedFault:
+def drop_all(peer: str = "", *, direction: Direction = "both") -> fault_pb2.InjectedFault:
     """Return a fault that drops all messages between the node and `peer`, or all peers if it is empty."""
     return link_fault(peer, loss=1.0, direction=direction)
 

@@ -70,7 +70,7 @@ class ClusterProbe(Channels):
         return responses
 
 
-def missing_to_serve(
+def readiness_problems(
     names: Iterable[str], views: Mapping[str, cluster_pb2.TopologyResponse], shards: int
 ) -> list[str]:
     """Return the reasons why the cluster is not ready, or an empty list if it is.
@@ -93,7 +93,7 @@ def missing_to_serve(
     return missing
 
 
-def shards_behind(name: str, statuses: Mapping[str, cluster_pb2.StatusResponse]) -> list[int]:
+def lagging_shards(name: str, statuses: Mapping[str, cluster_pb2.StatusResponse]) -> list[int]:
     """Return the shards in which a node has applied fewer entries than the leader, or that have no leader.
 
     The leaders' entries in `statuses` must have been fetched before the node's own.

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING
 
-from kvctl.cli.errors import CliError, by_reason
+from kvctl.cli.errors import CliError, error_for_reason
 from kvctl.cli.options import Context
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ def open_client(context: Context, *, waits_for_cluster: bool = False) -> Iterato
     """
     import kvclient
     from kvcommon.errors import TLS_ADVICE
-    from kvctl.remote.connection_errors import NOT_THERE, nobody_answers
+    from kvctl.remote.connection_errors import CONNECTION_FAILURE_REASONS, unreachable_error
 
     endpoints = context.endpoints
     try:
@@ -36,12 +36,12 @@ def open_client(context: Context, *, waits_for_cluster: bool = False) -> Iterato
         client.open()
     except kvclient.KvError as error:
         tls_advice = error.metadata.get(TLS_ADVICE, "")
-        if error.reason not in NOT_THERE:
+        if error.reason not in CONNECTION_FAILURE_REASONS:
             client.close()
             raise failure_of(error, context) from None
         if tls_advice or not waits_for_cluster:
             client.close()
-            raise nobody_answers(endpoints, error.message.rstrip("."), error.reason, tls_advice) from None
+            raise unreachable_error(endpoints, error.message.rstrip("."), error.reason, tls_advice) from None
     try:
         with closing(client):
             yield client
@@ -60,4 +60,4 @@ def failure_of(error: KvError, context: Context) -> CliError:
     message = _KEY_IN_PYTHON.sub(r"key \1", message)
     about += [f"node {error.node}"] if error.node else []
     message = f"{', '.join(about)}: {message}" if about else message
-    return by_reason(error.reason, message, error.metadata)
+    return error_for_reason(error.reason, message, error.metadata)

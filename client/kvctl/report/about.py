@@ -25,15 +25,15 @@ def about_section(report: Report) -> Markup:
 def _facts(report: Report) -> Iterator[tuple[str, str]]:
     sources = report.sources
     yield "generated", at(sources.made_at_ms)
-    if sources.asked:
-        answered = [member.name for member in report.members if member.name not in sources.silent]
-        yield "queried", f"{', '.join(answered) or 'no nodes'} at {', '.join(sources.asked)}"
+    if sources.queried:
+        answered = [member.name for member in report.members if member.name not in sources.unreachable]
+        yield "queried", f"{', '.join(answered) or 'no nodes'} at {', '.join(sources.queried)}"
     else:
         yield (
             "queried",
             "no cluster; trace files do not include availability or the counts of all requests",
         )
-    for node, reason in sorted((sources.silent | sources.denied).items()):
+    for node, reason in sorted((sources.unreachable | sources.denied).items()):
         yield f"missing: {node}", reason
     if sources.files:
         more = (
@@ -43,6 +43,6 @@ def _facts(report: Report) -> Iterator[tuple[str, str]]:
         )
         yield "files", ", ".join(sources.files[:FILES_NAMED_MAX]) + more
     yield "traces", f"{plural(sources.spans, 'span')} of {plural(sources.requests, 'request')}"
-    if sources.damaged_lines:
-        yield "corrupt", f"{plural(sources.damaged_lines, 'line')} skipped"
+    if sources.corrupt_lines:
+        yield "corrupt", f"{plural(sources.corrupt_lines, 'line')} skipped"
     yield "this file", "is self-contained and makes no network requests"

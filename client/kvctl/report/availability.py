@@ -11,7 +11,7 @@ from kvctl.report.markup import NOTHING, Markup, join, tag
 from kvctl.report.model import Event, Report
 from kvctl.report.sections import at, missing, section
 from kvctl.report.tables import table
-from kvctl.traces.format import duration_words
+from kvctl.traces.format import format_duration
 
 LISTED_MAX = 100
 """Only this many of the latest outages and elections are listed."""
@@ -29,7 +29,7 @@ def availability_section(report: Report) -> Markup:
     found = report.availability
     if found is None:
         return section(
-            "availability", "Availability", "", missing(_missing_reason(report)), _events(report.happenings)
+            "availability", "Availability", "", missing(_missing_reason(report)), _events(report.events)
         )
     lead = (
         f"Based on the durable records of {plural(len(found.observers), 'node')}. A failure is an unplanned "
@@ -48,7 +48,7 @@ def availability_section(report: Report) -> Markup:
 
 
 def _missing_reason(report: Report) -> str:
-    if report.sources.asked:
+    if report.sources.queried:
         return "Availability is unknown, because no node returned its record of failures and elections."
     return (
         "Trace files do not record when nodes were up. To include availability, run kvctl report without "
@@ -189,7 +189,7 @@ def _events(found: Iterable[Event]) -> Markup:
             event.name.replace(".", " ").replace("_", " "),
             event.node,
             "" if event.shard is None else str(event.shard),
-            duration_words(event.duration_ns),
+            format_duration(event.duration_ns),
             event.cause,
         ]
         for event in found

@@ -16,7 +16,7 @@ from kvctl.report.format import clock, count, plural, tick_duration, tick_time
 from kvctl.report.markup import NOTHING, Markup, join, number, percent, tag, tip
 from kvctl.report.model import Kind, OverTime
 from kvctl.report.scales import Linear, Log, Nines, log_around, ticks, time_step_ms, time_ticks
-from kvctl.traces.format import duration_words
+from kvctl.traces.format import format_duration
 
 PERCENTILES = (0, 50, 90, 99, 99.9, 99.99, 99.999, 99.9999)
 """The percentiles that are labelled on the axis."""
@@ -99,7 +99,9 @@ def stretched(*paths: str, height: int = HEIGHT) -> Markup:
 def percentile_chart(distributions: Mapping[Kind, Histogram]) -> Markup:
     """Render latency by percentile, with one line for each kind of request except sub-requests."""
     known = {
-        kind: histogram for kind, histogram in distributions.items() if histogram.count and not kind.is_part
+        kind: histogram
+        for kind, histogram in distributions.items()
+        if histogram.count and not kind.is_subrequest
     }
     if not known:
         return tag("p", "No requests.", class_="none")
@@ -114,7 +116,7 @@ def percentile_chart(distributions: Mapping[Kind, Histogram]) -> Markup:
             d=percentile_path(histogram, x_scale, y_scale, HEIGHT),
             class_=line_class(kind),
             stroke_dasharray=palette.DASHES.get(kind.consistency),
-            data_series=kind.words,
+            data_series=kind.label,
         )
         for kind, histogram in known.items()
     ]
@@ -178,8 +180,8 @@ def _percentile_hits(known: Mapping[Kind, Histogram], x_scale: Nines) -> Iterato
         lines = [
             (
                 palette.operation_class(kind.operation),
-                kind.words,
-                duration_words(histogram.percentile(percentile) * 1000),
+                kind.label,
+                format_duration(histogram.percentile(percentile) * 1000),
             )
             for kind, histogram in known.items()
             if percentile <= 50 or histogram.count >= 1 / (1 - percentile / 100)
@@ -287,9 +289,9 @@ def stages_chart(over_time: OverTime, name: str, above: Markup = NOTHING) -> Mar
                 continue
             paths[stage].append(_block(begin, end, y_scale.share(below), y_scale.share(below + ns), HEIGHT))
             below += ns
-            lines.append((palette.stage_class(stage), stage or "other stages", duration_words(ns)))
+            lines.append((palette.stage_class(stage), stage or "other stages", format_duration(ns)))
         requests = plural(interval.requests, "request")
-        title = f"{clock(interval.start_ms)} · {requests} · mean {duration_words(below)}"
+        title = f"{clock(interval.start_ms)} · {requests} · mean {format_duration(below)}"
         hits.append(_hit(begin, end, tip(title, reversed(lines))))
     areas = (
         tag("path", d="".join(d), class_=f"area {palette.stage_class(stage)}")

@@ -18,34 +18,34 @@ from kvctl.cli.errors import CliError
 from kvctl.remote.admin import Admin
 from kvctl.report.model import Member
 from kvctl.traces.latency import Snapshot, read_latency
-from kvctl.traces.read import Reading, read_live
+from kvctl.traces.read import ReadStatus, read_live
 from kvctl.traces.store import TraceStore
 
 QUERY_COUNT = 4
 
 
 @dataclass(slots=True)
-class Live:
+class LiveData:
     """The data fetched from a running cluster."""
 
     cluster_id: str = ""
     members: Sequence[Member] = ()
     latency: Snapshot = field(default_factory=Snapshot)
     availability: Availability | None = None
-    silent: dict[str, str] = field(default_factory=dict)
+    unreachable: dict[str, str] = field(default_factory=dict)
     """The error message of each node that failed to respond to at least one query."""
     denied: dict[str, str] = field(default_factory=dict)
     """The parts of the report that the user may not see, with the node's message."""
 
 
-def ask(endpoints: Sequence[str], timeout_s: float, store: TraceStore) -> Live:
+def fetch_live(endpoints: Sequence[str], timeout_s: float, store: TraceStore) -> LiveData:
     """Query all nodes and add their spans to `store`.
 
     Raises:
         CliError: No node responded, or access to both latency and traces was denied.
     """
     query_timeout_s = timeout_s / QUERY_COUNT
-    live = Live()
+    live = LiveData()
     with Admin(endpoints, query_timeout_s) as admin:
         topology = admin.topology()
     live.cluster_id = topology.cluster_id
@@ -53,15 +53,15 @@ def ask(endpoints: Sequence[str], timeout_s: float, store: TraceStore) -> Live:
     addresses = [member.address for member in topology.members]
     denials: dict[str, CliError] = {}
     with Admin(endpoints, query_timeout_s) as admin, _record_denial(denials, "availability"):
-        live.availability = _availability(admin, live.silent)
+        live.availability = _availability(admin, live.unreachable)
     with Admin(addresses, query_timeout_s) as admin, _record_denial(denials, "latency"):
         live.latency = read_latency(admin)
-    reading = Reading()
+    reading = ReadStatus()
     with Admin(addresses, query_timeout_s) as admin, _record_denial(denials, "traces"):
         store.add(read_live(admin, reading))
     if "latency" in denials and "traces" in denials:
         raise denials["latency"]
-    live.silent = reading.silent | live.latency.silent | live.silent
+    live.unreachable = reading.unreachable | live.latency.unreachable | live.unreachable
     live.denied = {part: failure.message for part, failure in denials.items()}
     return live
 

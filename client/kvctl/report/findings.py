@@ -12,8 +12,8 @@ from kvctl.availability.model import Availability, NodeAvailability, SuccessRate
 from kvctl.cli.format import time_text
 from kvctl.report.format import count, plural, share_text, span_text
 from kvctl.report.model import Kind, OverTime, Report
-from kvctl.report.outcomes import of_callers, owed
-from kvctl.traces.format import duration_words, listed, times
+from kvctl.report.outcomes import client_operations, unanswered_counts
+from kvctl.traces.format import format_duration, join_names, times
 
 SENTENCES_MAX = 3
 FAILED_NAMED_MAX = 3
@@ -33,11 +33,11 @@ def findings(report: Report) -> list[str]:
 
 
 def _missing_sources(report: Report) -> Iterator[str]:
-    if report.sources.silent:
-        names = sorted(report.sources.silent)
-        yield f"{listed(names)} did not respond, so {'its' if len(names) == 1 else 'their'} data is missing."
+    if report.sources.unreachable:
+        names = sorted(report.sources.unreachable)
+        yield f"{join_names(names)} did not respond, so {'its' if len(names) == 1 else 'their'} data is missing."
     if report.sources.denied:
-        yield f"Access was denied, so this report lacks {listed(sorted(report.sources.denied))}."
+        yield f"Access was denied, so this report lacks {join_names(sorted(report.sources.denied))}."
 
 
 def _outages(found: Availability | None) -> Iterator[str]:
@@ -83,7 +83,7 @@ def _leaderless(found: Availability) -> str:
     named = (
         f"shard {shards[0]}"
         if len(shards) == 1
-        else f"shards {listed(shards)}"
+        else f"shards {join_names(shards)}"
         if len(shards) <= 6
         else f"{len(shards)} shards"
     )
@@ -99,7 +99,7 @@ def _unanswered(report: Report) -> Iterator[str]:
     measured = next(
         (found for found in (report.outcomes, report.outcomes_of_clients) if _count_unanswered(found)), ()
     )
-    rates = of_callers(
+    rates = client_operations(
         measured or (() if report.outcomes or report.outcomes_of_clients else report.outcomes_of_traces)
     )
     missing = _count_unanswered(rates)
@@ -108,8 +108,8 @@ def _unanswered(report: Report) -> Iterator[str]:
         return
     reasons: Counter[str] = Counter()
     for rate in rates:
-        reasons.update(owed(rate))
-    named = listed([f"{reason} ({count(number)})" for reason, number in reasons.most_common(3)])
+        reasons.update(unanswered_counts(rate))
+    named = join_names([f"{reason} ({count(number)})" for reason, number in reasons.most_common(3)])
     of = (
         f"of {count(total)} requests ({share_text(missing / total)}) were"
         if measured
@@ -121,13 +121,13 @@ def _unanswered(report: Report) -> Iterator[str]:
 
 
 def _count_unanswered(rates: Iterable[SuccessRate]) -> int:
-    return sum(rate.unanswered for rate in of_callers(rates))
+    return sum(rate.unanswered for rate in client_operations(rates))
 
 
 def _lost_counts(report: Report) -> str:
     """Return a clause that names the nodes whose counters were reset by a restart, or "" if none."""
     lost = report.availability.lost_counts if report.availability is not None else ()
-    return f"; counts from before the restart of {listed(lost)} are missing" if lost else ""
+    return f"; counts from before the restart of {join_names(lost)} are missing" if lost else ""
 
 
 def _slow(report: Report) -> Iterator[str]:
@@ -139,8 +139,8 @@ def _slow(report: Report) -> Iterator[str]:
     p99 = histogram.percentile(99)
     tail = f", {p99 / p50:.0f} times as long" if p50 and p99 / p50 >= TAIL_RATIO_MIN else ""
     yield (
-        f"Most time went to {kind.words}: {duration_words(p50 * 1000)} at the median, "
-        f"{duration_words(p99 * 1000)} at p99{tail}{_waits(report, kind)}."
+        f"Most time went to {kind.label}: {format_duration(p50 * 1000)} at the median, "
+        f"{format_duration(p99 * 1000)} at p99{tail}{_waits(report, kind)}."
     )
 
 
@@ -154,7 +154,7 @@ def _waits(report: Report, kind: Kind) -> str:
         for stage, share in list(shares.items())[:2]
         if share >= SHARE_MIN
     ]
-    return f"; traced requests spent most of it in {listed(named)}" if named else ""
+    return f"; traced requests spent most of it in {join_names(named)}" if named else ""
 
 
 def stage_shares(over_time: OverTime) -> dict[str, float]:
@@ -178,7 +178,7 @@ def _no_outage(found: Availability | None) -> Iterator[str]:
 
 def _all_answered(report: Report) -> Iterator[str]:
     """Report that all requests were answered, noting any period that the counters do not cover."""
-    total = sum(rate.answered for rate in of_callers(report.outcomes))
+    total = sum(rate.answered for rate in client_operations(report.outcomes))
     if not total or _count_unanswered(report.outcomes) or _count_unanswered(report.outcomes_of_clients):
         return
     if lost := _lost_counts(report):

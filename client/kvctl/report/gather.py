@@ -11,11 +11,21 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from kvcommon.histogram import Histogram, merged
-from kvctl.availability.clients import of_clients
+from kvctl.availability.clients import client_success_rates
 from kvctl.availability.model import Availability, SuccessRate
 from kvctl.availability.outcomes import success_rates
-from kvctl.report.fetch import Live
-from kvctl.report.model import Event, Kind, Latency, LatencyBucket, Member, OverTime, Report, Slow, Sources
+from kvctl.report.fetch import LiveData
+from kvctl.report.model import (
+    Event,
+    Kind,
+    Latency,
+    LatencyBucket,
+    Member,
+    OverTime,
+    Report,
+    SlowRequest,
+    Sources,
+)
 from kvctl.report.scales import time_step_ms
 from kvctl.traces.critical_path import by_part, critical_path
 from kvctl.traces.latency import CONSISTENCIES, Snapshot, latency_of_traces
@@ -39,7 +49,7 @@ PER_KIND = 3
 ROWS_MAX = 250
 TOTAL_ROWS_MAX = 12_000
 """The row limit for all waterfalls together, which keeps the page below 3 MB. `ROWS_MAX` limits each one."""
-HAPPENINGS = ("election", "snapshot.install", "snapshot.send", "disk_stall")
+EVENT_NAMES = ("election", "snapshot.install", "snapshot.send", "disk_stall")
 EVENTS_MAX = 200
 NO_LIMIT = 1_000_000
 
@@ -75,7 +85,7 @@ def with_clients(counted: Latency, traced: Latency) -> Latency:
     """Add the client-side latency from traces to the latency that the nodes counted."""
     seen = {kind: traced.distributions[kind] for kind in traced.distributions if kind.by_client}
     together = {**counted.distributions, **seen}
-    distributions = {kind: together[kind] for kind in sorted(together, key=lambda kind: kind.is_part)}
+    distributions = {kind: together[kind] for kind in sorted(together, key=lambda kind: kind.is_subrequest)}
     return Latency(counted.since_ms, distributions, {**traced.stages, **counted.stages})
 
 
@@ -93,7 +103,7 @@ def _latency(
 
 def _sort_key(found: Mapping[Kind, Histogram]) -> Callable[[Kind], tuple[bool, int, Kind]]:
     """Return a sort key that orders kinds by descending total time, with sub-requests last."""
-    return lambda kind: (kind.is_part, -found[kind].sum_us, kind)
+    return lambda kind: (kind.is_subrequest, -found[kind].sum_us, kind)
 
 
 def over_time(store: TraceStore) -> dict[Kind, OverTime]:
@@ -146,7 +156,7 @@ def _kind(row: Mapping[str, object]) -> Kind:
     return Kind(str(row["operation"]), str(row["consistency"]), bool(row["by_client"]))
 
 
-def slowest(store: TraceStore, limit: int) -> list[Slow]:
+def slowest(store: TraceStore, limit: int) -> list[SlowRequest]:
     """Return the `limit` slowest requests plus the slowest few of each kind, longest first."""
     chosen = f"""(trace_id, span_id) in (select (trace_id, span_id) from requests where not background
         qualify row_number() over (order by duration_ns desc, trace_id, span_id) <= {limit}
@@ -157,16 +167,16 @@ def slowest(store: TraceStore, limit: int) -> list[Slow]:
     return [_slow(store, trace, node, rows_max) for trace, node in found]
 
 
-def _slow(store: TraceStore, trace: Trace, node: Node, rows_max: int) -> Slow:
+def _slow(store: TraceStore, trace: Trace, node: Node, rows_max: int) -> SlowRequest:
     parts = by_part(critical_path(node))
     alone = Trace(trace.trace_id, [node], trace.related)
     all_rows = rows(alone)
-    shown = most_telling(all_rows, rows_max)
+    shown = select_rows(all_rows, rows_max)
     explanation = store.explain(trace, node)
-    return Slow(describe(trace, node, parts), explanation, parts, shown, len(all_rows) - len(shown))
+    return SlowRequest(describe(trace, node, parts), explanation, parts, shown, len(all_rows) - len(shown))
 
 
-def most_telling(all_rows: Sequence[Row], rows_max: int) -> list[Row]:
+def select_rows(all_rows: Sequence[Row], rows_max: int) -> list[Row]:
     """Select at most `rows_max` waterfall rows, each with its ancestors.
 
     Rows on the critical path are preferred, then the longest.
@@ -193,9 +203,9 @@ def most_telling(all_rows: Sequence[Row], rows_max: int) -> list[Row]:
     return [all_rows[position] for position in sorted(selected)]
 
 
-def happenings(store: TraceStore) -> list[Event]:
+def background_events(store: TraceStore) -> list[Event]:
     """Return the latest traced elections, snapshots and disk stalls, oldest first."""
-    names = ", ".join(f"'{name}'" for name in HAPPENINGS)
+    names = ", ".join(f"'{name}'" for name in EVENT_NAMES)
     found = store.query(
         f"""select r.start_ns // 1000000 as at_ms, r.duration_ns, r.operation, s.node, s.shard, s.attributes
         from requests r join spans s using (trace_id, span_id)
@@ -222,7 +232,7 @@ def outcomes_of_clients(store: TraceStore) -> tuple[SuccessRate, ...]:
     """Return the success rates from the clients' spans."""
     columns = "trace_id, span_id, parent_id, name, kind, start_ns, end_ns, service, instance, failed, message"
     rows = store.query(f"select {columns}, attributes from spans where kind = 'client' and operation <> ''")
-    return of_clients(Span(**row | {"attributes": json.loads(row["attributes"])}) for row in rows)
+    return client_success_rates(Span(**row | {"attributes": json.loads(row["attributes"])}) for row in rows)
 
 
 def outcomes_of_traces(store: TraceStore) -> tuple[SuccessRate, ...]:
@@ -248,7 +258,7 @@ def window_of_spans(store: TraceStore) -> tuple[int, int] | None:
     return None if first is None else (first, last)
 
 
-def make(store: TraceStore, live: Live | None, sources: Sources, limit: int) -> Report:
+def build_report(store: TraceStore, live: LiveData | None, sources: Sources, limit: int) -> Report:
     """Build the report from the traces in `store` and the cluster's data, with `limit` slowest requests."""
     ((sources.spans,),) = (row.values() for row in store.query("select count(*) as spans from spans"))
     sources.requests = store.count("not background")
@@ -264,7 +274,7 @@ def make(store: TraceStore, live: Live | None, sources: Sources, limit: int) -> 
         over_time=over_time(store),
         slowest=slowest(store, limit),
         slowest_of_all=limit,
-        happenings=happenings(store) if found is None else (),
+        events=background_events(store) if found is None else (),
         availability=found,
         outcomes=found.outcomes if found is not None else (),
         outcomes_of_clients=outcomes_of_clients(store),

@@ -12,7 +12,7 @@ from kvctl.report.model import Kind, Latency, Report
 from kvctl.report.scales import Log
 from kvctl.report.sections import at, missing, section
 from kvctl.report.tables import table
-from kvctl.traces.format import duration_words, listed
+from kvctl.traces.format import format_duration, join_names
 
 FIGURES = (
     ("average", "mean"),
@@ -31,7 +31,7 @@ def latency_section(report: Report) -> Markup:
     """Render the percentile chart and the table of distributions."""
     found = report.latency
     if found is None:
-        return section("latency", "Latency", "", missing(nothing_known(report)))
+        return section("latency", "Latency", "", missing(no_requests_message(report)))
     return section(
         "latency",
         "Latency",
@@ -41,9 +41,9 @@ def latency_section(report: Report) -> Markup:
     )
 
 
-def nothing_known(report: Report) -> str:
+def no_requests_message(report: Report) -> str:
     """Return the message to show when there are no requests."""
-    if report.sources.asked and not report.sources.files:
+    if report.sources.queried and not report.sources.files:
         return "The nodes have received no requests since they started."
     return "The trace files contain no requests."
 
@@ -63,7 +63,7 @@ def _lead(found: Latency, restarted: Sequence[str]) -> Markup:
         "Based on all requests that the nodes counted; a forwarded request counts on both nodes. "
         "Percentiles are accurate to 3 %. Each node counts from its start, the earliest at "
     )
-    restarts = f"; {listed(restarted)} restarted later and lost the earlier counts" if restarted else ""
+    restarts = f"; {join_names(restarted)} restarted later and lost the earlier counts" if restarted else ""
     return join([intro, at(found.since_ms), restarts, ". ", view])
 
 
@@ -71,7 +71,7 @@ def legend(distributions: Mapping[Kind, Histogram]) -> Markup:
     """Render the legend of the percentile chart."""
     return tag(
         "ul",
-        *(_entry(kind, histogram) for kind, histogram in distributions.items() if not kind.is_part),
+        *(_entry(kind, histogram) for kind, histogram in distributions.items() if not kind.is_subrequest),
         class_="legend",
     )
 
@@ -80,9 +80,9 @@ def _entry(kind: Kind, histogram: Histogram) -> Markup:
     return tag(
         "li",
         swatch(kind),
-        kind.words,
+        kind.label,
         tag("small", f" {plural(histogram.count, 'request')}"),
-        data_series=kind.words,
+        data_series=kind.label,
         tabindex=0,
     )
 
@@ -110,7 +110,7 @@ def _table(found: Latency) -> Markup:
             " ".join(filter(None, (kind.consistency, "in the client" if kind.by_client else ""))),
             count(histogram.count),
             *figures(summarize(histogram)),
-            charts.ridge(histogram, scale, kind.words, palette.operation_class(kind.operation)),
+            charts.ridge(histogram, scale, kind.label, palette.operation_class(kind.operation)),
         ]
         for kind, histogram in found.distributions.items()
     ]
@@ -137,7 +137,7 @@ def figures(summary: Summary) -> list[str]:
     number = summary.count
     cells: list[str] = []
     for name, _ in FIGURES:
-        text = duration_words(getattr(summary, name) * 1000)
+        text = format_duration(getattr(summary, name) * 1000)
         few = number < PERCENTILE_COUNT_MIN.get(name, 0)
         cells.append(
             tag("span", text, class_="pale", title=f"the slowest of only {plural(number, 'request')}")

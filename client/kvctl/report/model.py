@@ -26,14 +26,14 @@ class Kind(NamedTuple):
     """True if measured by the client, which includes its queue and the network."""
 
     @property
-    def words(self) -> str:
+    def label(self) -> str:
         """A label such as "put strong"."""
         return " ".join(
             filter(None, (self.operation, self.consistency, "in the client" if self.by_client else ""))
         )
 
     @property
-    def is_part(self) -> bool:
+    def is_subrequest(self) -> bool:
         """True for a sub-request of another request."""
         return "/" in self.operation
 
@@ -74,7 +74,7 @@ class OverTime:
 
 
 @dataclass(frozen=True, slots=True)
-class Slow:
+class SlowRequest:
     """One of the slowest requests, with its explanation and waterfall."""
 
     request: Request
@@ -82,7 +82,7 @@ class Slow:
     parts: Mapping[Part, int]
     """The time on the critical path by part, in nanoseconds."""
     rows: Sequence[Row]
-    left_out: int
+    omitted_rows: int
     """The number of waterfall rows that were omitted as least relevant."""
 
 
@@ -117,16 +117,16 @@ class Sources:
 
     made_at_ms: int
     files: Sequence[str] = ()
-    asked: Sequence[str] = ()
+    queried: Sequence[str] = ()
     """The addresses that were queried, or empty if the cluster was not queried."""
-    silent: dict[str, str] = field(default_factory=dict)
+    unreachable: dict[str, str] = field(default_factory=dict)
     """The error message of each node that failed to respond to at least one query."""
     denied: dict[str, str] = field(default_factory=dict)
     """The parts of the report that the user may not see, with the node's message."""
     spans: int = 0
     requests: int = 0
     """The number of traced requests."""
-    damaged_lines: int = 0
+    corrupt_lines: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,11 +140,11 @@ class Report:
     """The first and last time covered by the data, in Unix milliseconds."""
     latency: Latency | None = None
     over_time: Mapping[Kind, OverTime] = field(default_factory=dict)
-    slowest: Sequence[Slow] = ()
+    slowest: Sequence[SlowRequest] = ()
     """The slowest requests overall, followed by the slowest of each kind."""
     slowest_of_all: int = 0
     """The number of leading entries of `slowest` that are the slowest overall."""
-    happenings: Sequence[Event] = ()
+    events: Sequence[Event] = ()
     availability: Availability | None = None
     outcomes: Sequence[SuccessRate] = ()
     """The success rates of all requests, from the nodes' counters."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 
 from kvctl.availability.model import SuccessRate
-from kvctl.availability.outcomes import ANSWERS, NOT_COUNTED, is_owed, lost_text
+from kvctl.availability.outcomes import ANSWERS, NOT_COUNTED, is_unanswered, lost_counts_text
 from kvctl.report.format import count, share_text
 from kvctl.report.markup import Markup, join, tag
 from kvctl.report.model import Report
@@ -16,12 +16,12 @@ BATCH = "batch"
 """Batches are excluded from totals, because their operations are counted individually."""
 
 
-def owed(rate: SuccessRate) -> Mapping[str, int]:
+def unanswered_counts(rate: SuccessRate) -> Mapping[str, int]:
     """Return the number of unanswered requests by error reason."""
-    return {outcome: number for outcome, number in rate.counts.items() if is_owed(outcome)}
+    return {outcome: number for outcome, number in rate.counts.items() if is_unanswered(outcome)}
 
 
-def of_callers(rates: Iterable[SuccessRate]) -> list[SuccessRate]:
+def client_operations(rates: Iterable[SuccessRate]) -> list[SuccessRate]:
     """Return the rates of client operations, excluding sub-requests and batches."""
     return [rate for rate in rates if "/" not in rate.operation and rate.operation != BATCH]
 
@@ -41,7 +41,7 @@ def outcomes_section(report: Report) -> Markup:
 def _node_outcomes(report: Report) -> Iterator[Markup]:
     if report.outcomes:
         remark = "Counted since each node started. A forwarded request counts once, on the first node."
-        if report.availability is not None and (lost := lost_text(report.availability)):
+        if report.availability is not None and (lost := lost_counts_text(report.availability)):
             remark = f"{remark} {lost}"
         yield from (
             tag("h3", "Seen by nodes"),

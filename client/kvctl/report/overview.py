@@ -8,10 +8,10 @@ from kvctl.report.findings import findings
 from kvctl.report.format import count, plural, share_text, span_text
 from kvctl.report.markup import NOTHING, Markup, join, tag
 from kvctl.report.model import Report
-from kvctl.report.outcomes import of_callers
+from kvctl.report.outcomes import client_operations
 from kvctl.report.sections import at, prose
 from kvctl.report.tables import table
-from kvctl.traces.format import duration_words
+from kvctl.traces.format import format_duration
 
 KINDS_MAX = 2
 """The maximum number of request kinds whose latency appears among the key figures."""
@@ -53,7 +53,7 @@ def _period(report: Report) -> Iterator[str]:
 
 
 def _tiles(report: Report) -> Iterator[Markup]:
-    rates = of_callers(report.outcomes)
+    rates = client_operations(report.outcomes)
     answered = sum(rate.answered for rate in rates)
     unanswered = sum(rate.unanswered for rate in rates)
     if answered + unanswered:
@@ -70,13 +70,13 @@ def _tiles(report: Report) -> Iterator[Markup]:
     elif report.sources.requests:
         yield _tile("requests", count(report.sources.requests), "traced")
     if report.latency is not None:
-        known = [kind for kind in report.latency.distributions if not kind.is_part]
+        known = [kind for kind in report.latency.distributions if not kind.is_subrequest]
         for kind in [
             kind for kind in known if not kind.by_client or kind._replace(by_client=False) not in known
         ][:KINDS_MAX]:
             histogram = report.latency.distributions[kind]
-            p50, p99 = (duration_words(histogram.percentile(percent) * 1000) for percent in (50, 99))
-            yield _tile(kind.words, p50, f"median; p99 {p99}")
+            p50, p99 = (format_duration(histogram.percentile(percent) * 1000) for percent in (50, 99))
+            yield _tile(kind.label, p50, f"median; p99 {p99}")
     if report.availability is not None:
         system = report.availability.system.figures
         failures = sum(node.figures.failures for node in report.availability.nodes)

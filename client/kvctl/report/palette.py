@@ -12,73 +12,73 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class Colour:
     """A colour in both themes, with a description of what it stands for."""
 
     light: str
     """The colour on a light background."""
     dark: str
     """The colour on a dark background."""
-    words: str = ""
+    description: str = ""
 
 
-STAGES: Mapping[str, Look] = {
-    "application": Look("#c3c9d3", "#545d6b", "the application's own work"),
-    "client": Look("#aab2bf", "#6b7585", "in the client, outside any stage"),
-    "client.discover": Look("#d9dee6", "#48505c", "the client's first request discovers the topology"),
-    "client.queue": Look("#8791a1", "#8b95a5", "waiting in the client for a free slot"),
-    "client.call": Look("#6a7587", "#a7b0bd", "from sending the request to receiving the response"),
-    "client.resume": Look("#4f6d94", "#7e9cc4", "the response has arrived, but the caller has not resumed"),
-    "client.backoff": Look("#434d5e", "#d0d6de", "backing off before a retry"),
-    "network": Look("#56b4e9", "#56b4e9", "on the network between two processes"),
-    "batch": Look("#a9d8f4", "#2f7ba8", "waiting for other operations of the same batch"),
-    "admission": Look("#cdbd9b", "#8d7d5b", "validating and routing the request"),
-    "server": Look("#e0d6c2", "#5f553f", "on a node, outside any stage"),
-    "forward": Look("#a08f6a", "#a5946f", "forwarded to another node"),
-    "batch_ops": Look("#b9a67d", "#77694c", "running a batch's operations"),
-    "leader_wait": Look("#a31621", "#e4545c", "waiting for a leader"),
-    "lock_wait": Look("#e07a5f", "#f09a82", "waiting for a transaction's lock on the key"),
-    "read_index": Look("#009e73", "#1fb98c", "confirming the read index with a quorum"),
-    "session_wait": Look("#7fcdb0", "#0d6b50", "waiting for the replica to catch up with the session"),
-    "wal_queue": Look("#f2d45c", "#f2d45c", "waiting for an earlier WAL write"),
-    "wal_write": Look("#e69f00", "#e69f00", "writing the WAL, including fsync unless shown separately"),
-    "fsync": Look("#b35c00", "#c2701c", "syncing the WAL to disk"),
-    "quorum": Look("#0072b2", "#2f93d1", "durable on the leader, waiting for followers"),
-    "append": Look("#86a8dc", "#a9c4f0", "a follower's own work"),
-    "apply": Look("#7a5ea8", "#a48bd0", "from committed to applied"),
-    "ack_wait": Look("#00614a", "#5fd0ac", "waiting for replicas to acknowledge an eventual write"),
-    "prepare": Look("#e3a9ca", "#8a4470", "collecting a transaction's votes"),
-    "decide": Look("#cc79a7", "#cc79a7", "committing a transaction's decision"),
-    "shard_reads": Look("#94456f", "#edb3d3", "reading from several shards"),
-    "backoff": Look("#5e2a4b", "#f6d6e8", "backing off before a transaction retry"),
-    "reply": Look("#6f6244", "#e6dabb", "building the response"),
+STAGES: Mapping[str, Colour] = {
+    "application": Colour("#c3c9d3", "#545d6b", "the application's own work"),
+    "client": Colour("#aab2bf", "#6b7585", "in the client, outside any stage"),
+    "client.discover": Colour("#d9dee6", "#48505c", "the client's first request discovers the topology"),
+    "client.queue": Colour("#8791a1", "#8b95a5", "waiting in the client for a free slot"),
+    "client.call": Colour("#6a7587", "#a7b0bd", "from sending the request to receiving the response"),
+    "client.resume": Colour("#4f6d94", "#7e9cc4", "the response has arrived, but the caller has not resumed"),
+    "client.backoff": Colour("#434d5e", "#d0d6de", "backing off before a retry"),
+    "network": Colour("#56b4e9", "#56b4e9", "on the network between two processes"),
+    "batch": Colour("#a9d8f4", "#2f7ba8", "waiting for other operations of the same batch"),
+    "admission": Colour("#cdbd9b", "#8d7d5b", "validating and routing the request"),
+    "server": Colour("#e0d6c2", "#5f553f", "on a node, outside any stage"),
+    "forward": Colour("#a08f6a", "#a5946f", "forwarded to another node"),
+    "batch_ops": Colour("#b9a67d", "#77694c", "running a batch's operations"),
+    "leader_wait": Colour("#a31621", "#e4545c", "waiting for a leader"),
+    "lock_wait": Colour("#e07a5f", "#f09a82", "waiting for a transaction's lock on the key"),
+    "read_index": Colour("#009e73", "#1fb98c", "confirming the read index with a quorum"),
+    "session_wait": Colour("#7fcdb0", "#0d6b50", "waiting for the replica to catch up with the session"),
+    "wal_queue": Colour("#f2d45c", "#f2d45c", "waiting for an earlier WAL write"),
+    "wal_write": Colour("#e69f00", "#e69f00", "writing the WAL, including fsync unless shown separately"),
+    "fsync": Colour("#b35c00", "#c2701c", "syncing the WAL to disk"),
+    "quorum": Colour("#0072b2", "#2f93d1", "durable on the leader, waiting for followers"),
+    "append": Colour("#86a8dc", "#a9c4f0", "a follower's own work"),
+    "apply": Colour("#7a5ea8", "#a48bd0", "from committed to applied"),
+    "ack_wait": Colour("#00614a", "#5fd0ac", "waiting for replicas to acknowledge an eventual write"),
+    "prepare": Colour("#e3a9ca", "#8a4470", "collecting a transaction's votes"),
+    "decide": Colour("#cc79a7", "#cc79a7", "committing a transaction's decision"),
+    "shard_reads": Colour("#94456f", "#edb3d3", "reading from several shards"),
+    "backoff": Colour("#5e2a4b", "#f6d6e8", "backing off before a transaction retry"),
+    "reply": Colour("#6f6244", "#e6dabb", "building the response"),
 }
 """The stages in stacking order."""
-REST = Look("#9aa0a6", "#7d848c", "all other stages")
+REST = Colour("#9aa0a6", "#7d848c", "all other stages")
 
-OPERATIONS: Mapping[str, Look] = {
-    "put": Look("#0072b2", "#4aa8e0"),
-    "get": Look("#009e73", "#1fb98c"),
-    "delete": Look("#d55e00", "#ee8135"),
-    "range": Look("#b0588f", "#dd93c0"),
-    "txn": Look("#b98000", "#e6ac2e"),
-    "batch": Look("#5d6674", "#aab3c0"),
+OPERATIONS: Mapping[str, Colour] = {
+    "put": Colour("#0072b2", "#4aa8e0"),
+    "get": Colour("#009e73", "#1fb98c"),
+    "delete": Colour("#d55e00", "#ee8135"),
+    "range": Colour("#b0588f", "#dd93c0"),
+    "txn": Colour("#b98000", "#e6ac2e"),
+    "batch": Colour("#5d6674", "#aab3c0"),
 }
-OPERATION = Look("#9aa0a6", "#7d848c")
+OPERATION = Colour("#9aa0a6", "#7d848c")
 """The colour of all other operations."""
 DASHES: Mapping[str, str] = {"eventual": "2 4", "session": "8 4", "bounded": "10 3 2 3"}
 """The dash pattern of a line by consistency. Other consistencies get a solid line."""
 
 NODES = (
-    Look("#bcd9ee", "#2b4d66"),
-    Look("#c4e3d2", "#2a5643"),
-    Look("#e5dbc3", "#574d34"),
-    Look("#dccfe8", "#483a5c"),
-    Look("#f1d3cb", "#653f36"),
-    Look("#d3dbe6", "#3e4856"),
-    Look("#cfe6e8", "#2d5457"),
-    Look("#efd6e4", "#5d3a4f"),
-    Look("#e6e6b8", "#53532f"),
+    Colour("#bcd9ee", "#2b4d66"),
+    Colour("#c4e3d2", "#2a5643"),
+    Colour("#e5dbc3", "#574d34"),
+    Colour("#dccfe8", "#483a5c"),
+    Colour("#f1d3cb", "#653f36"),
+    Colour("#d3dbe6", "#3e4856"),
+    Colour("#cfe6e8", "#2d5457"),
+    Colour("#efd6e4", "#5d3a4f"),
+    Colour("#e6e6b8", "#53532f"),
 )
 """The background colours of leaders on a shard's timeline, assigned in order of node name."""
 
@@ -111,10 +111,10 @@ def css() -> str:
     return f"{light}\n@media screen and (prefers-color-scheme:dark){{\n{dark}\n}}\n"
 
 
-def _classes() -> Iterator[tuple[str, Look]]:
+def _classes() -> Iterator[tuple[str, Colour]]:
     yield from ((stage_class(stage), style) for stage, style in STAGES.items())
     yield "s-rest", REST
     yield from ((operation_class(operation), style) for operation, style in OPERATIONS.items())
     yield "o-rest", OPERATION
     yield from ((f"n-{position}", style) for position, style in enumerate(NODES))
-    yield "n-rest", Look("#dddddd", "#444444")
+    yield "n-rest", Colour("#dddddd", "#444444")

@@ -7,10 +7,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from kvctl.report import charts, palette
 from kvctl.report.format import plural, tick_duration
 from kvctl.report.markup import Markup, join, percent, tag, tip
-from kvctl.report.model import Report, Slow
+from kvctl.report.model import Report, SlowRequest
 from kvctl.report.scales import round_up
 from kvctl.report.sections import at, chip, missing, prose, section
-from kvctl.traces.format import duration_words
+from kvctl.traces.format import format_duration
 from kvctl.traces.waterfall import Row
 
 QUARTERS = (1, 1.2, 1.6, 2, 2.4, 3.2, 4, 6, 8)
@@ -30,7 +30,7 @@ def slowest_section(report: Report) -> Markup:
         "path, which is what the request waited for. Expand a request to see its waterfall."
     )
     first = report.slowest[: report.slowest_of_all]
-    rest: dict[str, list[Slow]] = {}
+    rest: dict[str, list[SlowRequest]] = {}
     for slow in report.slowest[report.slowest_of_all :]:
         rest.setdefault(f"{slow.request.operation} {slow.request.consistency}", []).append(slow)
     return section(
@@ -44,7 +44,7 @@ def slowest_section(report: Report) -> Markup:
     )
 
 
-def _legend(slowest: Iterable[Slow]) -> Markup:
+def _legend(slowest: Iterable[SlowRequest]) -> Markup:
     """Render a legend of the stages that occur in any bar."""
     stages = {
         part.stage for slow in slowest for part in slow.parts if palette.stage_class(part.stage) != "s-rest"
@@ -56,7 +56,7 @@ def _legend(slowest: Iterable[Slow]) -> Markup:
     return tag("ul", *entries, class_="legend")
 
 
-def _cards(requests: Sequence[Slow]) -> Markup:
+def _cards(requests: Sequence[SlowRequest]) -> Markup:
     """Render numbered cards whose bars share one scale."""
     longest = max(slow.request.duration_ns for slow in requests)
     return join(_card(slow, position, longest) for position, slow in enumerate(requests, 1))
@@ -66,12 +66,12 @@ def _missing_reason(report: Report) -> str:
     return (
         "No requests were traced. Nodes keep only requests that were sampled (tracing.sample_ratio), slow or "
         "failed, and lose them on restart."
-        if report.sources.asked
+        if report.sources.queried
         else "The trace files contain no requests."
     )
 
 
-def _card(slow: Slow, position: int, longest_ns: int) -> Markup:
+def _card(slow: SlowRequest, position: int, longest_ns: int) -> Markup:
     request = slow.request
     where = " · ".join(
         filter(None, (request.node, "" if request.shard is None else f"shard {request.shard}"))
@@ -82,7 +82,7 @@ def _card(slow: Slow, position: int, longest_ns: int) -> Markup:
         tag("span", where, class_="where"),
         at(request.start_ns // 1_000_000),
         *([tag("span", request.error, class_="ending bad")] if request.error else []),
-        tag("b", duration_words(request.duration_ns), class_="took"),
+        tag("b", format_duration(request.duration_ns), class_="took"),
     ]
     summary = tag(
         "summary",
@@ -93,13 +93,13 @@ def _card(slow: Slow, position: int, longest_ns: int) -> Markup:
     return tag("details", summary, _waterfall(slow), class_="slow")
 
 
-def _path(slow: Slow, longest_ns: int) -> Markup:
+def _path(slow: SlowRequest, longest_ns: int) -> Markup:
     """Render the critical path as a stacked bar, scaled so that `longest_ns` fills the width."""
     ranked = sorted(slow.parts.items(), key=lambda item: (palette.stage_order(item[0].stage), item[0].where))
     parts = [
         (
             palette.stage_class(part.stage),
-            tip(f"{part.stage}{f' on {part.where}' if part.where else ''}", [("", "", duration_words(ns))]),
+            tip(f"{part.stage}{f' on {part.where}' if part.where else ''}", [("", "", format_duration(ns))]),
             ns / max(longest_ns, 1),
         )
         for part, ns in ranked
@@ -107,7 +107,7 @@ def _path(slow: Slow, longest_ns: int) -> Markup:
     return charts.composition(parts, "Critical path")
 
 
-def _waterfall(slow: Slow) -> Markup:
+def _waterfall(slow: SlowRequest) -> Markup:
     whole_ns = int(round_up(max(row.start_ns + row.duration_ns for row in slow.rows) / 1e6, QUARTERS) * 1e6)
     marks = [(quarter / 4, tick_duration(whole_ns * quarter / 4)) for quarter in range(5)]
     head = tag(
@@ -158,7 +158,7 @@ def _row(row: Row, whole_ns: int, on_path: bool) -> Markup:
         "tr",
         tag("td", f"{marker}{name}", *error),
         tag("td", row.where),
-        tag("td", duration_words(row.duration_ns)),
+        tag("td", format_duration(row.duration_ns)),
         tag("td", tag("svg", bar)),
         class_=" ".join(filter(None, classes)),
     )
@@ -172,9 +172,9 @@ def _stage(row: Row) -> str:
     return "server" if row.where else "client"
 
 
-def _remarks(slow: Slow) -> Iterator[str]:
-    if slow.left_out:
-        yield f"{plural(slow.left_out, 'more span')} with the least impact are not drawn."
+def _remarks(slow: SlowRequest) -> Iterator[str]:
+    if slow.omitted_rows:
+        yield f"{plural(slow.omitted_rows, 'more span')} with the least impact are not drawn."
     yield "Pale: not on the critical path. Italic: derived from other spans."
     yield "∥: concurrent with its parent. Trace"
     yield tag("code", slow.request.trace_id)

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from kvcommon.histogram import Histogram
 from kvctl.report import charts, palette
 from kvctl.report.format import count, plural, share_text
-from kvctl.report.latency import FIGURES, figures, nothing_known
+from kvctl.report.latency import FIGURES, figures, no_requests_message
 from kvctl.report.markup import NOTHING, Markup, join, tag
 from kvctl.report.model import Kind, Latency, OverTime, Report
 from kvctl.report.sections import chip, missing, section
@@ -21,7 +21,7 @@ KINDS_MAX = 12
 def stages_section(report: Report) -> Markup:
     kinds = _kinds(report)
     if not kinds:
-        return section("stages", "Stages", "", missing(nothing_known(report)))
+        return section("stages", "Stages", "", missing(no_requests_message(report)))
     lead = (
         "Where requests spent their time. The charts show the mean critical path of traced requests, across "
         "all nodes. " + _table_source(report)
@@ -29,7 +29,7 @@ def stages_section(report: Report) -> Markup:
     tabs = [
         tag(
             "button",
-            kind.words,
+            kind.label,
             role="tab",
             id=f"tab-{position}",
             aria_controls=f"panel-{position}",
@@ -65,7 +65,7 @@ def _panel(report: Report, kind: Kind, position: int) -> Markup:
         _over_time(report, view, report.over_time[view]) for view in views if view in report.over_time
     ]
     if not figures_over_time:
-        figures_over_time = [missing(f"There are no traces of {kind.words}, so no chart is shown.")]
+        figures_over_time = [missing(f"There are no traces of {kind.label}, so no chart is shown.")]
     tables = [
         _table(report.latency, view)
         for view in views
@@ -73,7 +73,7 @@ def _panel(report: Report, kind: Kind, position: int) -> Markup:
     ]
     return tag(
         "div",
-        tag("h3", kind.words),
+        tag("h3", kind.label),
         *figures_over_time,
         *tables,
         role="tabpanel",
@@ -88,7 +88,7 @@ def _over_time(report: Report, kind: Kind, found: OverTime) -> Markup:
     return tag(
         "figure",
         legend,
-        charts.stages_chart(found, kind.words, events_strip(report.availability, found.from_ms, found.to_ms)),
+        charts.stages_chart(found, kind.label, events_strip(report.availability, found.from_ms, found.to_ms)),
         charts.requests_strip(found),
         tag("figcaption", _caption(kind, found)),
     )
@@ -121,7 +121,7 @@ def _table(found: Latency, kind: Kind) -> Markup:
     headers = [first, "share of the time", "", "count", *(header for _, header in FIGURES)]
     numeric = "|".join(["share of the time", "count", *(header for _, header in FIGURES)])
     return table(
-        headers, _rows(rows, whole), caption=f"Stages of {kind.words}", numeric=numeric, class_="stages"
+        headers, _rows(rows, whole), caption=f"Stages of {kind.label}", numeric=numeric, class_="stages"
     )
 
 
@@ -131,7 +131,7 @@ def _rows(rows: Sequence[StageRow], whole: Histogram) -> Iterator[list[str]]:
         style = palette.STAGES.get(row.stage, palette.REST)
         class_ = palette.stage_class(row.stage)
         yield [
-            join([chip(class_), tag("span", row.stage, class_="stage"), tag("small", style.words)]),
+            join([chip(class_), tag("span", row.stage, class_="stage"), tag("small", style.description)]),
             share_text(share),
             charts.share_bar(share, class_),
             count(row.summary.count),

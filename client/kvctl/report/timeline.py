@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from kvctl.availability.intervals import Interval, without
+from kvctl.availability.intervals import Interval, subtract
 from kvctl.availability.model import (
     Availability,
     Election,
@@ -34,7 +34,7 @@ CAUSES = {
 def node_line(node: NodeAvailability, window: Interval) -> Markup:
     """Render a node's uptime, outages and recoveries, with a marker at each start."""
     scale = Linear(window.from_ms, window.to_ms)
-    up = without(
+    up = subtract(
         node.observed,
         [outage.interval for outage in sorted(node.outages, key=lambda outage: outage.interval)],
     )
@@ -60,7 +60,7 @@ def shard_line(shard: ShardAvailability, window: Interval, names: list[str]) -> 
     shapes = [
         *(
             part
-            for leader, interval in shard.led
+            for leader, interval in shard.leaderships
             for part in _leadership(scale, leader, interval, name, names)
         ),
         *(_outage(scale, outage, name) for outage in shard.outages),
@@ -74,7 +74,7 @@ def shard_line(shard: ShardAvailability, window: Interval, names: list[str]) -> 
 def system_line(system: SystemAvailability, window: Interval) -> Markup:
     """Render the times at which all shards were available, and the outages in between."""
     scale = Linear(window.from_ms, window.to_ms)
-    up = without(
+    up = subtract(
         system.observed,
         [outage.interval for outage in sorted(system.outages, key=lambda outage: outage.interval)],
     )

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from kvctl.cli.format import size_text
 from kvctl.traces.critical_path import Part, Step
-from kvctl.traces.format import duration_words, listed, times
+from kvctl.traces.format import format_duration, join_names, times
 from kvctl.traces.node import Node
 from kvctl.traces.related import DISK_STALL, ELECTION, EVENTUAL_APPLY, LOG_BATCH, is_background
 from kvctl.traces.span import Span
@@ -44,7 +44,7 @@ def _attempts(nodes: Iterable[Node]) -> Iterator[str]:
     errors = Counter(node.span.error or "an error" for node in nodes if node.stage == "client.backoff")
     if errors:
         counts = [f"{error} ({times(count)})" for error, count in sorted(errors.items())]
-        yield f"it was retried after {listed(counts)}"
+        yield f"it was retried after {join_names(counts)}"
 
 
 def _hot_keys(nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str]:
@@ -70,7 +70,7 @@ def _elections(related: Iterable[Span], parts: Sequence[Part]) -> Iterator[str]:
             terms = found[leader, before, str(attribute("kvnode.cause") or "")]
             terms[int(span.number("kvnode.shard"))] = str(attribute("kvnode.term", ""))
     for (leader, before, cause), terms in found.items():
-        what = f"shard{'s' * (len(terms) > 1)} {listed([str(shard) for shard in sorted(terms)])}"
+        what = f"shard{'s' * (len(terms) > 1)} {join_names([str(shard) for shard in sorted(terms)])}"
         what += f" after {before}" if before else ""
         what += f" in term {next(iter(terms.values()))}" if len(terms) == 1 and any(terms.values()) else ""
         yield f"{leader} was elected leader of {what}{cause and ': '}{cause}"
@@ -96,15 +96,15 @@ def _needed_follower(nodes: Iterable[Node], steps: Iterable[Step], parts: Sequen
     others = [child for child in server.children if child.stage == "append" and child.where != needed.where]
     threshold_ns = quorum.end_ns + needed.span.duration_ns // 10
     later = [
-        f"{other.where} ({duration_words(other.duration_ns)})"
+        f"{other.where} ({format_duration(other.duration_ns)})"
         for other in others
         if other.end_ns > threshold_ns
     ]
     if failed:
         yield f"{_were(failed)} FAILED, so {needed.where} was needed for the quorum"
     elif later:
-        took = duration_words(needed.span.duration_ns)
-        yield f"{needed.where} responded first ({took}), before {listed(later)}"
+        took = format_duration(needed.span.duration_ns)
+        yield f"{needed.where} responded first ({took}), before {join_names(later)}"
 
 
 def _needed_leader(nodes: Iterable[Node], waited: Mapping[int, int]) -> Iterator[str]:
@@ -135,7 +135,7 @@ def _failed_nodes(nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str]
 
 
 def _were(names: Sequence[str]) -> str:
-    return f"{listed(names)} {'was' if len(names) == 1 else 'were'}"
+    return f"{join_names(names)} {'was' if len(names) == 1 else 'were'}"
 
 
 def _stalls(related: Iterable[Span], parts: Sequence[Part]) -> Iterator[str]:
@@ -147,7 +147,7 @@ def _stalls(related: Iterable[Span], parts: Sequence[Part]) -> Iterator[str]:
             found[span.node].append(span.duration_ns)
     for node, stalls in found.items():
         often = f" {times(len(stalls))}," if len(stalls) > 1 else ""
-        total = duration_words(sum(stalls)) + (" in total" if often else "")
+        total = format_duration(sum(stalls)) + (" in total" if often else "")
         yield f"the disk of {node} stalled{often} for {total}"
 
 
@@ -161,8 +161,8 @@ def _writes_before(related: Iterable[Span], nodes: Iterable[Node], parts: Sequen
     if before:
         longest = max(before, key=lambda span: (span.duration_ns, span.batch_id))
         records = int(longest.number("kvnode.batch.records"))
-        fsync = duration_words(longest.number("kvnode.log.fsync_us") * 1000)
-        took = duration_words(longest.duration_ns)
+        fsync = format_duration(longest.number("kvnode.log.fsync_us") * 1000)
+        took = format_duration(longest.duration_ns)
         yield f"the previous group commit ({records:,} records) took {took}, including {fsync} of fsync"
 
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from kvcommon.histogram import rank
-from kvctl.traces.format import duration_words, signed_words
+from kvctl.traces.format import format_duration, format_signed
 
 COUNT_MIN = 8
 """The minimum number of requests on each side for the U test's normal approximation to hold."""
@@ -40,12 +40,12 @@ class Verdict(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Test:
+class SignificanceTest:
     """The result of a significance test."""
 
     p_value: float
     """The probability of a difference at least this large if both sides have the same distribution."""
-    is_more: bool
+    is_slower: bool
     """True if the second side is the slower one."""
 
     @property
@@ -75,9 +75,9 @@ class Change:
     stage: str
     before: Figures
     after: Figures
-    shift: Test | None
+    shift: SignificanceTest | None
     """The test for an overall shift, or None if there are too few requests."""
-    tail: Test | None
+    tail: SignificanceTest | None
     """The test for a change in the slow tail, or None if there are too few requests."""
     share: float
     """The stage's fraction of the change in the total mean. The stages add up to 1, and the total has 1."""
@@ -97,9 +97,9 @@ class Change:
         if self.shift is None or self.tail is None:
             return Verdict.TOO_FEW
         if self.shift.is_significant:
-            return Verdict.SLOWER if self.shift.is_more else Verdict.FASTER
+            return Verdict.SLOWER if self.shift.is_slower else Verdict.FASTER
         if self.tail.is_significant:
-            return Verdict.SLOWER_TAIL if self.tail.is_more else Verdict.FASTER_TAIL
+            return Verdict.SLOWER_TAIL if self.tail.is_slower else Verdict.FASTER_TAIL
         return Verdict.NOISE
 
     @property
@@ -116,14 +116,14 @@ class Difference:
     consistency: str
     by_client: bool
     """True if the durations were measured by clients, False if by nodes."""
-    whole: Change
+    total: Change
     stages: tuple[Change, ...]
     """The stages, largest contribution to the change first."""
 
     @property
     def text(self) -> str:
         """A sentence that describes the difference and the stages responsible for it."""
-        whole = self.whole
+        whole = self.total
         name = f"{self.operation.capitalize()}{f' ({self.consistency})' if self.consistency else ''}"
         medians = f"median {_before_and_after(whole, 'p50')}"
         if whole.shift is None:
@@ -141,35 +141,33 @@ class Difference:
     @property
     def has_reasons(self) -> bool:
         """True if the stages' shares are meaningful: the change is significant and the mean agrees."""
-        is_slower = self.whole.verdict in (Verdict.SLOWER, Verdict.SLOWER_TAIL)
-        return self.whole.is_significant and is_slower == (self.whole.after.mean > self.whole.before.mean)
+        is_slower = self.total.verdict in (Verdict.SLOWER, Verdict.SLOWER_TAIL)
+        return self.total.is_significant and is_slower == (self.total.after.mean > self.total.before.mean)
 
     def _reasons(self) -> str:
         """Return a clause that attributes the change in the mean to stages."""
-        mean = self.whole.after.mean - self.whole.before.mean
+        mean = self.total.after.mean - self.total.before.mean
         clauses = [
-            f"{change.stage} {signed_words(change.after.mean - change.before.mean)} ({change.share:.0%})"
+            f"{change.stage} {format_signed(change.after.mean - change.before.mean)} ({change.share:.0%})"
             for change in self.stages
             if change.share >= MENTIONED_SHARE_MIN
         ]
         return (
-            f"; mean {signed_words(mean)}, due to {', '.join(clauses)}"
+            f"; mean {format_signed(mean)}, due to {', '.join(clauses)}"
             if clauses and self.has_reasons
             else ""
         )
 
 
 def _before_and_after(change: Change, figure: str) -> str:
-    return (
-        f"{duration_words(getattr(change.before, figure))} → {duration_words(getattr(change.after, figure))}"
-    )
+    return f"{format_duration(getattr(change.before, figure))} → {format_duration(getattr(change.after, figure))}"
 
 
 @dataclass(slots=True)
 class Samples:
     """The durations of one kind of request on one side, in nanoseconds, with one entry per request."""
 
-    whole: list[float] = field(default_factory=list)
+    total: list[float] = field(default_factory=list)
     stages: dict[str, list[float]] = field(default_factory=dict)
     """The time on the critical path, by stage."""
 
@@ -182,17 +180,17 @@ def compare(before: Mapping[Kind, Samples], after: Mapping[Kind, Samples]) -> li
     """Compare each kind of request that occurs on both sides, most frequent first."""
     kinds = sorted(
         before.keys() & after.keys(),
-        key=lambda kind: (-len(before[kind].whole) - len(after[kind].whole), kind),
+        key=lambda kind: (-len(before[kind].total) - len(after[kind].total), kind),
     )
     return [_difference(kind, before[kind], after[kind]) for kind in kinds]
 
 
 def _difference(kind: Kind, before: Samples, after: Samples) -> Difference:
-    whole = _change("", before.whole, after.whole, 0)
+    whole = _change("", before.total, after.total, 0)
     total = whole.after.mean - whole.before.mean
     stages = []
     for stage in sorted(before.stages.keys() | after.stages.keys()):
-        first, second = (side.stages.get(stage, [0.0] * len(side.whole)) for side in (before, after))
+        first, second = (side.stages.get(stage, [0.0] * len(side.total)) for side in (before, after))
         stages.append(_change(stage, first, second, total))
     stages.sort(key=lambda change: (-abs(change.share), change.stage))
     return Difference(*kind, whole, tuple(stages))
@@ -214,7 +212,7 @@ def figures_of(values: Sequence[float]) -> Figures:
     return Figures(count, sum(ranked) / count, p50, p95, p99)
 
 
-def rank_test(before: Sequence[float], after: Sequence[float]) -> Test:
+def rank_test(before: Sequence[float], after: Sequence[float]) -> SignificanceTest:
     """Run a two-sided Mann-Whitney U test, using the normal approximation with a correction for ties."""
     n = len(before)
     m = len(after)
@@ -235,10 +233,10 @@ def rank_test(before: Sequence[float], after: Sequence[float]) -> Test:
     distance = max(0.0, abs(rank_sum - expected) - 0.5)
     # The variance is 0 if all values are equal.
     p_value = math.erfc(distance / math.sqrt(2 * variance)) if variance > 0 else 1.0
-    return Test(p_value, rank_sum < expected)
+    return SignificanceTest(p_value, rank_sum < expected)
 
 
-def tail_test(before: Sequence[float], after: Sequence[float]) -> Test:
+def tail_test(before: Sequence[float], after: Sequence[float]) -> SignificanceTest:
     """Run a two-sided Fisher's exact test on how the slowest 5 % of all values split between the sides."""
     n = len(before)
     m = len(after)
@@ -254,7 +252,7 @@ def tail_test(before: Sequence[float], after: Sequence[float]) -> Test:
     seen = log_likelihood(slow_before) + 1e-9
     possible = range(max(0, slow - m), min(n, slow) + 1)
     p_value = sum(math.exp(chance) for count in possible if (chance := log_likelihood(count)) <= seen)
-    return Test(min(1.0, p_value), slow_after * n > slow_before * m)
+    return SignificanceTest(min(1.0, p_value), slow_after * n > slow_before * m)
 
 
 def _log_choose(n: int, k: int) -> float:

@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 
 from kvctl.traces.causes import causes_of
 from kvctl.traces.critical_path import Part, Step, by_part, critical_path
-from kvctl.traces.format import duration_words, listed, of_words, wait_words
+from kvctl.traces.format import describe_wait, format_duration, format_part_of, join_names
 from kvctl.traces.node import Node
-from kvctl.traces.tree import Trace, served
+from kvctl.traces.tree import Trace, serving_operation
 
 SHARES_MAX = 3
 SHARE_MIN = 0.1
@@ -45,7 +45,7 @@ class Share:
     ns: int
     typical_ns: float | None
     """The median for this stage, or None if unknown."""
-    words: str
+    description: str
     """A description such as "waiting for fsync on n2"."""
 
 
@@ -80,8 +80,8 @@ class Explanation:
 
     def _headline(self) -> str:
         name = self.operation[:1].upper() + self.operation[1:]
-        took = duration_words(self.duration_ns) + (f" on {self.node}" if self.node else "")
-        usual = "" if self.typical_ns is None else f" (usually {duration_words(self.typical_ns)})"
+        took = format_duration(self.duration_ns) + (f" on {self.node}" if self.node else "")
+        usual = "" if self.typical_ns is None else f" (usually {format_duration(self.typical_ns)})"
         if self.error:
             return f"{name} failed with {self.error} after {took}{usual}"
         return f"{name} took {took}, as usual" if self.is_usual else f"{name} took {took}{usual}"
@@ -89,20 +89,20 @@ class Explanation:
     def _parts(self) -> str:
         texts: list[str] = []
         for share in self.shares:
-            amount = duration_words(share.ns) if texts else of_words(share.ns, self.duration_ns)
+            amount = format_duration(share.ns) if texts else format_part_of(share.ns, self.duration_ns)
             usual = (
                 ""
                 if share.typical_ns is None or self.is_usual
-                else f" (usually {duration_words(share.typical_ns)})"
+                else f" (usually {format_duration(share.typical_ns)})"
             )
-            texts.append(f"{amount} {share.words}{usual}")
+            texts.append(f"{amount} {share.description}{usual}")
         return ", ".join(texts)
 
 
 def explain(trace: Trace, request: Node, typical: Typical | None = None) -> Explanation:
     """Explain the latency of `request`, which must be one of `trace.requests()`."""
     steps = critical_path(request)
-    server = served(request)
+    server = serving_operation(request)
     spans = [node.span for node in (request, server) if node is not None]
     shares = _shares(steps, request, typical)
     return Explanation(
@@ -147,7 +147,7 @@ def _describe_part(part: Part, steps: Iterable[Step], phases: Mapping[int, str])
     ends = sorted({node.span.node or "the client" for node in nodes})
     phase = {phases.get(id(node), "") for node in nodes}
     suffix = f" ({phase.pop()})" if len(phase) == 1 and phase != {""} else ""
-    return wait_words(part.stage, part.where, listed(ends)) + suffix
+    return describe_wait(part.stage, part.where, join_names(ends)) + suffix
 
 
 def _phases(request: Node) -> dict[int, str]:

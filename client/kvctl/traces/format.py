@@ -7,7 +7,7 @@ from collections.abc import Sequence
 MS = 1_000_000
 _LONG_MS = 10_000
 
-WAITS = {
+WAIT_DESCRIPTIONS = {
     "application": "in the application",
     "client": "in the client",
     "client.discover": "discovering the cluster topology",
@@ -48,21 +48,21 @@ WAITS = {
 """For each stage, a phrase that follows a duration, as in "41 ms waiting for fsync on n2"."""
 
 
-def wait_words(stage: str, where: str, near_end: str = "") -> str:
+def describe_wait(stage: str, where: str, near_end: str = "") -> str:
     """Describe what a request was doing in `stage`. For "network", `near_end` names the calling side."""
     if stage == "network" and not near_end:
         return f"on the network to or from {where}"
-    return WAITS.get(stage, "in {stage} on {where}").format(
+    return WAIT_DESCRIPTIONS.get(stage, "in {stage} on {where}").format(
         stage=stage, where=where or "a node", near_end=near_end
     )
 
 
-def duration_words(ns: float) -> str:
+def format_duration(ns: float) -> str:
     """Format a duration with at least two significant digits, such as "0.42 ms", "41 ms" or "12.3 s"."""
     return f"{_number(ns, ns)} {_unit(ns)}"
 
 
-def of_words(ns: float, whole_ns: float) -> str:
+def format_part_of(ns: float, whole_ns: float) -> str:
     """Format a part of a duration, such as "41 of 52 ms"."""
     return f"{_number(ns, whole_ns)} of {_number(whole_ns, whole_ns)} {_unit(whole_ns)}"
 
@@ -80,12 +80,12 @@ def _number(ns: float, whole_ns: float) -> str:
     return f"{ms:.{digits}f}" if abs(ms) >= 0.0005 else "0"
 
 
-def signed_words(ns: float) -> str:
+def format_signed(ns: float) -> str:
     """Format a duration with its sign, such as "+0.42 ms"."""
-    return ("+" if ns > 0 else "") + duration_words(ns)
+    return ("+" if ns > 0 else "") + format_duration(ns)
 
 
-def listed(names: Sequence[str]) -> str:
+def join_names(names: Sequence[str]) -> str:
     """Join names as in "n1, n2 and n3"."""
     return ", ".join(names[:-1]) + (" and " if len(names) > 1 else "") + names[-1] if names else ""
 

@@ -86,13 +86,13 @@ class Snapshot:
     """The latency histograms of all nodes at one moment."""
 
     nodes: dict[str, NodeLatency] = field(default_factory=dict)
-    silent: dict[str, str] = field(default_factory=dict)
+    unreachable: dict[str, str] = field(default_factory=dict)
     """The error message of each node that did not respond."""
 
     def since(self, earlier: Snapshot) -> Snapshot:
         """Return the counts added after `earlier`."""
         nodes = {name: node.since(earlier.nodes.get(name)) for name, node in self.nodes.items()}
-        return Snapshot(nodes, self.silent)
+        return Snapshot(nodes, self.unreachable)
 
     def rows(self) -> list[Row]:
         """Return the statistics of each non-empty series, merged over all nodes."""
@@ -128,7 +128,7 @@ def read_latency(admin: Admin) -> Snapshot:
     snapshot = Snapshot()
     for member, answer in answers.items():
         if isinstance(answer, CliError):
-            snapshot.silent[member.name] = answer.message
+            snapshot.unreachable[member.name] = answer.message
         else:
             snapshot.nodes[member.name] = NodeLatency.of(answer)
     return snapshot

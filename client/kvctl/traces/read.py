@@ -24,19 +24,19 @@ LIVE_SPANS_MAX = 10_000
 
 
 @dataclass
-class Reading:
+class ReadStatus:
     """The sources and errors of a read. It is complete once all spans have been consumed."""
 
     files: list[Path] = field(default_factory=list)
     """The files, in the order in which they were read."""
     nodes: list[str] = field(default_factory=list)
     """The nodes that responded."""
-    silent: dict[str, str] = field(default_factory=dict)
+    unreachable: dict[str, str] = field(default_factory=dict)
     """The error message of each node that did not respond."""
-    damaged_lines: int = 0
+    corrupt_lines: int = 0
 
 
-def files_of(paths: Iterable[Path]) -> list[Path]:
+def find_trace_files(paths: Iterable[Path]) -> list[Path]:
     """Expand paths into trace files.
 
     A file includes its rotated predecessors (FILE.1, FILE.2, ...). A directory is searched recursively.
@@ -69,12 +69,12 @@ def _holds_traces(file: Path) -> bool:
         return False
 
 
-def read_files(paths: Iterable[Path], reading: Reading) -> Iterator[Span]:
+def read_files(paths: Iterable[Path], reading: ReadStatus) -> Iterator[Span]:
     """Yield the spans in the trace files under `paths`, unordered and possibly duplicated.
 
     Updates `reading`. Raises CliError if a non-empty file contains no spans.
     """
-    for file in files_of(paths):
+    for file in find_trace_files(paths):
         reading.files.append(file)
         spans = 0
         with file.open("rb") as lines:
@@ -87,7 +87,7 @@ def read_files(paths: Iterable[Path], reading: Reading) -> Iterator[Span]:
                 )
 
 
-def decode(lines: Iterable[str | bytes], reading: Reading) -> Iterator[Span]:
+def decode(lines: Iterable[str | bytes], reading: ReadStatus) -> Iterator[Span]:
     """Yield the spans in `lines`. Count corrupt lines in `reading`, and ignore logs and metrics."""
     for line in lines:
         if not line.strip():
@@ -97,10 +97,10 @@ def decode(lines: Iterable[str | bytes], reading: Reading) -> Iterator[Span]:
         except NotTraces:
             continue
         except ValueError:
-            reading.damaged_lines += 1
+            reading.corrupt_lines += 1
 
 
-def read_live(admin: Admin, reading: Reading) -> Iterator[Span]:
+def read_live(admin: Admin, reading: ReadStatus) -> Iterator[Span]:
     """Yield the spans in the nodes' memory and update `reading`. Raises CliError if no node responds."""
     from kvapi.v1 import observability_pb2
     from kvctl.cli.errors import CliError
@@ -109,7 +109,7 @@ def read_live(admin: Admin, reading: Reading) -> Iterator[Span]:
     answers = admin.every(lambda stub, timeout_s: stub.Traces.future(request, timeout=timeout_s))
     for member, answer in answers.items():
         if isinstance(answer, CliError):
-            reading.silent[member.name] = answer.message
+            reading.unreachable[member.name] = answer.message
             continue
         reading.nodes.append(member.name)
         yield from decode(answer.lines, reading)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from kvctl.traces.critical_path import Part
 from kvctl.traces.node import Node
 from kvctl.traces.related import is_background
-from kvctl.traces.tree import Trace, served
+from kvctl.traces.tree import Trace, serving_operation
 
 ATTEMPTS_MAX = 1_000_000
 
@@ -44,7 +44,7 @@ class Request:
 
 def describe(trace: Trace, node: Node, parts: Mapping[Part, int]) -> Request:
     """Build the row for one of `trace.requests()`. `parts` is its critical path, longest part first."""
-    server = served(node)
+    server = serving_operation(node)
     spans = [side.span for side in (server, node) if side is not None]
     worst, worst_ns = next(iter(parts.items()), (Part("", ""), 0))
     return Request(

@@ -187,7 +187,7 @@ class TraceStore:
         for row in self.query(
             f"select {kind}, list(duration_ns) as ns from {chosen} group by all", parameters
         ):
-            found[row["operation"], row["consistency"], row["by_client"]].whole = row["ns"]
+            found[row["operation"], row["consistency"], row["by_client"]].total = row["ns"]
         stages = f"""select {kind}, stage, list(ns) as ns
             from waits join {chosen} using (trace_id, span_id) group by all"""
         for row in self.query(stages, parameters):

@@ -13,7 +13,7 @@ from kvctl.cli.table import Table
 from kvctl.traces.critical_path import Step
 from kvctl.traces.diff import Change, Difference, Figures
 from kvctl.traces.explain import Explanation
-from kvctl.traces.format import MS, duration_words, signed_words, wait_words
+from kvctl.traces.format import MS, describe_wait, format_duration, format_signed
 from kvctl.traces.node import Node
 from kvctl.traces.request import Request
 from kvctl.traces.span import Span
@@ -53,11 +53,11 @@ def requests_table(requests: Sequence[Request]) -> Table:
             time_text(request.start_ns // MS),
             request.operation,
             request.consistency,
-            duration_words(request.duration_ns),
+            format_duration(request.duration_ns),
             request.node,
             "" if request.shard is None else request.shard,
             request.error or request.sampled_by,
-            f"{duration_words(request.worst_ns)} {wait_words(request.worst_stage, request.worst_node)}"
+            f"{format_duration(request.worst_ns)} {describe_wait(request.worst_stage, request.worst_node)}"
             if request.worst_ns
             else "",
         ]
@@ -125,7 +125,7 @@ def _related_table(trace: Trace) -> Table:
             span.name,
             span.node,
             f"{(span.start_ns - begin_ns) / 1e6:+.1f} ms",
-            duration_words(span.duration_ns),
+            format_duration(span.duration_ns),
             _details(span),
         ]
         for span in trace.related
@@ -166,7 +166,7 @@ def explanation_json(explanation: Explanation) -> dict[str, Any]:
                 "node": share.part.where,
                 "ms": _ms(share.ns),
                 "typical_ms": None if share.typical_ns is None else _ms(share.typical_ns),
-                "description": share.words,
+                "description": share.description,
             }
             for share in explanation.shares
         ],
@@ -195,15 +195,15 @@ def path_table(trace: Trace, request: Node, steps: Sequence[Step]) -> Table:
     table = [
         [
             f"{(step.start_ns - request.start_ns) / MS:.2f}",
-            duration_words(step.self_ns),
+            format_duration(step.self_ns),
             f"{step.self_ns / max(request.duration_ns, 1):.1%}",
             step.part.stage,
             step.part.where,
-            wait_words(step.part.stage, step.part.where, step.node.span.node or "the client"),
+            describe_wait(step.part.stage, step.part.where, step.node.span.node or "the client"),
         ]
         for step in steps
     ]
-    title = f"{request.span.name}, {duration_words(request.duration_ns)}, trace {trace.trace_id}"
+    title = f"{request.span.name}, {format_duration(request.duration_ns)}, trace {trace.trace_id}"
     headers = ["at ms", "self", "share", "stage", "node", "activity"]
     return Table(headers, table, title, right="at ms self share")
 
@@ -228,11 +228,11 @@ def paths_table(parts: Sequence[Mapping[str, Any]]) -> Table:
     table = [
         [
             f"{row['share']:.1%}",
-            duration_words(row["mean_ns"]),
+            format_duration(row["mean_ns"]),
             f"{row['frequency']:.0%}",
             row["stage"],
             row["node"],
-            wait_words(row["stage"], row["node"]),
+            describe_wait(row["stage"], row["node"]),
         ]
         for row in parts
         if row["share"] >= SHARE_SHOWN_MIN
@@ -246,7 +246,7 @@ def difference_parts(found: Sequence[Difference]) -> list[Part]:
     """Return a sentence and a table for each kind of request."""
     parts: list[Part] = []
     for at, difference in enumerate(found):
-        changes = (difference.whole, *difference.stages[:STAGES_SHOWN])
+        changes = (difference.total, *difference.stages[:STAGES_SHOWN])
         table = [_change_row(change, difference.has_reasons) for change in changes]
         headers = ["stage", "count", "p50", "p95", "p99", "mean", "Δ p50", "of change", "verdict"]
         table_shown = Table(headers, table, right="count p50 p95 p99 mean", wide="count p95 mean")
@@ -259,10 +259,10 @@ def _change_row(change: Change, has_reasons: bool) -> list[object]:
 
     def both(name: str) -> str:
         return " → ".join(
-            duration_words(getattr(side, name)).removesuffix(" ms") for side in (change.before, change.after)
+            format_duration(getattr(side, name)).removesuffix(" ms") for side in (change.before, change.after)
         )
 
-    delta = signed_words(change.delta_ns) + (f" ({change.ratio - 1:+.0%})" if change.ratio else "")
+    delta = format_signed(change.delta_ns) + (f" ({change.ratio - 1:+.0%})" if change.ratio else "")
     counts = f"{change.before.count:,} → {change.after.count:,}"
     whole = [change.stage or "total", counts, both("p50"), both("p95"), both("p99"), both("mean"), delta]
     return [*whole, f"{change.share:.0%}" if change.stage and has_reasons else "", str(change.verdict)]
@@ -290,12 +290,12 @@ def difference_json(difference: Difference) -> dict[str, Any]:
                 "share_of_change": round(change.share, 4),
                 "verdict": str(change.verdict),
             }
-            for change in (difference.whole, *difference.stages)
+            for change in (difference.total, *difference.stages)
         ],
     }
 
 
-def plain_value(value: Any) -> Any:
+def json_value(value: Any) -> Any:
     """Return `value` if JSON can represent it, and its string form otherwise."""
     return value if isinstance(value, str | int | float | bool | list | dict | None) else str(value)
 

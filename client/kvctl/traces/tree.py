@@ -53,12 +53,12 @@ def _topmost(node: Node) -> Iterator[Node]:
         yield from _topmost(child)
 
 
-def served(node: Node) -> Node | None:
+def serving_operation(node: Node) -> Node | None:
     """Return the server operation that finally served a request after retries and forwarding, if recorded."""
     found = node if node.is_operation and node.span.node else None
     for child in node.children:
         if not child.concurrent and child.stage not in _SUBREQUEST_STAGES:
-            found = served(child) or found
+            found = serving_operation(child) or found
     return found
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from kvctl.cli.errors import printable
 from kvctl.traces.critical_path import Step, critical_path
-from kvctl.traces.format import duration_words
+from kvctl.traces.format import format_duration
 from kvctl.traces.node import Node
 from kvctl.traces.tree import Trace
 
@@ -137,7 +137,7 @@ def draw(trace: Trace, width: int) -> RenderableType:
     shown = rows(trace, ALIKE_MAX)
     whole_ns = max(row.start_ns + row.duration_ns for row in shown)
     indent = "  " if width >= NARROW_WIDTH else " "
-    texts = [(_label(row, indent), printable(row.where), duration_words(row.duration_ns)) for row in shown]
+    texts = [(_label(row, indent), printable(row.where), format_duration(row.duration_ns)) for row in shown]
     longest, node_width, time_width = (max(4, *map(len, column)) for column in zip(*texts, strict=True))
     gaps = 6
     name_width = max(
@@ -148,7 +148,7 @@ def draw(trace: Trace, width: int) -> RenderableType:
     table.add_column("span", width=name_width, no_wrap=True)
     table.add_column("node", width=node_width, no_wrap=True)
     table.add_column("time", width=time_width, no_wrap=True, justify="right")
-    table.add_column(f"0 … {duration_words(whole_ns)}", width=bar_width, no_wrap=True)
+    table.add_column(f"0 … {format_duration(whole_ns)}", width=bar_width, no_wrap=True)
     for row, columns in zip(shown, texts, strict=True):
         style = "red" if row.error else "dim" if row.derived or row.concurrent else ""
         drawn = bar(row.start_ns, row.duration_ns, whole_ns, bar_width)

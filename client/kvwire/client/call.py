@@ -20,9 +20,9 @@ from kvwire.client.stream import DEADLINE_PASSED, ClientStream, Status, WeakCall
 from kvwire.core import compression, frames, limits
 from kvwire.core.codes import CANCELLED, INTERNAL, OK, RESOURCE_EXHAUSTED, UNIMPLEMENTED
 from kvwire.core.frames import DATA, END_HEADERS, END_STREAM, HEADERS
-from kvwire.core.headers import ResponseHead
+from kvwire.core.headers import ResponseHeaders
 from kvwire.core.message_queue import MessageQueue
-from kvwire.core.stream import PREFIX_SIZE, MessageRefused, framed
+from kvwire.core.stream import PREFIX_SIZE, MessageRejected, framed
 
 if TYPE_CHECKING:
     from kvwire.client.channel import Channel, Target
@@ -40,7 +40,7 @@ RETRIES_MAX = 1
 """The number of transparent retries for a call that the server did not process."""
 
 
-def metadata_of(head: ResponseHead | None) -> grpc.aio.Metadata:
+def metadata_of(head: ResponseHeaders | None) -> grpc.aio.Metadata:
     """Return the application metadata of a header list, which is empty for None."""
     if head is None:
         return grpc.aio.Metadata()
@@ -70,7 +70,7 @@ class Call(grpc.aio.Call):
         self._loop = channel.loop
         self._stream: ClientStream | None = None
         self._status: Status | None = None
-        self._initial: ResponseHead | None = None
+        self._initial: ResponseHeaders | None = None
         self._callbacks: list[Callable[[Any], None]] | None = None
         self._waiters: list[asyncio.Future[None]] | None = None
         self._attempts = 0
@@ -87,7 +87,7 @@ class Call(grpc.aio.Call):
         """Open the call's stream on a connection that is below its stream limit."""
         raise NotImplementedError
 
-    def on_initial(self, head: ResponseHead) -> None:
+    def on_initial(self, head: ResponseHeaders) -> None:
         """Store the initial metadata and wake the tasks that wait for it."""
         self._initial = head
         if self._waiters is not None:
@@ -133,7 +133,7 @@ class Call(grpc.aio.Call):
         if stream is None:
             self._channel.withdraw(self)
         elif not stream.is_closed:
-            stream.give_up(frames.CANCEL)
+            stream.reset(frames.CANCEL)
         self._on_end()
         if self._waiters is not None:
             self._wake()
@@ -316,15 +316,15 @@ class _OneRequest(Call):
             and size <= frame_size_max
             and len(block) <= frame_size_max
             and connection.is_writable
-            and connection.is_plain
+            and connection.table_size_sent
         ):
             stream.send_window -= size
             connection.send_window -= size
             stream.local_ended = True
             connection.put(
-                frames.head(HEADERS, END_HEADERS, stream.id, len(block))
+                frames.frame_header(HEADERS, END_HEADERS, stream.id, len(block))
                 + block
-                + frames.head(DATA, END_STREAM, stream.id, size)
+                + frames.frame_header(DATA, END_STREAM, stream.id, size)
                 + framed(message, self._compressed)
             )
         else:
@@ -361,7 +361,7 @@ class _ManyRequests(Call):
             stream.end(b"")
         self._wake()
 
-    def on_initial(self, head: ResponseHead) -> None:
+    def on_initial(self, head: ResponseHeaders) -> None:
         """Drop the retry buffer, because the server has started to process the call."""
         self._retry_buffer = None
         super().on_initial(head)
@@ -506,9 +506,9 @@ class _OneResponse(Call):
                 (compressed, message) = self._raw_response
                 try:
                     if compressed and stream is not None:
-                        message = stream.unpacked(compressed, message)
+                        message = stream.decompress(compressed, message)
                     self._response = self._target.deserialized(message)
-                except MessageRefused as error:
+                except MessageRejected as error:
                     status = rejection_status(error)
                 except Exception as error:
                     status = _deserialization_failed(error)
@@ -569,7 +569,7 @@ class _ManyResponses(Call):
         if is_on_loop:
             self.end(GARBAGE_COLLECTED)
         elif self._stream is not None:
-            self._loop.call_soon_threadsafe(self._stream.give_up, frames.CANCEL)
+            self._loop.call_soon_threadsafe(self._stream.reset, frames.CANCEL)
 
     def _open(self, connection: ClientConnection) -> ClientStream:
         stream = super()._open(connection)
@@ -632,11 +632,11 @@ class _ManyResponses(Call):
 
     def _deserialized(self, stream: ClientStream, compressed: int, message: bytes) -> Any:
         try:
-            return self._target.deserialized(stream.unpacked(compressed, message))
+            return self._target.deserialized(stream.decompress(compressed, message))
         except Exception as error:
             status = (
                 rejection_status(error)
-                if isinstance(error, MessageRefused)
+                if isinstance(error, MessageRejected)
                 else _deserialization_failed(error)
             )
             self.end(status)

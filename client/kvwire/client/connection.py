@@ -9,7 +9,7 @@ from kvwire.core import frames
 from kvwire.core.callbacks import noop
 from kvwire.core.connection import Connection
 from kvwire.core.frames import PREFACE
-from kvwire.core.headers import ResponseHead
+from kvwire.core.headers import ResponseHeaders
 from kvwire.core.hpack import Field, HeadersTooLarge
 from kvwire.core.memory_quota import MemoryQuota
 
@@ -26,15 +26,15 @@ class ClientConnection(Connection["ClientStream"]):
         self._on_change = on_change
         self.is_going_away = False
         """True if no new streams may be opened, after GOAWAY or when the stream ids are used up."""
-        self.goodbye = ""
+        self.goaway_reason = ""
         """A description of the server's GOAWAY frame, or "" if none has arrived."""
         self.has_responded = False
         """True once the server has sent response headers for any call."""
         super().__init__(MemoryQuota(1 << 62, ()), metadata_size_max, ((frames.ENABLE_PUSH, 0),))
 
-    def _begin(self, role_settings: tuple[tuple[int, int], ...]) -> None:
+    def _send_preface(self, role_settings: tuple[tuple[int, int], ...]) -> None:
         self.put(PREFACE)
-        super()._begin(role_settings)
+        super()._send_preface(role_settings)
 
     def next_id(self) -> int:
         """Allocate the id for a new stream."""
@@ -44,21 +44,23 @@ class ClientConnection(Connection["ClientStream"]):
             self.is_going_away = True
         return stream_id
 
-    def _read_fields(self, fields: list[Field], prefix: ResponseHead | None) -> ResponseHead:
-        return ResponseHead(fields if prefix is None else prefix.fields + fields)
+    def _read_fields(self, fields: list[Field], prefix: ResponseHeaders | None) -> ResponseHeaders:
+        return ResponseHeaders(fields if prefix is None else prefix.fields + fields)
 
     def _is_idle(self, stream_id: int) -> bool:
         return stream_id >= self._next_id or not stream_id & 1
 
-    def _on_headers(self, stream_id: int, headers: ResponseHead, ended: bool) -> None:
+    def _on_headers(self, stream_id: int, headers: ResponseHeaders, ended: bool) -> None:
         stream = self.streams.get(stream_id)
         if stream is None:
             self._on_frame_without_stream(stream_id, 0)
         elif headers.malformed:
-            self.refuse(stream_id, frames.PROTOCOL_ERROR, headers.malformed)
+            self.reset_stream(stream_id, frames.PROTOCOL_ERROR, headers.malformed)
         else:
             if headers.is_informational and ended:
-                self.refuse(stream_id, frames.PROTOCOL_ERROR, "informational (1xx) response with END_STREAM")
+                self.reset_stream(
+                    stream_id, frames.PROTOCOL_ERROR, "informational (1xx) response with END_STREAM"
+                )
             elif headers.is_informational:
                 self.rate_limits.on_control()
             else:
@@ -74,10 +76,10 @@ class ClientConnection(Connection["ClientStream"]):
         super()._on_settings(flags, stream_id, payload)
         self._on_change()
 
-    def forget(self, stream: ClientStream) -> None:
+    def remove_stream(self, stream: ClientStream) -> None:
         """Remove a closed stream, and notify the owner if that frees a slot or drains the connection."""
         was_full = len(self.streams) >= self.peer_streams_max
-        super().forget(stream)
+        super().remove_stream(stream)
         if was_full or (self.is_going_away and not self.streams):
             self._on_change()
 
@@ -88,16 +90,16 @@ class ClientConnection(Connection["ClientStream"]):
         code = frames.read_word(payload[4:8])
         self.is_going_away = True
         text = payload[8:264].decode("utf-8", "replace")
-        self.goodbye = (
+        self.goaway_reason = (
             f"GOAWAY received; error code: {code}; debug text: {text}" if code or text else "GOAWAY received"
         )
         for stream in [stream for stream in self.streams.values() if stream.id > last]:
-            stream.on_unprocessed(f"the server did not process the call ({self.goodbye})")
+            stream.on_unprocessed(f"the server did not process the call ({self.goaway_reason})")
         self._on_change()
 
-    def lose(self, reason: str) -> None:
+    def terminate(self, reason: str) -> None:
         """Close the connection, adding the server's GOAWAY message to the reason."""
-        super().lose(f"{reason} ({self.goodbye})" if self.goodbye else reason)
+        super().terminate(f"{reason} ({self.goaway_reason})" if self.goaway_reason else reason)
 
     def release(self) -> None:
         """Also drop the callback that refers to the subchannel."""

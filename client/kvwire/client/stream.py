@@ -16,9 +16,9 @@ from kvwire.core.codes import (
     UNAVAILABLE,
     UNKNOWN,
 )
-from kvwire.core.headers import HTTP_STATUS_CODES, ResponseHead, is_grpc
+from kvwire.core.headers import HTTP_STATUS_CODES, ResponseHeaders, is_grpc
 from kvwire.core.hpack import HeadersTooLarge
-from kvwire.core.stream import MessageRefused, Stream
+from kvwire.core.stream import MessageRejected, Stream
 
 if TYPE_CHECKING:
     from kvwire.client.call import Call
@@ -39,7 +39,7 @@ class Status(NamedTuple):
 
     code: int
     details: str
-    trailers: ResponseHead | None = None
+    trailers: ResponseHeaders | None = None
 
 
 DEADLINE_PASSED: Final = Status(DEADLINE_EXCEEDED, "Deadline Exceeded")
@@ -54,7 +54,7 @@ class ClientStream(Stream["ClientConnection"]):
         super().__init__(connection, connection.next_id(), message_size_max)
         connection.streams[self.id] = self
         self._call: Call | None = call
-        self.initial: ResponseHead | None = None
+        self.initial: ResponseHeaders | None = None
 
     @property
     def call(self) -> Call | None:
@@ -63,14 +63,14 @@ class ClientStream(Stream["ClientConnection"]):
         # (findings/mypyc_property_over_attribute.sh).
         return self._call
 
-    def unpacked(self, compressed: int, message: bytes) -> bytes:
+    def decompress(self, compressed: int, message: bytes) -> bytes:
         """Decompress a response message if it is compressed. Raises `MessageRejected`."""
         if not compressed:
             return message
         assert self.initial is not None
-        return compression.unpack(compressed, message, self.initial.encoding, self.message_size_max)
+        return compression.decompress(compressed, message, self.initial.encoding, self.message_size_max)
 
-    def on_headers(self, head: ResponseHead, ended: bool) -> None:
+    def on_headers(self, head: ResponseHeaders, ended: bool) -> None:
         """Handle initial metadata, trailers, or a Trailers-Only response."""
         if not ended:
             self._on_initial(head)
@@ -79,8 +79,8 @@ class ClientStream(Stream["ClientConnection"]):
         if self.content_left:
             self.reset_for_content_length()
             return
-        if head.success is not None and self.initial is not None and self._partial is None:
-            self._end(head.success)
+        if head.ok_status is not None and self.initial is not None and self._partial is None:
+            self._end(head.ok_status)
             return
         if self.initial is None:
             error_status = _non_grpc_status(head)
@@ -94,15 +94,15 @@ class ClientStream(Stream["ClientConnection"]):
             code = HTTP_STATUS_CODES.get(head.http_status or 0, UNKNOWN)
             self._end(Status(code, head.message or "the server sent no grpc-status", head))
         elif head.status == OK:
-            head.success = Status(OK, "", head)
+            head.ok_status = Status(OK, "", head)
             truncated = Status(INTERNAL, "the stream ended in the middle of a message", head)
-            self._end(head.success if self._partial is None else truncated)
+            self._end(head.ok_status if self._partial is None else truncated)
         else:
             self._end(Status(head.status if head.status <= 16 else UNKNOWN, head.message, head))
 
-    def _on_initial(self, head: ResponseHead) -> None:
+    def _on_initial(self, head: ResponseHeaders) -> None:
         if self.initial is not None:
-            self.give_up(frames.PROTOCOL_ERROR)
+            self.reset(frames.PROTOCOL_ERROR)
             self._end(Status(INTERNAL, "unexpected HEADERS frame in the middle of a response"))
             return
         if head.is_valid_initial:
@@ -110,17 +110,17 @@ class ClientStream(Stream["ClientConnection"]):
             return
         error_status = _non_grpc_status(head)
         if error_status is not None:
-            self.give_up(frames.CANCEL)
+            self.reset(frames.CANCEL)
             self._end(error_status)
         elif not compression.is_supported(head.encoding):
-            self.give_up(frames.CANCEL)
+            self.reset(frames.CANCEL)
             encoding = head.encoding.decode("latin-1")
             self._end(Status(INTERNAL, f"the server uses the unsupported grpc-encoding {encoding!r}"))
         else:
             head.is_valid_initial = True
             self._accept_initial(head)
 
-    def _accept_initial(self, head: ResponseHead) -> None:
+    def _accept_initial(self, head: ResponseHeaders) -> None:
         self.initial = head
         self.content_left = head.content_length
         call = self.call
@@ -129,13 +129,13 @@ class ClientStream(Stream["ClientConnection"]):
 
     def on_headers_too_large(self, error: HeadersTooLarge) -> None:
         """Fail the call because the server's metadata exceeds the limit."""
-        self.give_up(frames.CANCEL)
+        self.reset(frames.CANCEL)
         self._end(Status(RESOURCE_EXHAUSTED, str(error)))
 
     def on_message(self, compressed: int, message: bytes) -> None:
         """Pass a response message to the call."""
         if self.initial is None:
-            raise MessageRefused(INTERNAL, "the server sent a message before the response headers")
+            raise MessageRejected(INTERNAL, "the server sent a message before the response headers")
         call = self.call
         if call is not None:
             call.on_message(compressed, message)
@@ -144,9 +144,9 @@ class ClientStream(Stream["ClientConnection"]):
         """Fail the call because the server ended the stream without trailers."""
         self._end(Status(UNKNOWN, "the server sent no trailers"))
 
-    def on_refused(self, error: MessageRefused) -> None:
+    def on_rejected(self, error: MessageRejected) -> None:
         """Fail the call because a response message was rejected."""
-        self.give_up(frames.CANCEL)
+        self.reset(frames.CANCEL)
         self._end(rejection_status(error))
 
     def on_reset(self, code: int | None, reason: str) -> None:
@@ -172,7 +172,7 @@ class ClientStream(Stream["ClientConnection"]):
         if call is not None:
             call.on_writable()
 
-    def give_up(self, code: int) -> None:
+    def reset(self, code: int) -> None:
         """Send RST_STREAM with `code` and close the stream."""
         if not self.is_closed:
             if self.connection.closed is None:
@@ -183,7 +183,7 @@ class ClientStream(Stream["ClientConnection"]):
         call = self.call
         if not self.is_closed:
             if not self.local_ended or self._unsent is not None:
-                self.give_up(frames.NO_ERROR if self.remote_ended else frames.CANCEL)
+                self.reset(frames.NO_ERROR if self.remote_ended else frames.CANCEL)
             else:
                 self.close()
         if call is not None:
@@ -206,13 +206,13 @@ class WeakCallStream(ClientStream):
         return self._reference()
 
 
-def rejection_status(error: MessageRefused) -> Status:
+def rejection_status(error: MessageRejected) -> Status:
     """Return the status for a rejected response message, with grpcio's prefix for size errors."""
     details = error.details
     return Status(error.code, f"CLIENT: {details}" if error.code == RESOURCE_EXHAUSTED else details)
 
 
-def _non_grpc_status(head: ResponseHead) -> Status | None:
+def _non_grpc_status(head: ResponseHeaders) -> Status | None:
     """Return an error status if the first header list is not a gRPC response, otherwise None."""
     if head.http_status != 200 and head.status is None:
         code = HTTP_STATUS_CODES.get(head.http_status or 0, UNKNOWN)

@@ -114,8 +114,8 @@ class Subchannel:
         self._options = options
         self._on_ready = on_ready
         self._on_failed = on_failed
-        self._link: ClientProtocol | None = None
-        self._links: dict[ClientProtocol, None] = {}
+        self._protocol: ClientProtocol | None = None
+        self._protocols: dict[ClientProtocol, None] = {}
         self._attempt: asyncio.Task[None] | None = None
         self._failures = 0
         self._short_lived = 0
@@ -129,7 +129,7 @@ class Subchannel:
     @property
     def connection(self) -> ClientConnection | None:
         """The connection that can take a new call now, or None."""
-        protocol = self._link
+        protocol = self._protocol
         if protocol is None or self.state is not READY:
             return None
         connection = protocol.connection
@@ -143,8 +143,8 @@ class Subchannel:
 
     def connect(self) -> None:
         """Start connecting, unless the subchannel is connected, connecting or backing off."""
-        if self.state is READY and self._link is not None and self._is_exhausted(self._link):
-            self._link = None
+        if self.state is READY and self._protocol is not None and self._is_exhausted(self._protocol):
+            self._protocol = None
             self._set(IDLE)
         if self.state is IDLE:
             self._set(CONNECTING)
@@ -156,7 +156,9 @@ class Subchannel:
 
     def calls(self) -> list[Any]:
         """Return the calls in flight on all connections, including draining ones."""
-        calls = [stream.call for protocol in self._links for stream in protocol.connection.streams.values()]
+        calls = [
+            stream.call for protocol in self._protocols for stream in protocol.connection.streams.values()
+        ]
         return [call for call in calls if call is not None]
 
     async def changed(self) -> None:
@@ -177,8 +179,8 @@ class Subchannel:
         if self._attempt is not None:
             self._attempt.cancel()
             await asyncio.gather(self._attempt, return_exceptions=True)
-        for protocol in list(self._links):
-            protocol.connection.lose("the channel is closed")
+        for protocol in list(self._protocols):
+            protocol.connection.terminate("the channel is closed")
             protocol.close()
 
     # ---- connecting ----------------------------------------------------------------------------------------
@@ -232,10 +234,10 @@ class Subchannel:
         """Connect to one address within `timeout` seconds, and use the connection if it is the first."""
         async with asyncio.timeout(timeout) as limit:
             protocol = await self._handshake(address, limit)
-        if self._link is not None:
+        if self._protocol is not None:
             protocol.close()
             return
-        self._link, self._ready_at = protocol, self._loop.time()
+        self._protocol, self._ready_at = protocol, self._loop.time()
         self._set(READY)
         if self._options.keepalive_enabled:
             protocol.set_keepalive_timer(self._keep_alive, self._keepalive_interval)
@@ -249,7 +251,7 @@ class Subchannel:
         protocol = ClientProtocol(
             self._loop,
             connection,
-            lambda _: self._links.setdefault(protocol),
+            lambda _: self._protocols.setdefault(protocol),
             lambda _: self._on_lost(protocol),
         )
         secure = None if credentials is None else Tls(credentials.context, self._server_name)
@@ -267,8 +269,8 @@ class Subchannel:
                 # connection storm, which restarting the attempt would make worse.
                 extended = self._options.handshake_timeout * random.uniform(1 - BACKOFF_JITTER, 1)
                 limit.reschedule(max(limit.when() or 0.0, self._loop.time() + extended))
-            await secure.shake_hands(check=credentials.check_server)
-            secure.carry(protocol)
+            await secure.handshake(check=credentials.check_server)
+            secure.attach(protocol)
         tls = None if secure is None else secure.get_extra_info("ssl_object")
         try:
             if tls is not None and tls.selected_alpn_protocol() not in ALPN:
@@ -306,25 +308,25 @@ class Subchannel:
             protocol.settled.set_result(None)
             return
         if connection.is_going_away or connection.closed is not None:
-            if "too_many_pings" in connection.goodbye and not protocol.keepalive_was_throttled:
+            if "too_many_pings" in connection.goaway_reason and not protocol.keepalive_was_throttled:
                 protocol.keepalive_was_throttled = True
                 self._keepalive_interval *= 2  # gRFC A8 requires this.
             if not connection.streams:
                 protocol.close()
-            if self._link is protocol:
+            if self._protocol is protocol:
                 self._retire(connection)
         self._on_ready()
 
     def _on_lost(self, protocol: ClientProtocol) -> None:
-        self._links.pop(protocol, None)
+        self._protocols.pop(protocol, None)
         protocol.cancel_keepalive_timer()
-        if self._link is protocol:
+        if self._protocol is protocol:
             self._retire(protocol.connection)
             self._on_ready()
 
     def _retire(self, connection: Any) -> None:
         """Stop using a connection. Several unsuccessful ones in a row count as failed attempts."""
-        self._link = None
+        self._protocol = None
         now = self._loop.time()
         if connection.has_responded or now - self._ready_at >= STABLE_AFTER_SECONDS:
             self._failures = self._short_lived = 0

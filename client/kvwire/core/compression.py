@@ -12,7 +12,7 @@ from typing import Final
 import grpc
 
 from kvwire.core.codes import INTERNAL, RESOURCE_EXHAUSTED
-from kvwire.core.stream import MessageRefused
+from kvwire.core.stream import MessageRejected
 
 IDENTITY = b"identity"
 GZIP = b"gzip"
@@ -38,7 +38,7 @@ def compress(message: bytes, encoding: bytes) -> bytes:
     return compressor.compress(message) + compressor.flush()
 
 
-def unpack(flag: int, message: bytes, encoding: bytes, size_max: int) -> bytes:
+def decompress(flag: int, message: bytes, encoding: bytes, size_max: int) -> bytes:
     """Decompress a message if its Compressed-Flag is set.
 
     Raises `MessageRejected` if the flag or the data is invalid, or if the result exceeds `size_max` bytes.
@@ -46,18 +46,18 @@ def unpack(flag: int, message: bytes, encoding: bytes, size_max: int) -> bytes:
     if not flag:
         return message
     if flag != 1:
-        raise MessageRefused(INTERNAL, f"Bad GRPC frame type 0x{flag:02x}")
+        raise MessageRejected(INTERNAL, f"Bad GRPC frame type 0x{flag:02x}")
     if encoding not in _WBITS:
-        raise MessageRefused(INTERNAL, "received a compressed message without a grpc-encoding header")
+        raise MessageRejected(INTERNAL, "received a compressed message without a grpc-encoding header")
     decompressor = zlib.decompressobj(_WBITS[encoding])
     try:
         decompressed = decompressor.decompress(message, size_max + 1)
     except zlib.error as error:
-        raise MessageRefused(INTERNAL, f"failed to decompress a message: {error}") from error
+        raise MessageRejected(INTERNAL, f"failed to decompress a message: {error}") from error
     if len(decompressed) > size_max:
-        raise MessageRefused(
+        raise MessageRejected(
             RESOURCE_EXHAUSTED, f"Received message larger than max (over {size_max} bytes when decompressed)"
         )
     if not decompressor.eof:
-        raise MessageRefused(INTERNAL, "failed to decompress a message: the data is truncated")
+        raise MessageRejected(INTERNAL, "failed to decompress a message: the data is truncated")
     return decompressed

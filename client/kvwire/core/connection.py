@@ -38,7 +38,7 @@ from kvwire.core.frames import (
     SETTINGS,
     WINDOW_UPDATE,
     ProtocolError,
-    read_head,
+    read_frame_header,
 )
 from kvwire.core.hpack import BLOCK_WORK_SHIFT, Field, HeaderDecoder, HeadersTooLarge
 from kvwire.core.large_messages import LargeMessages
@@ -79,11 +79,11 @@ class Connection(Generic[AnyStream]):
         self.streams: dict[int, AnyStream] = {}
         self.closed: str | None = None
         """The reason why the connection was closed, or None while it is open."""
-        self.broken: str | None = None
+        self.violation: str | None = None
         """The peer's protocol or limit violation, if one closed the connection."""
         self.settings_received = False
         """True once the peer's first SETTINGS frame has arrived."""
-        self.held = 0
+        self.buffered_bytes = 0
         self.quota_released = False
         self.memory = memory
         self._metadata_size_max = metadata_size_max
@@ -121,9 +121,9 @@ class Connection(Generic[AnyStream]):
             WINDOW_UPDATE: self._on_window_update,
             CONTINUATION: self._on_continuation,
         }
-        self._begin(role_settings)
+        self._send_preface(role_settings)
 
-    def _begin(self, role_settings: tuple[tuple[int, int], ...]) -> None:
+    def _send_preface(self, role_settings: tuple[tuple[int, int], ...]) -> None:
         first = (
             (frames.HEADER_TABLE_SIZE, 0),
             (frames.INITIAL_WINDOW_SIZE, limits.STREAM_WINDOW_BYTES),
@@ -210,7 +210,7 @@ class Connection(Generic[AnyStream]):
         return frames.headers(stream_id, block, flags, self.frame_size_max)
 
     @property
-    def is_plain(self) -> bool:
+    def table_size_sent(self) -> bool:
         """True once the dynamic table size update was sent, so that blocks may bypass `header_frames`."""
         return self._table_size_sent
 
@@ -227,7 +227,7 @@ class Connection(Generic[AnyStream]):
         self.rate_limits.tick(now)
         tail = self._tail
         if len(tail) >= HEADER_SIZE and not self.has_more:
-            missing = HEADER_SIZE + (read_head(tail, 0)[0] >> 8) - len(tail)
+            missing = HEADER_SIZE + (read_frame_header(tail, 0)[0] >> 8) - len(tail)
             if 0 < missing < len(data):  # Join only the incomplete frame, to avoid copying all of `data`.
                 self._parse(tail + data[:missing], now)
                 if self.closed is None:
@@ -245,7 +245,7 @@ class Connection(Generic[AnyStream]):
         self.has_more = False
         try:
             for stream in list(self.postponed) if self.postponed else []:
-                stream.go_on()
+                stream.resume()
             if self.closed is None:
                 self._frames(data, position)
         except ProtocolError as error:
@@ -256,7 +256,7 @@ class Connection(Generic[AnyStream]):
         elif self._frame_began is None or len(self._tail) < len(data):
             self._frame_began = now  # A frame was completed, so the timeout restarts.
 
-    def unfinished_for(self, now: float) -> float:
+    def partial_frame_age(self, now: float) -> float:
         """Return the seconds since the incomplete frame or header block began, or 0 if there is none."""
         began = now if self._frame_began is None else self._frame_began
         return now - min(began, self._block_began if self._block is not None else now)
@@ -266,11 +266,11 @@ class Connection(Generic[AnyStream]):
         streams = self.streams
         blocks = self._decoder.blocks
         while end - position >= HEADER_SIZE:
-            if self.work >= limits.WORK_PER_TURN_MAX:
+            if self.work >= limits.WORK_PER_ITERATION_MAX:
                 self.has_more = True
                 break
             self.work += 1
-            word, flags, stream_id = read_head(data, position)
+            word, flags, stream_id = read_frame_header(data, position)
             size = word >> 8
             kind = word & 0xFF
             start = position + HEADER_SIZE
@@ -314,7 +314,7 @@ class Connection(Generic[AnyStream]):
                 else:
                     self._block = (stream_id, bytearray(payload), flags & END_STREAM != 0)
                     self._block_began = self.received_at
-                    self.hold(len(payload))
+                    self.charge(len(payload))
             else:
                 handler = self._handlers.get(kind)
                 if handler is None:
@@ -363,7 +363,7 @@ class Connection(Generic[AnyStream]):
             raise ProtocolError(frames.PROTOCOL_ERROR, "CONTINUATION frame without a preceding HEADERS frame")
         block = self._block[1]
         block += payload
-        self.hold(len(payload))
+        self.charge(len(payload))
         if self._block is None:
             return
         if len(block) > self._block_size_max:
@@ -373,7 +373,7 @@ class Connection(Generic[AnyStream]):
         if flags & END_HEADERS:
             _, _, ended = self._block
             self._block = None
-            self.hold(-len(block))
+            self.charge(-len(block))
             self._on_block(stream_id, bytes(block), ended)
 
     def _on_priority(self, flags: int, stream_id: int, payload: bytes) -> None:
@@ -410,7 +410,7 @@ class Connection(Generic[AnyStream]):
         if flags & ACK:
             if payload:
                 raise ProtocolError(frames.FRAME_SIZE_ERROR, "SETTINGS acknowledgment with a payload")
-            self._decoder.forget_table()
+            self._decoder.disable_dynamic_table()
             return
         if len(payload) % 6:
             raise ProtocolError(frames.FRAME_SIZE_ERROR, f"SETTINGS frame with invalid length {len(payload)}")
@@ -489,7 +489,9 @@ class Connection(Generic[AnyStream]):
         stream.send_window += increment
         if not increment or stream.send_window > frames.WINDOW_MAX:
             code = frames.FLOW_CONTROL_ERROR if increment else frames.PROTOCOL_ERROR
-            self.refuse(stream_id, code, f"the peer sent a WINDOW_UPDATE with invalid increment {increment}")
+            self.reset_stream(
+                stream_id, code, f"the peer sent a WINDOW_UPDATE with invalid increment {increment}"
+            )
         elif stream.is_blocked:
             self.pump(stream)
 
@@ -498,23 +500,23 @@ class Connection(Generic[AnyStream]):
         self.scheduler.add(stream)
         self.scheduler.pump()
 
-    def hold(self, size: int) -> None:
+    def charge(self, size: int) -> None:
         """Charge `size` buffered bytes to this connection's memory quota. A negative size releases them."""
         if self.quota_released:
             return
-        self.held += size
+        self.buffered_bytes += size
         self.memory.add(size)
 
     # ---- closing -------------------------------------------------------------------------------------------
 
-    def forget(self, stream: Any) -> None:
+    def remove_stream(self, stream: Any) -> None:
         """Remove a closed stream, and tolerate the frames that the peer may still have in flight for it."""
         self.streams.pop(stream.id, None)
         if stream.remote_ended and stream.local_ended:
             return  # Both sides have ended the stream, so no frames are in flight.
         self.rate_limits.expect_late(0 if stream.remote_ended else stream.receive_window)
 
-    def refuse(self, stream_id: int, code: int, reason: str) -> None:
+    def reset_stream(self, stream_id: int, code: int, reason: str) -> None:
         """Reset a stream because of a stream error by the peer (§5.4.2).
 
         Raises `ProtocolError` if the peer causes too many resets.
@@ -530,17 +532,17 @@ class Connection(Generic[AnyStream]):
     def fail(self, code: int, message: str, limit: str = "") -> None:
         """Send GOAWAY and close the connection. `limit` names the exceeded limit, if there is one."""
         if self.closed is None:
-            self.broken = message
+            self.violation = message
             # The last stream id must not increase from one GOAWAY to the next (§6.8).
             last = self.last_stream if self.goaway_sent is None else self.goaway_sent
             self.put(frames.goaway(last, code, message.encode()[:256]))
-            self.lose(message)
+            self.terminate(message)
 
-    def give_up(self, reason: str) -> None:
+    def abort(self, reason: str) -> None:
         """Close the connection because it uses too much of the memory quota."""
         self.fail(frames.ENHANCE_YOUR_CALM, reason, "memory")
 
-    def lose(self, reason: str) -> None:
+    def terminate(self, reason: str) -> None:
         """Mark the connection as closed, reset every stream and release the buffers."""
         if self.closed is not None:
             return
@@ -551,7 +553,7 @@ class Connection(Generic[AnyStream]):
         self._block = None
         self.has_more = False
         self._decoder.clear_caches()
-        self.hold(-self.held)
+        self.charge(-self.buffered_bytes)
         self.quota_released = True
         self.on_output_ready()
 

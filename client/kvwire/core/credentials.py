@@ -26,12 +26,12 @@ class ServerCredentials:
 
     Args:
         context: The TLS context. With None, all connections are plaintext.
-        takes_plain: Also accept plaintext connections, which are recognized by their first byte.
+        allow_plaintext: Also accept plaintext connections, which are recognized by their first byte.
     """
 
-    def __init__(self, context: ssl.SSLContext | None, takes_plain: bool = False) -> None:
+    def __init__(self, context: ssl.SSLContext | None, allow_plaintext: bool = False) -> None:
         self.context = context
-        self.takes_plain = takes_plain
+        self.allow_plaintext = allow_plaintext
 
 
 class ChannelCredentials:

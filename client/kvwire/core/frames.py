@@ -63,7 +63,7 @@ def word_at(data: bytes, offset: int) -> int:
     return data[offset] << 24 | data[offset + 1] << 16 | data[offset + 2] << 8 | data[offset + 3]
 
 
-def read_head(data: bytes, offset: int) -> tuple[int, int, int]:
+def read_frame_header(data: bytes, offset: int) -> tuple[int, int, int]:
     """Read a frame header as (length << 8 | type, flags, stream id including the reserved bit)."""
     return word_at(data, offset), data[offset + 4], word_at(data, offset + 5)
 
@@ -81,7 +81,7 @@ class ProtocolError(Exception):
         self.limit = limit
 
 
-def head(kind: int, flags: int, stream: int, size: int) -> bytes:
+def frame_header(kind: int, flags: int, stream: int, size: int) -> bytes:
     """Encode the 9-byte frame header for a payload of `size` bytes."""
     return (size << 16 | kind << 8 | flags).to_bytes(5, "big") + stream.to_bytes(4, "big")
 
@@ -97,7 +97,7 @@ def headers(stream: int, block: bytes, flags: int, size_max: int) -> bytes:
     `flags` is END_STREAM or 0.
     """
     if len(block) <= size_max:
-        return head(HEADERS, flags | END_HEADERS, stream, len(block)) + block
+        return frame_header(HEADERS, flags | END_HEADERS, stream, len(block)) + block
     parts = [block[start : start + size_max] for start in range(0, len(block), size_max)]
     kinds = [HEADERS] + [CONTINUATION] * (len(parts) - 1)
     flag_list = [flags] + [0] * (len(parts) - 2) + [END_HEADERS]

@@ -71,7 +71,7 @@ class RequestHeaders:
         "malformed",
         "method",
         "path",
-        "refusal",
+        "rejection",
         "size",
         "timeout",
         "timeout_is_bad",
@@ -79,7 +79,7 @@ class RequestHeaders:
 
     def __init__(self, fields: list[Field], prefix: RequestHeaders | None = None) -> None:
         """Parse `fields`. If `prefix` is given, they continue that list, which has all the pseudo-headers."""
-        self.refusal: Any = None
+        self.rejection: Any = None
         self.is_validated = False  # The server caches its validation result in `rejection`.
         self.malformed: str | None = None
         self._metadata: tuple[Metadatum, ...] | None = None
@@ -144,7 +144,7 @@ class RequestHeaders:
         return self._metadata
 
 
-class ResponseHead:
+class ResponseHeaders:
     """The parsed initial metadata or trailers of a response, as the client receives them."""
 
     __slots__ = (
@@ -157,9 +157,9 @@ class ResponseHead:
         "is_valid_initial",
         "malformed",
         "message",
+        "ok_status",
         "size",
         "status",
-        "success",
     )
 
     def __init__(self, fields: list[Field]) -> None:
@@ -167,7 +167,7 @@ class ResponseHead:
         self.size = list_size(fields)
         self.is_valid_initial = False
         """True once these headers have been validated as initial metadata."""
-        self.success: Any = None
+        self.ok_status: Any = None
         """The cached OK status for these trailers, once a call has ended with them."""
         self.http_status: int | None = None
         self.status: int | None = None

@@ -112,7 +112,7 @@ class HeaderDecoder:
         self.blocks: dict[bytes, Headers] = {}
         """The cache of parsed header lists, keyed by the encoded block."""
 
-    def forget_table(self) -> None:
+    def disable_dynamic_table(self) -> None:
         """Switch to stateless decoding, once the peer has acknowledged the table size of zero."""
         self._stateful = None
 
@@ -137,10 +137,10 @@ class HeaderDecoder:
         fields = self.decode(block[known:] if known else block, 0 if prefix is None else prefix.size)
         cost = 1 + (len(block) - known >> BLOCK_WORK_SHIFT) + len(fields) // FIELDS_PER_WORK_UNIT
         headers = self._parse(fields, prefix)
-        if self._stateful is None and len(block) <= limits.HEADER_MEMO_ENTRY_SIZE_BYTES_MAX:
+        if self._stateful is None and len(block) <= limits.HEADER_CACHE_ENTRY_SIZE_BYTES_MAX:
             if self._first_miss is None:
                 self._cache_block(block, headers)
-            elif prefix is None and 0 < self._first_miss[1] <= limits.HEADER_MEMO_FIELDS_MAX:
+            elif prefix is None and 0 < self._first_miss[1] <= limits.HEADER_CACHE_FIELDS_MAX:
                 start, count = self._first_miss
                 if fields[count - 1][0][:1] == b":":
                     return headers, cost  # More pseudo-headers may follow, so this prefix cannot be cached.
@@ -161,14 +161,14 @@ class HeaderDecoder:
         return None, 0
 
     def _cache_block(self, block: bytes, headers: Headers) -> None:
-        if len(headers.fields) <= limits.HEADER_MEMO_FIELDS_MAX:
-            if len(self.blocks) >= limits.HEADER_MEMO_ENTRIES_MAX:
+        if len(headers.fields) <= limits.HEADER_CACHE_FIELDS_MAX:
+            if len(self.blocks) >= limits.HEADER_CACHE_ENTRIES_MAX:
                 self.blocks.clear()
             self.blocks[block] = headers
 
     def _cache_prefix(self, new_prefix: bytes, headers: Headers) -> None:
         size = len(new_prefix)
-        is_full = len(self._prefixes) >= limits.HEADER_MEMO_FIELDS_MAX
+        is_full = len(self._prefixes) >= limits.HEADER_CACHE_FIELDS_MAX
         if is_full or (
             size not in self._prefix_sizes and len(self._prefix_sizes) >= limits.HEADER_CACHE_PREFIX_SIZES_MAX
         ):
@@ -247,8 +247,8 @@ class HeaderDecoder:
         index, position = _integer(raw, 0, bits)
         name, position = (_static(index)[0], position) if index else _string(raw, position, self._limit)
         value, _ = _string(raw, position, self._limit)
-        if len(raw) <= limits.HEADER_MEMO_ENTRY_SIZE_BYTES_MAX:
-            if len(self._fields) >= limits.HEADER_MEMO_ENTRIES_MAX:
+        if len(raw) <= limits.HEADER_CACHE_ENTRY_SIZE_BYTES_MAX:
+            if len(self._fields) >= limits.HEADER_CACHE_ENTRIES_MAX:
                 self._fields.clear()
             self._fields[raw] = (name, value)
         return name, value

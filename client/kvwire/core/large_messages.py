@@ -34,7 +34,7 @@ class LargeMessages:
         stream.granted = wanted
         return True
 
-    def give_back(self, size: int) -> None:
+    def release(self, size: int) -> None:
         """Release the credit of a completed or abandoned message, and admit waiting streams."""
         self._granted -= size
         while self._waiting:
@@ -44,6 +44,6 @@ class LargeMessages:
             if stream in self._waiting:
                 return
 
-    def forget(self, stream: Stream[Any]) -> None:
+    def remove(self, stream: Stream[Any]) -> None:
         """Remove a closed stream from the queue."""
         self._waiting.pop(stream, None)

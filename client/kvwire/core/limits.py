@@ -13,7 +13,7 @@ from typing import Final
 KIB: Final = 1024
 MIB: Final = 1024 * 1024
 
-COUNTED: Final = (
+LIMIT_NAMES: Final = (
     "calls",
     "connections",
     "memory",
@@ -45,9 +45,9 @@ DETAILS_SIZE_BYTES_MAX: Final = 4 * KIB
 """Outgoing status details are truncated to this length, so that the peer can still accept the trailers."""
 HEADER_FIELDS_MAX: Final = 512
 """The number of fields in one header list."""
-HEADER_MEMO_ENTRIES_MAX: Final = 128
-HEADER_MEMO_ENTRY_SIZE_BYTES_MAX: Final = 512
-HEADER_MEMO_FIELDS_MAX: Final = 32
+HEADER_CACHE_ENTRIES_MAX: Final = 128
+HEADER_CACHE_ENTRY_SIZE_BYTES_MAX: Final = 512
+HEADER_CACHE_FIELDS_MAX: Final = 32
 HEADER_CACHE_PREFIX_SIZES_MAX: Final = 8
 """The bounds of the HPACK caches: entries, bytes per entry, fields per entry, and distinct prefix lengths.
 
@@ -90,7 +90,7 @@ RETRY_BUFFER_BYTES_MAX: Final = 256 * KIB
 
 # ---- rates and work budgets --------------------------------------------------------------------------------
 
-WORK_PER_TURN_MAX: Final = 64
+WORK_PER_ITERATION_MAX: Final = 64
 """The frames and messages of one connection that are processed before it yields: 2 to 3 ms of work.
 
 A task that reads or writes a stream also yields after this many messages.

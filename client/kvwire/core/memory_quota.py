@@ -9,9 +9,9 @@ from typing import Protocol
 class QuotaUser(Protocol):
     """A connection that is charged against a `MemoryQuota`."""
 
-    held: int
+    buffered_bytes: int
 
-    def give_up(self, reason: str) -> None:
+    def abort(self, reason: str) -> None:
         """Close the connection and release all its buffers."""
         ...
 
@@ -23,26 +23,26 @@ class MemoryQuota:
     that fills the memory.
     """
 
-    __slots__ = ("_users", "held", "limit")
+    __slots__ = ("_users", "buffered_bytes", "limit")
 
     def __init__(self, limit: int, users: Iterable[QuotaUser]) -> None:
         """Create a quota of `limit` bytes. `users` is iterated only when the limit is exceeded."""
         self.limit = limit
         self._users = users
-        self.held = 0
+        self.buffered_bytes = 0
 
     def add(self, size: int) -> None:
         """Charge `size` bytes and enforce the limit. A negative size releases bytes."""
-        self.held += size
-        if self.held > self.limit and size > 0:
+        self.buffered_bytes += size
+        if self.buffered_bytes > self.limit and size > 0:
             self.make_room()
 
     def make_room(self) -> None:
         """Close the connection that buffers the most, if the limit is exceeded."""
-        if self.held > self.limit:
-            heaviest = max(self._users, key=lambda user: user.held, default=None)
-            if heaviest is not None and heaviest.held > 0:
-                heaviest.give_up(
-                    f"server memory quota exceeded: {self.held} bytes are buffered, "
-                    f"{heaviest.held} of them for this connection"
+        if self.buffered_bytes > self.limit:
+            heaviest = max(self._users, key=lambda user: user.buffered_bytes, default=None)
+            if heaviest is not None and heaviest.buffered_bytes > 0:
+                heaviest.abort(
+                    f"server memory quota exceeded: {self.buffered_bytes} bytes are buffered, "
+                    f"{heaviest.buffered_bytes} of them for this connection"
                 )

@@ -27,7 +27,7 @@ class MessageQueue:
         size = len(message)
         self._messages.append((compressed, message))
         self._stream.unread += size + PREFIX_SIZE
-        self._stream.hold(size + limits.MESSAGE_OVERHEAD_BYTES)
+        self._stream.charge(size + limits.MESSAGE_OVERHEAD_BYTES)
         self._wake()
 
     def end(self) -> None:
@@ -61,7 +61,7 @@ class MessageQueue:
             finally:
                 self._waiter = None
         self._reads_since_yield += 1
-        if self._reads_since_yield > limits.WORK_PER_TURN_MAX:
+        if self._reads_since_yield > limits.WORK_PER_ITERATION_MAX:
             self._reads_since_yield = 0
             await asyncio.sleep(0)
             if not self._messages:
@@ -69,7 +69,7 @@ class MessageQueue:
         received = self._messages.popleft()
         size = len(received[1])
         self._stream.unread -= size + PREFIX_SIZE
-        self._stream.hold(-size - limits.MESSAGE_OVERHEAD_BYTES)
+        self._stream.charge(-size - limits.MESSAGE_OVERHEAD_BYTES)
         self._stream.replenish()
         return received
 

@@ -104,14 +104,14 @@ class H2Protocol(asyncio.Protocol):
     def eof_received(self) -> None:
         """Process the remaining input and close the connection."""
         self._drain_input()
-        self.connection.lose("the peer closed the connection")
+        self.connection.terminate("the peer closed the connection")
 
     def connection_lost(self, error: Exception | None) -> None:
         """Close the connection and notify the owner."""
         if self._closing is not None:
             self._closing.cancel()
         self._drain_input()
-        self.connection.lose(f"the connection is lost: {error}" if error else "the connection is closed")
+        self.connection.terminate(f"the connection is lost: {error}" if error else "the connection is closed")
         self._on_lost(self)
         self.release()
 
@@ -135,10 +135,10 @@ class H2Protocol(asyncio.Protocol):
         """Charge the size of the transport's write buffer to the connection's memory quota."""
         change = size - self._write_buffer_size
         self._write_buffer_size = size
-        self.connection.hold(change)
+        self.connection.charge(change)
 
     def _schedule_send(self) -> None:
-        self._loop.call_soon(self.connection.scheduler.go_on)
+        self._loop.call_soon(self.connection.scheduler.resume)
 
     def _schedule_flush(self) -> None:
         self._loop.call_soon(self.flush)
@@ -193,7 +193,7 @@ class H2Protocol(asyncio.Protocol):
 
     def abort(self, reason: str, limit: str = "") -> None:
         """Close the transport immediately. `limit` names the exceeded limit, if there is one."""
-        self.connection.lose(reason)
+        self.connection.terminate(reason)
         if self.transport is not None:
             self.transport.abort()
 
@@ -205,7 +205,7 @@ class H2Protocol(asyncio.Protocol):
         if not connection.settings_received:
             if now - self.made_at > limits.HANDSHAKE_SECONDS_MAX:
                 self.abort("timed out waiting for the HTTP/2 connection preface", "handshake_time")
-        elif connection.unfinished_for(now) > limits.FRAME_SECONDS_MAX:
+        elif connection.partial_frame_age(now) > limits.FRAME_SECONDS_MAX:
             self.abort("timed out waiting for the rest of a frame", "frame_time")
 
     def keep_alive(self, now: float, interval: float, timeout: float) -> float:

@@ -30,7 +30,7 @@ class Scheduler:
         """Enqueue a stream that has data to send."""
         self._waiting[stream] = None
 
-    def forget(self, stream: Stream[Any]) -> None:
+    def remove(self, stream: Stream[Any]) -> None:
         """Remove a closed stream."""
         self._waiting.pop(stream, None)
 
@@ -39,7 +39,7 @@ class Scheduler:
         self._connection = None
         self.on_yield = None
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Continue sending after a yield to the event loop."""
         self._has_yielded = False
         self.pump()

@@ -33,7 +33,7 @@ HALF_WINDOW: Final = limits.STREAM_WINDOW_BYTES // 2
 CONTENT_LENGTH_MISMATCH: Final = "the length of the DATA frames does not match content-length"
 
 
-class MessageRefused(Exception):
+class MessageRejected(Exception):
     """A received message is too large, truncated or badly compressed. The call ends with `code`."""
 
     def __init__(self, code: int, details: str) -> None:
@@ -60,11 +60,11 @@ class Stream(Generic[AnyConnection]):
         "_partial",
         "_unsent",
         "began",
+        "buffered_bytes",
         "connection",
         "content_left",
         "discards",
         "granted",
-        "held",
         "id",
         "is_closed",
         "local_ended",
@@ -89,7 +89,7 @@ class Stream(Generic[AnyConnection]):
         """The bytes of the current message that have not arrived yet."""
         self.granted = 0
         """The credit beyond the normal window that was granted for the current message, in bytes."""
-        self.held = 0
+        self.buffered_bytes = 0
         """The bytes that this stream has charged to the memory quota."""
         self.remote_ended = self.local_ended = self.is_closed = False
         self.discards = False
@@ -110,7 +110,7 @@ class Stream(Generic[AnyConnection]):
         """Handle the peer's END_STREAM, after all its messages have been delivered."""
         raise NotImplementedError
 
-    def on_refused(self, error: MessageRefused) -> None:
+    def on_rejected(self, error: MessageRejected) -> None:
         """Handle a rejected message. No further messages are delivered."""
         raise NotImplementedError
 
@@ -124,21 +124,23 @@ class Stream(Generic[AnyConnection]):
     def on_local_end(self) -> None:
         """Handle our END_STREAM having been added to the connection's output."""
 
-    def hold(self, size: int) -> None:
+    def charge(self, size: int) -> None:
         """Charge `size` bytes to the memory quota, or release them if negative.
 
         Exceeding the quota may close this stream's connection before the method returns.
         """
         if self.is_closed:
             return
-        self.held += size
+        self.buffered_bytes += size
         connection = self.connection
         if connection.quota_released:
             return
-        connection.held += size  # `Connection.charge` is inlined here, because this runs for every call.
+        connection.buffered_bytes += (
+            size  # `Connection.charge` is inlined here, because this runs for every call.
+        )
         memory = connection.memory
-        memory.held += size
-        if size > 0 and memory.held > memory.limit:
+        memory.buffered_bytes += size
+        if size > 0 and memory.buffered_bytes > memory.limit:
             memory.make_room()
 
     # ---- receiving -----------------------------------------------------------------------------------------
@@ -181,22 +183,22 @@ class Stream(Generic[AnyConnection]):
                 self._assemble(payload)
             if ended:
                 self._end_receiving()
-        except MessageRefused as error:
+        except MessageRejected as error:
             self._discard_partial()
-            self.on_refused(error)
+            self.on_rejected(error)
 
     def reset_for_content_length(self) -> None:
         """Reset the stream because its DATA does not match `content-length` (RFC 9113 §8.1.1)."""
-        self.connection.refuse(self.id, frames.PROTOCOL_ERROR, CONTENT_LENGTH_MISMATCH)
+        self.connection.reset_stream(self.id, frames.PROTOCOL_ERROR, CONTENT_LENGTH_MISMATCH)
 
     def _end_receiving(self) -> None:
         if self.is_closed or self in self.connection.postponed:
             return
         if self._partial is not None:
-            raise MessageRefused(INTERNAL, "the stream ended in the middle of a message")
+            raise MessageRejected(INTERNAL, "the stream ended in the middle of a message")
         self.on_end()
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Deliver the messages that were deferred when the connection used up its work budget."""
         self.connection.postponed.pop(self, None)
         if self.is_closed:
@@ -208,9 +210,9 @@ class Stream(Generic[AnyConnection]):
                 self._end_receiving()
             else:
                 self.replenish()
-        except MessageRefused as error:
+        except MessageRejected as error:
             self._discard_partial()
-            self.on_refused(error)
+            self.on_rejected(error)
 
     def _assemble(self, payload: bytes) -> None:
         size = len(payload)
@@ -219,7 +221,7 @@ class Stream(Generic[AnyConnection]):
             partial = self._partial = ReceiveBuffer(payload)
         else:
             partial.add(payload)
-        self.hold(size)
+        self.charge(size)
         if self.is_closed:
             return
         if self.missing > size:
@@ -235,13 +237,13 @@ class Stream(Generic[AnyConnection]):
         """Deliver the complete messages in the buffer, within the connection's work budget."""
         connection = self.connection
         while (head := partial.prefix(PREFIX_SIZE)) is not None:
-            if connection.work >= limits.WORK_PER_TURN_MAX:
+            if connection.work >= limits.WORK_PER_ITERATION_MAX:
                 connection.postponed[self] = None
                 connection.has_more = True
                 return
             size = int.from_bytes(head[1:], "big")
             if size > self.message_size_max:
-                raise MessageRefused(
+                raise MessageRejected(
                     RESOURCE_EXHAUSTED,
                     f"Received message larger than max ({size} vs. {self.message_size_max})",
                 )
@@ -250,7 +252,7 @@ class Stream(Generic[AnyConnection]):
                 self.missing = end - partial.size
                 return
             message = partial.take(PREFIX_SIZE, end)
-            self.hold(-end)
+            self.charge(-end)
             self.release_grant()
             connection.work += 1
             self.on_message(head[0], message)
@@ -261,7 +263,7 @@ class Stream(Generic[AnyConnection]):
 
     def _discard_partial(self) -> None:
         if self._partial is not None:
-            self.hold(-self._partial.size)
+            self.charge(-self._partial.size)
             self._partial = None
         self.release_grant()
 
@@ -270,7 +272,7 @@ class Stream(Generic[AnyConnection]):
         if self.granted:
             granted = self.granted
             self.granted = 0
-            self.connection.large_messages.give_back(granted)
+            self.connection.large_messages.release(granted)
 
     def replenish(self) -> None:
         """Send WINDOW_UPDATE for consumed data, and request extra credit for a large message if needed."""
@@ -314,7 +316,7 @@ class Stream(Generic[AnyConnection]):
             self.send_window -= size
             connection.send_window -= size
             connection.has_sent = True
-            head = frames.head(DATA, END_STREAM if ends else 0, self.id, size)
+            head = frames.frame_header(DATA, END_STREAM if ends else 0, self.id, size)
             connection.put(head + prefix(len(message), compressed) + message)
             if ends:
                 self.local_ended = True
@@ -327,7 +329,7 @@ class Stream(Generic[AnyConnection]):
         for part in (memoryview(first), memoryview(message)[connection.frame_size_max - PREFIX_SIZE :]):
             if part:
                 self._unsent.append(part)
-                self.hold(len(cast(bytes, part.obj)))
+                self.charge(len(cast(bytes, part.obj)))
                 if self._unsent is None:
                     return True  # The memory quota was exceeded, and the connection is closed.
         if ends:
@@ -368,10 +370,10 @@ class Stream(Generic[AnyConnection]):
             connection.has_sent = True
             if size == len(chunk):
                 unsent.popleft()
-                self.hold(-len(cast(bytes, chunk.obj)))  # A memoryview keeps its whole buffer alive.
+                self.charge(-len(cast(bytes, chunk.obj)))  # A memoryview keeps its whole buffer alive.
             else:
                 unsent[0] = chunk[size:]
-            connection.put_data(frames.head(DATA, 0, self.id, size), chunk[:size])
+            connection.put_data(frames.frame_header(DATA, 0, self.id, size), chunk[:size])
         self._unsent = None
         if self._ending is not None:
             connection.put(self._ending)
@@ -384,14 +386,14 @@ class Stream(Generic[AnyConnection]):
         """Close the stream and release its buffers. Nothing is sent or delivered afterwards."""
         if self.is_closed:
             return
-        if self.held:
-            self.hold(-self.held)
+        if self.buffered_bytes:
+            self.charge(-self.buffered_bytes)
         self.is_closed = True
         if self._partial is not None or self._unsent is not None:
             self._partial = self._unsent = self._ending = None
             self.connection.postponed.pop(self, None)
-            self.connection.scheduler.forget(self)
-            self.connection.large_messages.forget(self)
+            self.connection.scheduler.remove(self)
+            self.connection.large_messages.remove(self)
         if self.granted:
             self.release_grant()
-        self.connection.forget(self)
+        self.connection.remove_stream(self)

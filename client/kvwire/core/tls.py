@@ -42,7 +42,7 @@ class Tls(asyncio.Protocol, asyncio.Transport):
         self.handshake_s = 0.0
         """The CPU time that the handshake took, in seconds."""
 
-    async def shake_hands(
+    async def handshake(
         self, executor: Executor | None = None, check: Callable[[ssl.SSLObject], None] | None = None
     ) -> None:
         """Perform the handshake, in `executor` if one is given.
@@ -110,7 +110,7 @@ class Tls(asyncio.Protocol, asyncio.Transport):
         if self._socket.is_closing():
             raise ConnectionResetError("the connection was closed during the TLS handshake")
 
-    def carry(self, protocol: asyncio.Protocol) -> None:
+    def attach(self, protocol: asyncio.Protocol) -> None:
         """Attach the application protocol. Call this in the loop iteration in which the handshake ends."""
         self._protocol = protocol
         self._socket.resume_reading()

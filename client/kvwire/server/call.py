@@ -30,10 +30,17 @@ from kvwire.core.frames import END_STREAM
 from kvwire.core.headers import RequestHeaders
 from kvwire.core.hpack import HeadersTooLarge, encode
 from kvwire.core.message_queue import MessageQueue
-from kvwire.core.stream import PREFIX_SIZE, MessageRefused, Stream
+from kvwire.core.stream import PREFIX_SIZE, MessageRejected, Stream
 from kvwire.server import handler
 from kvwire.server.request_validation import LIMIT_EXCEEDED, Rejection, validate_request
-from kvwire.server.responses import RESPONSE, Refused, Shedding, of_server, trailers, unary_response_frames
+from kvwire.server.responses import (
+    RESPONSE,
+    CallRejected,
+    Shedding,
+    rejection_details,
+    trailers,
+    unary_response_frames,
+)
 from kvwire.server.servicer_context import ServicerContext
 
 if TYPE_CHECKING:
@@ -55,17 +62,17 @@ class ServerCall(Stream["ServerConnection"]):
         "callbacks",
         "deadline",
         "decompressed_size",
+        "done",
         "drained",
         "encoding",
         "head",
         "headers_sent",
-        "inbox",
         "initial_metadata",
         "is_cancelled",
-        "is_over",
-        "link",
         "message",
         "method",
+        "protocol",
+        "request_queue",
         "server",
         "skip_next_compression",
         "task",
@@ -75,11 +82,11 @@ class ServerCall(Stream["ServerConnection"]):
     def __init__(self, server: Server, protocol: Any, connection: ServerConnection, stream_id: int) -> None:
         super().__init__(connection, stream_id, server.options.receive_size_max)
         self.server = server
-        self.link = protocol
+        self.protocol = protocol
         self.skip_next_compression = False
         self.writes_since_yield = self.decompressed_size = 0
-        self.is_over = self.is_cancelled = self.headers_sent = self._is_settled = False
-        self.inbox: MessageQueue | None = None
+        self.done = self.is_cancelled = self.headers_sent = self._is_settled = False
+        self.request_queue: MessageQueue | None = None
         self.message: tuple[int, bytes] | None = None
         self.task: asyncio.Task[None] | None = None
         self.callbacks: list[Callable[[Any], None]] | None = None
@@ -97,20 +104,20 @@ class ServerCall(Stream["ServerConnection"]):
         """Validate the request headers, start the deadline and look up the method."""
         self.head = head
         self.remote_ended = ended
-        self.hold(limits.CALL_OVERHEAD_BYTES + 3 * head.size)
+        self.charge(limits.CALL_OVERHEAD_BYTES + 3 * head.size)
         server = self.server
-        if self.is_over:
+        if self.done:
             return
         if not head.is_validated:
-            head.refusal = validate_request(head)
+            head.rejection = validate_request(head)
             head.is_validated = True
-        rejection = head.refusal or (LIMIT_EXCEEDED if server.is_full else None)
+        rejection = head.rejection or (LIMIT_EXCEEDED if server.is_full else None)
         if rejection is not None:
             if rejection is LIMIT_EXCEEDED:
                 server.on_limit("calls")
             self._reject(rejection)
             return
-        if server.gate is not None and not server.gate(self):
+        if server.header_filter is not None and not server.header_filter(self):
             return
         if head.timeout is not None:
             now = server.loop.time()
@@ -126,7 +133,7 @@ class ServerCall(Stream["ServerConnection"]):
             self.finish(UNKNOWN, f"Unexpected {type(error)}: {error}")
             return
         if method is None:
-            self.inbox = MessageQueue(self)
+            self.request_queue = MessageQueue(self)
             if ended:
                 self._reject_unknown_method()
             else:
@@ -135,10 +142,10 @@ class ServerCall(Stream["ServerConnection"]):
                 )
             return
         self.method = method
-        if method.request_streaming and method.prompt is None:
-            self.inbox = MessageQueue(self)
+        if method.request_streaming and method.inline_handler is None:
+            self.request_queue = MessageQueue(self)
             if ended:
-                self.inbox.end()
+                self.request_queue.end()
             self._start()
         elif ended:
             self._on_end_without_message()
@@ -158,7 +165,7 @@ class ServerCall(Stream["ServerConnection"]):
             self.initial_metadata = rejection.fields
             self.finish(rejection.code, rejection.details)
             return
-        self.is_over = True  # A request that is not gRPC gets a plain HTTP status.
+        self.done = True  # A request that is not gRPC gets a plain HTTP status.
         self.connection.rate_limits.on_control()
         self.end(
             self.connection.header_frames(self.id, encode(b":status", rejection.http_status), END_STREAM)
@@ -171,10 +178,10 @@ class ServerCall(Stream["ServerConnection"]):
 
     def on_message(self, compressed: int, message: bytes) -> None:
         """Queue a request message, pass it to the inline handler, or store it until the request ends."""
-        if self.is_over:
+        if self.done:
             return
-        if self.inbox is not None:
-            self.inbox.put(compressed, message)
+        if self.request_queue is not None:
+            self.request_queue.put(compressed, message)
         elif self.method.request_streaming:
             self._run_inline(compressed, message)
             self.replenish()
@@ -183,22 +190,22 @@ class ServerCall(Stream["ServerConnection"]):
         else:
             self.message = (compressed, message)
             if len(message) > SMALL_REQUEST_BYTES:
-                self.hold(len(message))  # The handler keeps the message until the call ends.
+                self.charge(len(message))  # The handler keeps the message until the call ends.
 
     def on_end(self) -> None:
         """Handle the end of the request, and dispatch a unary request to its handler."""
         if self.discards:
             self.close()
             return
-        if self.is_over:
+        if self.done:
             return
-        if self.inbox is not None:
-            self.inbox.end()
+        if self.request_queue is not None:
+            self.request_queue.end()
             if self.task is None:
                 self._reject_unknown_method()
         elif self.message is None:
             self._on_end_without_message()
-        elif self.method.prompt is None or self.message[0] or not self._run_inline(*self.message):
+        elif self.method.inline_handler is None or self.message[0] or not self._run_inline(*self.message):
             # The handler starts only now, because the request could have been malformed or had a second
             # message.
             self._start()
@@ -212,7 +219,7 @@ class ServerCall(Stream["ServerConnection"]):
 
     def _run_inline(self, compressed: int, message: bytes) -> bool:
         """Run the inline handler. Return False if the async handler must serve the call instead."""
-        prompt = self.method.prompt
+        prompt = self.method.inline_handler
         assert prompt is not None
         if compressed:
             self.finish(UNIMPLEMENTED, f"{self.path} does not accept compressed messages")
@@ -224,17 +231,17 @@ class ServerCall(Stream["ServerConnection"]):
             self.finish(UNKNOWN, f"Unexpected {type(error)}: {error}")
             return True
 
-    def on_refused(self, error: MessageRefused) -> None:
+    def on_rejected(self, error: MessageRejected) -> None:
         """End the call because a request message was rejected."""
         if error.code == RESOURCE_EXHAUSTED:
             self.server.on_limit("message_size")
-        self._abandon(error.code, of_server(error))
+        self._abandon(error.code, rejection_details(error))
 
     def on_reset(self, code: int | None, reason: str) -> None:
         """Cancel the call because the stream was reset or the connection was lost."""
         self.skip_next_compression = False
         self.writes_since_yield = self.decompressed_size = 0
-        self.is_over = self.is_cancelled = True
+        self.done = self.is_cancelled = True
         self.close()
         self._cancel()
 
@@ -282,9 +289,9 @@ class ServerCall(Stream["ServerConnection"]):
         if self._is_settled:
             return
         self._is_settled = True
-        if self.inbox is not None:
-            self.inbox.clear()
-            self.inbox = None  # The queue refers to the call, which would be a reference cycle.
+        if self.request_queue is not None:
+            self.request_queue.clear()
+            self.request_queue = None  # The queue refers to the call, which would be a reference cycle.
         if self.drained is not None:
             self.on_writable()
         if self.task is None and self.callbacks is not None:
@@ -346,7 +353,7 @@ class ServerCall(Stream["ServerConnection"]):
         self._start()
 
     def _start(self) -> None:
-        if not self.is_over:
+        if not self.done:
             self.task = self.server.loop.create_task(handler.run(self))
 
     def serialized(self, response: Any) -> bytes:
@@ -363,14 +370,14 @@ class ServerCall(Stream["ServerConnection"]):
             raise TypeError(f"the response of {self.path} must serialize to bytes, not {type(data).__name__}")
         size_max = self.server.options.send_size_max
         if size_max is not None and len(data) > size_max:
-            raise Refused(
+            raise CallRejected(
                 RESOURCE_EXHAUSTED, f"SERVER: Sent message larger than max ({len(data)} vs. {size_max})"
             )
         return data
 
     # ---- the response --------------------------------------------------------------------------------------
 
-    def answer(self, response: Any, context: ServicerContext) -> None:
+    def finish_unary(self, response: Any, context: ServicerContext) -> None:
         """Finish a call with its single response and the status that the handler set on `context`."""
         if context.failed:
             self.finish_with(context)
@@ -385,7 +392,7 @@ class ServerCall(Stream["ServerConnection"]):
 
     def respond(self, data: bytes) -> None:
         """Finish a call with one serialized response and status OK, in a single buffer if possible."""
-        if self.is_over:
+        if self.done:
             return
         size = len(data) + PREFIX_SIZE
         connection = self.connection
@@ -398,10 +405,10 @@ class ServerCall(Stream["ServerConnection"]):
             and size <= connection.send_window
             and size <= connection.frame_size_max
             and connection.is_writable
-            and connection.is_plain
+            and connection.table_size_sent
         ):
             connection.send_window -= size
-            self.is_over = self.local_ended = True
+            self.done = self.local_ended = True
             connection.has_sent = True
             connection.put(unary_response_frames(self.id, data))
             self.on_local_end()
@@ -411,7 +418,7 @@ class ServerCall(Stream["ServerConnection"]):
 
     def post(self, data: bytes) -> None:
         """Send one serialized response of a stream, without waiting for flow control."""
-        if not self.is_over:
+        if not self.done:
             self.send_headers()
             self.send_framed(data)
 
@@ -431,7 +438,7 @@ class ServerCall(Stream["ServerConnection"]):
                 block += encode(b"grpc-encoding", self.encoding)
             self.connection.put(self.connection.header_frames(self.id, block, 0))
 
-    def shed_alike(self, trailer_block: bytes, should_shed: Callable[[float], bool]) -> None:
+    def shed_connection(self, trailer_block: bytes, should_shed: Callable[[float], bool]) -> None:
         """Shed further calls of this method on this connection, to survive a flood of small requests.
 
         While `should_shed(now)` returns True, calls are rejected with `trailer_block` as soon as their
@@ -450,9 +457,9 @@ class ServerCall(Stream["ServerConnection"]):
 
     def finish(self, code: int, details: str = "", metadata: Any = ()) -> None:
         """End the call with a status. The trailers are sent after any queued responses."""
-        if self.is_over:
+        if self.done:
             return
-        self.is_over = True
+        self.done = True
         try:
             block = trailers(code, details, metadata)
         except Exception as error:

@@ -18,7 +18,7 @@ from kvwire.server.responses import Shedding
 
 SWEEP_SECONDS_MIN: Final = 0.1
 SWEEP_SECONDS_MAX: Final = 1.0
-FLOOD_WORK: Final = 3 * limits.WORK_PER_TURN_MAX
+FLOOD_WORK: Final = 3 * limits.WORK_PER_ITERATION_MAX
 """The extra work budget per loop iteration while calls are being shed.
 
 Shed calls are cheap, and their rejections should not have to queue.
@@ -73,13 +73,13 @@ class ServerConnection(Connection["ServerCall"]):
         """Called with a name from `limits.LIMIT_NAMES` when the peer exceeds that limit."""
         super().__init__(memory, metadata_size_max, ((frames.MAX_CONCURRENT_STREAMS, streams_max),))
 
-    def _begin(self, role_settings: tuple[tuple[int, int], ...]) -> None:
+    def _send_preface(self, role_settings: tuple[tuple[int, int], ...]) -> None:
         """Defer the server preface until the client's arrives, because the client may not speak HTTP/2."""
         self._deferred_settings: tuple[tuple[int, int], ...] = role_settings
 
     def _send_deferred_preface(self) -> None:
         if self._deferred_settings:
-            super()._begin(self._deferred_settings)
+            super()._send_preface(self._deferred_settings)
             self._deferred_settings = ()
 
     def receive(self, data: bytes, now: float) -> None:
@@ -89,7 +89,7 @@ class ServerConnection(Connection["ServerCall"]):
             part = data[: len(awaited)]
             if not awaited.startswith(part):
                 self.put(NOT_HTTP2)
-                self.lose("the client did not send the HTTP/2 connection preface")
+                self.terminate("the client did not send the HTTP/2 connection preface")
                 return
             self._preface = awaited[len(part) :]
             data = data[len(part) :]
@@ -113,12 +113,14 @@ class ServerConnection(Connection["ServerCall"]):
         stream = self.streams.get(stream_id)
         if stream is not None:
             if not ended or stream.remote_ended:
-                self.refuse(stream_id, frames.PROTOCOL_ERROR, "unexpected HEADERS frame in a request")
+                self.reset_stream(stream_id, frames.PROTOCOL_ERROR, "unexpected HEADERS frame in a request")
             else:
                 stream.receive(b"", 0, True)  # gRPC ignores request trailers.
         elif self._admit_stream(stream_id):
             if headers.malformed or (ended and headers.content_length):
-                self.refuse(stream_id, frames.PROTOCOL_ERROR, headers.malformed or CONTENT_LENGTH_MISMATCH)
+                self.reset_stream(
+                    stream_id, frames.PROTOCOL_ERROR, headers.malformed or CONTENT_LENGTH_MISMATCH
+                )
             elif not (self.shedding and self._maybe_shed(stream_id, headers.path)):
                 stream = self.streams[stream_id] = self._accept(self, stream_id)
                 stream.content_left = headers.content_length
@@ -130,7 +132,7 @@ class ServerConnection(Connection["ServerCall"]):
         No stream object is created, so the request's DATA frames are dropped as late frames.
         """
         shedding = self.shedding.get(path)
-        if shedding is None or not shedding.refuses(self.received_at):
+        if shedding is None or not shedding.should_reject(self.received_at):
             return False
         self._shed_at = self.received_at
         self.put(self.header_frames(stream_id, shedding.block, frames.END_STREAM))
@@ -141,7 +143,7 @@ class ServerConnection(Connection["ServerCall"]):
         self.on_limit("metadata")
         stream = self.streams.get(stream_id)
         if stream is not None:
-            self.refuse(stream_id, frames.ENHANCE_YOUR_CALM, str(error))
+            self.reset_stream(stream_id, frames.ENHANCE_YOUR_CALM, str(error))
         elif self._admit_stream(stream_id):
             stream = self.streams[stream_id] = self._accept(self, stream_id)
             stream.on_request_too_large(error, ended)
@@ -161,7 +163,7 @@ class ServerConnection(Connection["ServerCall"]):
             return False  # The GOAWAY frame tells the client that this stream was not processed.
         if len(self.streams) >= self._streams_max:
             self.on_limit("streams")
-            self.refuse(stream_id, frames.REFUSED_STREAM, "too many concurrent streams")
+            self.reset_stream(stream_id, frames.REFUSED_STREAM, "too many concurrent streams")
             return False
         return True
 
@@ -183,11 +185,11 @@ class ServerConnection(Connection["ServerCall"]):
             if call.deadline is not None and not self.sweeps_within(call.deadline - now, now, loop):
                 call.start_deadline_timer(now)
 
-    def lose(self, reason: str) -> None:
+    def terminate(self, reason: str) -> None:
         """Cancel the deadline sweep and close the connection."""
         if self._sweep_timer is not None:
             self._sweep_timer.cancel()
-        super().lose(reason)
+        super().terminate(reason)
 
     def release(self) -> None:
         """Also drop the callbacks that refer to the server."""
@@ -227,8 +229,8 @@ class ServerConnection(Connection["ServerCall"]):
             if not self.streams:
                 self.on_drained()
 
-    def forget(self, stream: Any) -> None:
+    def remove_stream(self, stream: Any) -> None:
         """Remove a closed stream, and call `on_drained` if it was the last one after GOAWAY."""
-        super().forget(stream)
+        super().remove_stream(stream)
         if self.goaway_sent is not None and not self.streams:
             self.on_drained()

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 import grpc.aio
 
 from kvwire.core.codes import CANCELLED, UNKNOWN
-from kvwire.server.requests import deserialized, request_stream, unpacked
-from kvwire.server.responses import Refused
+from kvwire.server.requests import decompress_request, deserialized, request_stream
+from kvwire.server.responses import CallRejected
 from kvwire.server.servicer_context import ServicerContext, write_response
 
 if TYPE_CHECKING:
@@ -31,30 +31,30 @@ async def run(call: ServerCall) -> None:
         else:
             (compressed, message), call.message = call.message, None
             if compressed:
-                message = await unpacked(call, compressed, message)
+                message = await decompress_request(call, compressed, message)
             request = deserialized(method, message)
         outcome = method.behaviour(request, context)
         if not method.response_streaming:
             response = await outcome
-            if not call.is_over:
-                call.answer(response, context)
+            if not call.done:
+                call.finish_unary(response, context)
         else:
             await _respond(call, outcome)
             call.finish_with(context)
     except grpc.aio.AbortError:
         call.finish_with(context)
-    except Refused as error:
+    except CallRejected as error:
         call.finish(error.code, error.details)
     except asyncio.CancelledError:
-        if call.is_over:
+        if call.done:
             raise
         call.finish(CANCELLED, "Cancelled")  # The handler itself raised the cancellation.
     except Exception as error:
-        if not call.is_over:
+        if not call.done:
             logger.exception("Unexpected exception in %s", call.path)
             call.finish(context.status or UNKNOWN, f"Unexpected {type(error)}: {error}", context.trailing)
     finally:
-        if not call.is_over:
+        if not call.done:
             call.finish(UNKNOWN, f"the handler of {call.path} exited without a response")
         if call.callbacks is not None:
             call.run_done_callbacks(context)

@@ -79,7 +79,7 @@ class Handshakes:
             first = b""
         if not first:
             connection.close()
-        elif first != TLS_RECORD and self._credentials.takes_plain:
+        elif first != TLS_RECORD and self._credentials.allow_plaintext:
             self._begin(connection, False)
         else:
             self._sweep()
@@ -88,7 +88,7 @@ class Handshakes:
             if not self._is_pausing:
                 self._next(time.process_time())
 
-    def on_computed(self, seconds: float) -> None:
+    def on_handshake_done(self, seconds: float) -> None:
         """Adapt the pace to the CPU time of a completed handshake, which depends on the negotiated curve."""
         self._pause_s_max = max(
             limits.HANDSHAKE_PAUSE_SECONDS_MAX, min(seconds, HANDSHAKE_CPU_SECONDS_MAX) / CPU_SHARE

@@ -129,9 +129,9 @@ class Listener:
             _, tls = await self._loop.connect_accepted_socket(lambda: Tls(context), connection)
             peer = tls.get_extra_info("peername")
             async with asyncio.timeout(limits.HANDSHAKE_SECONDS_MAX):
-                await tls.shake_hands(self._handshaker)
-            self._handshakes.on_computed(tls.handshake_s)
-            tls.carry(self._factory())
+                await tls.handshake(self._handshaker)
+            self._handshakes.on_handshake_done(tls.handshake_s)
+            tls.attach(self._factory())
         except ssl.SSLError as error:
             reason = _describe_failure(error)
             host = peer[0] if isinstance(peer, tuple) else "a client"

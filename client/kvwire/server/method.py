@@ -22,10 +22,17 @@ to fall back to the async handler. For a request stream, it must take every mess
 class Method:
     """The parts of a `grpc.RpcMethodHandler` that the server needs for each call."""
 
-    __slots__ = ("behaviour", "deserialize", "prompt", "request_streaming", "response_streaming", "serialize")
+    __slots__ = (
+        "behaviour",
+        "deserialize",
+        "inline_handler",
+        "request_streaming",
+        "response_streaming",
+        "serialize",
+    )
 
     def __init__(self, handler: grpc.RpcMethodHandler[Any, Any]) -> None:
-        self.prompt: InlineHandler | None = None
+        self.inline_handler: InlineHandler | None = None
         self.request_streaming = bool(handler.request_streaming)
         self.response_streaming = bool(handler.response_streaming)
         self.deserialize: Callable[[bytes], Any] | None = handler.request_deserializer

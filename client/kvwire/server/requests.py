@@ -11,9 +11,9 @@ import grpc.aio
 
 from kvwire.core import compression
 from kvwire.core.codes import RESOURCE_EXHAUSTED, UNKNOWN
-from kvwire.core.stream import MessageRefused
+from kvwire.core.stream import MessageRejected
 from kvwire.server.method import Method
-from kvwire.server.responses import Refused, of_server
+from kvwire.server.responses import CallRejected, rejection_details
 
 if TYPE_CHECKING:
     from kvwire.server.call import ServerCall
@@ -21,12 +21,12 @@ if TYPE_CHECKING:
 
 async def read_request(call: ServerCall) -> Any:
     """Return the next request of a stream, or `grpc.aio.EOF` at its end. Raises `CallRejected`."""
-    received = None if call.inbox is None else await call.inbox.get()
+    received = None if call.request_queue is None else await call.request_queue.get()
     if received is None:
         return grpc.aio.EOF
     compressed, message = received
     if compressed:
-        message = await unpacked(call, compressed, message)
+        message = await decompress_request(call, compressed, message)
     return deserialized(call.method, message)
 
 
@@ -36,22 +36,24 @@ async def request_stream(call: ServerCall) -> AsyncIterator[Any]:
         yield request
 
 
-async def unpacked(call: ServerCall, compressed: int, message: bytes) -> bytes:
+async def decompress_request(call: ServerCall, compressed: int, message: bytes) -> bytes:
     """Decompress a message in a worker thread. Raises `CallRejected` if it is invalid or too large."""
     work = functools.partial(
-        compression.unpack, compressed, message, call.head.encoding, call.message_size_max
+        compression.decompress, compressed, message, call.head.encoding, call.message_size_max
     )
     try:
         # The lock ensures that each result is charged to the memory quota before the thread produces another.
         async with next(call.server.decompression_locks):
-            content = await call.server.loop.run_in_executor(call.server.unpackers, work)
-            call.hold(len(content) - call.decompressed_size)  # The handler is done with the previous message.
+            content = await call.server.loop.run_in_executor(call.server.decompression_executor, work)
+            call.charge(
+                len(content) - call.decompressed_size
+            )  # The handler is done with the previous message.
             call.decompressed_size = len(content)
-    except MessageRefused as error:
+    except MessageRejected as error:
         if error.code == RESOURCE_EXHAUSTED:
             call.server.on_limit("message_size")
-        raise Refused(error.code, of_server(error)) from None
-    if call.is_over:
+        raise CallRejected(error.code, rejection_details(error)) from None
+    if call.done:
         raise asyncio.CancelledError("the call has ended")
     return content
 
@@ -66,4 +68,4 @@ def deserialized(method: Method, message: bytes) -> Any:
     try:
         return method.deserialize(message)
     except Exception as error:
-        raise Refused(UNKNOWN, f"Unexpected {type(error)}: {error}") from None
+        raise CallRejected(UNKNOWN, f"Unexpected {type(error)}: {error}") from None

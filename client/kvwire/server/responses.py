@@ -7,17 +7,17 @@ from typing import Any, Final
 
 from kvwire.core import limits
 from kvwire.core.codes import RESOURCE_EXHAUSTED
-from kvwire.core.frames import DATA, END_HEADERS, END_STREAM, HEADERS, head
+from kvwire.core.frames import DATA, END_HEADERS, END_STREAM, HEADERS, frame_header
 from kvwire.core.hpack import encode
 from kvwire.core.metadata import encode_message, encode_metadata
-from kvwire.core.stream import PREFIX_SIZE, MessageRefused
+from kvwire.core.stream import PREFIX_SIZE, MessageRejected
 
 RESPONSE: Final = encode(b":status", b"200") + encode(b"content-type", b"application/grpc")
 """The headers of a response without initial metadata."""
 OK_TRAILERS: Final = encode(b"grpc-status", b"0")
 
-_HEADERS: Final = head(HEADERS, END_HEADERS, 0, len(RESPONSE))[:5]
-_TRAILERS: Final = head(HEADERS, END_HEADERS | END_STREAM, 0, len(OK_TRAILERS))[:5]
+_HEADERS: Final = frame_header(HEADERS, END_HEADERS, 0, len(RESPONSE))[:5]
+_TRAILERS: Final = frame_header(HEADERS, END_HEADERS | END_STREAM, 0, len(OK_TRAILERS))[:5]
 """The frame headers for `RESPONSE` and `OK_TRAILERS`, without the stream id."""
 
 
@@ -65,7 +65,7 @@ class Shedding:
         self._should_shed = should_shed
         self._rejected_at = now
 
-    def refuses(self, now: float) -> bool:
+    def should_reject(self, now: float) -> bool:
         """Return True if a call that arrives at the monotonic time `now` must be rejected."""
         if now - self._rejected_at > SHEDDING_SECONDS or not self._should_shed(now):
             return False
@@ -73,7 +73,7 @@ class Shedding:
         return True
 
 
-class Refused(Exception):
+class CallRejected(Exception):
     """Ends a call with a status that the transport chose, not the handler."""
 
     def __init__(self, code: int, details: str) -> None:
@@ -82,6 +82,6 @@ class Refused(Exception):
         self.details = details
 
 
-def of_server(error: MessageRefused) -> str:
+def rejection_details(error: MessageRejected) -> str:
     """Return the status details for a rejected request message, with grpcio's prefix for size errors."""
     return f"SERVER: {error.details}" if error.code == RESOURCE_EXHAUSTED else error.details

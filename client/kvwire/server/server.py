@@ -79,11 +79,11 @@ class Server(grpc.aio.Server):
         self.in_flight = 0
         self.calls = self.connections_opened = 0
         """The total numbers of calls and connections since the server was created."""
-        self.refusals = dict.fromkeys(limits.COUNTED, 0)
+        self.refusals = dict.fromkeys(limits.LIMIT_NAMES, 0)
         """The number of times that peers exceeded each limit, by the limit's name."""
-        self.gate: Callable[[ServerCall], bool] | None = None
+        self.header_filter: Callable[[ServerCall], bool] | None = None
         """Inspects each call before any message is buffered. Returns False if it has finished the call."""
-        self.strangers: dict[ServerProtocol, None] = {}
+        self.unauthenticated: dict[ServerProtocol, None] = {}
         """The connections that the header filter has not yet removed from here by authenticating them.
 
         At the connection limit, the oldest of them is closed to make room.
@@ -96,8 +96,8 @@ class Server(grpc.aio.Server):
         self._listening: list[Listener] = []
         self._violation_log = ThrottledLog()
         self._paths: list[str] = []
-        self._links: dict[ServerProtocol, None] = {}
-        self._memory = MemoryQuota(limits.BUFFERED_BYTES_MAX, _Connections(self._links))
+        self._protocols: dict[ServerProtocol, None] = {}
+        self._memory = MemoryQuota(limits.BUFFERED_BYTES_MAX, _Connections(self._protocols))
         self._cancelled_handlers: set[asyncio.Task[None]] = set()
         self._idle: asyncio.Event | None = None
         self._stopped: asyncio.Event = asyncio.Event()
@@ -124,10 +124,10 @@ class Server(grpc.aio.Server):
         for name, handler in method_handlers.items():
             self._registered[f"/{service_name}/{name}".encode()] = Method(handler)
 
-    def add_prompts(self, service_name: str, handlers: Mapping[str, InlineHandler]) -> None:
+    def add_inline_handlers(self, service_name: str, handlers: Mapping[str, InlineHandler]) -> None:
         """Add an `InlineHandler` to methods that are registered by name, to serve calls without a task."""
         for name, handler in handlers.items():
-            self._registered[f"/{service_name}/{name}".encode()].prompt = handler
+            self._registered[f"/{service_name}/{name}".encode()].inline_handler = handler
 
     def find(self, head: RequestHeaders) -> Method | None:
         """Return the method for a request's path, or None if there is none."""
@@ -204,18 +204,18 @@ class Server(grpc.aio.Server):
         transport = protocol.transport
         protocol.peer = addresses.peer_name(transport.get_extra_info("peername"))
         protocol.auth_context = auth_context(transport)
-        if len(self._links) >= limits.CONNECTIONS_MAX and self.strangers:
-            oldest = next(iter(self.strangers))
-            del self.strangers[oldest], self._links[oldest]
+        if len(self._protocols) >= limits.CONNECTIONS_MAX and self.unauthenticated:
+            oldest = next(iter(self.unauthenticated))
+            del self.unauthenticated[oldest], self._protocols[oldest]
             oldest.abort(
                 "connection limit reached: evicted the oldest unauthenticated connection", "connections"
             )
-        self._links[protocol] = None
-        if self.gate is not None:
-            self.strangers[protocol] = None
+        self._protocols[protocol] = None
+        if self.header_filter is not None:
+            self.unauthenticated[protocol] = None
         self.connections_opened += 1
         tls = transport.get_extra_info("ssl_object")
-        if len(self._links) > limits.CONNECTIONS_MAX:
+        if len(self._protocols) > limits.CONNECTIONS_MAX:
             protocol.abort(
                 f"connection limit reached: {limits.CONNECTIONS_MAX} connections are open", "connections"
             )
@@ -228,7 +228,7 @@ class Server(grpc.aio.Server):
 
     def evict(self, is_unwanted: Callable[[Mapping[str, list[bytes]]], bool], grace: float) -> None:
         """Send GOAWAY to connections whose `auth_context` matches, and close them after `grace` seconds."""
-        for protocol in [protocol for protocol in self._links if is_unwanted(protocol.auth_context)]:
+        for protocol in [protocol for protocol in self._protocols if is_unwanted(protocol.auth_context)]:
             protocol.connection.go_away()
             self.loop.call_later(grace, protocol.abort, "the client's certificate is no longer trusted")
 
@@ -239,22 +239,22 @@ class Server(grpc.aio.Server):
     @property
     def connections(self) -> int:
         """The number of open connections."""
-        return len(self._links)
+        return len(self._protocols)
 
     @property
     def buffered_bytes(self) -> int:
         """The bytes that all connections buffer for input and output."""
-        return self._memory.held
+        return self._memory.buffered_bytes
 
     def _on_lost(self, protocol: Any) -> None:
-        self._links.pop(protocol, None)
-        self.strangers.pop(protocol, None)
-        if protocol.connection.broken is not None:
+        self._protocols.pop(protocol, None)
+        self.unauthenticated.pop(protocol, None)
+        if protocol.connection.violation is not None:
             self._violation_log.warning(
                 self.loop.time(),
                 "closed the connection from %s: %s",
                 protocol.peer,
-                protocol.connection.broken,
+                protocol.connection.violation,
             )
         else:
             logger.debug("the connection from %s ended: %s", protocol.peer, protocol.connection.closed)
@@ -263,7 +263,7 @@ class Server(grpc.aio.Server):
 
     def _check_timeouts(self) -> None:
         now = self.loop.time()
-        for protocol in list(self._links):
+        for protocol in list(self._protocols):
             protocol.check(now)
         self._timeout_timer = self.loop.call_later(1.0, self._check_timeouts)
 
@@ -271,7 +271,7 @@ class Server(grpc.aio.Server):
         now = self.loop.time()
         options = self.options
         after = options.keepalive_interval
-        for protocol in list(self._links):
+        for protocol in list(self._protocols):
             if protocol.connection.streams or options.keepalive_without_calls:
                 after = min(
                     after, protocol.keep_alive(now, options.keepalive_interval, options.keepalive_timeout)
@@ -292,7 +292,7 @@ class Server(grpc.aio.Server):
             self._idle.set()
 
     @property
-    def unpackers(self) -> futures.Executor:
+    def decompression_executor(self) -> futures.Executor:
         """The thread pool that decompresses requests, created on first use."""
         if self._decompression_executor is None:
             self._decompression_executor = futures.ThreadPoolExecutor(
@@ -324,7 +324,7 @@ class Server(grpc.aio.Server):
             self._close_ports()
             self._idle = asyncio.Event()
             self._stopping = asyncio.get_running_loop().create_task(self._stop(grace))
-            for protocol in list(self._links):
+            for protocol in list(self._protocols):
                 protocol.connection.go_away()
         else:
             _, late = await asyncio.wait((self._stopping,), timeout=grace or 0.0)
@@ -357,12 +357,12 @@ class Server(grpc.aio.Server):
         if grace:
             try:
                 async with asyncio.timeout(CLIENT_CLOSE_WAIT_SECONDS):
-                    while self._links:
+                    while self._protocols:
                         self._idle.clear()
                         await self._idle.wait()
             except TimeoutError:
                 pass
-        for protocol in list(self._links):
+        for protocol in list(self._protocols):
             protocol.close()
         if self._decompression_executor is not None:
             self._decompression_executor.shutdown(wait=False, cancel_futures=True)
@@ -372,7 +372,7 @@ class Server(grpc.aio.Server):
         self._stopped.set()
 
     def _cancel_calls(self) -> None:
-        for protocol in list(self._links):
+        for protocol in list(self._protocols):
             for call in list(protocol.connection.streams.values()):
                 call.shut_down(SHUTDOWN_DETAILS)
 

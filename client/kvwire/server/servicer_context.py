@@ -65,7 +65,7 @@ class ServicerContext(grpc.aio.ServicerContext[Any, Any]):
         await write_response(self._call, message)
 
     def _check(self) -> None:
-        if self._call.is_over and not self._call.is_cancelled:
+        if self._call.done and not self._call.is_cancelled:
             raise grpc.aio.UsageError("RPC already finished.")
 
     async def send_initial_metadata(self, initial_metadata: Any) -> None:
@@ -74,7 +74,7 @@ class ServicerContext(grpc.aio.ServicerContext[Any, Any]):
         if self._call.headers_sent:
             raise grpc.aio.UsageError("Send initial metadata failed: already sent")
         self._call.initial_metadata = encode_metadata(initial_metadata)
-        if not self._call.is_over:
+        if not self._call.done:
             self._call.send_headers()
 
     async def abort(self, code: Any, details: str = "", trailing_metadata: Any = ()) -> NoReturn:
@@ -136,7 +136,7 @@ class ServicerContext(grpc.aio.ServicerContext[Any, Any]):
 
     def peer(self) -> str:
         """Return the client's address, such as "ipv4:127.0.0.1:1234"."""
-        return str(self._call.link.peer)
+        return str(self._call.protocol.peer)
 
     def peer_identities(self) -> Iterable[bytes] | None:
         """Return the names in the client's certificate, or None if there is no certificate."""
@@ -152,7 +152,7 @@ class ServicerContext(grpc.aio.ServicerContext[Any, Any]):
 
     def auth_context(self) -> Mapping[str, Iterable[bytes]]:
         """Return the security properties of the client's connection."""
-        found: Mapping[str, Iterable[bytes]] = self._call.link.auth_context
+        found: Mapping[str, Iterable[bytes]] = self._call.protocol.auth_context
         return found
 
     def time_remaining(self) -> float | None:  # type: ignore[override]
@@ -170,7 +170,7 @@ class ServicerContext(grpc.aio.ServicerContext[Any, Any]):
 
     def done(self) -> bool:
         """Return True if the call has ended."""
-        return self._call.is_over
+        return self._call.done
 
 
 async def write_response(call: ServerCall, response: Any) -> None:
@@ -179,12 +179,12 @@ async def write_response(call: ServerCall, response: Any) -> None:
     Raises `CallRejected` if the response is too large, and CancelledError if the call has ended.
     """
     data = call.serialized(response)
-    if call.is_over:
+    if call.done:
         raise asyncio.CancelledError("the call has ended")
     call.send_headers()
     call.writes_since_yield += 1
     if call.send_framed(data):
-        if call.writes_since_yield >= limits.WORK_PER_TURN_MAX:
+        if call.writes_since_yield >= limits.WORK_PER_ITERATION_MAX:
             call.writes_since_yield = 0
             await asyncio.sleep(0)
     else:
@@ -192,5 +192,5 @@ async def write_response(call: ServerCall, response: Any) -> None:
         if call.drained is None:
             call.drained = call.server.loop.create_future()
         await asyncio.shield(call.drained)  # Several writers may share this future.
-        if call.is_over:
+        if call.done:
             raise asyncio.CancelledError("the call has ended")

@@ -22,7 +22,7 @@ from kvnode.security.audit import CHANGE, REFUSED, WRITE
 from kvnode.security.authenticator import Authenticator
 from kvnode.security.principal import ANONYMOUS, Principal
 
-Prompt = Callable[..., bool]
+InlineHandler = Callable[..., bool]
 """An inline handler, which receives the call and the message's bytes.
 
 A stream's handler may receive a parsed request instead. A unary handler receives the user's name as a third
@@ -40,25 +40,25 @@ class MethodAuthorizer:
     def __init__(self, authenticator: Authenticator, path: str, handler: Any) -> None:
         self._authenticator = authenticator
         self.path = path
-        self.row = POLICIES.get(path, DENY_ALL)
+        self.policy = POLICIES.get(path, DENY_ALL)
         self._parse = handler.request_deserializer
         self._is_stream: bool = handler.request_streaming
-        self.runs_to_completion = bool(self.row.right) and self.row.audited == CHANGE
+        self.runs_to_completion = bool(self.policy.permission) and self.policy.audited == CHANGE
         """True for administrative changes, which are not reauthorized while they run.
 
         Their responses contain no data, and an admin must be able to revoke its own token.
         """
         self._last: tuple[object, object, float, object, Principal] = (None, None, 0.0, None, ANONYMOUS)
 
-    def admit(self, connection: Any, metadata: Any, peer: str) -> Principal:
+    def authenticate(self, connection: Any, metadata: Any, peer: str) -> Principal:
         """Authenticate the caller, check that it has the method's permission, and return it.
 
         Raise the errors of `Authenticator.authenticate`, or that of `policy.denied`.
         """
-        caller = self._authenticator.identify(connection, metadata, peer)
-        right = self.row.right
-        if right and not getattr(caller.rights, right, False):
-            raise policy.denied(caller, f"call {self.path[1:]}: {policy.LACKS[right]}")
+        caller = self._authenticator.authenticate(connection, metadata, peer)
+        right = self.policy.permission
+        if right and not getattr(caller.permissions, right, False):
+            raise policy.denied(caller, f"call {self.path[1:]}: {policy.REQUIREMENTS[right]}")
         return caller
 
     def caller_of(self, call: kvwire.ServerCall) -> Principal:
@@ -67,31 +67,31 @@ class MethodAuthorizer:
         Calls that arrive in the same socket read with equal metadata share one result, unless the rules
         change.
         """
-        link = call.link
+        link = call.protocol
         metadata = call.head.metadata
         read_at = call.connection.received_at
         rules = self._authenticator.map
         last = self._last
         if link is last[0] and metadata == last[1] and read_at == last[2] and rules is last[3]:
             return last[4]
-        caller = self.admit(link.auth_context, metadata, link.peer)
+        caller = self.authenticate(link.auth_context, metadata, link.peer)
         # Do not cache anonymous calls, because the authenticator counts each of them.
         if caller is not ANONYMOUS:
             self._last = link, metadata, read_at, rules, caller
         return caller
 
-    def check(self, caller: Principal, request: Any) -> None:
+    def authorize(self, caller: Principal, request: Any) -> None:
         """Raise an error if the method's rule does not allow the caller to make this request."""
-        if caller is ANONYMOUS or self.row.rule is None or type(request) is MalformedRequest:
+        if caller is ANONYMOUS or self.policy.rule is None or type(request) is MalformedRequest:
             return
-        self.row.rule(caller, request)
+        self.policy.rule(caller, request)
         if type(request) is members_pb2.IntroduceRequest and self._authenticator.is_removed(caller.name):
             if request.map.epoch > self._authenticator.map.epoch or request.prepare_level:
                 raise PermissionDenied(
                     f"{caller} is not a member of the cluster, and may not change the cluster map"
                 )
 
-    def readmit(
+    def reauthorize(
         self, before: Principal, connection: Any, metadata: Any, peer: str, request: Any
     ) -> Principal:
         """Authorize a call in flight again, and return its caller with the current permissions.
@@ -100,16 +100,20 @@ class MethodAuthorizer:
         None for a stream. If the call is no longer allowed, raise the error that ends it.
         """
         try:
-            caller = self.admit(connection, metadata, peer)
+            caller = self.authenticate(connection, metadata, peer)
             if request is not None and caller != before:
-                self.check(caller, self._parsed(request))
+                self.authorize(caller, self._parsed(request))
         except KvnodeError as denial:
             error = _revocation_error(denial, self._parsed(request))
             # If the client receives the denial itself, it is audited when it is sent.
             if error is not denial:
-                self.refused(denial, peer)
+                self.audit_denial(denial, peer)
             raise error from None
-        if request is None and caller is not before and not caller.rights.reads_all_of(before.rights):
+        if (
+            request is None
+            and caller is not before
+            and not caller.permissions.reads_all_of(before.permissions)
+        ):
             raise Unavailable(
                 f"{caller} has lost read permissions since this stream began; "
                 "resume the watches on a new stream"
@@ -119,31 +123,35 @@ class MethodAuthorizer:
     def _parsed(self, request: Any) -> Any:
         return self._parse(request) if isinstance(request, bytes) else request
 
-    def refused(self, error: KvnodeError, peer: str) -> KvnodeError:
+    def audit_denial(self, error: KvnodeError, peer: str) -> KvnodeError:
         """Record an authentication or permission error in the audit log, and return the error."""
         if isinstance(error, Unauthenticated | PermissionDenied):
-            self._authenticator.audit.note(
+            self._authenticator.audit.record(
                 REFUSED, method=self.path, peer=peer, why=error.message, **error.metadata
             )
         return error
 
     def is_audited(self, caller: Principal) -> bool:
         """Return True if this caller's calls of the method are written to the audit log."""
-        if self.row.audited == WRITE:
+        if self.policy.audited == WRITE:
             return self._authenticator.settings.audit_writes and caller.kind != "node"
-        return self.row.audited == CHANGE and (caller is not ANONYMOUS or self._authenticator.tls is not None)
+        return self.policy.audited == CHANGE and (
+            caller is not ANONYMOUS or self._authenticator.tls is not None
+        )
 
     def _is_simple_and_allowed(self, caller: Principal, message: bytes) -> bool:
         """Return True for a simple put or get of a permitted key, which needs no further checks."""
         if self.path == PUT:
-            return (put := kv.decode_put(message)) is not None and put.key.startswith(caller.rights.write)
+            return (put := kv.decode_put(message)) is not None and put.key.startswith(
+                caller.permissions.write
+            )
         return (
             self.path == GET
             and (get := kv.decode_get(message)) is not None
-            and get.key.startswith(caller.rights.read)
+            and get.key.startswith(caller.permissions.read)
         )
 
-    def prompt(self, inner: Prompt, call: kvwire.ServerCall, message: bytes) -> bool:
+    def handle_inline(self, inner: InlineHandler, call: kvwire.ServerCall, message: bytes) -> bool:
         """Authorize the call and run the inline handler `inner`.
 
         Return False to fall back to the async handler, which writes audit entries and reports errors.
@@ -153,11 +161,11 @@ class MethodAuthorizer:
             caller = self.caller_of(call)
             if (
                 caller is not ANONYMOUS
-                and not caller.rights.admin
+                and not caller.permissions.admin
                 and not self._is_simple_and_allowed(caller, message)
             ):
                 request = self._parse(message)
-                self.check(caller, request)
+                self.authorize(caller, request)
                 if type(request) is kv_pb2.BatchRequest:
                     # The rules may have modified the operations, so encode the batch again.
                     passed = request.SerializeToString()
@@ -165,15 +173,15 @@ class MethodAuthorizer:
                     passed = request
         except KvnodeError as error:
             if self._is_stream:
-                finish(call, self.refused(error, call.link.peer))
-            return call.is_over  # The async handler reports the error of a unary call.
+                finish(call, self.audit_denial(error, call.protocol.peer))
+            return call.done  # The async handler reports the error of a unary call.
         if self.is_audited(caller):
             return False
         if caller.kind != "user":
             return inner(call, passed)
         if not inner(call, passed, caller.name):
             return False
-        if not call.is_over:
+        if not call.done:
             active = _InlineCall(self, self._authenticator.active_calls, caller, call, passed)
             self._authenticator.active_calls.add(active)
             call.add_done_callback(active.on_done)
@@ -205,15 +213,15 @@ class _InlineCall:
         """Finish the call with an error if its user is no longer allowed to make it."""
         call = self._call
         # If the call has fallen back to a task, the interceptor reauthorizes it.
-        if call.is_over or call.task is not None:
+        if call.done or call.task is not None:
             return
-        link = call.link
+        link = call.protocol
         try:
-            self._authorizer.readmit(
+            self._authorizer.reauthorize(
                 self._caller, link.auth_context, call.head.metadata, link.peer, self._message
             )
         except KvnodeError as error:
-            finish(call, self._authorizer.refused(error, link.peer))
+            finish(call, self._authorizer.audit_denial(error, link.peer))
 
     def on_done(self, _: object) -> None:
         """Stop tracking the call."""
@@ -236,20 +244,20 @@ def _revocation_error(denial: KvnodeError, request: Any) -> KvnodeError:
     return denial
 
 
-def gate(authorizers: dict[str, MethodAuthorizer], call: kvwire.ServerCall) -> bool:
+def check_headers(authorizers: dict[str, MethodAuthorizer], call: kvwire.ServerCall) -> bool:
     """Authenticate a call from its headers, so that unauthenticated clients cannot send large messages.
 
     This is the `kvwire.Server.header_filter`. Return False if the call was rejected.
     """
-    link = call.link
+    link = call.protocol
     authorizer = authorizers.get(call.path)
     if authorizer is None or authorizer.path == policy.UNAUTHENTICATED_METHOD:
         call.message_size_max = UNAUTHENTICATED_SIZE_BYTES_MAX
         return True
     try:
-        if not authorizer.caller_of(call).rights.peer:
+        if not authorizer.caller_of(call).permissions.peer:
             call.message_size_max = limits.REQUEST_SIZE_BYTES_MAX
-        call.server.strangers.pop(link, None)
+        call.server.unauthenticated.pop(link, None)
     except KvnodeError as error:
-        finish(call, authorizer.refused(error, link.peer))
-    return not call.is_over
+        finish(call, authorizer.audit_denial(error, link.peer))
+    return not call.done

@@ -21,11 +21,11 @@ from kvcommon.addresses import redact_message
 from kvcommon.credentials import TOKEN_FORM
 from kvnode import limits
 from kvnode.api.auth import policy
-from kvnode.api.auth.authorizer import MethodAuthorizer, Prompt, gate
+from kvnode.api.auth.authorizer import InlineHandler, MethodAuthorizer, check_headers
 from kvnode.api.auth.policy import key_of
 from kvnode.api.validation import kv
 from kvnode.api.validation.malformed import Behavior, MalformedRequest
-from kvnode.api.watch_handler import RefusedWatch
+from kvnode.api.watch_handler import DeniedWatch
 from kvnode.errors import KvnodeError
 from kvnode.grpc_status import abort, to_operation_error
 from kvnode.security.authenticator import Authenticator
@@ -42,7 +42,7 @@ class AuthInterceptor:
         self._server = server
         self._authenticator = authenticator
         self._authorizers: dict[str, MethodAuthorizer] = {}
-        self.gate = partial(gate, self._authorizers)
+        self.header_filter = partial(check_headers, self._authorizers)
 
     def add_generic_rpc_handlers(self, handlers: Iterable[grpc.GenericRpcHandler]) -> None:
         """Ignore generic handlers, so that only methods that are registered by name are served."""
@@ -61,14 +61,14 @@ class AuthInterceptor:
         self._server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, guarded),))
         self._server.add_registered_method_handlers(service, guarded)
 
-    def add_prompts(self, service: str, handlers: Mapping[str, Prompt]) -> None:
+    def add_inline_handlers(self, service: str, handlers: Mapping[str, InlineHandler]) -> None:
         """Register a service's inline handlers with the same checks, if the server supports them."""
-        if hasattr(self._server, "add_prompts"):
+        if hasattr(self._server, "add_inline_handlers"):
             guarded = {
-                name: partial(self._authorizers[f"/{service}/{name}"].prompt, inner)
+                name: partial(self._authorizers[f"/{service}/{name}"].handle_inline, inner)
                 for name, inner in handlers.items()
             }
-            self._server.add_prompts(service, guarded)
+            self._server.add_inline_handlers(service, guarded)
 
 
 class _AuthorizedMethod:
@@ -92,7 +92,7 @@ class _AuthorizedMethod:
     async def _serve_unary_response(self, request: Any, context: Any) -> Any:
         peer = context.peer()
         admit = partial(
-            self._authorizer.admit, context.auth_context(), context.invocation_metadata() or (), peer
+            self._authorizer.authenticate, context.auth_context(), context.invocation_metadata() or (), peer
         )
         try:
             CALLER.set(caller := admit())
@@ -107,7 +107,7 @@ class _AuthorizedMethod:
             if (
                 type(response) is kv_pb2.OperationResponse
                 and response.key
-                and not response.key.startswith(caller.rights.read)
+                and not response.key.startswith(caller.permissions.read)
             ):
                 raise policy.denied(
                     caller, "see the status of this operation: it lacks read permission for the key"
@@ -120,14 +120,14 @@ class _AuthorizedMethod:
                 response.map.ClearField("access")
             return response
         except KvnodeError as error:
-            await abort(context, self._authorizer.refused(error, peer))
+            await abort(context, self._authorizer.audit_denial(error, peer))
 
     async def _unary(self, caller: Principal, request: Any, context: Any) -> Any:
         if type(request) is kv_pb2.BatchRequest:
             return await self._batch(caller, request, context)
         if type(request) is kv_pb2.RenewRequest and len(request.leases) <= limits.RENEW_LEASES_MAX:
             return await self._renew(caller, request, context)
-        self._authorizer.check(caller, request)
+        self._authorizer.authorize(caller, request)
         return await self._serve_and_audit(caller, request, context)
 
     async def _batch(self, caller: Principal, request: kv_pb2.BatchRequest, context: Any) -> Any:
@@ -137,9 +137,9 @@ class _AuthorizedMethod:
             kv.check_batch(request)
             for number, operation in enumerate(request.operations):
                 try:
-                    policy.operation(caller, operation)
+                    policy.authorize_operation(caller, operation)
                 except KvnodeError as error:
-                    denials[number] = self._authorizer.refused(error, context.peer())
+                    denials[number] = self._authorizer.audit_denial(error, context.peer())
         for number in reversed(denials):
             del request.operations[number]
         response = await self._serve_and_audit(caller, request, context)
@@ -154,9 +154,9 @@ class _AuthorizedMethod:
         """
         denied = [lease for lease in request.leases if not policy.may_use_lease(caller, lease)]
         if 0 < len(denied) < len(request.leases):
-            self._authorizer.refused(policy.denied(caller, f"renew lease {denied[0]}"), context.peer())
+            self._authorizer.audit_denial(policy.denied(caller, f"renew lease {denied[0]}"), context.peer())
             request.leases[:] = [lease for lease in request.leases if policy.may_use_lease(caller, lease)]
-        self._authorizer.check(caller, request)
+        self._authorizer.authorize(caller, request)
         response = await self._serve_and_audit(caller, request, context)
         response.denied.extend(denied)
         return response
@@ -180,8 +180,8 @@ class _AuthorizedMethod:
             raise
         finally:
             identity = {"caller": str(caller), "credential": caller.credential, "peer": peer}
-            self._authenticator.audit.note(
-                self._authorizer.row.audited,
+            self._authenticator.audit.record(
+                self._authorizer.policy.audited,
                 method=self._authorizer.path,
                 **identity,
                 request=description[:AUDITED_SIZE_MAX],
@@ -191,13 +191,15 @@ class _AuthorizedMethod:
     async def _serve_stream_response(self, request: Any, context: Any) -> AsyncIterator[Any]:
         peer = context.peer()
         try:
-            caller = self._authorizer.admit(context.auth_context(), context.invocation_metadata() or (), peer)
+            caller = self._authorizer.authenticate(
+                context.auth_context(), context.invocation_metadata() or (), peer
+            )
             CALLER.set(caller)
             call = _TaskCall(self._authenticator, self._authorizer, caller, context, None)
             if self._inner.request_streaming:
                 request = self._authorize_each(request, call.check, peer)
             else:
-                self._authorizer.check(caller, request)
+                self._authorizer.authorize(caller, request)
             responses = self._serve(request, context)
             while True:
                 with call:
@@ -206,7 +208,7 @@ class _AuthorizedMethod:
                     return
                 yield response
         except KvnodeError as error:
-            await abort(context, self._authorizer.refused(error, peer))
+            await abort(context, self._authorizer.audit_denial(error, peer))
 
     async def _authorize_each(
         self, requests: AsyncIterator[Any], admit: Callable[[], Principal], peer: str
@@ -214,12 +216,12 @@ class _AuthorizedMethod:
         async for request in requests:
             caller = admit()
             try:
-                self._authorizer.check(caller, request)
+                self._authorizer.authorize(caller, request)
             except KvnodeError as error:
-                self._authorizer.refused(error, peer)
+                self._authorizer.audit_denial(error, peer)
                 if type(request) is not kv_pb2.WatchRequest:
                     raise
-                request = RefusedWatch(request.watch, error)
+                request = DeniedWatch(request.watch, error)
             yield request
 
 
@@ -294,7 +296,7 @@ class _TaskCall:
         self._map = self._authenticator.map
         metadata = context.invocation_metadata() or ()
         try:
-            self.caller = self._authorizer.readmit(
+            self.caller = self._authorizer.reauthorize(
                 self.caller, context.auth_context(), metadata, context.peer(), self._request
             )
         except KvnodeError as error:

@@ -40,7 +40,7 @@ SHOWN_SIZE_BYTES_MAX = limits.KEY_SIZE_BYTES_MAX
 class MethodPolicy(NamedTuple):
     """The requirements for calling one method."""
 
-    right: str = ""
+    permission: str = ""
     """The required field of `Permissions`. If it is empty, any authenticated caller qualifies."""
     rule: Rule | None = None
     """An additional check of each request."""
@@ -57,7 +57,7 @@ def key_of(request: Any, field: str = "key") -> bytes:
 def denied(caller: Principal, action: str) -> PermissionDenied | Unavailable:
     """Return the error for a denied action. `action` completes the sentence "CALLER may not ..."."""
     # The node is not a member. A retryable error makes the clients that it forwards for try another node.
-    if caller.kind == "node" and not caller.rights.read:
+    if caller.kind == "node" and not caller.permissions.read:
         return Unavailable(
             f"{caller.name} is not a member of the cluster according to the node it called; use another node"
         )
@@ -65,12 +65,12 @@ def denied(caller: Principal, action: str) -> PermissionDenied | Unavailable:
 
 
 def _read(caller: Principal, request: Any) -> None:
-    if not (key := key_of(request)).startswith(caller.rights.read):
+    if not (key := key_of(request)).startswith(caller.permissions.read):
         raise denied(caller, f"read key {key[:SHOWN_SIZE_BYTES_MAX]!r}")
 
 
 def _write(caller: Principal, request: Any) -> None:
-    if not (key := key_of(request)).startswith(caller.rights.write):
+    if not (key := key_of(request)).startswith(caller.permissions.write):
         raise denied(caller, f"write key {key[:SHOWN_SIZE_BYTES_MAX]!r}")
 
 
@@ -79,7 +79,7 @@ def _get(caller: Principal, request: kv_pb2.GetRequest) -> None:
     if (
         request.HasField("turn")
         and not request.turn.over
-        and not key_of(request).startswith(caller.rights.write)
+        and not key_of(request).startswith(caller.permissions.write)
     ):
         request.ClearField("turn")  # A caller that cannot write the key must not delay those that can.
 
@@ -98,7 +98,7 @@ def _range(caller: Principal, request: Any) -> None:
         prefix=key_of(request, "prefix"), start=key_of(request, "start"), end=key_of(request, "end")
     )
     start, end = range_bounds(bounds)
-    if not caller.rights.reads_between(start, end):
+    if not caller.permissions.reads_between(start, end):
         until = "onwards" if end is None else f"to {end[:SHOWN_SIZE_BYTES_MAX]!r}"
         raise denied(
             caller,
@@ -107,7 +107,7 @@ def _range(caller: Principal, request: Any) -> None:
         )
 
 
-def operation(caller: Principal, item: kv_pb2.BatchOperation) -> None:
+def authorize_operation(caller: Principal, item: kv_pb2.BatchOperation) -> None:
     """Authorize one operation of a batch or a transaction."""
     if (kind := item.WhichOneof("operation")) is not None:
         OPERATIONS[kind](caller, getattr(item, kind))
@@ -125,7 +125,7 @@ def may_write(request: Any) -> bool:
 def _batch(caller: Principal, request: kv_pb2.BatchRequest) -> None:
     kv.check_batch(request)
     for item in request.operations:
-        operation(caller, item)
+        authorize_operation(caller, item)
 
 
 def _txn(caller: Principal, request: kv_pb2.TxnRequest) -> None:
@@ -133,7 +133,7 @@ def _txn(caller: Principal, request: kv_pb2.TxnRequest) -> None:
     for compare in request.compare:
         _read(caller, compare)
     for item in (*request.then, *request.otherwise):
-        operation(caller, item)
+        authorize_operation(caller, item)
 
 
 def _watch(caller: Principal, request: kv_pb2.WatchRequest) -> None:
@@ -149,7 +149,9 @@ def _grant(caller: Principal, request: kv_pb2.GrantRequest) -> None:
 
 def may_use_lease(caller: Principal, lease: int) -> bool:
     """Return True if the caller owns the lease and may still write, or may write every key."""
-    return b"" in caller.rights.write or (bool(caller.rights.write) and lease >> OWNER_SHIFT == caller.number)
+    return b"" in caller.permissions.write or (
+        bool(caller.permissions.write) and lease >> OWNER_SHIFT == caller.number
+    )
 
 
 def _require_lease_owner(caller: Principal, leases: Sequence[int]) -> None:
@@ -161,7 +163,7 @@ def _require_lease_owner(caller: Principal, leases: Sequence[int]) -> None:
 
 
 def _read_all(caller: Principal, request: Any) -> None:
-    if b"" not in caller.rights.read:
+    if b"" not in caller.permissions.read:
         raise denied(
             caller, "call this method, which can reveal any key: this requires a role with --read ''"
         )
@@ -234,7 +236,7 @@ POLICIES: Mapping[str, MethodPolicy] = {
     **_service("grpc.reflection.v1alpha.ServerReflection", ServerReflectionInfo=AUTHENTICATED),
     **{f"/{rpc.service}/{rpc.name}": MethodPolicy("peer", _sender) for rpc in PEER_RPCS.values()},
 }
-LACKS = {
+REQUIREMENTS = {
     "write": "this requires a role with write permission",
     "operate": "this requires a role with --operator",
     "admin": "this requires the role admin",

@@ -36,7 +36,7 @@ def check_put(request: kv_pb2.PutRequest) -> None:
     _check_write(request)
 
 
-def check_plain(request: kv.SimpleRequest) -> None:
+def check_simple(request: kv.SimpleRequest) -> None:
     """Validate a simple put or get. `LocalReplicas.check_generation` checks its session token."""
     check_key(request.key)
     check_value(request.value)
@@ -147,7 +147,7 @@ def check_watch(request: kv_pb2.WatchRequest, shards: int) -> None:
         )
     for name, minimum in (
         ("max_staleness_ms", limits.WATCH_STALENESS_MS_MIN),
-        ("mark_ms", limits.WATCH_MARK_MS_MIN),
+        ("mark_ms", limits.WATCH_PROGRESS_INTERVAL_MS_MIN),
     ):
         if 0 < getattr(request, name) < minimum:
             raise InvalidRequest(

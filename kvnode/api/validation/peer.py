@@ -58,7 +58,7 @@ class PeerValidator:
             members_pb2.IntroduceResponse: self._introduction,
         }
 
-    def request(self, request: Any) -> None:
+    def check_request(self, request: Any) -> None:
         """Raise `InvalidRequest` for a request that no correct peer sends.
 
         Requests for shards that this node does not host are left to their handlers.
@@ -67,7 +67,7 @@ class PeerValidator:
         if check is not None:
             check(request)
 
-    def answer(self, answer: Any) -> None:
+    def check_response(self, answer: Any) -> None:
         """Raise `InvalidRequest` for a response that no correct peer sends."""
         check = self._responses.get(type(answer))
         if check is not None:

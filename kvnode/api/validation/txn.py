@@ -150,7 +150,7 @@ class field_path:
             raise InvalidRequest(f"{self._path}.{error.field}", error.description) from None
 
 
-def show_text(request: kv_pb2.TxnRequest, response: kv_pb2.TxnResponse) -> None:
+def encode_text_results(request: kv_pb2.TxnRequest, response: kv_pb2.TxnResponse) -> None:
     """Set the text form of the keys and values in a transaction's read results."""
     for operation, result in zip(
         request.then if response.succeeded else request.otherwise, response.results, strict=False

@@ -185,7 +185,7 @@ class PendingWrites:
         queue = self._queue(origin)
         queue.durable = max(queue.durable, sequence)
 
-    def shown(self, origin: Origin) -> int:
+    def visible_sequence(self, origin: Origin) -> int:
         """Return the sequence number up to which the origin's writes are visible: durable or applied here."""
         queue = self._queues.get(origin)
         return min(queue.proven, queue.durable) if queue else 0
@@ -239,7 +239,7 @@ class PendingWrites:
         held = self._by_key.get(key)
         return [w for w in held if w.sequence <= self._queues[w.origin].durable] if held else []
 
-    def keys_held(self) -> Iterator[bytes]:
+    def pending_keys(self) -> Iterator[bytes]:
         """Return the keys that have pending writes, in arbitrary order."""
         return iter(self._by_key)
 
@@ -265,14 +265,14 @@ class PendingWrites:
             origin.node == self.me.node and len(queue.writes) > 0 for origin, queue in self._queues.items()
         )
 
-    def shown_after(self, sequences: dict[Origin, int]) -> list[Write]:
+    def visible_after(self, sequences: dict[Origin, int]) -> list[Write]:
         """Return the visible pending writes above each origin's given sequence number, each origin's in
         order.
         """
         found: list[Write] = []
         for origin, queue in self._queues.items():
             known = sequences.get(origin, 0)
-            shown = self.shown(origin)
+            shown = self.visible_sequence(origin)
             found += [
                 held.write for held in queue.writes[queue.offset_after(known) : queue.offset_after(shown)]
             ]
@@ -295,7 +295,7 @@ class PendingWrites:
         ]
         return min(bases) if bases else applied
 
-    def unplaced_life(self) -> int:
+    def oldest_pending_incarnation(self) -> int:
         """Return this node's oldest incarnation with pending writes, or the current one if there are none."""
         waiting = [
             o.incarnation for o, queue in self._queues.items() if o.node == self.me.node and queue.writes
@@ -394,7 +394,7 @@ class PendingWrites:
         )
         return peers + (self._queue(self.me).durable >= sequence)
 
-    def relay_deadline(self, now: Seconds) -> Seconds | None:
+    def handoff_deadline(self, now: Seconds) -> Seconds | None:
         """Return the earliest time at which a pending write may be due for handoff, if there is any."""
         waiting = [
             queue.writes[0].since
@@ -412,7 +412,7 @@ class PendingWrites:
             queue.proposed = 0
 
     @property
-    def wants_places(self) -> bool:
+    def has_unproposed(self) -> bool:
         """True if some pending write has not been proposed in this term."""
         return any(
             queue.writes and queue.writes[-1].sequence > queue.proposed for queue in self._queues.values()

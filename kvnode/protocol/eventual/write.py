@@ -97,7 +97,7 @@ class Write(Value):
         protobuf.write_bytes(out, 1, self.origin.node.encode())
         protobuf.write_varint(out, 2, self.origin.incarnation)
         protobuf.write_varint(out, 3, self.sequence)
-        protobuf.fixed(out, 4, self.hlc)
+        protobuf.write_fixed64(out, 4, self.hlc)
         protobuf.write_varint(out, 5, self.base)
         protobuf.write_bytes(out, 6, self.key)
         protobuf.write_bytes(out, 7, self.value)
@@ -163,7 +163,7 @@ class Sequencing:
         operation = BytesWriter()
         for write in self.writes:
             protobuf.write_message(operation, 1, write.encode())
-        protobuf.fixed(out, 1, self.hlc)
+        protobuf.write_fixed64(out, 1, self.hlc)
         protobuf.write_message(out, 5, operation.getvalue())
         protobuf.write_varint(out, 21, self.age_ms)
         return out.getvalue()

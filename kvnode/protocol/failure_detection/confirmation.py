@@ -47,7 +47,7 @@ class Confirmation:
             return Verdict.PENDING
         return Verdict.DEAD if self._answers else Verdict.UNANSWERED
 
-    def said(self, alive: bool) -> str:
+    def helpers_reporting(self, alive: bool) -> str:
         """Return the helpers that reported `alive`, as text such as "n2, n3"."""
         return ", ".join(helper for helper in self.asked if self._answers.get(helper) is alive)
 

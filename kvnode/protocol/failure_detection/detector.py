@@ -229,12 +229,10 @@ class FailureDetector:
             peer.phase = Phase.VOUCHED
             # Keep this short, because a peer that dies in this phase is detected only afterwards.
             peer.vouched_until = now + self._ceiling / 2.0
-            peer.why = (
-                f"{peer.why}, but {peer.confirmation.said(alive=True)} reached it: the link from here is bad"
-            )
+            peer.why = f"{peer.why}, but {peer.confirmation.helpers_reporting(alive=True)} reached it: the link from here is bad"
             peer.confirmation = None
         elif verdict is Verdict.DEAD:
-            self._fail(peer, now, f"confirmed by {peer.confirmation.said(alive=False)}")
+            self._fail(peer, now, f"confirmed by {peer.confirmation.helpers_reporting(alive=False)}")
         elif verdict is Verdict.UNANSWERED and now >= self._failed_alone_at(peer):
             detail = (
                 "the nodes asked did not answer"

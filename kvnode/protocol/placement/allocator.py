@@ -21,7 +21,7 @@ class ReplicationFactor(NamedTuple):
     followers: int
 
 
-def copies(nodes: int, wanted: int) -> ReplicationFactor:
+def effective_replication(nodes: int, wanted: int) -> ReplicationFactor:
     """Return the replicas that `nodes` nodes can provide for a replication factor of `wanted`.
 
     With too few nodes the number of voters is made odd, because with two voters the loss of either stops the
@@ -66,7 +66,7 @@ def choose(
     return chosen
 
 
-def deal(
+def allocate(
     nodes: Mapping[NodeName, str], shards: int, wanted: int
 ) -> list[tuple[tuple[NodeName, ...], tuple[NodeName, ...]]]:
     """Return the voters and non-voters of each shard of a new cluster. `nodes` maps names to zones.
@@ -74,7 +74,7 @@ def deal(
     The result is deterministic, and balanced enough that no rebalancing follows. The first voter is the
     preferred leader. Each shard picks the voter that has been preferred least often so far.
     """
-    voters, followers = copies(len(nodes), wanted)
+    voters, followers = effective_replication(len(nodes), wanted)
     led = dict.fromkeys(sorted(nodes), 0)
     load = dict.fromkeys(sorted(nodes), 0)
     allocation = []

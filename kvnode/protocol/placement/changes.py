@@ -14,7 +14,7 @@ from kvapi.v1 import cluster_pb2, members_pb2
 from kvcommon.addresses import InvalidAddress, host_and_port
 from kvnode import limits
 from kvnode.errors import ChangeRefused, InvalidRequest
-from kvnode.protocol.placement.allocator import copies
+from kvnode.protocol.placement.allocator import effective_replication
 from kvnode.protocol.placement.cluster_map import (
     REMOVE,
     ClusterMap,
@@ -44,7 +44,7 @@ class JoinCandidate(NamedTuple):
 class LivenessView(NamedTuple):
     """The nodes as seen by the leader of shard 0."""
 
-    heard: frozenset[NodeName]
+    live: frozenset[NodeName]
     """The members that respond, including this one."""
     waiting: Mapping[str, JoinCandidate]
     """The nodes that are waiting to join, by name."""
@@ -56,7 +56,7 @@ class MapUpdate(NamedTuple):
     """The next map, which is the same one if nothing had to change, and a message for the operator."""
 
     map: ClusterMap
-    said: str
+    message: str
     warnings: tuple[str, ...] = ()
 
 
@@ -131,7 +131,7 @@ def abandoned(cluster_map: ClusterMap, shard: int, replicas: members_pb2.Replica
 def restored(cluster_map: ClusterMap) -> ClusterMap:
     """Return the map with `restoring` cleared once every shard has all its voters. Invited members count."""
     holders = sum(other.plan == HOLDS for other in cluster_map.members)
-    awaited = copies(holders, cluster_map.copies).voters
+    awaited = effective_replication(holders, cluster_map.copies).voters
     if not cluster_map.restoring or any(len(shard.now.voters) < awaited for shard in cluster_map.shards):
         return cluster_map
     next_map = successor(cluster_map)
@@ -139,7 +139,7 @@ def restored(cluster_map: ClusterMap) -> ClusterMap:
     return next_map
 
 
-def may_be_forgotten(cluster_map: ClusterMap) -> list[NodeName]:
+def removable_members(cluster_map: ClusterMap) -> list[NodeName]:
     """Return the members that are being removed and have no replicas left.
 
     A live member reports its own departure, because it may still have pending writes to hand off.
@@ -153,7 +153,7 @@ def may_be_forgotten(cluster_map: ClusterMap) -> list[NodeName]:
 
 def departed(cluster_map: ClusterMap, name: NodeName) -> ClusterMap:
     """Return the map without a removable member, or the same map if the member is not removable."""
-    if name not in may_be_forgotten(cluster_map):
+    if name not in removable_members(cluster_map):
         return cluster_map
     next_map = successor(cluster_map)
     kept = [other for other in next_map.members if other.name != name]
@@ -225,9 +225,9 @@ def _replace(cluster_map: ClusterMap, replace: cluster_pb2.ReplaceNode, view: Li
         for other in cluster_map.members
         if other.plan == REMOVE and node_of(other.name) == node_of(lost.name)
     ]
-    if lost.name in view.heard and former:
+    if lost.name in view.live and former:
         return MapUpdate(cluster_map, f"{former[-1].name} is already being replaced")
-    if lost.name in view.heard:
+    if lost.name in view.live:
         raise ChangeRefused(f"{lost.name} is running and has its data: drain it instead")
     if lost.plan == REMOVE:
         return MapUpdate(cluster_map, f"{lost.name} is already being replaced")
@@ -279,8 +279,8 @@ def _drain_or_remove(
     next_map.copies = wanted or cluster_map.copies
     holders = [other.name for other in cluster_map.members if other.plan == HOLDS and other.uid]
     left = [other for other in holders if other != member.name]
-    before = copies(len(holders), cluster_map.copies)
-    after = copies(len(left), next_map.copies)
+    before = effective_replication(len(holders), cluster_map.copies)
+    after = effective_replication(len(left), next_map.copies)
     if not left:
         raise ChangeRefused(f"{member.name} is the last node that holds data: add another one first")
     if not wanted and after.voters < before.voters:
@@ -341,9 +341,9 @@ def _check_majorities(cluster_map: ClusterMap, without: NodeName, view: Liveness
     missing = dict[NodeName, None]()
     for number in held_by(cluster_map, without):
         voters = cluster_map.shards[number].now.voters
-        answering = [name for name in voters if name in view.heard]
+        answering = [name for name in voters if name in view.live]
         if without not in voters or len(voters) == 1:
-            if without in voters and without not in view.heard:
+            if without in voters and without not in view.live:
                 raise ChangeRefused(
                     f"the only voting replica of shard {number} is on {without}, "
                     f"which does not answer: {SALVAGE}"
@@ -356,7 +356,7 @@ def _check_majorities(cluster_map: ClusterMap, without: NodeName, view: Liveness
         if len(others) < majority(len(voters)) and len(others) < len(voters) - 1:
             stuck.append(str(number))
             missing.update(
-                dict.fromkeys(name for name in voters if name != without and name not in view.heard)
+                dict.fromkeys(name for name in voters if name != without and name not in view.live)
             )
     if stuck:
         names = " and ".join(missing)

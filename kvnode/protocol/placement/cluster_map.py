@@ -6,14 +6,14 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from kvapi.v1 import cluster_pb2, members_pb2
-from kvnode.protocol.placement.allocator import deal
+from kvnode.protocol.placement.allocator import allocate
 from kvnode.types import NodeName, Shard
 
 ClusterMap = members_pb2.ClusterMap
 FIRST_EPOCH = 1
 HOLDS = cluster_pb2.MEMBER_PLAN_UNSPECIFIED
 REMOVE = cluster_pb2.MEMBER_PLAN_REMOVE
-LIFE = "~"
+MEMBER_SEPARATOR = "~"
 """Separates a node's name from the number of its data directory. It is not allowed in configured names."""
 
 
@@ -25,21 +25,23 @@ class InitialMember(NamedTuple):
     zone: str = ""
 
 
-def found(
+def initial_map(
     founders: Mapping[NodeName, InitialMember], shards: int, copies: int, history: int, level: int
 ) -> ClusterMap:
     """Return a new cluster's map. `history` is its generation: 64 random bits that identify the cluster."""
     first = ClusterMap(epoch=FIRST_EPOCH, history=history, copies=copies, level=level, taken=sorted(founders))
     for name, founder in sorted(founders.items()):
         first.members.add(name=name, address=founder.address, uid=founder.uid, zone=founder.zone)
-    for voters, followers in deal({name: founder.zone for name, founder in founders.items()}, shards, copies):
+    for voters, followers in allocate(
+        {name: founder.zone for name, founder in founders.items()}, shards, copies
+    ):
         first.shards.add(now=members_pb2.Replicas(voters=voters, followers=followers))
     return first
 
 
 def node_of(name: NodeName) -> str:
     """Return a member's configured node name, such as n3 for the member n3~2."""
-    return name.partition(LIFE)[0]
+    return name.partition(MEMBER_SEPARATOR)[0]
 
 
 def member_of(cluster_map: ClusterMap, name: NodeName) -> members_pb2.MapMember | None:
@@ -61,7 +63,7 @@ def next_name(cluster_map: ClusterMap, node: str) -> NodeName:
     latest = next((name for name in cluster_map.taken if node_of(name) == node), None)
     if latest is None:
         return node
-    return f"{node}{LIFE}{int(latest.partition(LIFE)[2] or 1) + 1}"
+    return f"{node}{MEMBER_SEPARATOR}{int(latest.partition(MEMBER_SEPARATOR)[2] or 1) + 1}"
 
 
 def take_name(cluster_map: ClusterMap, name: NodeName) -> None:
@@ -81,7 +83,7 @@ def wanted(shard: members_pb2.MapShard) -> members_pb2.Replicas:
     return shard.next if shard.HasField("next") else shard.now
 
 
-def is_in_vain(cluster_map: ClusterMap, shard: Shard) -> bool:
+def is_move_obsolete(cluster_map: ClusterMap, shard: Shard) -> bool:
     """Return True if the shard is moving to a member that is now being drained or removed."""
     placement = cluster_map.shards[shard]
     staying = [other.name for other in cluster_map.members if other.plan == HOLDS]

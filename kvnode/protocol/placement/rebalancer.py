@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from kvapi.v1 import members_pb2
-from kvnode.protocol.placement.allocator import choose, copies, weight
+from kvnode.protocol.placement.allocator import choose, effective_replication, weight
 from kvnode.protocol.placement.cluster_map import HOLDS, ClusterMap, replicas_of, wanted
 from kvnode.types import NodeName, Shard
 
@@ -56,7 +56,7 @@ class _Plan:
         # joins.
         coming = sum(item.plan == HOLDS for item in cluster_map.members)
         held = max(len(shard.now.voters) + len(shard.now.followers) for shard in cluster_map.shards)
-        self._copies = copies(max(len(eligible), min(coming, held)), cluster_map.copies)
+        self._copies = effective_replication(max(len(eligible), min(coming, held)), cluster_map.copies)
         self._load = dict.fromkeys(eligible, 0)
         self._leads = dict.fromkeys(eligible, 0)
         self._arriving: dict[NodeName, None] = {}

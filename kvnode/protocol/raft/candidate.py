@@ -31,7 +31,7 @@ def become_candidate(r: Raft, now: Seconds, transfer: bool = False) -> None:
     """Start an election in a new term. The candidate cannot win until its own vote is durable."""
     leader_history.on_leader_forgotten(r)
     if transfer:
-        leader_history.on_handed_over(r, r.term + 1, now)
+        leader_history.on_transfer(r, r.term + 1, now)
     r.role = Role.CANDIDATE
     r.leader = ""
     r.term = r.term + 1
@@ -61,7 +61,7 @@ def _request_votes(r: Raft, now: Seconds, term: int, pre_vote: bool, transfer: b
 def on_request_vote(r: Raft, request: election_pb2.RequestVoteRequest, token: object, now: Seconds) -> None:
     """Handle RequestVote by the receiver's rules of figure 3.1, with pre-vote and leader stickiness."""
     candidate = request.message.from_node
-    is_sticky = r.hears_leader(now) and not request.leadership_transfer
+    is_sticky = r.has_live_leader(now) and not request.leadership_transfer
     last = (request.last_log_term, request.last_log_index)
     up_to_date = r.log.is_up_to_date(request.last_log_index, request.last_log_term) and last >= r.floor
     answer = election_pb2.RequestVoteResponse(shard=r.shard, pre_vote=request.pre_vote)
@@ -72,7 +72,7 @@ def on_request_vote(r: Raft, request: election_pb2.RequestVoteRequest, token: ob
         if request.term > r.term:
             r.become_follower(request.term, "", now)
             if request.leadership_transfer:
-                leader_history.on_handed_over(r, request.term, now)
+                leader_history.on_transfer(r, request.term, now)
         # Do not check whether the candidate or this replica is a voter. This replica's configuration may be
         # outdated, and a learner that refused could leave the shard without a leader (section 4.2.1, etcd
         # issue 10998).

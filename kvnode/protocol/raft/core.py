@@ -117,7 +117,7 @@ class Raft:
         self.term_without_lease: Term | None = None
         """The latest term whose leader has announced that it uses no leader lease."""
         self.last_leader = leader_history.LastLeader(now)
-        self.holds_commit = False
+        self.commits_paused = False
         """While this is set, the leader does not advance the commit index."""
         self.disk_stalled = False
         self.disk_full = False
@@ -131,14 +131,14 @@ class Raft:
         self.term_start_index: Index = 0
         self.led_since: Seconds = 0.0
         self.transfer: leader.Transfer | None = None
-        self.successor_told = False
+        self.timeout_now_sent = False
         """True once this leader has sent TimeoutNow in its current term."""
-        self.preferred_well_since: Seconds | None = None
+        self.preferred_healthy_since: Seconds | None = None
         self.campaigns = 0
         """The number of elections started since startup."""
         self.wins = 0
         """The number of elections won since startup."""
-        self.commit_news_at: Seconds | None = None
+        self.commit_broadcast_at: Seconds | None = None
         self.out_send: list[Send] = []
         self.out_answers: list[Answer] = []
         self.out_reads: list[leader.ReadReady] = []
@@ -249,13 +249,13 @@ class Raft:
         if self.term == 0 and self.voters and self.voters[0] != self.me:
             self.deadline += 2 * self.settings.election_timeout_max
 
-    def hears_leader(self, now: Seconds) -> bool:
+    def has_live_leader(self, now: Seconds) -> bool:
         """Return True if this replica leads, or heard its leader so recently that it rejects other
         candidates.
         """
         if self.role is Role.LEADER:
             return True
-        return now < self.loyal_until(is_released=self.is_released)
+        return now < self.sticky_until(is_released=self.is_released)
 
     @property
     def is_released(self) -> bool:
@@ -264,7 +264,7 @@ class Raft:
         """
         return self.leader_node_failed and self.term_without_lease == self.term
 
-    def loyal_until(self, *, is_released: bool) -> Seconds:
+    def sticky_until(self, *, is_released: bool) -> Seconds:
         """Return the time at which leader stickiness ends.
 
         A released voter still waits half of the period, so that the other voters can notice the failure too.
@@ -287,7 +287,7 @@ class Raft:
             else:
                 self._campaigns_skipped = 0
                 candidate.become_pre_candidate(self, now)
-                if now < (usual := self.loyal_until(is_released=False)) and self.role is Role.PRE_CANDIDATE:
+                if now < (usual := self.sticky_until(is_released=False)) and self.role is Role.PRE_CANDIDATE:
                     # Try again at the usual time, in case the other voters are not released.
                     follower.campaign_early(self, self.last_leader.name, usual)
 
@@ -329,7 +329,7 @@ class Raft:
         """
         if node == self.leader and self.role is Role.FOLLOWER:
             self.leader_node_failed = True
-            follower.campaign_early(self, node, max(now, self.loyal_until(is_released=self.is_released)))
+            follower.campaign_early(self, node, max(now, self.sticky_until(is_released=self.is_released)))
         leader_history.on_node_failed(self, node)
 
     def on_request_vote(self, request: election_pb2.RequestVoteRequest, token: object, now: Seconds) -> None:
@@ -373,7 +373,7 @@ class Raft:
         elif self.role is Role.LEADER and result.term == self.term and sender in self.progress:
             leader.on_append_result(self, sender, result, now)
 
-    def on_lead(self, sender: NodeName, lead: failure_detection_pb2.ShardLead, now: Seconds) -> bool:
+    def on_heartbeat(self, sender: NodeName, lead: failure_detection_pb2.ShardLead, now: Seconds) -> bool:
         """Handle a leader's heartbeat.
 
         Return True if this replica follows that leader and the term is durable.
@@ -385,7 +385,7 @@ class Raft:
         follower.on_commit(self, min(lead.commit, lead.match))
         return self.term_durable
 
-    def on_lead_ack(
+    def on_heartbeat_ack(
         self,
         sender: NodeName,
         ack: failure_detection_pb2.ShardAck,
@@ -397,7 +397,7 @@ class Raft:
         if ack.term > self.term:
             self.become_follower(ack.term, "", now)
         elif self.role is Role.LEADER and ack.accepted and ack.term == self.term and sender in self.progress:
-            leader.on_lead_ack(self, sender, round_, sent_at, now)
+            leader.on_heartbeat_ack(self, sender, round_, sent_at, now)
 
     def on_snapshot_installed(self, index: Index, term: Term, configuration: Configuration) -> None:
         """Reset the log to a durably installed snapshot that ends at (index, term) with `configuration`."""

@@ -29,7 +29,7 @@ T = TypeVar("T", int, float)
 CLOSE_ENTRIES_MAX: Final = 1_000
 SHORT_RETRY: Final[Seconds] = 0.05
 """The pause before the next append after a broken connection or a partly accepted append."""
-COMMIT_NEWS_DELAY: Final[Seconds] = 0.01
+COMMIT_BROADCAST_DELAY: Final[Seconds] = 0.01
 """The time a new commit index waits to be piggybacked on an append before an empty append carries it."""
 
 
@@ -66,7 +66,7 @@ class Transfer:
 
     to: NodeName
     until: Seconds
-    told: bool = False
+    timeout_now_sent: bool = False
 
 
 def become_leader(r: Raft, now: Seconds) -> None:
@@ -79,8 +79,8 @@ def become_leader(r: Raft, now: Seconds) -> None:
     r.votes.clear()
     r.led_since = now
     r.transfer = None
-    r.successor_told = False
-    r.preferred_well_since = None
+    r.timeout_now_sent = False
+    r.preferred_healthy_since = None
     r.progress = {}
     _sync_progress(r, now)
     r.term_start_index = r.log.last_index + 1
@@ -98,7 +98,7 @@ def on_deposed(r: Raft) -> None:
     r.progress.clear()
     r.append_wanted.clear()
     r.transfer = None
-    r.commit_news_at = None
+    r.commit_broadcast_at = None
     r.round_wanted = False
 
 
@@ -146,7 +146,7 @@ def _sync_progress(r: Raft, now: Seconds) -> None:
         r.append_wanted.pop(name, None)
 
 
-def reached(r: Raft, own: T, by: Callable[[Progress], T]) -> T:
+def quorum_value(r: Raft, own: T, by: Callable[[Progress], T]) -> T:
     """Return the highest value that a majority has reached, in both groups if the configuration is joint.
 
     Learners do not count.
@@ -190,8 +190,10 @@ def next_append(r: Raft, peer: NodeName, now: Seconds) -> replication_pb2.ShardA
     previous = progress.next - 1
     append = shard_append(r.shard, r.term, previous, r.log.term(previous) or 0, r.commit, entries)
     progress.commit_sent = r.commit
-    if r.commit_news_at is not None and all(other.commit_sent == r.commit for other in r.progress.values()):
-        r.commit_news_at = None
+    if r.commit_broadcast_at is not None and all(
+        other.commit_sent == r.commit for other in r.progress.values()
+    ):
+        r.commit_broadcast_at = None
     if progress.mode is Mode.PROBE:
         progress.waiting = True
         progress.retry_at = now + r.settings.probe_retry
@@ -293,17 +295,17 @@ def maybe_commit(r: Raft, now: Seconds) -> None:
     Only an entry of the current term is committed by counting replicas (section 3.6.2). Figure 3.7 shows how
     an older entry can still be overwritten although a majority has it.
     """
-    if r.holds_commit or r.commit == r.log.last_index:
+    if r.commits_paused or r.commit == r.log.last_index:
         return
-    quorum_index = reached(r, r.log.stable, lambda progress: progress.match)
+    quorum_index = quorum_value(r, r.log.stable, lambda progress: progress.match)
     if quorum_index > r.commit and r.log.term(quorum_index) == r.term:
         if not has_committed_in_term(r):
             leader_history.on_serving(r, now)
         r.commit = quorum_index
         _maybe_send_commit_eagerly(r)
-        if r.commit_news_at is None:
-            r.commit_news_at = now + COMMIT_NEWS_DELAY
-            r.deadline = min(r.deadline, r.commit_news_at)
+        if r.commit_broadcast_at is None:
+            r.commit_broadcast_at = now + COMMIT_BROADCAST_DELAY
+            r.deadline = min(r.deadline, r.commit_broadcast_at)
         release_reads(r, now)
 
 
@@ -347,7 +349,7 @@ def on_round_started(r: Raft, round_: int) -> None:
     r.round_wanted = False
 
 
-def on_lead_ack(r: Raft, peer: NodeName, round_: int, sent_at: Seconds, now: Seconds) -> None:
+def on_heartbeat_ack(r: Raft, peer: NodeName, round_: int, sent_at: Seconds, now: Seconds) -> None:
     """Record that a follower has accepted a heartbeat of this term."""
     progress = r.progress[peer]
     progress.acked_round = max(progress.acked_round, round_)
@@ -365,7 +367,7 @@ def release_reads(r: Raft, now: Seconds) -> None:
     if not r.reads or not has_committed_in_term(r):
         return
     is_alone = r.voters == (r.me,)
-    confirmed = reached(r, 1 << 62, lambda progress: progress.acked_round)
+    confirmed = quorum_value(r, 1 << 62, lambda progress: progress.acked_round)
     released = 0
     for read in r.reads:
         if not is_alone and (read.round is None or read.round > confirmed):
@@ -379,7 +381,7 @@ def quorum_heard_at(r: Raft, now: Seconds) -> Seconds:
     """Return the latest time at which a majority is known to have followed, measured when the heartbeats were
     sent.
     """
-    return reached(r, now, lambda progress: progress.acked_at)
+    return quorum_value(r, now, lambda progress: progress.acked_at)
 
 
 def holds_lease(r: Raft, now: Seconds) -> bool:
@@ -388,7 +390,7 @@ def holds_lease(r: Raft, now: Seconds) -> bool:
     A majority has acknowledged heartbeats sent within the minimum election timeout, and so still rejects
     every other candidate.
     """
-    if not r.settings.leader_lease or r.transfer is not None or r.successor_told:
+    if not r.settings.leader_lease or r.transfer is not None or r.timeout_now_sent:
         return False
     length = r.settings.election_timeout_min * (1 - r.settings.clock_drift_max)
     return now < quorum_heard_at(r, now) + length
@@ -425,11 +427,11 @@ def most_advanced_follower(r: Raft, healthy: Sequence[NodeName]) -> NodeName | N
 
 def _maybe_send_timeout_now(r: Raft, now: Seconds) -> None:
     transfer = r.transfer
-    if transfer and not transfer.told and r.progress[transfer.to].match == r.log.last_index:
+    if transfer and not transfer.timeout_now_sent and r.progress[transfer.to].match == r.log.last_index:
         # TimeoutNow may be delayed, and the campaign that it starts bypasses leader stickiness. The leader
         # lease is therefore unsafe for the rest of this term.
-        transfer.told = True
-        r.successor_told = True
+        transfer.timeout_now_sent = True
+        r.timeout_now_sent = True
         transfer.until = now + r.settings.election_timeout_min
         r.out_send.append(Send(transfer.to, election_pb2.TimeoutNowRequest(shard=r.shard, term=r.term)))
 
@@ -441,8 +443,8 @@ def on_time(r: Raft, now: Seconds) -> None:
         return
     if r.transfer and now >= r.transfer.until:
         r.transfer = None
-    if r.commit_news_at is not None and now >= r.commit_news_at:
-        r.commit_news_at = None
+    if r.commit_broadcast_at is not None and now >= r.commit_broadcast_at:
+        r.commit_broadcast_at = None
         for peer, progress in r.progress.items():
             if progress.commit_sent < r.commit:
                 r.append_wanted[peer] = None
@@ -457,16 +459,16 @@ def maybe_rebalance(r: Raft, preferred_healthy: bool, now: Seconds) -> None:
     `rebalance_after`.
     """
     preferred = r.configuration.voters[0]
-    if not (preferred_healthy and is_close(r, preferred) and r.settings.rebalance_after > 0):
-        r.preferred_well_since = None
-    elif r.preferred_well_since is None:
-        r.preferred_well_since = now
-    elif now - r.preferred_well_since >= r.settings.rebalance_after and r.transfer is None:
-        r.preferred_well_since = None
+    if not (preferred_healthy and is_caught_up(r, preferred) and r.settings.rebalance_after > 0):
+        r.preferred_healthy_since = None
+    elif r.preferred_healthy_since is None:
+        r.preferred_healthy_since = now
+    elif now - r.preferred_healthy_since >= r.settings.rebalance_after and r.transfer is None:
+        r.preferred_healthy_since = None
         start_transfer(r, preferred, now)
 
 
-def is_close(r: Raft, peer: NodeName) -> bool:
+def is_caught_up(r: Raft, peer: NodeName) -> bool:
     """Return True if one append can bring the follower up to date, so a transfer delays proposals only
     briefly.
     """
@@ -493,8 +495,8 @@ def _rearm(r: Raft, now: Seconds) -> None:
     deadline = quorum_heard_at(r, now) + r.settings.election_timeout_max
     if r.transfer:
         deadline = min(deadline, r.transfer.until)
-    if r.commit_news_at is not None:
-        deadline = min(deadline, r.commit_news_at)
+    if r.commit_broadcast_at is not None:
+        deadline = min(deadline, r.commit_broadcast_at)
     for progress in r.progress.values():
         if progress.mode is Mode.PROBE and progress.waiting and progress.retry_at > now:
             deadline = min(deadline, progress.retry_at)

@@ -74,7 +74,7 @@ def on_deposed(r: Raft, quorum_heard_at: Seconds) -> None:
         last.failed = False
 
 
-def on_handed_over(r: Raft, term: Term, now: Seconds) -> None:
+def on_transfer(r: Raft, term: Term, now: Seconds) -> None:
     """Record that the election for `term` was started by a leadership transfer."""
     r.last_leader.transfer_term = term
     r.last_leader.heard_at = now

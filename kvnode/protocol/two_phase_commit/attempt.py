@@ -90,7 +90,7 @@ class Attempt:
         # A participant that misses the outcome asks the anchor for it, or the anchor resends it (`push.py`).
         return () if isinstance(answer, Exception) else self._requests(self.machine.on_resolved(sent.shard))
 
-    def give_up(self, why: str, outcome: Outcome | None = None) -> tuple[ShardRequest, ...]:
+    def abort(self, why: str, outcome: Outcome | None = None) -> tuple[ShardRequest, ...]:
         """Abort the attempt. Call this only if no COMMIT has reached the anchor's log or still can."""
         self.outcome = outcome or Aborted(why)
         return self._requests(self.machine.on_out_of_time(why))
@@ -99,7 +99,7 @@ class Attempt:
         self, shard: Shard, answer: PrepareResponse | KvnodeError | NotSent
     ) -> tuple[ShardRequest, ...]:
         if isinstance(answer, NotSent):
-            return self.give_up(f"not all votes came in time: {answer.why}")
+            return self.abort(f"not all votes came in time: {answer.why}")
         if isinstance(answer, KvnodeError):
             self.outcome = answer
             return self._requests(self.machine.on_no(answer.message))
@@ -110,7 +110,7 @@ class Attempt:
         try:
             return self._requests(self.machine.on_yes(shard, answer.matched))
         except InvalidRequest as too_large:
-            return self.give_up("the response is too large", too_large)
+            return self.abort("the response is too large", too_large)
 
     def _on_decided(self, answer: DecideResponse | KvnodeError | NotSent) -> tuple[ShardRequest, ...]:
         txn = self.machine.txn
@@ -121,9 +121,9 @@ class Attempt:
             )
         if isinstance(answer, NotSent):
             late = f"transaction {txn}: the deadline passed before it was decided: {answer.why}"
-            return self.give_up(answer.why, DeadlineExpired(late))
+            return self.abort(answer.why, DeadlineExpired(late))
         if isinstance(answer, KvnodeError):
-            return self.give_up(answer.message, answer)
+            return self.abort(answer.message, answer)
         if answer.state == FAILED:
             return self._lose_decision(
                 f"transaction {txn} is too old for the anchor shard to know its outcome; "

@@ -31,7 +31,9 @@ def push(txn: Txn, anchor: Shard, shards: Iterable[Shard]) -> Steps:
     return committed
 
 
-def spread(txn: Txn, anchor: Shard, shards: Iterable[Shard], succeeded: bool, committed_at: Hlc) -> Steps:
+def resend_commit(
+    txn: Txn, anchor: Shard, shards: Iterable[Shard], succeeded: bool, committed_at: Hlc
+) -> Steps:
     """Resend the anchor's commit decision to the participants that may have missed it."""
     yield [resolve(txn, shard, True, succeeded, committed_at) for shard in shards]
     yield forget(txn, anchor)

@@ -14,7 +14,7 @@ from kvnode.api.bootstrap_server import BootstrapServer
 from kvnode.api.listener import Listener
 from kvnode.config.settings import Security
 from kvnode.doctor import probe
-from kvnode.doctor.probe import ProbeFailure, ProbeResult, ask
+from kvnode.doctor.probe import ProbeFailure, ProbeResult, probe_node
 from kvnode.security.audit import Audit
 from kvnode.security.authenticator import Authenticator
 from tests.support.doctor_subjects import MEMBERS, FakeNode, node_shards, serving
@@ -38,7 +38,7 @@ def listening() -> Iterator[socket.socket]:
 async def test_probe_returns_identity_and_clock_offset(transport: str, served: str) -> None:
     """The offset is accurate to half the round trip, for every pair of transports."""
     async with serving(FakeNode(ahead=3.0), served) as address:
-        answer = await ask(address, transport)
+        answer = await probe_node(address, transport)
     assert isinstance(answer, ProbeResult), answer
     reported = (answer.cluster_id, answer.name, answer.version, answer.members, answer.shards, answer.uptime)
     assert reported == ("orders", "n2", __version__, MEMBERS, 8, 90.0)
@@ -57,7 +57,7 @@ async def test_members_include_invited_nodes_but_not_leaving_or_waiting_ones() -
         node_shards("n5", "10.0.0.5:7401", waits_for="its data directory is empty"),
     ]
     async with serving(node) as address:
-        answer = await ask(address, "kvwire")
+        answer = await probe_node(address, "kvwire")
     assert isinstance(answer, ProbeResult), answer
     assert answer.name == "n2"
     assert answer.members == {"n1": "10.0.0.1:7401", "n2": "10.0.0.2:7402", "n4": "10.0.0.4:7401"}
@@ -77,7 +77,7 @@ async def test_bootstrapping_node_reports_what_it_is_waiting_for(transport: str)
     bootstrap_server = BootstrapServer(port, introduce, lambda: "n2 is no member yet")
     await port.start()
     try:
-        answer = await ask(address, transport)
+        answer = await probe_node(address, transport)
     finally:
         await bootstrap_server.stop()
     assert answer == ProbeFailure("this node is not serving yet: n2 is no member yet", is_new=True)
@@ -91,7 +91,7 @@ async def test_clock_offset_is_measured_from_the_midpoint_of_the_call() -> None:
             return probe.observability_pb2.LatencyResponse(at_ms=101_199)
 
     async with serving(Frozen()) as address:
-        answer = await ask(address, "kvwire", lambda: next(times))
+        answer = await probe_node(address, "kvwire", lambda: next(times))
     assert isinstance(answer, ProbeResult)
     assert answer.round_trip == pytest.approx(0.4)
     assert answer.clock_ahead == pytest.approx(0.9995)
@@ -101,7 +101,7 @@ async def test_closed_port_is_reported_as_refused() -> None:
     """A refusal shows that the host is reachable, so the network is not at fault."""
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
-        answer = await ask(f"127.0.0.1:{bound.getsockname()[1]}", "kvwire")
+        answer = await probe_node(f"127.0.0.1:{bound.getsockname()[1]}", "kvwire")
     assert answer == ProbeFailure("connection refused: nothing listens there", is_refused=True)
 
 
@@ -109,7 +109,7 @@ async def test_probe_of_an_unresponsive_listener_times_out(
     listening: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(probe, "PROBE_TIMEOUT", 0.2)
-    answer = await ask(f"127.0.0.1:{listening.getsockname()[1]}", "kvwire")
+    answer = await probe_node(f"127.0.0.1:{listening.getsockname()[1]}", "kvwire")
     assert isinstance(answer, ProbeFailure)
     assert answer.reason.startswith("connected, but got no kvnode response within")
     assert answer.is_other
@@ -117,7 +117,7 @@ async def test_probe_of_an_unresponsive_listener_times_out(
 
 async def test_other_grpc_server_is_reported_with_its_status_code() -> None:
     async with serving(None) as address:
-        answer = await ask(address, "kvwire")
+        answer = await probe_node(address, "kvwire")
     assert isinstance(answer, ProbeFailure)
     assert answer.reason.startswith("connected, but got no kvnode response (UNIMPLEMENTED")
     assert answer.is_other
@@ -132,7 +132,7 @@ async def test_http1_server_is_reported_as_another_service() -> None:
 
     server = await asyncio.start_server(answer_in_http, "127.0.0.1", 0)
     async with server:
-        answer = await ask(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", "kvwire")
+        answer = await probe_node(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", "kvwire")
     assert isinstance(answer, ProbeFailure)
     assert answer.is_other
     assert "got no kvnode response (UNAVAILABLE" in answer.reason
@@ -144,13 +144,13 @@ async def test_dns_failure_is_reported_with_the_host_name(monkeypatch: pytest.Mo
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
     monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", fail)
-    answer = await ask("db7.example:7401", "kvwire")
+    answer = await probe_node("db7.example:7401", "kvwire")
     assert answer == ProbeFailure("the name db7.example does not resolve: Name or service not known")
 
 
 async def test_long_names_in_a_response_are_truncated() -> None:
     """The response is untrusted input."""
     async with serving(FakeNode(name="n" * 5000, cluster_id="c" * 5000)) as address:
-        answer = await ask(address, "kvwire")
+        answer = await probe_node(address, "kvwire")
     assert isinstance(answer, ProbeResult)
     assert (len(answer.name), len(answer.cluster_id)) == (64, 64)

@@ -15,7 +15,7 @@ from kvnode.doctor.filesystem import check_directory
 from kvnode.doctor.finding import Severity
 from kvnode.doctor.settings import check_readable
 from kvnode.doctor.target import as_user
-from tests.support.doctor_subjects import make_subject
+from tests.support.doctor_subjects import make_target
 
 NOBODY = 65534
 
@@ -34,7 +34,7 @@ def open_path() -> Iterator[Path]:
 
 @root_only
 def test_data_dir_access_is_checked_as_the_service_user(open_path: Path) -> None:
-    missing = replace(make_subject(open_path / "n1"), uid=NOBODY)
+    missing = replace(make_target(open_path / "n1"), uid=NOBODY)
     (found,) = check_directory(missing)
     assert found.severity == Severity.WARNING
     assert f"{open_path}/n1 does not exist, and nobody may not create it in {open_path}" in found.found
@@ -58,13 +58,13 @@ def test_configuration_that_the_service_cannot_read_is_a_problem(open_path: Path
     path = open_path / "n1.toml"
     path.write_text("")
     path.chmod(0o600)
-    target = replace(make_subject(open_path), config_path=str(path), uid=65534)
+    target = replace(make_target(open_path), config_path=str(path), uid=65534)
     (found,) = check_readable(target)
     assert found.severity == Severity.PROBLEM
     assert f"{path} cannot be read by nobody" in found.found
     path.chmod(0o644)
     assert check_readable(target) == []
-    assert check_readable(make_subject(open_path)) == []
+    assert check_readable(make_target(open_path)) == []
 
 
 @root_only

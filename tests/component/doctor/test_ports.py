@@ -15,20 +15,20 @@ import pytest
 from kvnode import __version__
 from kvnode.doctor.finding import Severity
 from kvnode.doctor.ports import (
+    assess_port_in_use,
     bind,
     check_port,
     check_ports,
     decode_address,
-    holder_of_port,
-    judge_holder,
+    describe_listener,
     metrics_of,
     reachable,
 )
 from kvnode.doctor.probe import ProbeFailure, ProbeResult
 from kvnode.doctor.target import Target
-from kvnode.metrics.server import encode, page, plain
+from kvnode.metrics.server import encode, index_page, text_response
 from kvwire.core import addresses
-from tests.support.doctor_subjects import make_subject
+from tests.support.doctor_subjects import make_target
 
 OWN = ProbeResult("orders", "n1", __version__, {}, 8, 7200.0, 0.001, 0.0)
 REFUSED = ProbeFailure("refuses connections", is_refused=True)
@@ -43,7 +43,7 @@ def taken() -> Iterator[str]:
 
 def target_at(listen: str, path: Path, pid: int = 0, **settings: str) -> Target:
     """Return a doctor target whose node listens on `listen`."""
-    target = make_subject(path, pid, **settings)
+    target = make_target(path, pid, **settings)
     return replace(
         target,
         config=target.config.model_copy(
@@ -82,10 +82,12 @@ def test_port_used_by_another_process_is_a_problem_that_names_it(taken: str, tmp
     found = check_port(target_at(taken, tmp_path), ProbeFailure("says nothing", is_other=True))
     assert found.severity == Severity.PROBLEM
     assert f"{taken} is in use by process {os.getpid()} (" in found.found
-    assert holder_of_port(free_address()) == ""
+    assert describe_listener(free_address()) == ""
     port = taken.rpartition(":")[2]
-    assert holder_of_port(f"192.0.2.1:{port}") == "", "a listener on another address must not match"
-    assert [holder_of_port(f"{host}:{port}") != "" for host in ("0.0.0.0", "[::]", "localhost")] == [True] * 3
+    assert describe_listener(f"192.0.2.1:{port}") == "", "a listener on another address must not match"
+    assert [describe_listener(f"{host}:{port}") != "" for host in ("0.0.0.0", "[::]", "localhost")] == [
+        True
+    ] * 3
 
 
 @pytest.mark.parametrize(
@@ -108,7 +110,7 @@ def test_port_used_by_another_process_is_a_problem_that_names_it(taken: str, tmp
 def test_port_in_use_passes_only_if_this_node_responds(
     tmp_path: Path, answer: ProbeResult | ProbeFailure, severity: Severity, message: str
 ) -> None:
-    found = judge_holder(make_subject(tmp_path).config, answer, "process 5 (x)")
+    found = assess_port_in_use(make_target(tmp_path).config, answer, "process 5 (x)")
     assert (found.severity, message in found.found) == (severity, True), found
 
 
@@ -141,7 +143,7 @@ async def test_metrics_port_passes_only_if_it_serves_this_nodes_metrics(tmp_path
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         # The suffix marks a member whose disk was replaced.
-        writer.write(encode(plain("200 OK", "")._replace(body=page("n1~2"))))
+        writer.write(encode(text_response("200 OK", "")._replace(body=index_page("n1~2"))))
         writer.close()
 
     server = await asyncio.start_server(serve, "127.0.0.1", 0)

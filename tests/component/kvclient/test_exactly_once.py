@@ -71,7 +71,7 @@ async def test_write_with_lost_response_is_retried_and_applied_once(
     cluster: FakeCluster, kv: kvclient.AsyncClient, write: Write
 ) -> None:
     """The retry has the same request id and gets the first attempt's result, even for a compare-and-set."""
-    cluster.leader_of("k").faults.append(Fault(lose_answer=True))
+    cluster.leader_of("k").faults.append(Fault(lose_response=True))
     await write(kv)
     first, second = cluster.request_ids
     assert first is not None
@@ -86,7 +86,7 @@ async def test_retried_delete_reports_that_the_key_existed(
 ) -> None:
     """The retry returns the recorded result, not what a second delete would find."""
     await kv.put("k", "v")
-    cluster.leader_of("k").faults.append(Fault(lose_answer=True))
+    cluster.leader_of("k").faults.append(Fault(lose_response=True))
     assert (await kv.delete("k")).found is True
 
 
@@ -175,7 +175,7 @@ async def test_write_in_flight_when_the_leader_stops_succeeds_on_the_next_leader
 
 @every_write
 @pytest.mark.parametrize(
-    "doubt", [Fault(lose_answer=True), Fault(before=OUTCOME_UNKNOWN)], ids=["lost", "reported"]
+    "doubt", [Fault(lose_response=True), Fault(before=OUTCOME_UNKNOWN)], ids=["lost", "reported"]
 )
 @pytest.mark.parametrize(
     "refusal", [NO_LEADER, OVERLOADED, NO_SPACE, CONFLICT], ids=lambda refusal: refusal.reason
@@ -216,7 +216,7 @@ async def test_compare_failed_after_attempt_in_doubt_is_definite(
 ) -> None:
     """The server records a failed comparison under the request id, so the error applies to all attempts."""
     await kv.put("k", "v")
-    cluster.leader_of("k").faults.append(Fault(lose_answer=True))
+    cluster.leader_of("k").faults.append(Fault(lose_response=True))
     with pytest.raises(errors.CompareFailed) as caught:
         await kv.compare_and_set("k", "w", 99)
     assert caught.value.definite
@@ -243,7 +243,7 @@ async def test_eventual_write_with_lost_response_is_outcome_unknown_and_not_retr
 ) -> None:
     """An eventual write has no request id, so a retry could apply it twice."""
     for node in cluster.nodes.values():
-        node.faults.append(Fault(lose_answer=True))
+        node.faults.append(Fault(lose_response=True))
     with pytest.raises(errors.OutcomeUnknown) as caught:
         await kv.put("k", "v", consistency="eventual")
     assert caught.value.cause is not None

@@ -67,7 +67,7 @@ async def test_get_with_lost_response_is_retried_on_another_node(
 ) -> None:
     await kv.put("k", "v")
     leader = cluster.leader_of("k")
-    leader.faults.append(Fault(lose_answer=True))
+    leader.faults.append(Fault(lose_response=True))
     value = await kv.get("k")
     assert value is not None
     assert cluster.calls("Get") == 2
@@ -168,7 +168,7 @@ async def test_lost_batch_response_leaves_only_eventual_writes_unknown(cluster: 
     """The client retries the reads and the strong writes of the batch."""
     async with FakeCluster(nodes=1) as single, kvclient.connect(single.uri) as kv:
         node = single.nodes["n1"]
-        node.faults.append(Fault(lose_answer=True))
+        node.faults.append(Fault(lose_response=True))
         batch = kv.batch().get("a").put("b", "v").put("c", "v", consistency="eventual")
         read, written, eventual = await batch.run()
         assert read is None

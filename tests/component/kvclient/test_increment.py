@@ -23,7 +23,7 @@ async def test_increment_returns_the_sum_and_reports_a_violated_bound(
 async def test_increment_with_lost_response_is_retried_and_applied_once(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    cluster.leader_of("n").faults.append(Fault(lose_answer=True))
+    cluster.leader_of("n").faults.append(Fault(lose_response=True))
     assert (await kv.increment("n")).value == 1
     assert (await kv.get("n")).text == "1"  # type: ignore[union-attr]
 
@@ -34,7 +34,7 @@ async def test_eventual_increment_in_doubt_is_not_retried(
     """An eventual increment has no request id, so a retry could count twice."""
     assert (await kv.increment("n", consistency="eventual")).value is None
     for node in cluster.nodes.values():
-        node.faults.append(Fault(lose_answer=True))
+        node.faults.append(Fault(lose_response=True))
     calls = cluster.calls("Increment")
     with pytest.raises(errors.OutcomeUnknown):
         await kv.increment("n", consistency="eventual")

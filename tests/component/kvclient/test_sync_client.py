@@ -122,10 +122,10 @@ def test_sync_client_retries_rejected_and_lost_writes_and_applies_them_once(runn
     with kvclient.connect_sync(cluster.uri) as kv:
         cluster.leader_of("k").refusals.append((lambda kind, key: True, NO_LEADER))
         version = kv.put("k", "v").revision
-        cluster.leader_of("k").faults.append(Fault(lose_answer=True))
+        cluster.leader_of("k").faults.append(Fault(lose_response=True))
         assert kv.put("k", "w").revision == version + 1
         for node in cluster.nodes.values():
-            node.faults.append(Fault(lose_answer=True))
+            node.faults.append(Fault(lose_response=True))
         with pytest.raises(errors.OutcomeUnknown):
             kv.put("k", "x", consistency="eventual")
         for node in cluster.nodes.values():

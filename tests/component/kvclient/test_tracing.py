@@ -392,7 +392,7 @@ async def test_lost_batch_response_fails_the_batch_span_and_every_call_stage() -
         kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv,
     ):
         event, busy = await _occupy_rpc_slots(cluster, kv)
-        cluster.nodes["n1"].faults.append(Fault(lose_answer=True))
+        cluster.nodes["n1"].faults.append(Fault(lose_response=True))
         tasks = [
             asyncio.create_task(kv.put(f"k{number}", "v", consistency="eventual")) for number in range(2)
         ]

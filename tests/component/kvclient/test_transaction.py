@@ -199,7 +199,7 @@ async def test_commit_with_lost_response_is_applied_once(
     await kv.put("a", "1")
     async with kv.transaction() as t:
         t.put("a", str(int(bytes_of(await t.get("a")) or 0) + 1))
-        cluster.leader_of("a").faults.append(Fault(lose_answer=True))
+        cluster.leader_of("a").faults.append(Fault(lose_response=True))
     assert await text_of(kv, "a") == "2"
 
 

@@ -13,7 +13,7 @@ import pytest
 import kvclient
 from kvclient import errors
 from kvclient._backend import sync
-from kvcommon.credentials import PLAIN
+from kvcommon.credentials import NO_CREDENTIALS
 from kvcommon.transport import TRANSPORTS
 from tests.support.fake_cluster import FakeCluster, Fault
 
@@ -151,7 +151,7 @@ async def test_exception_of_a_signal_handler_in_a_codec_reaches_the_caller(clust
     def interrupt(_: bytes) -> None:
         raise TimeoutError
 
-    with closing(sync.open_channel(cluster.leader_of("k").address, "grpcio", PLAIN)) as channel:
+    with closing(sync.open_channel(cluster.leader_of("k").address, "grpcio", NO_CREDENTIALS)) as channel:
         method = channel.unary_unary(
             "/kvapi.v1.Cluster/Topology", request_serializer=bytes, response_deserializer=interrupt
         )

@@ -80,7 +80,7 @@ async def test_read_only_txn_has_no_request_id_and_is_retried_like_a_read(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
     """A write in either branch gives the transaction a request id, even if that branch does not run."""
-    cluster.leader_of("a").faults.append(Fault(lose_answer=True))
+    cluster.leader_of("a").faults.append(Fault(lose_response=True))
     result = await kv.txn().if_(Key("a").absent()).then(Get("a")).else_(Range(prefix="a")).commit()
     assert result.results == (None,)
     assert cluster.calls("Txn") == 2

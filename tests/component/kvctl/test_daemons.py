@@ -39,7 +39,7 @@ def make(tmp_path: Path) -> Iterator[Make]:
 def spawn_all(playground: Playground) -> list[str]:
     """Start every node as `up` does, without waiting for the cluster, and return the started nodes' names."""
     files = PlaygroundFiles(playground.directory)
-    with files.changing() as record:
+    with files.edit() as record:
         return [name for name in record.nodes if playground._daemons.start(record, name)]
 
 
@@ -122,14 +122,14 @@ def test_down_does_not_signal_a_process_that_reused_the_pid(make: Make) -> None:
     playground = make(nodes=1)
     spawn_all(playground)
     files = PlaygroundFiles(playground.directory)
-    with files.changing() as record:
+    with files.edit() as record:
         real = record.nodes["n1"].process
         assert real is not None
         record.nodes["n1"].process = process.ProcessId(real.pid, real.start_ticks + 1, real.boot_id)
     assert playground.node("n1").state == "died"
     playground.down()
     assert process.state_of(real) is ProcessState.RUNNING
-    with files.changing() as record:
+    with files.edit() as record:
         record.nodes["n1"].process = real
 
 

@@ -11,7 +11,7 @@ from rich.console import Console
 
 import kvclient
 from kvctl.demo.load import EVENTUAL_PUT, STRONG_GET, STRONG_PUT, Latencies, Load, longest_gap_s
-from kvctl.demo.narrator import Story, ms, span
+from kvctl.demo.narrator import Narrator, format_ms, format_seconds
 from tests.support.fake_cluster import FakeCluster, Refusal
 from tests.support.fake_network import run_on_fake_network
 
@@ -118,22 +118,27 @@ def test_longest_gap_includes_gaps_that_overlap_the_window(times: list[float], e
 def test_narrator_prints_plain_text_without_a_terminal() -> None:
     """The output has no escape codes, and ends with a list of the failed claims."""
     text = io.StringIO()
-    narrator = Story(Console(file=text, width=100))
+    narrator = Narrator(Console(file=text, width=100))
     narrator.title("Title", "subtitle")
     narrator.chapter("A chapter")
     narrator.fact("it took [bold]5 ms[/]")
     with narrator.waiting("…"):
         narrator.claim(True, "this holds")
-    assert narrator.held
+    assert narrator.passed
     narrator.claim(False, "that [bold]does not[/]")
     narrator.end()
     lines = text.getvalue().splitlines()
     assert "\x1b" not in text.getvalue()
-    assert not narrator.held
+    assert not narrator.passed
     assert [line.strip() for line in lines[-2:]] == ["1 of 2 claims failed:", "✗ that does not"]
     assert any("✓ this holds" in line for line in lines)
 
 
 def test_durations_are_formatted_with_three_significant_digits() -> None:
-    assert [ms(0.8512), ms(12.34), ms(432.1), ms(1240.0)] == ["0.851 ms", "12.3 ms", "432 ms", "1.24 s"]
-    assert span(0.0021) == "2.1 ms"
+    assert [format_ms(0.8512), format_ms(12.34), format_ms(432.1), format_ms(1240.0)] == [
+        "0.851 ms",
+        "12.3 ms",
+        "432 ms",
+        "1.24 s",
+    ]
+    assert format_seconds(0.0021) == "2.1 ms"

@@ -12,7 +12,7 @@ import pytest
 from rich.console import Console
 
 from kvctl.demo import run as demo_module
-from kvctl.demo.narrator import Story
+from kvctl.demo.narrator import Narrator
 from kvctl.demo.run import Demo
 from kvctl.demo.transfers import Transfers
 from kvctl.playground.cluster import Playground
@@ -98,7 +98,7 @@ def playground(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakePlayground]:
 def run_demo(playground: FakePlayground) -> tuple[Demo, str]:
     """Run the demo, and return it with its output."""
     text = io.StringIO()
-    demo = Demo(cast(Playground, playground), Story(Console(file=text, width=110)))
+    demo = Demo(cast(Playground, playground), Narrator(Console(file=text, width=110)))
     asyncio.run(demo.run())
     return demo, text.getvalue()
 
@@ -106,7 +106,7 @@ def run_demo(playground: FakePlayground) -> tuple[Demo, str]:
 def test_demo_passes_on_a_correct_cluster(playground: FakePlayground) -> None:
     """Every step runs, every claim holds, and the figures agree with the printed text."""
     demo, text = run_demo(playground)
-    assert demo.narrator.held, text
+    assert demo.narrator.passed, text
     step_phrases = ("kill -9", "Restart", "all succeeded", "tentative", "superseded")
     for words in (*step_phrases, "none lost", "same state hash", "P99"):
         assert words in text
@@ -152,7 +152,7 @@ def test_demo_fails_if_an_acknowledged_write_is_lost(
 
     monkeypatch.setattr(Demo, "verify", lose_write_then_verify)
     demo, text = run_demo(playground)
-    assert not demo.narrator.held
+    assert not demo.narrator.passed
     assert "1 lost, such as load/" in text
     assert demo.figures.values["strong_lost"] == 1
 
@@ -163,7 +163,7 @@ def test_demo_fails_if_an_eventual_write_stays_pending(
     monkeypatch.setattr("kvctl.demo.checks.CONVERGENCE_TIMEOUT_S", 0.1)
     monkeypatch.setattr(playground.cluster, "settle", lambda: None)
     demo, _ = run_demo(playground)
-    assert not demo.narrator.held
+    assert not demo.narrator.passed
     assert demo.figures.values["isolated_state"] == "PENDING"
 
 
@@ -175,11 +175,11 @@ def test_demo_fails_if_a_transfer_is_not_atomic(
 
     async def corrupt_then_audit(demo: Demo, transfers: Transfers) -> None:
         transfers.wrong_sums.append(7)
-        transfers.book[0] = transfers.book[0]._replace(reported="COMPARE_FAILED")
+        transfers.completed[0] = transfers.completed[0]._replace(outcome="COMPARE_FAILED")
         await audit(demo, transfers)
 
     monkeypatch.setattr(Demo, "audit", corrupt_then_audit)
     demo, text = run_demo(playground)
-    assert not demo.narrator.held
+    assert not demo.narrator.passed
     assert "1 saw a wrong total, such as 7" in text
     assert "1 ended with COMPARE_FAILED" in text

@@ -43,9 +43,9 @@ def run_transfers(
             await transfers.open()
             running = asyncio.create_task(transfers.run())
             for _ in range(2):
-                await transfers.volley()
+                await transfers.burst()
                 await disturb(cluster, transfers)
-            await transfers.volley()
+            await transfers.burst()
             transfers.stop()
             await running
             for node in cluster.nodes.values():
@@ -57,7 +57,7 @@ def run_transfers(
 
 def outcomes(transfers: Transfers) -> set[str]:
     """Return the distinct outcomes of the completed transfers."""
-    return {transfer.reported for transfer in transfers.book}
+    return {transfer.outcome for transfer in transfers.completed}
 
 
 async def no_fault(cluster: FakeCluster, transfers: Transfers) -> None:
@@ -84,14 +84,14 @@ def test_burst_waits_again_if_its_transfers_have_already_completed(monkeypatch: 
             transfers = Transfers(client)
             await transfers.open()
             # These are far slower than the real transfers, so a third of their duration is too long a wait.
-            transfers.book += [Transfer(0.0, 2.0, SUCCESS)] * TELLERS
+            transfers.completed += [Transfer(0.0, 2.0, SUCCESS)] * TELLERS
             running = asyncio.create_task(transfers.run())
-            await transfers.volley()
-            called = len(transfers.book)
+            await transfers.burst()
+            called = len(transfers.completed)
             transfers.stop()
             await running
             assert called >= 2 * TELLERS, "the first burst should have completed"
-            assert len(transfers.book) > called, "the last burst should have been in flight"
+            assert len(transfers.completed) > called, "the last burst should have been in flight"
 
     monkeypatch.setattr("kvctl.demo.transfers.TELLER_PAUSE_S", 0.2)
     run_on_fake_network(scenario())
@@ -104,7 +104,7 @@ def test_transfer_with_a_lost_response_succeeds_exactly_once() -> None:
 
     async def lose_responses(cluster: FakeCluster, transfers: Transfers) -> None:
         for node in cluster.nodes.values():
-            node.faults.append(Fault(lose_answer=True))
+            node.faults.append(Fault(lose_response=True))
 
     transfers, balanced = run_transfers(lose_responses)
     assert (transfers.wrong_sums, outcomes(transfers), balanced) == ([], {SUCCESS}, True)
@@ -113,7 +113,7 @@ def test_transfer_with_a_lost_response_succeeds_exactly_once() -> None:
 def test_transfer_rejected_by_a_conflict_is_counted_and_retried() -> None:
 
     async def conflict(cluster: FakeCluster, transfers: Transfers) -> None:
-        while not transfers.refusals["CONFLICT"]:
+        while not transfers.rejections["CONFLICT"]:
             for node in cluster.nodes.values():
                 node.faults.append(Fault(before=Refusal(grpc.StatusCode.ABORTED, "CONFLICT")))
             await asyncio.sleep(0.001)
@@ -121,7 +121,7 @@ def test_transfer_rejected_by_a_conflict_is_counted_and_retried() -> None:
             node.faults.clear()
 
     transfers, balanced = run_transfers(conflict)
-    assert transfers.refusals["CONFLICT"]
+    assert transfers.rejections["CONFLICT"]
     assert (transfers.wrong_sums, outcomes(transfers), balanced) == ([], {SUCCESS}, True)
 
 

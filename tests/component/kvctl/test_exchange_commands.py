@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from kvapi.v1 import backup_pb2, backup_pb2_grpc
-from kvctl.formats.jsonl import decoded
+from kvctl.formats.jsonl import decode_line
 from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.fake_cluster import NO_LEADER, Fault, Refusal
 from tests.support.kvctl_runner import Run
@@ -171,9 +171,9 @@ def test_interrupted_import_prints_resume_hint(
     def read(line: bytes) -> tuple[bytes, bytes]:
         if b"k5" in line:
             raise KeyboardInterrupt
-        return decoded(line)
+        return decode_line(line)
 
-    monkeypatch.setattr("kvctl.formats.jsonl.decoded", read)
+    monkeypatch.setattr("kvctl.formats.jsonl.decode_line", read)
     monkeypatch.setattr("kvctl.commands.import_export.PART_KEYS", 2)
     result = run("import", str(file))
     assert result.code == 130

@@ -10,7 +10,7 @@ import pytest
 from kvapi.v1 import fault_pb2
 from kvctl.cli.errors import CliError, ExitCode
 from kvctl.cli.format_faults import fault_text
-from kvctl.remote.faults import DISABLED, FaultClient, clock_fault, cut, disk_fault, link_fault
+from kvctl.remote.faults import DISABLED, FaultClient, clock_fault, disk_fault, drop_all, link_fault
 from tests.component.kvctl.admin_cluster import serving
 from tests.component.kvctl.fault_cluster import FaultyCluster
 from tests.support.kvctl_runner import Run
@@ -204,8 +204,8 @@ def test_fault_for_unreachable_node_exits_with_4(run: Run, cluster: FaultyCluste
 @pytest.mark.parametrize(
     ("fault", "words"),
     [
-        (cut("n2"), "link with n2: all dropped"),
-        (cut(direction="in"), "traffic from all nodes: all dropped"),
+        (drop_all("n2"), "link with n2: all dropped"),
+        (drop_all(direction="in"), "traffic from all nodes: all dropped"),
         (link_fault("n2", delay_ms=50, direction="out"), "requests to n2: 50 ms delay"),
         (link_fault("n2", jitter_ms=5), "link with n2: 0 to 5 ms delay"),
         (
@@ -224,11 +224,11 @@ def test_fault_text_describes_fault(fault: fault_pb2.InjectedFault, words: str) 
 def test_fault_client_injects_lists_and_heals_by_address(cluster: FaultyCluster) -> None:
     """The nemesis uses this API directly. `inject` must not modify the caller's message."""
     address = cluster.nodes["n2"].address
-    wanted = cut("n3")
+    wanted = drop_all("n3")
     with FaultClient() as client:
         begun = client.inject(address, wanted, for_s=2.5)
         assert (begun.id, begun.duration_ms, begun.link.peer) == ("1", 2500, "n3")
-        assert wanted == cut("n3")
+        assert wanted == drop_all("n3")
         assert client.active(address) == [begun]
         assert client.heal(address, begun.id) == [begun]
         assert client.heal(address) == []
@@ -241,6 +241,6 @@ def test_fault_client_distinguishes_failure_reasons(monkeypatch: pytest.MonkeyPa
         reasons = []
         for name in ("n1", "n2", "n3"):
             with pytest.raises(CliError) as caught:
-                client.inject(cluster.nodes[name].address, cut())
+                client.inject(cluster.nodes[name].address, drop_all())
             reasons.append(caught.value.reason)
         assert reasons == ["INVALID_ARGUMENT", DISABLED, "UNAVAILABLE"]

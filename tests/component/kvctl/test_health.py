@@ -9,7 +9,7 @@ import pytest
 
 from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
 from kvctl.cli.errors import CliError, ExitCode
-from kvctl.commands.health import LAG_ENTRIES_MAX, judge, parts_of
+from kvctl.commands.health import LAG_ENTRIES_MAX, evaluate_health, format_health
 from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.fake_cluster import Fault
 from tests.support.fake_refusals import Refusal
@@ -48,7 +48,7 @@ def statuses(state: str = "ACTIVE", lag: int = 0) -> Answers:
 
 def test_active_and_caught_up_nodes_are_healthy() -> None:
     """A lag of up to LAG_ENTRIES_MAX entries is normal."""
-    found = judge(topology(), statuses(lag=LAG_ENTRIES_MAX))
+    found = evaluate_health(topology(), statuses(lag=LAG_ENTRIES_MAX))
     assert found.problems == []
     assert found.nodes[2] == {
         "name": "n3",
@@ -63,11 +63,11 @@ def test_active_and_caught_up_nodes_are_healthy() -> None:
 @pytest.mark.parametrize("state", ["RECOVERING", "INACTIVE"])
 def test_health_names_inactive_node(state: str) -> None:
     """Stopping another node now would make the shards unavailable."""
-    assert judge(topology(), statuses(state)).problems == [f"n3 is {state}, not ACTIVE"]
+    assert evaluate_health(topology(), statuses(state)).problems == [f"n3 is {state}, not ACTIVE"]
 
 
 def test_health_names_lagging_replica_and_shard() -> None:
-    found = judge(topology(), statuses(lag=LAG_ENTRIES_MAX + 1))
+    found = evaluate_health(topology(), statuses(lag=LAG_ENTRIES_MAX + 1))
     assert found.problems == ["n3 is 1,001 entries behind the leader of shard 0"]
 
 
@@ -77,7 +77,7 @@ def test_lost_node_is_unhealthy_although_its_replacement_responds() -> None:
     successor = answers["n3"]
     assert isinstance(successor, cluster_pb2.StatusResponse)
     successor.node.name = "n3~2"
-    assert judge(topology(), answers).problems == [
+    assert evaluate_health(topology(), answers).problems == [
         "n3: the node is lost, and n3~2 is replacing it; see kvctl node list"
     ]
 
@@ -85,7 +85,7 @@ def test_lost_node_is_unhealthy_although_its_replacement_responds() -> None:
 def test_health_names_unreachable_leader_and_its_shard() -> None:
     answers = statuses()
     answers["n2"] = CliError(ExitCode.UNAVAILABLE, "UNAVAILABLE", "connection refused")
-    assert judge(topology(), answers).problems == [
+    assert evaluate_health(topology(), answers).problems == [
         "n2: connection refused",
         "shard 1 has no leader",
     ]
@@ -100,7 +100,7 @@ def test_health_trusts_leader_of_later_term() -> None:
     stale_leader.shards[0].term = 2
     stale_leader.shards[0].leader = "n3"
     stale_leader.shards[0].lag["n3"] = 0
-    assert judge(topology(), answers).problems == [
+    assert evaluate_health(topology(), answers).problems == [
         "n3 does not follow the leader of shard 0",
         "n3 is 1,001 entries behind the leader of shard 0",
     ]
@@ -114,17 +114,17 @@ def test_health_names_partitioned_node_without_lag() -> None:
     cut_off = answers["n3"]
     assert isinstance(cut_off, cluster_pb2.StatusResponse)
     cut_off.shards[1].leader = ""
-    assert judge(topology(), answers).problems == ["n3 does not follow the leader of shard 1"]
+    assert evaluate_health(topology(), answers).problems == ["n3 does not follow the leader of shard 1"]
     cut_off.shards[0].leader = ""
-    assert judge(topology(), answers).problems == ["n3 does not follow the leader of shards 0, 1"]
+    assert evaluate_health(topology(), answers).problems == ["n3 does not follow the leader of shards 0, 1"]
 
 
 @pytest.mark.parametrize(("replicas", "can_spare"), [(3, True), (2, False), (1, False)])
 def test_health_allows_stopping_a_node_only_with_three_replicas(replicas: int, can_spare: bool) -> None:
     """With two replicas the quorum needs both, regardless of the number of nodes."""
-    found = judge(topology(replicas), statuses())
+    found = evaluate_health(topology(replicas), statuses())
     assert found.problems == []
-    assert ("may be stopped without an outage" in str(parts_of(found)[-1])) == can_spare
+    assert ("may be stopped without an outage" in str(format_health(found)[-1])) == can_spare
 
 
 def test_health_reports_full_disk() -> None:
@@ -133,7 +133,7 @@ def test_health_reports_full_disk() -> None:
     full = answers["n3"]
     assert isinstance(full, cluster_pb2.StatusResponse)
     full.out_of_space = True
-    assert judge(topology(), answers).problems == ["n3 is out of disk space and rejects writes"]
+    assert evaluate_health(topology(), answers).problems == ["n3 is out of disk space and rejects writes"]
 
 
 def test_health_does_not_advise_deletes_for_a_node_that_cannot_apply_them() -> None:
@@ -142,7 +142,7 @@ def test_health_does_not_advise_deletes_for_a_node_that_cannot_apply_them() -> N
     full = answers["n3"]
     assert isinstance(full, cluster_pb2.StatusResponse)
     full.store_full = True
-    (problem,) = judge(topology(), answers).problems
+    (problem,) = evaluate_health(topology(), answers).problems
     assert "give it more space, or replace it" in problem
     assert "delete" not in problem
 
@@ -203,6 +203,6 @@ def test_certificate_blocks_a_rolling_restart_only_when_it_is_critical(
     answer = answers["n2"]
     assert not isinstance(answer, CliError)
     answer.MergeFrom(cluster_pb2.StatusResponse(**{"certificate_expires_s": 5 * 3600, **fields}))
-    found = judge(topology(), answers)
+    found = evaluate_health(topology(), answers)
     assert (found.problems, found.warnings) == (problems, warnings)
-    assert all(f"warning: {warning}" in parts_of(found) for warning in warnings)
+    assert all(f"warning: {warning}" in format_health(found) for warning in warnings)

@@ -211,7 +211,7 @@ def test_commands_accept_several_node_names(run: Run, directory: Path) -> None:
     """
     Playground.create(directory, 3, free_base_port(3), command=["/bin/sleep", "60"])
     where = ("--dir", str(directory))
-    with PlaygroundFiles(directory).changing() as record:
+    with PlaygroundFiles(directory).edit() as record:
         for name in ("n1", "n2"):
             daemons.Daemons(PlaygroundFiles(directory)).start(record, name)
     assert run("cluster", "kill", "n1", "n9", *where).code == 8

@@ -15,7 +15,7 @@ import trustme
 
 import kvwire
 from kvctl.remote import connection_errors
-from kvctl.remote.connection_errors import look_at, nobody_answers
+from kvctl.remote.connection_errors import diagnose_endpoint, unreachable_error
 from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.kvctl_runner import Run
 
@@ -77,19 +77,19 @@ def never_replies(connection: socket.socket) -> None:
             connection_errors.METRICS,
         ),
         (replies_with(b"HTTP/1.0 404 Not Found\r\n\r\n"), connection_errors.HTTP),
-        (replies_with(b"-ERR unknown command\r\n"), connection_errors.STRANGER),
+        (replies_with(b"-ERR unknown command\r\n"), connection_errors.OTHER_PROTOCOL),
         (speaks_tls, connection_errors.TLS),
-        (never_replies, connection_errors.SILENT),
+        (never_replies, connection_errors.UNRESPONSIVE),
     ],
     ids=["metrics", "http", "another protocol", "tls", "silence"],
 )
 def test_diagnosis_identifies_other_protocols(
     answer: Callable[[socket.socket], None], diagnosis: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if diagnosis == connection_errors.SILENT:
+    if diagnosis == connection_errors.UNRESPONSIVE:
         monkeypatch.setattr(connection_errors, "PROBE_TIMEOUT_S", 0.05)
     with listener(answer) as address:
-        assert look_at(address) == diagnosis
+        assert diagnose_endpoint(address) == diagnosis
 
 
 async def test_diagnosis_accepts_http2_servers_of_both_transports(cluster: AdminCluster) -> None:
@@ -98,20 +98,20 @@ async def test_diagnosis_accepts_http2_servers_of_both_transports(cluster: Admin
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     try:
-        assert await asyncio.to_thread(look_at, f"127.0.0.1:{port}") == ""
+        assert await asyncio.to_thread(diagnose_endpoint, f"127.0.0.1:{port}") == ""
     finally:
         await server.stop(None)
     address = f"127.0.0.1:{cluster.nodes['n1'].port}"
-    assert look_at(address) == ""
-    assert nobody_answers([address], "it stops").message == f"cannot reach a node at {address}: it stops"
+    assert diagnose_endpoint(address) == ""
+    assert unreachable_error([address], "it stops").message == f"cannot reach a node at {address}: it stops"
 
 
 def test_error_lists_reason_per_address_only_if_reasons_differ() -> None:
-    assert nobody_answers(["127.0.0.1:9", "127.0.0.1:7"], "?").message == (
+    assert unreachable_error(["127.0.0.1:9", "127.0.0.1:7"], "?").message == (
         "cannot reach a node at 127.0.0.1:9, 127.0.0.1:7: connection refused"
     )
     with listener(replies_with(b"HTTP/1.1 400 Bad Request\r\n\r\n")) as address:
-        failure = nobody_answers(["127.0.0.1:9", address], "?")
+        failure = unreachable_error(["127.0.0.1:9", address], "?")
     assert failure.message == (
         f"cannot reach any node: at 127.0.0.1:9 connection refused; at {address} it speaks HTTP/1, not gRPC"
     )

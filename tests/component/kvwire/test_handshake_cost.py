@@ -19,7 +19,10 @@ async def test_completed_handshake_reports_its_cpu_time() -> None:
     trust = kvwire.ssl_channel_credentials(authority().root)
     options = [("grpc.ssl_target_name_override", "localhost")]
     try:
-        with patch.object(Handshakes, "on_computed") as reported, patch("time.thread_time", count().__next__):
+        with (
+            patch.object(Handshakes, "on_handshake_done") as reported,
+            patch("time.thread_time", count().__next__),
+        ):
             async with kvwire.secure_channel(f"127.0.0.1:{port}", trust, options) as channel:
                 await soon(channel.channel_ready())
     finally:

@@ -30,7 +30,7 @@ async def served(inline: InlineHandler, handler: Any = None, client: Any = kvwir
         "Many": grpc.stream_stream_rpc_method_handler(handler or never),
     }
     server.add_registered_method_handlers("a.B", handlers)
-    server.add_prompts("a.B", dict.fromkeys(handlers, inline))
+    server.add_inline_handlers("a.B", dict.fromkeys(handlers, inline))
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     try:
@@ -168,7 +168,7 @@ async def test_shedding_rejects_calls_by_their_headers_while_enabled(client: Any
         if message == b"first":
             # Keep shedding from expiring if a busy machine takes over a second for the next call.
             call.connection.received_at += 10 * WAIT_S
-            call.shed_alike(ending, lambda now: wanted[0])
+            call.shed_connection(ending, lambda now: wanted[0])
         call.respond(message)
         return True
 
@@ -194,4 +194,4 @@ async def test_shedding_rejects_calls_by_their_headers_while_enabled(client: Any
 def test_shedding_ends_one_second_after_its_last_rejection() -> None:
     """A client that overloaded the server once is not penalized forever."""
     shedding = Shedding(b"", lambda now: True, 0.0)
-    assert [shedding.refuses(now) for now in (0.9, 1.8, 2.9, 3.0)] == [True, True, False, False]
+    assert [shedding.should_reject(now) for now in (0.9, 1.8, 2.9, 3.0)] == [True, True, False, False]

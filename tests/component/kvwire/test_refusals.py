@@ -48,7 +48,7 @@ def test_flood_is_counted_once_and_closes_the_connection(limit: str, sent: bytes
     cores.feed(server, sent, 0.5)
     assert server.closed is not None
     assert exceeded == [limit]
-    server.give_up("once more")
+    server.abort("once more")
     assert exceeded == [limit]
 
 
@@ -114,7 +114,7 @@ async def echo(request: bytes, context: Any) -> bytes:
 async def test_server_counts_connections_calls_and_oversized_messages() -> None:
     async with serving(echo, options=[("grpc.max_receive_message_length", 100)]) as (server, address):
         assert (server.connections, server.connections_opened, server.calls, server.in_flight) == (0, 0, 0, 0)
-        assert server.refusals == dict.fromkeys(limits.COUNTED, 0)
+        assert server.refusals == dict.fromkeys(limits.LIMIT_NAMES, 0)
         async with kvwire.insecure_channel(address) as channel:
             call = channel.unary_unary("/s/m")
             assert [await call(b"x") for _ in range(3)] == [b"x"] * 3
@@ -127,7 +127,7 @@ async def test_server_counts_connections_calls_and_oversized_messages() -> None:
         async with kvwire.insecure_channel(address) as channel:
             await channel.unary_unary("/s/m")(b"x")
             assert server.connections_opened == 2
-        assert server.refusals == dict.fromkeys(limits.COUNTED, 0) | {"message_size": 2}
+        assert server.refusals == dict.fromkeys(limits.LIMIT_NAMES, 0) | {"message_size": 2}
 
 
 async def test_server_counts_calls_above_maximum_concurrent_rpcs() -> None:

@@ -12,7 +12,7 @@ import pytest
 from kvctl.ca import CertificateAuthority
 from kvctl.playground.cluster import free_base_port
 from kvnode.process.command import main
-from kvnode.storage.directory import take
+from kvnode.storage.directory import lock_data_dir
 
 
 @pytest.fixture
@@ -78,7 +78,7 @@ def test_check_refuses_a_port_that_another_program_uses(
 
 def test_check_accepts_the_port_of_a_running_node(check: list[str], taken_address: str) -> None:
     """Operators check a changed file while the node runs."""
-    lock = take("kvnode-data")
+    lock = lock_data_dir("kvnode-data")
     try:
         assert main([*check, "--node.listen", taken_address]) == 0
     finally:

@@ -47,7 +47,7 @@ def test_notifier_sends_each_message_in_order(listener: Listener) -> None:
     notifier.extend_timeout(30)
     notifier.status("RECOVERING: 1,024 records")
     notifier.ready()
-    notifier.alive()
+    notifier.ping_watchdog()
     notifier.stopping()
     assert listener.received() == [
         "EXTEND_TIMEOUT_USEC=30000000",
@@ -96,8 +96,8 @@ def test_abstract_socket_address_is_supported() -> None:
 def test_notifier_without_a_unix_socket_does_nothing(environ: dict[str, str]) -> None:
     notifier = SystemdNotifier(environ)
     notifier.ready()
-    notifier.alive()
-    assert not notifier.listens
+    notifier.ping_watchdog()
+    assert not notifier.is_enabled
     assert notifier.watchdog_timeout == 0
 
 

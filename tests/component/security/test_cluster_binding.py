@@ -21,11 +21,11 @@ from kvcommon.credentials import ANY_NODE
 from kvcommon.tls_errors import explain_tls_failure
 from kvcommon.transport import TRANSPORTS, async_channel
 from kvctl.ca import CertificateAuthority
-from kvctl.remote.connection_errors import look_at
+from kvctl.remote.connection_errors import diagnose_endpoint
 from kvnode.api.listener import Listener
 from kvnode.config.settings import Config, ConfigError
 from kvnode.doctor.certificates import check_certificates
-from kvnode.doctor.target import look
+from kvnode.doctor.target import inspect_target
 from kvnode.process.cert_reloader import CertificateReloader
 from kvnode.security.audit import Audit
 from kvnode.security.authenticator import Authenticator
@@ -65,10 +65,10 @@ async def serving(config: Config) -> AsyncIterator[Served]:
         return str(CALLER.get()).encode()
 
     authenticator = Authenticator(config.security, Audit(asyncio.get_running_loop()))
-    certificates = CertificateReloader(config, authenticator, lambda: port.renew())
+    certificates = CertificateReloader(config, authenticator, lambda: port.reload_tls())
     port = Listener(config.node.transport, "127.0.0.1:0", authenticator)
     handler = grpc.unary_unary_rpc_method_handler(who_am_i, access_pb2.WhoAmIRequest.FromString)
-    port.door.add_registered_method_handlers("kvapi.v1.Access", {"WhoAmI": handler})
+    port.interceptor.add_registered_method_handlers("kvapi.v1.Access", {"WhoAmI": handler})
     try:
         yield Served(f"127.0.0.1:{await port.start()}", certificates, authenticator)
     finally:
@@ -157,7 +157,7 @@ async def test_root_two_levels_above_the_intermediate_does_not_count(tmp_path: P
     (tmp_path / "tls.crt").write_bytes(own.pem)
     assert any(
         "in addition to an intermediate" in finding.found
-        for finding in check_certificates(look(config, "", None))
+        for finding in check_certificates(inspect_target(config, "", None))
     )
 
 
@@ -171,7 +171,7 @@ async def test_cluster_directly_under_the_root_refuses_one_under_an_intermediate
     monkeypatch.setenv("KVCLIENT_CREDENTIALS", str(admin.write(tmp_path / "admin")))
     async with serving(config_of(Issued("n1", BILLING).write(tmp_path, ROOT))) as node:
         assert "a shared root is not enough" in await call(node, admin.credentials())
-        assert "a shared root is not enough" in str(await asyncio.to_thread(look_at, node.address))
+        assert "a shared root is not enough" in str(await asyncio.to_thread(diagnose_endpoint, node.address))
         assert FOREIGN in await call(node, admin.credentials(), "grpcio")
 
 
@@ -320,6 +320,8 @@ def test_doctor_reports_more_trust_than_the_cluster_needs(
     """The doctor reports nothing if ca.crt holds only the cluster's own intermediate."""
     config = config_of(Issued("n1", ORDERS, trust_domain=domain).write(tmp_path, *trusted), **security)
     found = [
-        finding.found for finding in check_certificates(look(config, "", None)) if finding.severity != "ok"
+        finding.found
+        for finding in check_certificates(inspect_target(config, "", None))
+        if finding.severity != "ok"
     ]
     assert [message in finding for finding in found] == ([True] if message else [])

@@ -231,7 +231,7 @@ async def test_client_keeps_its_valid_certificate_until_the_new_one_is_valid(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Meanwhile a new token is picked up, and a newly opened channel also gets the last valid certificate."""
-    monkeypatch.setattr(auth_channel, "LOOK_INTERVAL_S", 0)
+    monkeypatch.setattr(auth_channel, "RELOAD_INTERVAL_S", 0)
     first = Credentials.read(Issued("admin", AUTHORITY, begins=-9 * DAY, ends=-DAY).write(tmp_path))
     valid = Issued("admin", AUTHORITY)
     early = Issued("admin", AUTHORITY, begins=DAY)
@@ -256,7 +256,7 @@ async def test_client_keeps_its_valid_certificate_until_the_new_one_is_valid(
 async def test_grpcio_client_keeps_its_certificate_if_the_new_key_is_unsupported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(auth_channel, "LOOK_INTERVAL_S", 0)
+    monkeypatch.setattr(auth_channel, "RELOAD_INTERVAL_S", 0)
     first = Credentials.read(Issued("admin", AUTHORITY).write(tmp_path))
     channel = open_channel(first, "grpcio")
     Issued("admin", AUTHORITY, "Ed25519").write(tmp_path)

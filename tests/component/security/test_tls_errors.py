@@ -19,10 +19,10 @@ import kvwire
 from kvclient import Credentials, KvError
 from kvclient.errors import InvalidArgument
 from kvcommon.auth_channel import authenticated
-from kvcommon.credentials import ANY_NODE, PLAIN
+from kvcommon.credentials import ANY_NODE, NO_CREDENTIALS
 from kvcommon.status import CONNECT_FAILED, error_from, failure_of_rpc_error
 from kvcommon.transport import TRANSPORTS, async_channel
-from kvnode.doctor.probe import ProbeFailure, ask
+from kvnode.doctor.probe import ProbeFailure, probe_node
 from tests.support.pki import DAY, Issued
 
 AUTHORITY = Issued("authority")
@@ -53,7 +53,7 @@ FAILURES = {
         "CA that issued",
     ),
     "client anonymous": (NODE, Credentials(AUTHORITY.pem), "requires a client certificate"),
-    "client plain": (NODE, PLAIN, "if the node requires TLS, give credentials"),
+    "client plain": (NODE, NO_CREDENTIALS, "if the node requires TLS, give credentials"),
     "server untrusted": (NODE, USER.credentials(OTHER_AUTHORITY), "node's certificate is not trusted"),
     "server expired": (
         Issued("n1", AUTHORITY, **EXPIRED),
@@ -130,7 +130,7 @@ async def test_stopped_node_is_not_blamed_on_the_certificate(client: str) -> Non
 
 async def test_doctor_names_the_cause_of_a_failed_handshake_with_a_peer() -> None:
     async with serving("kvwire", NODE) as address:
-        answer = await ask(address, "kvwire", credentials=NODE.credentials(OTHER_AUTHORITY))
+        answer = await probe_node(address, "kvwire", credentials=NODE.credentials(OTHER_AUTHORITY))
     assert isinstance(answer, ProbeFailure)
     assert "is not trusted" in answer.reason
     assert "ca.crt" in answer.advice

@@ -14,7 +14,7 @@ import pytest
 
 from kvnode.errors import UnknownFormat, UnusableDirectory
 from kvnode.storage import directory
-from kvnode.storage.directory import obstacle, take
+from kvnode.storage.directory import find_problem, lock_data_dir
 
 NOBODY = 65534
 root_only = pytest.mark.skipif(os.geteuid() != 0, reason="only root can be another user")
@@ -24,7 +24,7 @@ root_only = pytest.mark.skipif(os.geteuid() != 0, reason="only root can be anoth
 def taken() -> Iterator[Callable[[Path], None]]:
     """Provide a wrapper of `take` that releases its locks when the test ends."""
     descriptors: list[int] = []
-    yield lambda path: descriptors.append(take(path))
+    yield lambda path: descriptors.append(lock_data_dir(path))
     for descriptor in descriptors:
         os.close(descriptor)
 
@@ -74,14 +74,14 @@ def test_parents_of_new_directories_are_synced(tmp_path: Path, monkeypatch: pyte
     """Otherwise a power failure could lose a directory entry and all data below it."""
     synced: list[str] = []
     monkeypatch.setattr(directory, "sync_entries", synced.append)
-    os.close(take(tmp_path / "a" / "b" / "n1"))
+    os.close(lock_data_dir(tmp_path / "a" / "b" / "n1"))
     assert synced == [str(tmp_path), str(tmp_path / "a"), str(tmp_path / "a" / "b")]
 
 
 def test_locked_directory_is_rejected_until_released(tmp_path: Path, taken: Callable[[Path], None]) -> None:
-    descriptor = take(tmp_path / "n1")
+    descriptor = lock_data_dir(tmp_path / "n1")
     with pytest.raises(OSError, match="in use by another process"):
-        take(tmp_path / "n1")
+        lock_data_dir(tmp_path / "n1")
     os.close(descriptor)
     taken(tmp_path / "n1")
 
@@ -91,7 +91,7 @@ def test_directory_of_unknown_format_is_left_unchanged_and_unlocked(
 ) -> None:
     (tmp_path / "FORMAT").write_text("kvnode data format 9\n")
     with pytest.raises(UnknownFormat, match=f"{tmp_path} has data format 9"):
-        take(tmp_path)
+        lock_data_dir(tmp_path)
     assert [entry.name for entry in tmp_path.iterdir()] == ["FORMAT"]
     (tmp_path / "FORMAT").write_text("kvnode data format 1\n")
     taken(tmp_path)
@@ -129,7 +129,7 @@ def test_path_that_is_not_a_directory_is_rejected(
 ) -> None:
     make(tmp_path / "n1")
     with pytest.raises(UnusableDirectory, match=f"the data directory {tmp_path}/n1 {words}"):
-        take(tmp_path / "n1")
+        lock_data_dir(tmp_path / "n1")
     assert os.path.lexists(tmp_path / "n1")
 
 
@@ -138,7 +138,7 @@ def test_directory_below_a_file_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(
         UnusableDirectory, match=rf"cannot create the data directory {tmp_path}/f/n1: .*Not a directory"
     ):
-        take(tmp_path / "f" / "n1")
+        lock_data_dir(tmp_path / "f" / "n1")
 
 
 @pytest.mark.parametrize(
@@ -161,7 +161,7 @@ def test_entry_of_wrong_file_type_is_rejected_by_name(
     with pytest.raises(
         UnusableDirectory, match=f"{tmp_path}/{name} {words}, but kvnode needs one with that name: move it"
     ):
-        take(tmp_path)
+        lock_data_dir(tmp_path)
     assert [entry.name for entry in tmp_path.iterdir()] == [name]
 
 
@@ -173,7 +173,7 @@ def test_root_cannot_use_directory_of_another_user(tmp_path: Path) -> None:
         UnusableDirectory,
         match="belongs to nobody, who could not use files that root creates in it: run kvnode as nobody",
     ):
-        take(tmp_path)
+        lock_data_dir(tmp_path)
     assert not list(tmp_path.iterdir())
 
 
@@ -182,7 +182,7 @@ def test_unwritable_directory_is_rejected(open_path: Path) -> None:
     """The error names the owner, the current user and both remedies."""
     path = open_path / "n1"
     path.mkdir(mode=0o755)
-    output = as_nobody(lambda: take(path))
+    output = as_nobody(lambda: lock_data_dir(path))
     assert output == (
         f"UnusableDirectory: the data directory {path} belongs to root and is not writable by nobody: "
         f"run kvnode as root, or as root: chown -R nobody {path}"
@@ -195,7 +195,7 @@ def test_directory_with_inaccessible_parent_is_rejected(open_path: Path) -> None
     path.mkdir(parents=True)
     os.chown(path, NOBODY, NOBODY)
     (open_path / "closed").chmod(0o700)
-    assert as_nobody(lambda: obstacle(str(path))) == (
+    assert as_nobody(lambda: find_problem(str(path))) == (
         f"the data directory {path} is not accessible to nobody (Permission denied): give that user "
         "execute permission on its parent directories"
     )
@@ -203,7 +203,7 @@ def test_directory_with_inaccessible_parent_is_rejected(open_path: Path) -> None
 
 @root_only
 def test_uncreatable_directory_error_includes_install_command(open_path: Path) -> None:
-    output = as_nobody(lambda: take(open_path / "n1"))
+    output = as_nobody(lambda: lock_data_dir(open_path / "n1"))
     assert output == (
         f"UnusableDirectory: cannot create the data directory {open_path}/n1: {open_path}/n1: Permission "
         f"denied: as root: install -d -o nobody -m 700 {open_path}/n1"
@@ -220,7 +220,7 @@ def test_file_of_another_user_is_rejected_by_name(open_path: Path, name: str) ->
     (path / name).chmod(0o640)
     for one in (path, path / "store"):
         os.chown(one, NOBODY, NOBODY)
-    output = as_nobody(lambda: take(path))
+    output = as_nobody(lambda: lock_data_dir(path))
     assert (
         f"{path}/{name} belongs to root and is not writable by nobody: as root: chown -R nobody {path}"
         in output
@@ -236,5 +236,5 @@ def test_own_or_group_writable_directory_is_accepted(open_path: Path) -> None:
     os.chown(own, NOBODY, NOBODY)
     os.chown(shared, 0, NOBODY)
     shared.chmod(0o770)
-    assert as_nobody(lambda: obstacle(str(own))) == ""
-    assert as_nobody(lambda: [take(own), take(shared)] and "taken") == "taken"
+    assert as_nobody(lambda: find_problem(str(own))) == ""
+    assert as_nobody(lambda: [lock_data_dir(own), lock_data_dir(shared)] and "taken") == "taken"

@@ -218,8 +218,8 @@ MUTANTS = (
             # (What is remembered of ended transactions is made little, so that it is soon forgotten.)
             Change(
                 "kvnode.limits",
-                "TRANSACTIONS_ENDED_PER_SHARD_MAX = 16_384\n",
-                "TRANSACTIONS_ENDED_PER_SHARD_MAX = 0\n",
+                "TRANSACTION_OUTCOMES_PER_SHARD_MAX = 16_384\n",
+                "TRANSACTION_OUTCOMES_PER_SHARD_MAX = 0\n",
             ),
         ),
     ),

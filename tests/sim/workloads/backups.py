@@ -17,16 +17,16 @@ from typing import Any
 import grpc
 
 from kvapi.v1 import backup_pb2, backup_pb2_grpc, kv_pb2
-from kvcommon.backup_format import BackupFile, encoded
+from kvcommon.backup_format import BackupFile, encode_backup
 from kvnode.errors import KvnodeError
 from tests.sim.backup_files import (
     RESTORES,
     damaged,
+    describe_export_mismatch,
+    describe_restore_mismatch,
     exported,
     rows_of,
     verifies,
-    why_not_exported,
-    why_not_restored,
 )
 from tests.sim.client import Client
 from tests.sim.faults import WRONG_DATE_MS
@@ -70,7 +70,7 @@ async def _read_bytes(stub: Any, begun: backup_pb2.BeginBackupResponse) -> bytes
                     break
     finally:
         await stub.EndBackup(backup_pb2.EndBackupRequest(backup=begun.backup), timeout=2)
-    return b"".join(encoded(begun.header, chunks))
+    return b"".join(encode_backup(begun.header, chunks))
 
 
 def contents(chunks: Iterable[backup_pb2.BackupChunk]) -> dict[bytes, Seen]:
@@ -81,7 +81,7 @@ def contents(chunks: Iterable[backup_pb2.BackupChunk]) -> dict[bytes, Seen]:
     return {key: Seen(*rest) for rows in columns for key, *rest in rows}
 
 
-class Backups:
+class BackupWorkload:
     """A workload that writes the chain of keys, takes backups and checks them."""
 
     def __init__(self, world: World, transactions: TransactionWorkload, pause_s_mean: float) -> None:
@@ -108,7 +108,7 @@ class Backups:
         self._tasks = [
             self._world.loop.create_task(work) for work in (self._write_chain(), self._take_backups())
         ]
-        self._world.places.on_reached = self._on_crash_point
+        self._world.crash_points.on_reached = self._on_crash_point
 
     async def stop(self) -> None:
         """Stop the workload and wait for the requests in flight."""
@@ -205,9 +205,9 @@ class Backups:
         if not verifies(data):
             world.violate("a complete backup verifies", f"{len(data)} bytes")
         for file in filter(verifies, (data, damaged(data, rng))):
-            if why := why_not_restored(config, file, rows, now_ms, rng):
+            if why := describe_restore_mismatch(config, file, rows, now_ms, rng):
                 world.violate(RESTORES, why)
-        if why := why_not_exported(exported(data), rows):
+        if why := describe_export_mismatch(exported(data), rows):
             world.violate("an export has all keys without a lease, in order", why)
         world.counts["backups verified, restored and exported"] += 1
         self.files.append(data)

@@ -14,7 +14,7 @@ from kvnode.errors import KvnodeError
 from kvnode.peer.transport import PeerUnreachable
 from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.types import NodeName, Shard
-from tests.sim.convergence import demand_progress, disagreement, write_to
+from tests.sim.convergence import disagreement, require_progress, write_to
 from tests.sim.faults import Faults
 from tests.sim.history import Violation, check_acknowledged_applied, check_revision_order
 from tests.sim.linearizability import check_linearizability
@@ -30,7 +30,7 @@ MINORITY_WRITE_TIMEOUT_S = 1.0
 """Timeout of a write to a shard that has no quorum."""
 
 
-class Founding:
+class BootstrapScenario:
     """One run of the bootstrap scenario."""
 
     def __init__(
@@ -67,7 +67,7 @@ class Founding:
             world.outside(self.rng.uniform(0.0, FIRST_START_S_MAX if late else 0.3), sim.start)
         self.workload.start()
         faults = self.loop.create_task(self.faults.run(), name="faults")
-        await world.sleep_unless_broken(self.rng.uniform(4.0, 12.0))
+        await world.sleep_until_violation(self.rng.uniform(4.0, 12.0))
         self.faults.running = False
         await faults
         names = list(world.nodes)
@@ -129,7 +129,7 @@ class Founding:
         shards = [_is_majority(originals, shard.now.voters) for shard in known.shards]
         if all(shards):
             world.counts["majorities"] += 1
-            await demand_progress(world, f"by {originals}", originals, self.bound)
+            await require_progress(world, f"by {originals}", originals, self.bound)
             return
         world.counts["minorities"] += 1
         for shard, has_majority in enumerate(shards):
@@ -186,7 +186,7 @@ class Founding:
         for shard in range(world.config.cluster.shards):
             applied = [
                 writes
-                for _, entry in sorted(world.witness.applied.get(shard, {}).items())
+                for _, entry in sorted(world.checker.applied.get(shard, {}).items())
                 for writes in entry
             ]
             found += check_acknowledged_applied(

@@ -13,7 +13,7 @@ from tests.sim.world import KIB, World
 KEYS_MAX = 80
 
 
-class Hoarder:
+class DiskFiller:
     """A client that writes until a store is full and then deletes its keys.
 
     The disks stay small until the faults are healed.

@@ -9,7 +9,7 @@ from typing import Any
 from kvapi.v1 import kv_pb2
 from kvnode.errors import KvnodeError, NoSpace
 from kvnode.peer.transport import PeerUnreachable
-from tests.sim.convergence import demand_progress, disagreement
+from tests.sim.convergence import disagreement, require_progress
 from tests.sim.faults import Faults
 from tests.sim.loop import SimulatedLoop
 from tests.sim.network import KEEPALIVE_S
@@ -22,7 +22,7 @@ REJECTIONS = 20
 """A writer stops after this many rejections in a row."""
 
 
-class Filling:
+class FullStoreScenario:
     """One run of the `space` scenario."""
 
     def __init__(
@@ -55,14 +55,14 @@ class Filling:
             world.outside(0.0, sim.start)
         faults = self.loop.create_task(self.faults.run(), name="faults")
         writers = asyncio.gather(*(self._fill(writer) for writer in range(WRITERS)))
-        await world.sleep_unless_broken(self.rng.uniform(3.0, 10.0))
+        await world.sleep_until_violation(self.rng.uniform(3.0, 10.0))
         self.faults.running = False
         await faults
         self.faults.heal()
         self._limit_disks()
         await writers
         await asyncio.gather(*(self._empty(self._keys[writer::WRITERS]) for writer in range(WRITERS)))
-        await demand_progress(world, "after the store was emptied", list(world.nodes), self._bound)
+        await require_progress(world, "after the store was emptied", list(world.nodes), self._bound)
         until = self.loop.now + self._bound
         while not world.violations and (different := disagreement(world)):
             if self.loop.now > until:

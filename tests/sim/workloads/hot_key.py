@@ -28,7 +28,7 @@ async def check_hot_key(world: World) -> None:
     if min(counts) < SHARE_MIN * max(counts) - 1:
         world.violate("each client of a hot key gets its share", f"{counts} transactions in {TIME_S} s")
     last = SdkClient(world, "hot", world.loop.random("client hot"))
-    found = await last.told(last.kv.get(KEY), TIMEOUT_S, "the sum")
+    found = await last.checked_call(last.kv.get(KEY), TIMEOUT_S, "the sum")
     if found is None or int(found.value) != sum(counts):
         world.violate("each transaction counts once", f"the clients committed {counts}, the key is {found}")
     await last.kv.close()
@@ -46,7 +46,7 @@ async def _count(world: World, name: str) -> int:
 
     while world.loop.time() < until and not world.violations:
         try:
-            await client.told(
+            await client.checked_call(
                 client.kv.run_in_transaction(body, timeout=TIMEOUT_S), TIMEOUT_S, "run_in_transaction"
             )
             count += 1

@@ -27,7 +27,7 @@ TWO_HOLDERS = "no two lock holders"
 STEP_MS_MAX = 501
 
 
-class Holders:
+class LockWorkload:
     """A workload of client processes that hold locks, leases and keys with a TTL."""
 
     def __init__(self, world: World, clients: int, pause_probability: float = 0.0) -> None:
@@ -51,8 +51,8 @@ class Holders:
         self._fence = 0
         self._fenced_key = world.namespace + b"fenced"
         if clients:
-            world.witness.on_written.append(self._on_written)
-            world.witness.on_replica = self._check_lease_time
+            world.checker.on_written.append(self._on_written)
+            world.checker.on_replica = self._check_lease_time
 
     def inherit(self, ttls: Mapping[bytes, float]) -> None:
         """Track the keys restored from a lost cluster. `ttls` maps each value to its remaining seconds."""

@@ -104,7 +104,7 @@ class Operators:
         return list(max(maps, key=lambda item: item.epoch).members) if maps else []
 
     @property
-    def misses_somebody(self) -> bool:
+    def has_lost_member(self) -> bool:
         """True if a member has lost its disk and has not been replaced yet."""
         return any(self.world.nodes[member.name].lost for member in self._members())
 
@@ -161,7 +161,7 @@ class Operators:
                 return
             await self.world.sleep(0.2)
 
-    async def break_off_a_change(self) -> list[NodeName]:
+    async def interrupt_change(self) -> list[NodeName]:
         """Interrupt a membership change by partitioning one replica and killing the shard's leader.
 
         The only other fault is a slow network. Return the nodes that stay down. The remaining nodes must make
@@ -196,7 +196,7 @@ class Operators:
             if tenths % 20 == 0:
                 sims = [sim for sim in world.nodes.values() if sim.belongs and not sim.lost]
                 leaders = [
-                    sim for sim in sims if any(sim.name == name for name, _ in world.witness.leading.values())
+                    sim for sim in sims if any(sim.name == name for name, _ in world.checker.leading.values())
                 ]
                 sim = rng.choice(leaders if is_uninterrupted and leaders else sims)
                 await rng.choice((self._join, self._drain, self._leave))(sim)
@@ -214,7 +214,7 @@ class Operators:
         return [rng.choice((leader.name, leader.name, isolated, rng.choice(replica.raft.voters)))]
 
 
-def unsettled(world: World) -> str:
+def unfinished_change(world: World) -> str:
     """Describe what remains of an unfinished membership change, or return "" if nothing does."""
     maps: dict[str, ClusterMap] = {sim.name: sim.node.map for sim in world.live() if sim.node is not None}
     latest = max(maps.values(), key=lambda item: item.epoch)

@@ -27,7 +27,7 @@ class Queues:
 
     def start(self) -> None:
         """Start the producer."""
-        self._world.witness.on_written.append(self._on_written)
+        self._world.checker.on_written.append(self._on_written)
         self._task = self._world.loop.create_task(self._produce(), name="producer")
 
     async def stop(self) -> None:

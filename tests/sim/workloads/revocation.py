@@ -131,7 +131,7 @@ class Revocations:
     async def _run(self) -> None:
         while self._running:
             await self._world.sleep(self._world.think_time_factor * self._rng.uniform(0.0, 0.3))
-            self._admin.node = self._rng.choice(self._world.founders)
+            self._admin.node = self._rng.choice(self._world.initial_members)
             with contextlib.suppress(grpc.RpcError):
                 await self._revoke_one()
 
@@ -144,7 +144,7 @@ class Revocations:
             yield
             return
         self._admin.node = leaders[0]
-        other = self._rng.choice([name for name in self._world.founders if name != leaders[0]])
+        other = self._rng.choice([name for name in self._world.initial_members if name != leaders[0]])
         self._is_cutting = True
         self._world.network.cut(leaders[0], other)
         try:
@@ -170,7 +170,7 @@ class Revocations:
                 self._world.counts["revocations"] += 1
                 uninformed = list(untold)
                 untold += self._non_members()
-                writer = self._stubs[self._rng.choice(self._world.founders)]
+                writer = self._stubs[self._rng.choice(self._world.initial_members)]
                 await writer.Put(kv_pb2.PutRequest(key=key, value=b"secret " + key), timeout=2)
                 # A strong read contacts a majority of its shard. That majority includes a node with the new
                 # rules unless too many nodes have missed them.

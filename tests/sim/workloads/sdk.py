@@ -199,7 +199,7 @@ class SdkWorkload:
                 batch.delete(key)
                 begun.append((workload.history.invoke(client.name, Kind.DELETE, key), delete_response))
         try:
-            answers = await client.told(batch.run(timeout=timeout), timeout, "a batch")
+            answers = await client.checked_call(batch.run(timeout=timeout), timeout, "a batch")
         except KvnodeError as error:
             answers = [error] * len(begun)
         for (operation, decoded), answer in zip(begun, answers, strict=True):
@@ -221,7 +221,7 @@ class SdkWorkload:
                 prefix=prefix, limit=rng.choice((1, 2, 500)), page_token=token, timeout=timeout
             )
             try:
-                page = await client.told(request, timeout, "a page")
+                page = await client.checked_call(request, timeout, "a page")
             except KvnodeError as error:
                 for operation in open_reads.values():
                     workload.conclude(operation, error)
@@ -326,7 +326,9 @@ class SdkRecordedClient(SdkClient, RecordedClient):
             note(record, list(wanted)[-1])
 
         try:
-            await self.told(self.kv.run_in_transaction(body, timeout=timeout), timeout, "run_in_transaction")
+            await self.checked_call(
+                self.kv.run_in_transaction(body, timeout=timeout), timeout, "run_in_transaction"
+            )
         except KvnodeError as error:
             if attempts and attempts[-1][0].outcome is Outcome.PENDING:
                 self._refused(attempts[-1][0], error, True)

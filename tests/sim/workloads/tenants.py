@@ -59,7 +59,7 @@ class Tenants:
 
     def start(self) -> None:
         """Start the rounds."""
-        self._world.witness.on_written.append(self._on_written)
+        self._world.checker.on_written.append(self._on_written)
         self._stubs = {
             name: kv_pb2_grpc.KVStub(self._admin.channel(name, USER)) for name in self._world.nodes
         }

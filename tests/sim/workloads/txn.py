@@ -171,7 +171,7 @@ class Bank(Invariant):
             await self.look(client)
             return
         giver, taker = client.rng.sample(self.keys, 2)
-        read = await client.look([giver, taker])
+        read = await client.read([giver, taker])
         if read.outcome is not Outcome.OK or number_in(read.reads[giver]) <= 0:
             return
         amount = client.rng.randint(1, number_in(read.reads[giver]))
@@ -398,7 +398,7 @@ class Registers(Invariant):
         elif what < 0.5:
             record = await client.txn([], [all_with(self.prefix)])
         elif what < 0.6:
-            record = await client.look(rng.sample(self.keys, 2))
+            record = await client.read(rng.sample(self.keys, 2))
         elif what < 0.7:
             record = await client.get(key)
         elif what < 0.8:

@@ -26,7 +26,7 @@ NEXT = cluster_version.MAX_SUPPORTED + 1
 FINISH = cluster_pb2.ChangeMembersRequest(finish_upgrade=cluster_pb2.FinishUpgrade())
 
 
-class Releases:
+class UpgradeWorkload:
     """A workload that upgrades and downgrades nodes and tries to finish the upgrade."""
 
     def __init__(self, world: World, operators: Operators) -> None:

@@ -32,7 +32,7 @@ Position = tuple[int, float]
 
 def between(world: World, shard: Shard, since: Position, until: Position) -> list[Written]:
     """Return the shard's writes after `since`, up to and including `until`."""
-    written = world.witness.written.get(shard, [])
+    written = world.checker.written.get(shard, [])
     first, last = (bisect_right(written, at, key=lambda write: write[:2]) for at in (since, until))
     return written[first:last]
 
@@ -45,7 +45,7 @@ def state_at(world: World, shard: Shard, at: Position) -> dict[bytes, bytes]:
 
 def newest(world: World) -> dict[Shard, int]:
     """Return the log index of each shard's latest write."""
-    return {shard: written[-1].place for shard, written in world.witness.written.items()}
+    return {shard: written[-1].place for shard, written in world.checker.written.items()}
 
 
 class Consumer:
@@ -161,7 +161,7 @@ class Consumer:
             disks = [disk for sim in world.nodes.values() for disk in sim.all_durable]
             is_durable = any(sequence in disk.shard(shard).eventual.get(origin, {}) for disk in disks)
             self._require(
-                is_durable or delivered.operation_id in world.witness.stamps,
+                is_durable or delivered.operation_id in world.checker.stamps,
                 "a tentative event is durable",
                 delivered,
             )

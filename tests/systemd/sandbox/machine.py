@@ -53,7 +53,7 @@ class Machine:
         self._console = directory.with_name(f"{directory.name}.console")
         command = [str(BOOT), str(directory), name, self._group, str(stage or "")]
         with self._console.open("wb") as console:
-            self._process = namespaces.spawn(namespaces.OF_A_MACHINE, command, console)
+            self._process = namespaces.spawn(namespaces.MACHINE_NAMESPACES, command, console)
         self.pid = 0
         """The PID of the machine's systemd, as seen from the host."""
         try:
@@ -131,7 +131,7 @@ class Machine:
         shown = self.run("systemctl", "show", unit, f"--property={','.join(properties)}").stdout
         return dict(line.split("=", 1) for line in shown.splitlines())
 
-    def mark(self) -> str:
+    def journal_cursor(self) -> str:
         """Return a cursor for the current end of the journal."""
         self.run("journalctl", "--sync")
         return (

@@ -21,7 +21,7 @@ ENVIRONMENT = {
     "SYSTEMD_COLORS": "0",
 }
 """The environment of all sandbox commands. Nothing is inherited from the caller."""
-OF_A_MACHINE = (
+MACHINE_NAMESPACES = (
     "--pid",
     "--fork",
     "--kill-child",

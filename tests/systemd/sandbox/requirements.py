@@ -11,7 +11,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from tests.systemd.sandbox.namespaces import ENVIRONMENT, OF_A_MACHINE
+from tests.systemd.sandbox.namespaces import ENVIRONMENT, MACHINE_NAMESPACES
 
 PROGRAMS = {
     "systemd": (
@@ -44,7 +44,7 @@ unshare --cgroup true
 
 
 @functools.cache
-def why_not() -> str:
+def skip_reason() -> str:
     """Return the reason why a machine cannot boot on this host, or "" if it can."""
     if os.geteuid() != 0:
         return "needs root, for namespaces and mounts"
@@ -53,7 +53,7 @@ def why_not() -> str:
             if shutil.which(program, path=ENVIRONMENT["PATH"]) is None:
                 return f"needs {program} from the Debian package {package}"
     name = f"kvnode-lab-{os.getpid()}-attempt"
-    command = ["unshare", *OF_A_MACHINE, "sh", "-euc", _ATTEMPT, "sh", str(Path(__file__).parent), name]
+    command = ["unshare", *MACHINE_NAMESPACES, "sh", "-euc", _ATTEMPT, "sh", str(Path(__file__).parent), name]
     done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, timeout=30)
     if done.returncode:
         last = (done.stderr.strip().splitlines() or [f"exit code {done.returncode}"])[-1]

@@ -137,7 +137,7 @@ MALFORMED = {
 def test_malformed_peer_request_is_rejected_with_its_field(field: str, request_: Any) -> None:
     """None of these requests may reach a log or change a replica's state."""
     with pytest.raises(InvalidRequest) as error:
-        make_validator().request(request_)
+        make_validator().check_request(request_)
     assert error.value.field == field
 
 
@@ -151,7 +151,7 @@ def test_malformed_peer_request_is_rejected_with_its_field(field: str, request_:
     ],
 )
 def test_well_formed_peer_request_is_accepted(message: Any) -> None:
-    make_validator().request(message)
+    make_validator().check_request(message)
 
 
 @pytest.mark.parametrize(
@@ -168,4 +168,4 @@ def test_well_formed_peer_request_is_accepted(message: Any) -> None:
 def test_malformed_peer_response_is_rejected(answer: Any) -> None:
     """The responses have an unknown shard, an out-of-range term or index, or an invalid map."""
     with pytest.raises(InvalidRequest):
-        make_validator().answer(answer)
+        make_validator().check_response(answer)

@@ -9,7 +9,7 @@ import pytest
 from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.api.validation import kv
-from kvnode.api.validation.txn import check_txn, show_text
+from kvnode.api.validation.txn import check_txn, encode_text_results
 from kvnode.errors import InvalidRequest
 
 Compare = kv_pb2.Compare
@@ -199,7 +199,7 @@ def test_response_gets_text_fields_for_reads_of_the_executed_branch() -> None:
         kv_pb2.BatchResult(put=kv_pb2.PutResponse(revision=3)),
     ]
     response = kv_pb2.TxnResponse(succeeded=False, results=results)
-    show_text(request, response)
+    encode_text_results(request, response)
     assert (response.results[0].get.key_text, response.results[0].get.value_text) == ("g", "v")
     assert [(item.key_text, item.value_text) for item in response.results[1].range.items] == [
         ("p1", "\ufffd")

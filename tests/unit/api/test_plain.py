@@ -160,7 +160,7 @@ def test_integers_of_every_width_encode_correctly_on_wire_and_disk() -> None:
     for number in EDGES:
         out = BytesWriter()
         protobuf.write_varint(out, 5, number)
-        protobuf.fixed(out, 6, number)
+        protobuf.write_fixed64(out, 6, number)
         protobuf.write_varint(out, 7, number, optional=True)
         assert out.getvalue() == Served(revision=number, hlc=number, staleness_ms=number).SerializeToString()
         version = Version(number, 2, 3, number ^ 1, 5, "n", 6, b"v", 0, number | 1)

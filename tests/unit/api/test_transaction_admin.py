@@ -14,7 +14,7 @@ from kvnode.api.transaction_admin import KEYS_SHOWN_MAX, TransactionAdmin, parse
 from kvnode.errors import InvalidRequest
 from kvnode.types import Txn
 from tests.support.state_machine import eventual, get, part, put, ranged, txn
-from tests.support.two_phase_harness import TwoPhaseHarness, simulated, turns
+from tests.support.two_phase_harness import TwoPhaseHarness, simulated, yield_to_loop
 
 STRONG = kv_pb2.CONSISTENCY_STRONG
 ONE = txn(1, 10)
@@ -33,7 +33,7 @@ def admin(harness: TwoPhaseHarness) -> TransactionAdmin:
         shard_map=harness.map,
         replicas=harness.replicas,
         locks=harness.local.locks,
-        contention=harness.local.turns,
+        contention=harness.local.contention,
         pushes=harness.two_phase.pushes,
     )
 
@@ -106,7 +106,7 @@ async def test_prepared_transaction_is_listed_with_its_locks(harness: TwoPhaseHa
     harness.recovers = True
     harness.two_phase.pushes.push = lambda shard, transaction: None  # type: ignore[method-assign]
     harness.two_phase.pushes.step()
-    await turns()
+    await yield_to_loop()
     (info,) = (await admin(harness).list(cluster_pb2.TransactionsRequest())).transactions
     assert (list(info.write_keys), list(info.read_keys), list(info.read_prefixes)) == ([b"w"], [b"r"], [b"p"])
     assert (info.anchor, list(info.participants), info.index, info.waiting_eventual) == (1, [0, 1], 2, 2)
@@ -134,7 +134,7 @@ async def test_contended_keys_are_listed(harness: TwoPhaseHarness) -> None:
     reading = asyncio.ensure_future(
         harness.router.get(kv_pb2.GetRequest(key=other, consistency=STRONG, turn=turn), harness.context())
     )
-    await turns()
+    await yield_to_loop()
     found = (await admin(harness).list(cluster_pb2.TransactionsRequest())).hot_keys
     assert [(hot.key, hot.for_locks, hot.in_line) for hot in found] == [(key, 2, 0), (other, 0, 1)]
     assert not (await admin(harness).list(cluster_pb2.TransactionsRequest(shard=1))).hot_keys
@@ -181,7 +181,7 @@ async def test_manual_resolve_follows_the_anchors_decision(harness: TwoPhaseHarn
     await harness.decide(TWO)
     assert (await resolve(harness, ONE), await resolve(harness, TWO)) == (ABORTED, COMMITTED)
     assert not any(replica.machine.transactions.prepared for replica in harness.replicas.values())
-    await turns()
+    await yield_to_loop()
     assert (await resolve(harness, ONE), await resolve(harness, TWO)) == (ABORTED, COMMITTED)
 
 

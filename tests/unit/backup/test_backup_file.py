@@ -7,7 +7,7 @@ import io
 import pytest
 
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
-from kvcommon.backup_format import BackupFile, InvalidBackup, encoded
+from kvcommon.backup_format import BackupFile, InvalidBackup, encode_backup
 
 HEADER = BackupHeader(cluster_id="orders", cut=[7])
 CHUNKS = [
@@ -16,7 +16,7 @@ CHUNKS = [
     )
     for key in (b"a", b"b")
 ]
-PARTS = list(encoded(HEADER, CHUNKS))
+PARTS = list(encode_backup(HEADER, CHUNKS))
 WHOLE = b"".join(PARTS)
 
 

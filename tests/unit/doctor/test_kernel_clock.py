@@ -8,9 +8,9 @@ from kvnode.doctor import kernel_clock
 from kvnode.doctor.finding import Severity
 from kvnode.doctor.kernel_clock import (
     KernelClock,
+    assess_kernel_clock,
     check_kernel_clock,
     decode,
-    judge_kernel_clock,
     read_kernel_clock,
 )
 
@@ -39,7 +39,7 @@ def test_adjtimex_state_is_decoded(state: int, status: int, synchronised: bool) 
 def test_unsynchronized_or_imprecise_clock_gets_a_warning(
     clock: KernelClock, severity: Severity, message: str
 ) -> None:
-    finding = judge_kernel_clock(clock, 500)
+    finding = assess_kernel_clock(clock, 500)
     assert (finding.severity, message in finding.found) == (severity, True)
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from kvnode import __version__
 from kvnode.doctor.finding import Finding, Severity
-from kvnode.doctor.peers import judge_clocks, judge_peer, judge_peers
+from kvnode.doctor.peers import assess_clocks, assess_peer, check_peers
 from kvnode.doctor.probe import ProbeFailure, ProbeResult
 from tests.support.doctor_subjects import MEMBERS, make_config
 
@@ -63,7 +63,7 @@ GOOD = ProbeResult("orders", "n2", __version__, MEMBERS, 8, 100.0, 0.002, 0.010)
 def test_probe_result_determines_severity_and_advice(
     answer: ProbeResult | ProbeFailure, severity: Severity, found: str, advice: str
 ) -> None:
-    finding = judge_peer(make_config(), "n2", answer)
+    finding = assess_peer(make_config(), "n2", answer)
     assert (finding.name, finding.severity) == ("peer n2", severity)
     assert "10.0.0.2:7401: " in finding.found
     assert found in finding.found
@@ -87,7 +87,7 @@ def test_peer_clock_offset_is_compared_with_the_maximum_skew(
     ahead: float, round_trip: float, severity: Severity
 ) -> None:
     """The part of the offset that the round trip could explain does not count."""
-    finding = judge_clocks(500, {"n2": GOOD._replace(clock_ahead=ahead, round_trip=round_trip), "n3": GOOD})
+    finding = assess_clocks(500, {"n2": GOOD._replace(clock_ahead=ahead, round_trip=round_trip), "n3": GOOD})
     assert finding.severity == severity
     assert f"n2 {ahead * 1000:+.0f} ms (±{round_trip * 500 + 1:.0f}), n3 +10 ms (±2)" in finding.found
 
@@ -100,22 +100,22 @@ def test_unreachable_former_member_is_skipped(answer: ProbeFailure) -> None:
     config = make_config()
     findings = {
         finding.name: finding
-        for finding in judge_peers(config, {"n2": GOOD._replace(members=GROWN), "n3": answer})
+        for finding in check_peers(config, {"n2": GOOD._replace(members=GROWN), "n3": answer})
     }
     assert findings["peer n3"].severity == Severity.SKIPPED
     assert "the cluster has no member n3" in findings["peer n3"].found
-    assert judge_peers(config, {"n3": answer})[0] == judge_peer(config, "n3", answer)
+    assert check_peers(config, {"n3": answer})[0] == assess_peer(config, "n3", answer)
 
 
 def test_clocks_of_unexpected_nodes_are_not_compared() -> None:
     """One response comes from another cluster, and the other from n2 at the address of n3."""
-    findings = judge_peers(
+    findings = check_peers(
         make_config(), {"n2": GOOD._replace(cluster_id="play", clock_ahead=99.0), "n3": GOOD}
     )
     assert findings[-1] == Finding("clocks of peers", Severity.SKIPPED, "no peer responded")
 
 
 def test_peer_check_is_skipped_for_a_single_node() -> None:
-    assert judge_peers(make_config(), {}) == [
+    assert check_peers(make_config(), {}) == [
         Finding("peers", Severity.SKIPPED, "cluster.members lists no other node")
     ]

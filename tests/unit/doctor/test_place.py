@@ -9,10 +9,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvnode.doctor.filesystem import check_directory, check_file_system, check_space, find_mount, judge_mount
+from kvnode.doctor.filesystem import assess_mount, check_directory, check_file_system, check_space, find_mount
 from kvnode.doctor.finding import Severity
 from kvnode.storage.store import LmdbStore
-from tests.support.doctor_subjects import SEGMENT_SIZE_BYTES, make_subject, state_of, stopped_node
+from tests.support.doctor_subjects import SEGMENT_SIZE_BYTES, make_target, state_of, stopped_node
 
 GIB = 1024**3
 
@@ -30,10 +30,10 @@ def test_usable_directory_passes_and_reports_its_lock_holder(tmp_path: Path) -> 
     tmp_path.chmod(0o700)
     stopped_node(tmp_path)
     before = state_of(tmp_path)
-    (found,) = check_directory(make_subject(tmp_path))
+    (found,) = check_directory(make_target(tmp_path))
     assert (found.name, found.severity) == ("data directory", Severity.OK)
     assert found.found.endswith(", not in use")
-    (running,) = check_directory(make_subject(tmp_path, pid=17))
+    (running,) = check_directory(make_target(tmp_path, pid=17))
     assert running.found.endswith(", in use by process 17")
     assert state_of(tmp_path) == before
 
@@ -41,13 +41,13 @@ def test_usable_directory_passes_and_reports_its_lock_holder(tmp_path: Path) -> 
 def test_directory_readable_by_others_gets_a_warning(tmp_path: Path) -> None:
     """The files hold the values unencrypted."""
     tmp_path.chmod(0o755)
-    (found,) = check_directory(make_subject(tmp_path))
+    (found,) = check_directory(make_target(tmp_path))
     assert (found.severity, found.advice) == (Severity.WARNING, f"chmod 700 {tmp_path}")
 
 
 def test_missing_directory_passes_if_it_can_be_created(tmp_path: Path) -> None:
     """The doctor does not create it, and advises checking for an unmounted disk."""
-    (found,) = check_directory(make_subject(tmp_path / "a" / "n1"))
+    (found,) = check_directory(make_target(tmp_path / "a" / "n1"))
     assert found.severity == Severity.OK
     assert "the first start creates it" in found.found
     assert "not mounted" in found.advice
@@ -56,7 +56,7 @@ def test_missing_directory_passes_if_it_can_be_created(tmp_path: Path) -> None:
 
 def test_directory_that_is_a_file_is_a_problem(tmp_path: Path) -> None:
     (tmp_path / "n1").write_text("")
-    (found,) = check_directory(make_subject(tmp_path / "n1"))
+    (found,) = check_directory(make_target(tmp_path / "n1"))
     assert (found.severity, found.found) == (
         Severity.PROBLEM,
         f"the data directory {tmp_path}/n1 is not a directory",
@@ -65,9 +65,9 @@ def test_directory_that_is_a_file_is_a_problem(tmp_path: Path) -> None:
 
 
 def test_sufficient_space_passes_before_and_after_the_first_start(tmp_path: Path) -> None:
-    (before,) = check_space(make_subject(tmp_path / "n1"))
+    (before,) = check_space(make_target(tmp_path / "n1"))
     stopped_node(tmp_path / "n1")
-    (after,) = check_space(make_subject(tmp_path / "n1"))
+    (after,) = check_space(make_target(tmp_path / "n1"))
     assert [before.severity, after.severity] == [Severity.OK, Severity.OK]
     assert " free" in after.found
 
@@ -110,14 +110,14 @@ def test_free_space_is_compared_with_what_the_node_needs(
 ) -> None:
     """A new node needs room for its ballast and two segments. Beyond that, the free fraction decides."""
     monkeypatch.setattr(os, "statvfs", lambda _: status)
-    (found,) = check_space(make_subject(tmp_path / "n1", storage__quota_bytes=str(quota)))
+    (found,) = check_space(make_target(tmp_path / "n1", storage__quota_bytes=str(quota)))
     assert found.severity == severity, found
     assert message in found.found
 
 
 def test_store_near_its_limit_is_a_warning_with_the_bytes_in_use(tmp_path: Path) -> None:
     """The doctor counts the bytes in use and not the file size, so the same file passes after deletes."""
-    target = make_subject(
+    target = make_target(
         tmp_path,
         storage__quota_bytes="8MiB",
         storage__segment_size_bytes="64KiB",
@@ -136,7 +136,7 @@ def test_exhausted_quota_is_a_problem(tmp_path: Path) -> None:
     """The quota applies even though the disk has free space."""
     stopped_node(tmp_path)
     (tmp_path / "filler").write_bytes(bytes(512 * 1024))
-    (found,) = check_space(make_subject(tmp_path, storage__quota_bytes=str(640 * 1024)))
+    (found,) = check_space(make_target(tmp_path, storage__quota_bytes=str(640 * 1024)))
     assert found.severity == Severity.PROBLEM
     assert "of the quota of 640 KiB used" in found.found
 
@@ -173,15 +173,15 @@ def test_file_system_without_reliable_durability_gets_a_warning(
 ) -> None:
     mount = find_mount(MOUNTINFO, path)
     assert mount is not None
-    finding = judge_mount(mount)
+    finding = assess_mount(mount)
     assert (finding.severity, message in finding.found) == (severity, True), finding
-    assert judge_mount(mount._replace(kind="overlay", options=frozenset())).severity == Severity.WARNING
-    assert "is tested only on" in judge_mount(mount._replace(kind="zfs", options=frozenset())).found
+    assert assess_mount(mount._replace(kind="overlay", options=frozenset())).severity == Severity.WARNING
+    assert "is tested only on" in assess_mount(mount._replace(kind="zfs", options=frozenset())).found
 
 
 def test_real_mount_table_can_be_read(tmp_path: Path) -> None:
     """The lookup also works for a directory that does not exist yet."""
-    (found,) = check_file_system(make_subject(tmp_path / "n1"))
+    (found,) = check_file_system(make_target(tmp_path / "n1"))
     assert " on /" in found.found
-    (unknown,) = check_file_system(make_subject(tmp_path), tmp_path / "nothing")
+    (unknown,) = check_file_system(make_target(tmp_path), tmp_path / "nothing")
     assert unknown.severity == Severity.SKIPPED

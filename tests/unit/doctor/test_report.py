@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvnode.doctor.dependencies import check_software, slow_libraries
-from kvnode.doctor.finding import Finding, Severity, attempt, ok, problem, size_text, skipped, warning
+from kvnode.doctor.finding import Finding, Severity, format_size, ok, problem, run_check, skipped, warning
 from kvnode.doctor.report import as_json, lines, show
 from kvnode.process.command import main
 
@@ -78,7 +78,7 @@ def test_json_report_has_counts_and_ordered_findings() -> None:
     ],
 )
 def test_sizes_are_formatted_with_binary_units(size: float, text: str) -> None:
-    assert size_text(size) == text
+    assert format_size(size) == text
 
 
 def test_invalid_configuration_reports_every_error_and_exits_with_1(
@@ -108,7 +108,7 @@ def test_check_that_raises_is_reported_as_skipped() -> None:
     def fail(_: object) -> list[Finding]:
         raise OSError(5, "Input/output error")
 
-    (found,) = attempt("disk space", fail, None)
+    (found,) = run_check("disk space", fail, None)
     assert (found.name, found.severity) == ("disk space", Severity.SKIPPED)
     assert "Input/output error" in found.found
 

@@ -9,15 +9,15 @@ import pytest
 
 from kvnode.doctor.finding import Severity
 from kvnode.doctor.resources import (
+    assess_file_limit,
+    assess_memory,
     check_files,
     check_memory,
     files_needed,
-    judge_files,
-    judge_memory,
     memory_needed,
     soft_limit,
 )
-from tests.support.doctor_subjects import make_config, make_subject
+from tests.support.doctor_subjects import make_config, make_target
 
 MIB = 1024**2
 LIMITS = """\
@@ -57,19 +57,19 @@ def test_files_needed_depend_on_connections_and_members() -> None:
 )
 def test_open_file_limit_determines_severity(limit: int, severity: Severity) -> None:
     """Too few for an idle node is a problem, too few for all clients a warning. -1 means unlimited."""
-    assert judge_files(limit, "in this shell", *files_needed(make_config())).severity == severity
+    assert assess_file_limit(limit, "in this shell", *files_needed(make_config())).severity == severity
 
 
 def test_file_limit_is_read_from_the_running_node(tmp_path: Path) -> None:
-    (found,) = check_files(make_subject(tmp_path, pid=17), fake_proc(tmp_path / "proc", "17"))
+    (found,) = check_files(make_target(tmp_path, pid=17), fake_proc(tmp_path / "proc", "17"))
     assert (found.severity, "at most 1024 (of process 17)" in found.found) == (Severity.WARNING, True)
-    (own,) = check_files(make_subject(tmp_path, pid=os.getpid()))
+    (own,) = check_files(make_target(tmp_path, pid=os.getpid()))
     assert f"(of process {os.getpid()})" in own.found
     assert soft_limit(LIMITS.format("unlimited")) == -1
 
 
 def test_file_limit_falls_back_to_the_shell_if_the_process_is_unreadable(tmp_path: Path) -> None:
-    (found,) = check_files(make_subject(tmp_path, pid=17), tmp_path)
+    (found,) = check_files(make_target(tmp_path, pid=17), tmp_path)
     assert "in this shell; this user cannot read the limits of process 17" in found.found
 
 
@@ -85,12 +85,12 @@ def test_memory_needed_depends_on_memtables_shards_and_queues() -> None:
 )
 def test_available_memory_determines_severity(available: int, severity: Severity) -> None:
     """Less than the minimum is a problem, and less than the worst case is a warning."""
-    assert judge_memory(available * MIB, "of this host", *memory_needed(make_config())).severity == severity
+    assert assess_memory(available * MIB, "of this host", *memory_needed(make_config())).severity == severity
 
 
 def test_memory_used_by_the_running_node_counts_as_available(tmp_path: Path) -> None:
     proc = fake_proc(tmp_path / "proc", "17", available_kib=300 * 1024)
-    (found,) = check_memory(make_subject(tmp_path, pid=17), proc, tmp_path)
+    (found,) = check_memory(make_target(tmp_path, pid=17), proc, tmp_path)
     assert found.found.startswith("400 MiB available on this host")
 
 
@@ -108,13 +108,13 @@ def test_cgroup_limit_caps_the_available_memory(tmp_path: Path) -> None:
             f"anon 5\ninactive_file {20 * MIB}\nactive_file {10 * MIB}\nfile 7\n"
         )
     proc = fake_proc(tmp_path / "proc", "17", group="0::/system.slice/kvnode@n1.service")
-    (found,) = check_memory(make_subject(tmp_path, pid=17), proc, tmp_path / "cgroup")
+    (found,) = check_memory(make_target(tmp_path, pid=17), proc, tmp_path / "cgroup")
     assert found.found.startswith("200 MiB available in control group /system.slice/kvnode@n1.service")
     assert found.severity == Severity.WARNING
 
 
 def test_real_memory_statistics_can_be_read(tmp_path: Path) -> None:
-    (found,) = check_memory(make_subject(tmp_path))
+    (found,) = check_memory(make_target(tmp_path))
     assert found.severity != Severity.SKIPPED
-    (unknown,) = check_memory(make_subject(tmp_path), tmp_path)
+    (unknown,) = check_memory(make_target(tmp_path), tmp_path)
     assert unknown.severity == Severity.SKIPPED

@@ -6,7 +6,7 @@ import pytest
 
 from kvnode.config.sources import ConfigError
 from kvnode.doctor.finding import Severity
-from kvnode.doctor.settings import check_invalid, check_settings, is_loopback, is_open
+from kvnode.doctor.settings import check_invalid, check_settings, is_loopback, is_public
 from tests.support.doctor_subjects import MEMBERS, make_config
 
 LOCAL = {f"cluster__members.{name}": f"127.0.0.1:740{name[1]}" for name in MEMBERS}
@@ -139,4 +139,4 @@ def test_each_configuration_error_becomes_a_problem() -> None:
 def test_addresses_are_classified_as_loopback_private_or_public(
     address: str, loopback: bool, open_to_all: bool
 ) -> None:
-    assert (is_loopback(address), is_open(address)) == (loopback, open_to_all)
+    assert (is_loopback(address), is_public(address)) == (loopback, open_to_all)

@@ -12,8 +12,14 @@ import pytest
 
 from kvnode.doctor import fsync_latency
 from kvnode.doctor.finding import Severity
-from kvnode.doctor.fsync_latency import check_sync_time, check_sync_time_bounded, judge, measure, percentile
-from tests.support.doctor_subjects import make_subject
+from kvnode.doctor.fsync_latency import (
+    assess_latency,
+    check_fsync_latency,
+    check_fsync_latency_with_timeout,
+    measure,
+    percentile,
+)
+from tests.support.doctor_subjects import make_target
 from tests.support.harness import until
 
 
@@ -31,7 +37,7 @@ from tests.support.harness import until
 )
 def test_99th_percentile_determines_severity(durations: Sequence[float], severity: Severity) -> None:
     """One outlier in a hundred is tolerated. Too few syncs within the time limit are a problem."""
-    finding = judge(durations)
+    finding = assess_latency(durations)
     assert finding.severity == severity
     assert f"{len(durations)} writes of 4 KiB" in finding.found
 
@@ -43,7 +49,7 @@ def test_percentile_uses_the_nearest_rank() -> None:
 
 def test_probe_leaves_no_file_behind(tmp_path: Path) -> None:
     """The data directory does not exist yet, so the probe measures its parent."""
-    (found,) = check_sync_time(make_subject(tmp_path / "n1"))
+    (found,) = check_fsync_latency(make_target(tmp_path / "n1"))
     assert "writes of 4 KiB: p50 " in found.found
     assert not list(tmp_path.iterdir())
 
@@ -78,7 +84,7 @@ def test_probe_is_skipped_without_write_permission(tmp_path: Path, monkeypatch: 
         raise PermissionError(13, "Permission denied")
 
     monkeypatch.setattr(fsync_latency, "measure", refuse)
-    (found,) = check_sync_time(make_subject(tmp_path))
+    (found,) = check_fsync_latency(make_target(tmp_path))
     assert found.severity == Severity.SKIPPED
     assert f"cannot write a probe file in {tmp_path}: Permission denied" in found.found
 
@@ -96,7 +102,7 @@ async def test_probe_of_a_hung_disk_times_out(tmp_path: Path, monkeypatch: pytes
     monkeypatch.setattr(fsync_latency, "measure", hang)
     monkeypatch.setattr(fsync_latency, "HANGS", 0.05)
     try:
-        (found,) = await check_sync_time_bounded(make_subject(tmp_path))
+        (found,) = await check_fsync_latency_with_timeout(make_target(tmp_path))
     finally:
         hangs.set()
     assert found.severity == Severity.PROBLEM

@@ -12,7 +12,7 @@ import pytest
 from kvapi.v1 import election_pb2, failure_detection_pb2, fault_pb2, replication_pb2
 from kvnode.errors import Unavailable
 from kvnode.faults.endpoint import FaultyEndpoint
-from kvnode.faults.links import GIVEN_UP_AFTER, Links
+from kvnode.faults.links import KEEPALIVE_TIMEOUT, Links
 from tests.sim.loop import SWEEP_TASKS, SimulatedLoop, run
 
 OUT = fault_pb2.LINK_DIRECTION_OUT
@@ -78,7 +78,7 @@ def test_dropped_heartbeat_gets_no_error_when_the_fault_ends() -> None:
         lost = loop.create_task(endpoint.handle(sent_by("n2", failure_detection_pb2.HeartbeatRequest())))
         await asyncio.sleep(1)
         links.set({})
-        await asyncio.sleep(GIVEN_UP_AFTER - 2)
+        await asyncio.sleep(KEEPALIVE_TIMEOUT - 2)
         assert not lost.done()
         lost.cancel()
 
@@ -90,7 +90,7 @@ def test_abandoned_dropped_request_logs_no_unretrieved_exception() -> None:
     async def main(loop: SimulatedLoop) -> None:
         endpoint, _, _ = make_endpoint(loop, fault_pb2.LinkFault(loss=1))
         task = loop.create_task(endpoint.handle(sent_by("n2", replication_pb2.AppendRequest())))
-        await asyncio.sleep(GIVEN_UP_AFTER + 1)
+        await asyncio.sleep(KEEPALIVE_TIMEOUT + 1)
         assert task.done()
         del task
         for _ in range(SWEEP_TASKS + 1):  # The loop releases finished tasks only periodically.

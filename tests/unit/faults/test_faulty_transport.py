@@ -10,7 +10,7 @@ import pytest
 
 from kvapi.v1 import election_pb2, failure_detection_pb2, fault_pb2, kv_pb2, replication_pb2
 from kvnode.errors import Conflict
-from kvnode.faults.links import GIVEN_UP_AFTER, Links, OrderedDelays
+from kvnode.faults.links import KEEPALIVE_TIMEOUT, Links, OrderedDelays
 from kvnode.faults.transport import FaultyTransport
 from kvnode.peer.transport import PeerUnreachable
 from tests.sim.loop import SimulatedLoop, run
@@ -198,7 +198,7 @@ def test_abandoned_delay_slot_does_not_let_later_ones_overtake() -> None:
         first, middle, last = (delays.enter("lane") for _ in range(3))
         assert delays.is_free("another")
         middle.leave()
-        waiting = loop.create_task(last.come())
+        waiting = loop.create_task(last.wait())
         await asyncio.sleep(1)
         assert not waiting.done()
         first.leave()
@@ -252,7 +252,7 @@ def test_dropped_snapshot_fails_before_its_long_timeout() -> None:
         transport, _, _ = make_transport(loop, fault_pb2.LinkFault(loss=1))
         with pytest.raises(PeerUnreachable):
             await transport.install_snapshot("n2", chunks(1), 600.0)
-        assert loop.time() == GIVEN_UP_AFTER
+        assert loop.time() == KEEPALIVE_TIMEOUT
 
     run(main, 1)
 

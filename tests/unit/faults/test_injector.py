@@ -55,10 +55,10 @@ def test_fault_expires_after_its_duration(tmp_path: Path) -> None:
         injected = injector.inject(Fault(id="mine", disk=Disk(full=True), remaining_ms=7))
         assert (injected.id, injected.duration_ms, injected.remaining_ms) == ("1", 60_000, 60_000)
         await asyncio.sleep(59)
-        assert [fault.remaining_ms for fault in injector.lasting()] == [1000]
+        assert [fault.remaining_ms for fault in injector.active_faults()] == [1000]
         assert not injector.env.disk.free_bytes()
         await asyncio.sleep(1.001)
-        assert injector.lasting() == []
+        assert injector.active_faults() == []
         assert injector.env.disk.free_bytes()
         assert injector.inject(Fault(disk=Disk(full=True), duration_ms=500)).id == "2"
         await asyncio.sleep(0.501)
@@ -81,13 +81,13 @@ def test_heal_ends_one_fault_or_all_and_is_idempotent(tmp_path: Path) -> None:
             injector.inject(Fault(link=Link(peer=peer, loss=1)))
         assert [fault.id for fault in injector.heal("2")] == ["2"]
         assert injector.heal("2") == []
-        assert [fault.link.peer for fault in injector.lasting()] == ["n2", ""]
+        assert [fault.link.peer for fault in injector.active_faults()] == ["n2", ""]
         for unknown in ("4", "x", "0", "-1"):
             with pytest.raises(InvalidRequest) as caught:
                 injector.heal(unknown)
             assert caught.value.field == "id"
         assert len(injector.heal("")) == 2
-        assert injector.lasting() == injector.heal("") == []
+        assert injector.active_faults() == injector.heal("") == []
         await asyncio.sleep(120)  # The timers of the healed faults must not fire.
 
     run(main, 1)
@@ -138,11 +138,11 @@ def test_invalid_and_excess_faults_are_not_activated(tmp_path: Path) -> None:
         injector = make_injector(loop, tmp_path)
         with pytest.raises(InvalidRequest):
             injector.inject(Fault(link=Link(peer="n9", loss=1)))
-        assert injector.lasting() == []
+        assert injector.active_faults() == []
         for _ in range(limits.FAULTS_MAX):
             injector.inject(Fault(link=Link(delay_ms=1)))
         with pytest.raises(Overloaded):
             injector.inject(Fault(link=Link(delay_ms=1)))
-        assert len(injector.lasting()) == limits.FAULTS_MAX
+        assert len(injector.active_faults()) == limits.FAULTS_MAX
 
     run(main, 1)

@@ -8,15 +8,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvctl.formats.jsonl import LINE_SIZE_BYTES_MAX, InvalidLine, Lines, decoded, encoded
+from kvctl.formats.jsonl import LINE_SIZE_BYTES_MAX, InvalidLine, Lines, decode_line, encode_line
 
 
 @given(st.binary(), st.one_of(st.binary(), st.text().map(str.encode)))
 def test_any_key_and_value_round_trip(key: bytes, value: bytes) -> None:
     """The encoding is always a single line of ASCII."""
-    line = encoded(key, value)
-    assert decoded(line) == (key, value, None)
-    assert decoded(encoded(key, value, 1.5)).ttl == 1.5
+    line = encode_line(key, value)
+    assert decode_line(line) == (key, value, None)
+    assert decode_line(encode_line(key, value, 1.5)).ttl == 1.5
     assert (line.isascii(), line.count(b"\n"), line[-1:]) == (True, 1, b"\n")
 
 
@@ -34,7 +34,7 @@ def test_any_key_and_value_round_trip(key: bytes, value: bytes) -> None:
 )
 def test_lines_written_by_other_programs_are_decoded(line: bytes, item: tuple[bytes, bytes]) -> None:
     """Field order and whitespace do not matter, and the value may be a JSON document."""
-    assert decoded(line) == (*item, None)
+    assert decode_line(line) == (*item, None)
 
 
 @pytest.mark.parametrize(
@@ -68,7 +68,7 @@ def test_lines_written_by_other_programs_are_decoded(line: bytes, item: tuple[by
 )
 def test_invalid_or_ambiguous_line_is_rejected(line: bytes, message: str) -> None:
     with pytest.raises(InvalidLine) as wrong:
-        decoded(line)
+        decode_line(line)
     assert message in str(wrong.value)
 
 

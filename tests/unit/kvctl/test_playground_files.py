@@ -163,7 +163,7 @@ def test_edited_config_is_kept_until_the_settings_change(tmp_path: Path) -> None
     first, second = (node.config_path for node in playground.nodes)
     first.write_text("edited")
     second.unlink()
-    with files.changing() as record:
+    with files.edit() as record:
         for name in record.nodes:
             files.write_config(record, name)
     assert first.read_text() == "edited"
@@ -177,9 +177,9 @@ def test_crash_log_covers_only_the_latest_start_and_puts_the_cause_first(tmp_pat
     playground = Playground.create(tmp_path, 1, 17401, command=["x"])
     log = playground.node("n1").log_path
     log.write_text('{"level":"critical","event":"long ago"}\n')
-    with files.changing() as record:
+    with files.edit() as record:
         record.nodes["n1"].log_offset = files.log_size_bytes("n1")
-    assert files.last_words("n1") == ""
+    assert files.crash_log("n1") == ""
     lines = [
         '{"level":"info","event":"up"}',
         '{"level":"error","event":"e"}',
@@ -188,8 +188,8 @@ def test_crash_log_covers_only_the_latest_start_and_puts_the_cause_first(tmp_pat
     ]
     with log.open("a") as file:
         file.write("\n".join(lines) + "\n")
-    assert files.last_words("n1").splitlines() == [lines[2], lines[0], lines[1], lines[3]]
-    assert files.last_words("n1", lines_max=1).splitlines() == [lines[2], "end"]
+    assert files.crash_log("n1").splitlines() == [lines[2], lines[0], lines[1], lines[3]]
+    assert files.crash_log("n1", lines_max=1).splitlines() == [lines[2], "end"]
 
 
 @pytest.mark.parametrize("inside", ["", "deeper"])

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvctl.playground.logs import LogFile, in_order
+from kvctl.playground.logs import LogFile, merge_by_time
 from tests.support.kvctl_runner import Screen
 
 
@@ -22,7 +22,7 @@ def test_terminal_gets_columns_without_control_characters(monkeypatch: pytest.Mo
         "event": "role",
         "key": "\x1b[2J",
     }
-    first, second = (drawing.draw(80) for drawing in in_order([json.dumps(fields), "Traceback"]))
+    first, second = (drawing.draw(80) for drawing in merge_by_time([json.dumps(fields), "Traceback"]))
     assert first == "Traceback"
     assert second.startswith("23:53:36.960  n1  info     role  key=")
     assert "\x1b" not in second
@@ -32,7 +32,7 @@ def test_log_that_appears_or_shrinks_is_read_from_its_start(tmp_path: Path) -> N
     """A node creates its log when it starts, and a shorter file is a new log."""
     path = tmp_path / "n1.log"
     log = LogFile(path)
-    assert list(log.more()) == []
+    assert list(log.read_new()) == []
     for line in ("the first log", "the next"):
         path.write_text(f"{line}\n")
-        assert list(log.more()) == [line]
+        assert list(log.read_new()) == [line]

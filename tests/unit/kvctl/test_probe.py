@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvapi.v1 import cluster_pb2, kv_pb2
-from kvctl.remote.probe import missing_to_serve, shards_behind
+from kvctl.remote.probe import lagging_shards, readiness_problems
 
 
 def view(*leaders: str, replicas: tuple[str, ...] = ("n1", "n2")) -> cluster_pb2.TopologyResponse:
@@ -31,13 +31,13 @@ def view(*leaders: str, replicas: tuple[str, ...] = ("n1", "n2")) -> cluster_pb2
 def test_cluster_is_ready_if_all_nodes_respond_and_agree_on_leaders(
     views: dict[str, cluster_pb2.TopologyResponse], missing: list[str]
 ) -> None:
-    assert missing_to_serve(["n1", "n2"], views, 2) == missing
+    assert readiness_problems(["n1", "n2"], views, 2) == missing
 
 
 def test_leader_view_of_node_without_replica_is_ignored() -> None:
     """In a cluster larger than the replication factor, some nodes only guess a shard's leader."""
     views = {"n1": view("n1"), "n2": view("n1"), "n3": view("n2")}
-    assert missing_to_serve(["n1", "n2", "n3"], views, 1) == []
+    assert readiness_problems(["n1", "n2", "n3"], views, 1) == []
 
 
 def status(name: str, **applied: int) -> cluster_pb2.StatusResponse:
@@ -54,6 +54,6 @@ def status(name: str, **applied: int) -> cluster_pb2.StatusResponse:
 def test_node_lags_if_leader_has_applied_more() -> None:
     """A shard whose leader did not respond counts as lagging."""
     leaders = {"n1": status("n1", s0=10, s1=3), "n2": status("n2", s0=8, s1=7)}
-    assert shards_behind("n3", leaders | {"n3": status("n3", s0=9, s1=7)}) == [0]
-    assert shards_behind("n3", leaders | {"n3": status("n3", s0=10, s1=8)}) == []
-    assert shards_behind("n3", {"n1": leaders["n1"], "n3": status("n3", s0=10, s1=7)}) == [1]
+    assert lagging_shards("n3", leaders | {"n3": status("n3", s0=9, s1=7)}) == [0]
+    assert lagging_shards("n3", leaders | {"n3": status("n3", s0=10, s1=8)}) == []
+    assert lagging_shards("n3", {"n1": leaders["n1"], "n3": status("n3", s0=10, s1=7)}) == [1]

@@ -11,12 +11,12 @@ from kvapi.v1 import two_phase_commit_pb2 as pb
 from kvctl.cli.output import Encoding
 from kvctl.txn_report import (
     ReplicaTxnStatus,
-    in_order,
     keys_text,
+    merge_reports,
     one_per_shard,
     shards_text,
-    standing,
-    started,
+    sort_reports,
+    start_hlc,
     state_name,
 )
 
@@ -74,7 +74,8 @@ def test_reports_are_sorted_by_relevance() -> None:
         replica_report("n2", 5, "committed", "9.aa"),
     ]
     ordered = [
-        (report.info.transaction_id, report.info.shard, report.node) for report in in_order(reversed(names))
+        (report.info.transaction_id, report.info.shard, report.node)
+        for report in sort_reports(reversed(names))
     ]
     assert ordered == [
         ("9.aa", 5, "n2"),
@@ -160,21 +161,21 @@ def test_status_says_what_transaction_waits_for(
     reports: list[ReplicaTxnStatus], decision: str, waits_for: list[int], sentence: str
 ) -> None:
     """A decision known to any shard counts. Without a decision, the missing votes are listed."""
-    status = standing(reports, LEADERS)
+    status = merge_reports(reports, LEADERS)
     assert (status.decision, status.waits_for) == (decision, waits_for)
-    assert status.sentence.startswith(sentence)
-    assert "No leader" not in status.sentence
+    assert status.summary.startswith(sentence)
+    assert "No leader" not in status.summary
 
 
 def test_status_names_shards_whose_leaders_did_not_respond() -> None:
-    assert standing([FIVE, SEVEN], {5: "n2", 7: "n3"}).sentence.endswith(
+    assert merge_reports([FIVE, SEVEN], {5: "n2", 7: "n3"}).summary.endswith(
         "shard 3 decides. No leader of shard 3 responded."
     )
 
 
 def test_states_shards_and_keys_are_formatted() -> None:
     assert [state_name(pb.TRANSACTION_STATE_PREPARED), state_name(99)] == ["PREPARED", "99"]
-    assert [started("12.ab"), started("x.ab"), started("")] == [12, 0, 0]
+    assert [start_hlc("12.ab"), start_hlc("x.ab"), start_hlc("")] == [12, 0, 0]
     assert [shards_text([3]), shards_text([3, 5]), shards_text([3, 5, 7])] == [
         "shard 3",
         "shards 3 and 5",

@@ -48,10 +48,10 @@ def test_continuous_upload_is_not_mistaken_for_a_stalled_frame() -> None:
         cores.feed(server, sent[position : position + 10_000], now)
         stream = server.streams[1]
         assert isinstance(stream, cores.ServedStream)
-        while cores.read_now(stream.inbox) is not None:
+        while cores.read_now(stream.request_queue) is not None:
             pass
         assert server.closed is None
-        assert server.unfinished_for(now) < limits.FRAME_SECONDS_MAX
+        assert server.partial_frame_age(now) < limits.FRAME_SECONDS_MAX
 
 
 @pytest.mark.parametrize("begun", [b"\x00\x40\x00\x00\x00\x00\x00\x00\x01", h2.headers(3, BLOCK, flags=0)])
@@ -64,7 +64,7 @@ def test_partial_frame_age_counts_from_its_first_byte(begun: bytes) -> None:
         more = b"\x00" if begun[3] == frames.DATA else h2.frame(frames.CONTINUATION, 0, 3)
         cores.feed(server, more, float(second))
     assert server.closed is None
-    assert server.unfinished_for(29.0) == 24.0
+    assert server.partial_frame_age(29.0) == 24.0
 
 
 def test_frames_of_locally_ended_stream_are_not_a_flood() -> None:
@@ -72,7 +72,7 @@ def test_frames_of_locally_ended_stream_are_not_a_flood() -> None:
     server = served()
     stream = server.streams[1]
     frame = h2.data(1, framed(b"x" * 20))
-    stream.answer_end()
+    stream.send_trailers()
     cores.feed(server, frame * (limits.STREAM_WINDOW_BYTES // 25), 1.0)
     assert server.closed is None
 
@@ -82,7 +82,7 @@ def test_requests_of_shed_calls_are_not_a_flood() -> None:
     server = served(0)
     for number in range(1, 20_001, 2):
         cores.feed(server, h2.headers(number, BLOCK), 1.0)
-        server.streams[number].answer_end(b"8")
+        server.streams[number].send_trailers(b"8")
         cores.feed(server, h2.data(number, framed(b"request"), end=True), 1.0)
         cores.take_output(server)
     assert server.closed is None
@@ -143,10 +143,10 @@ def test_partial_header_block_is_charged_until_complete(flags: int) -> None:
     around = {0: b"", h2.PADDED: b"\x20", h2.PRIORITISED: bytes(4) + b"\x10"}[flags]
     padding = bytes(32 if flags == h2.PADDED else 0)
     cores.feed(server, h2.frame(h2.HEADERS, flags, 1, around + BLOCK[:20] + padding), 0.0)
-    assert server.held >= 20
+    assert server.buffered_bytes >= 20
     cores.feed(server, h2.frame(h2.CONTINUATION, h2.END_HEADERS, 1, BLOCK[20:]), 0.0)
     assert 1 in server.streams
-    assert server.held == 0
+    assert server.buffered_bytes == 0
 
 
 def test_partly_sent_message_is_charged_in_full() -> None:
@@ -156,12 +156,12 @@ def test_partly_sent_message_is_charged_in_full() -> None:
     stream = server.streams[1]
     stream.send(bytes(500_000))
     assert stream.is_blocked
-    assert server.held >= 500_000
+    assert server.buffered_bytes >= 500_000
     cores.feed(server, h2.window_update(1, 1), 0.0)
     assert not stream.is_blocked
-    stream.answer_end()
+    stream.send_trailers()
     cores.feed(server, h2.data(1, end=True), 0.0)
-    assert server.held == 0
+    assert server.buffered_bytes == 0
 
 
 @pytest.mark.parametrize("is_last", [False, True], ids=["new field first", "new field last"])
@@ -181,7 +181,7 @@ def test_header_cache_bounds_total_number_of_fields(is_last: bool) -> None:
     cached = [len(made.fields) for made in [*decoder.blocks.values(), *decoder._prefixes.values()]]
     assert (
         sum(cached)
-        <= (limits.HEADER_MEMO_ENTRIES_MAX + limits.HEADER_MEMO_FIELDS_MAX) * limits.HEADER_MEMO_FIELDS_MAX
+        <= (limits.HEADER_CACHE_ENTRIES_MAX + limits.HEADER_CACHE_FIELDS_MAX) * limits.HEADER_CACHE_FIELDS_MAX
     )
 
 
@@ -197,7 +197,7 @@ def test_failed_connection_sends_nothing_after_goaway() -> None:
     assert server.closed is not None
     kinds = [kind for kind, _, _, _ in cores.FrameReader().feed(cores.take_output(server))]
     assert kinds == [frames.GOAWAY]
-    assert server.held == 0
+    assert server.buffered_bytes == 0
 
 
 def test_window_updates_for_two_gigabyte_message_stay_legal() -> None:

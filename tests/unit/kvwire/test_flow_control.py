@@ -78,7 +78,7 @@ class FlowModel:
     def __init__(self) -> None:
         self.pair = cores.Pair()
         self.pair.settle()
-        self.callers: list[cores.Caller] = []
+        self.callers: list[cores.FakeCall] = []
         self.sent: dict[tuple[str, int], list[bytes]] = {}
         self.got: dict[tuple[str, int], list[bytes]] = {}
         self.headers_sent: set[int] = set()
@@ -100,7 +100,7 @@ class FlowModel:
         stream = self.stream(index, side)
         if action == "open":
             if len(self.callers) < STREAMS:
-                caller = cores.Caller()
+                caller = cores.FakeCall()
                 caller.begin(self.pair.client)
                 self.callers.append(caller)
         elif action == "deliver":
@@ -123,7 +123,7 @@ class FlowModel:
             if side == "server" and stream.id not in self.headers_sent:
                 assert isinstance(stream, cores.ServedStream)
                 self.headers_sent.add(stream.id)
-                stream.answer_head()
+                stream.send_headers()
             messages = self.sent.setdefault(key, [])
             messages.append(body(stream.id, len(messages), number))
             stream.send(messages[-1])
@@ -133,17 +133,17 @@ class FlowModel:
                 if stream.remote_ended and stream.ended and stream.inbox.is_empty:
                     if stream.id not in self.headers_sent:
                         self.headers_sent.add(stream.id)
-                        stream.answer_head()
-                    stream.answer_end()
+                        stream.send_headers()
+                    stream.send_trailers()
             else:
                 stream.end(b"")
         elif action == "reset" and isinstance(stream, ClientStream):
             self.reset_ids.add(stream.id)
-            stream.give_up(8)
+            stream.reset(8)
             caller = stream.call
-            assert isinstance(caller, cores.Caller)
-            assert caller.inbox is not None
-            caller.inbox.clear()
+            assert isinstance(caller, cores.FakeCall)
+            assert caller.request_queue is not None
+            caller.request_queue.clear()
 
     def read(self, side: str, index: int, count: int) -> None:
         """Read up to `count` messages, and assert that each is the next one that the other side sent."""
@@ -153,10 +153,10 @@ class FlowModel:
         other = "server" if side == "client" else "client"
         assert caller.stream is not None
         stream_id = caller.stream.id
-        inbox = caller.inbox
+        inbox = caller.request_queue
         if side == "server":
             served = self.pair.server.streams.get(stream_id)
-            inbox = served.inbox if isinstance(served, cores.ServedStream) else None
+            inbox = served.request_queue if isinstance(served, cores.ServedStream) else None
         got = self.got.setdefault((side, stream_id), [])
         for _ in range(count):
             message = None if inbox is None else cores.read_now(inbox)
@@ -179,7 +179,7 @@ class FlowModel:
                 assert stream.receive_window >= 0
                 # Each stream may keep one unread large message after its grant has ended.
                 assert stream.unread + partial <= limits.STREAM_WINDOW_BYTES + MESSAGE_BYTES_MAX + PREFIX_SIZE
-        assert self.pair.memory.held == self.pair.server.held
+        assert self.pair.memory.buffered_bytes == self.pair.server.buffered_bytes
 
     def finish(self) -> None:
         """Open the windows, then deliver and read until nothing more moves."""
@@ -231,7 +231,7 @@ def test_messages_arrive_once_intact_and_in_order_under_any_schedule(
         if stream_id not in model.reset_ids:
             assert len(model.got.get((other, stream_id), [])) == len(messages), "messages are missing"
     for core in (model.pair.client, model.pair.server):
-        assert core.held == 0
+        assert core.buffered_bytes == 0
         assert core.large_messages._granted == 0
         assert not core.large_messages._waiting
         assert not any(stream.is_blocked for stream in core.streams.values())

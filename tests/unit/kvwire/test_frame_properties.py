@@ -25,9 +25,9 @@ def test_frame_encoding_matches_reference_and_header_round_trips(
     assert (
         whole
         == h2.frame(kind, flags, stream, payload)
-        == frames.head(kind, flags, stream, len(payload)) + payload
+        == frames.frame_header(kind, flags, stream, len(payload)) + payload
     )
-    word, read_flags, read_stream = frames.read_head(whole, 0)
+    word, read_flags, read_stream = frames.read_frame_header(whole, 0)
     assert (word >> 8, word & 0xFF, read_flags, read_stream) == (len(payload), kind, flags, stream)
 
 
@@ -104,6 +104,6 @@ def test_request_parses_the_same_however_it_is_fragmented(
     stream = server.streams[1]
     assert isinstance(stream, cores.ServedStream)
     read = []
-    while (message := cores.read_now(stream.inbox)) is not None:
+    while (message := cores.read_now(stream.request_queue)) is not None:
         read.append(message)
-    assert (read, stream.ended, memory.held) == (messages, True, 0)
+    assert (read, stream.ended, memory.buffered_bytes) == (messages, True, 0)

@@ -35,7 +35,7 @@ def stateful() -> HeaderDecoder:
 def stateless() -> HeaderDecoder:
     """Return a decoder whose dynamic table is disabled."""
     decoder = stateful()
-    decoder.forget_table()
+    decoder.disable_dynamic_table()
     return decoder
 
 
@@ -138,7 +138,7 @@ def test_arbitrary_block_decodes_as_in_the_library_or_is_rejected(block: bytes) 
         # The library rejects a size update after a field (RFC 7541 §4.2), and more than two updates. kvwire
         # accepts them because they cannot affect a table of size zero.
         assert library_decode(bytes_without_size_updates(block)) == ours
-    if len(block) <= limits.HEADER_MEMO_ENTRY_SIZE_BYTES_MAX:
+    if len(block) <= limits.HEADER_CACHE_ENTRY_SIZE_BYTES_MAX:
         again = stateless()
         assert decoded(again, block) == decoded(again, block) == ours
 
@@ -172,7 +172,7 @@ def test_header_cache_does_not_change_decoding(first: list[Field], second: list[
     for block, wanted in ((first_block, first), (second_block, second), (first_block, first)):
         assert decoded(decoder, block) == wanted
         decoded(decoder, filler)
-    assert len(decoder._fields) <= limits.HEADER_MEMO_ENTRIES_MAX
+    assert len(decoder._fields) <= limits.HEADER_CACHE_ENTRIES_MAX
 
 
 request_fields = st.lists(

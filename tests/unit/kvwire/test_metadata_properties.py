@@ -7,7 +7,7 @@ import base64
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvwire.core.headers import RequestHeaders, ResponseHead
+from kvwire.core.headers import RequestHeaders, ResponseHeaders
 from kvwire.core.metadata import (
     decode_message,
     decode_metadata,
@@ -132,7 +132,7 @@ values = st.one_of(
 @given(st.lists(st.tuples(names, values), max_size=10))
 def test_any_header_list_parses_without_raising(fields: list[tuple[bytes, bytes]]) -> None:
     """Only reading the metadata may raise, and only a ValueError for a binary value."""
-    for head in (RequestHeaders(fields), ResponseHead(fields)):
+    for head in (RequestHeaders(fields), ResponseHeaders(fields)):
         try:
             assert all(isinstance(pair.key, str) for pair in head.metadata)
         except ValueError:

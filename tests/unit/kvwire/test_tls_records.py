@@ -28,7 +28,7 @@ async def connected() -> tuple[Tls, bytearray, Tls, Mock, Mock]:
     server_socket = Mock(is_closing=bool, write=lambda data: loop.call_soon(client.data_received, data))
     client.connection_made(client_socket)
     server.connection_made(server_socket)
-    await asyncio.gather(client.shake_hands(), server.shake_hands())
+    await asyncio.gather(client.handshake(), server.handshake())
     client_socket.write = sent.extend
     return client, sent, server, server_socket, Mock()
 
@@ -45,7 +45,7 @@ async def test_fragmented_records_are_delivered_intact_before_eof(size: int) -> 
     client.write(plaintext := bytes(range(256)) * 200)
     client.close()
     server.data_received(bytes(sent[:size]))
-    server.carry(protocol)
+    server.attach(protocol)
     for at in range(size, len(sent), size):
         server.data_received(bytes(sent[at : at + size]))
     assert received(protocol) == plaintext
@@ -56,7 +56,7 @@ async def test_fragmented_records_are_delivered_intact_before_eof(size: int) -> 
 async def test_corrupt_record_aborts_the_connection() -> None:
     """Neither the corrupt record nor any later one is delivered."""
     client, sent, server, socket, protocol = await connected()
-    server.carry(protocol)
+    server.attach(protocol)
     client.write(b"damaged")
     sent[-1] ^= 1
     client.write(b"whole")

@@ -6,7 +6,7 @@ import pytest
 
 from kvnode.config.settings import Config
 from kvnode.membership.bootstrap import unconfigured_peers
-from tests.support.doctor_subjects import alone, make_config
+from tests.support.doctor_subjects import make_config, without_peers_listed
 
 ONE_OF_THREE = make_config()
 
@@ -14,9 +14,9 @@ ONE_OF_THREE = make_config()
 @pytest.mark.parametrize(
     ("config", "members", "others"),
     [
-        (alone(ONE_OF_THREE), ["n1"], []),
-        (alone(ONE_OF_THREE), ["n1~2", "n2", "n3", "n3~2"], ["n2", "n3"]),
-        (alone(ONE_OF_THREE), [], []),
+        (without_peers_listed(ONE_OF_THREE), ["n1"], []),
+        (without_peers_listed(ONE_OF_THREE), ["n1~2", "n2", "n3", "n3~2"], ["n2", "n3"]),
+        (without_peers_listed(ONE_OF_THREE), [], []),
         (ONE_OF_THREE, ["n1", "n2", "n4"], []),
     ],
 )

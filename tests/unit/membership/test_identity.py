@@ -14,12 +14,12 @@ from kvnode.errors import UnusableDirectory, WrongCluster
 from kvnode.membership.bootstrap import NoCluster
 from kvnode.membership.identity import load_cluster_map, next_incarnation
 from kvnode.protocol.placement.cluster_map import ClusterMap, successor
-from kvnode.runtime.incarnations import KEPT
+from kvnode.runtime.incarnations import BOOT_IDS_MAX
 from kvnode.runtime.wal_replay import IDENTITY_RECORD, Identity, Recovered, replay
 from kvnode.storage.records import NodeRecord
 from kvnode.storage.wal import Wal
 from tests.sim.disk import SimulatedDisk
-from tests.support.cluster_map import founded
+from tests.support.cluster_map import bootstrap_map
 
 SEGMENT_SIZE_BYTES = 64 * 1024
 
@@ -70,14 +70,14 @@ def test_new_directory_keeps_its_uid_until_it_joins() -> None:
         with pytest.raises(NoCluster) as new:
             directory.start()
         assert new.value.uid == "n1-disk1"
-    _, identity = directory.start(founded(make_config()))
+    _, identity = directory.start(bootstrap_map(make_config()))
     assert (identity.uid, identity.node, identity.incarnation, identity.marks) == ("n1-disk1", "n1", 1, (1,))
 
 
 def test_stored_cluster_map_takes_precedence_over_the_given_one() -> None:
     """The first map is persisted together with the data format version that it requires."""
     directory = Directory()
-    first = founded(make_config())
+    first = bootstrap_map(make_config())
     assert directory.start(first)[0] == first
     assert directory.start(successor(first))[0] == first
     assert directory.start()[0] == first
@@ -89,13 +89,13 @@ def test_stored_cluster_map_takes_precedence_over_the_given_one() -> None:
 def test_member_name_comes_from_the_cluster_map() -> None:
     """A replaced node keeps its new name, and each start has a new incarnation and boot id."""
     directory = Directory()
-    cluster_map = founded(make_config())
+    cluster_map = bootstrap_map(make_config())
     cluster_map.members.add(name="n1~2", address="10.0.0.1:7401", uid="n1-disk1")
     cluster_map.members[0].uid = "lost"
-    identities = [directory.start(cluster_map)[1] for _ in range(KEPT + 2)]
+    identities = [directory.start(cluster_map)[1] for _ in range(BOOT_IDS_MAX + 2)]
     assert {identity.node for identity in identities} == {"n1~2"}
-    assert [identity.incarnation for identity in identities] == list(range(1, KEPT + 3))
-    assert identities[-1].marks == tuple(range(3, KEPT + 3))
+    assert [identity.incarnation for identity in identities] == list(range(1, BOOT_IDS_MAX + 3))
+    assert identities[-1].marks == tuple(range(3, BOOT_IDS_MAX + 3))
 
 
 @pytest.mark.parametrize(
@@ -109,7 +109,7 @@ def test_member_name_comes_from_the_cluster_map() -> None:
 def test_directory_that_does_not_match_the_configuration_is_rejected(config: Config, words: str) -> None:
     """The rejected start writes nothing to the directory."""
     directory = Directory()
-    directory.start(founded(make_config()))
+    directory.start(bootstrap_map(make_config()))
     with pytest.raises(WrongCluster, match=words):
         directory.start(config=config)
     assert directory.start()[1].incarnation == 2
@@ -121,4 +121,4 @@ def test_member_directory_without_a_cluster_map_is_unusable() -> None:
     log, _ = directory.open()
     log.write([NodeRecord(IDENTITY_RECORD, Identity("unit", "n1", "old", 7, 2).encode())])
     with pytest.raises(UnusableDirectory, match="a restore that did not finish"):
-        directory.start(founded(make_config()))
+        directory.start(bootstrap_map(make_config()))

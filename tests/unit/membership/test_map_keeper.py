@@ -13,10 +13,10 @@ from kvapi.v1 import members_pb2
 from kvnode import cluster_version
 from kvnode.membership import controller
 from kvnode.membership.controller import ClusterMapController
-from kvnode.protocol.placement.cluster_map import ClusterMap, InitialMember, found, successor
+from kvnode.protocol.placement.cluster_map import ClusterMap, InitialMember, initial_map, successor
 from tests.support.virtual_time import in_virtual_time
 
-MAP = found(
+MAP = initial_map(
     {name: InitialMember(f"{name}:1", f"uid-{name}") for name in ("n1", "n2", "n3")},
     1,
     2,
@@ -52,7 +52,7 @@ def controller_of_n3(peers: Peers, epochs: list[int], refusing: Collection[str] 
     """Return the controller of n3, which does not host shard 0. It appends adopted epochs to `epochs`."""
     loop = asyncio.get_running_loop()
     driver = SimpleNamespace(loop=loop, fatal=None, write_node_record=lambda record: loop.create_future())
-    headers = SimpleNamespace(me="n3", lives=SimpleNamespace(forget_others=lambda uids: None))
+    headers = SimpleNamespace(me="n3", incarnations=SimpleNamespace(forget_others=lambda uids: None))
     stubs: dict[str, Any] = {
         "driver": driver,
         "local": SimpleNamespace(replicas={}),
@@ -75,7 +75,7 @@ async def test_removed_member_asks_again_when_another_peer_rejects_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """n1 rejects n3 and dies. n2 learns of the removal only after n3 has first asked it for the map."""
-    monkeypatch.setattr(controller, "TELL_PAUSE", 0.0)
+    monkeypatch.setattr(controller, "RESEND_INTERVAL", 0.0)
     peers = Peers()
     epochs = list[int]()
     refusing = ["n1"]
@@ -96,11 +96,11 @@ async def test_node_that_joined_and_was_removed_is_no_longer_waiting() -> None:
     await map_controller.on_introduce(
         members_pb2.IntroduceRequest(message={"from_node": "n4", "from_uid": "uid-n4"})
     )
-    assert list(map_controller.waiting()) == ["n4"]
+    assert list(map_controller.join_candidates()) == ["n4"]
     joined = successor(MAP)
     joined.members.add(name="n4", uid="uid-n4")
     removed = successor(joined)
     del removed.members[-1]
     map_controller.adopt(joined)
     map_controller.adopt(removed)
-    assert not map_controller.waiting()
+    assert not map_controller.join_candidates()

@@ -18,7 +18,7 @@ from kvnode.membership.bootstrap import Bootstrapper
 from kvnode.peer.transport import PeerUnreachable
 from kvnode.protocol.placement.cluster_map import ClusterMap, successor
 from tests.sim.loop import SimulatedLoop, run
-from tests.support.cluster_map import HISTORY, founded
+from tests.support.cluster_map import GENERATION, bootstrap_map
 
 MEMBERS = {name: f"10.0.0.{name[1]}:7401" for name in ("n1", "n2", "n3")}
 LONG: float = 60.0
@@ -54,7 +54,7 @@ class Hosts:
 
     def _new_generation(self) -> int:
         self.founded += 1
-        return HISTORY
+        return GENERATION
 
     def start(self, config: Config) -> asyncio.Task[ClusterMap]:
         """Start an empty node with the directory uid that `bootstrap_map` expects."""
@@ -98,7 +98,7 @@ def on_hosts(test: Callable[[Hosts], Awaitable[None]]) -> Callable[[], None]:
 
 def without(name: str, epoch: int = 5) -> ClusterMap:
     """Return the map of a cluster that never had member `name`."""
-    cluster_map = founded(make_config("n1"), [each for each in MEMBERS if each != name])
+    cluster_map = bootstrap_map(make_config("n1"), [each for each in MEMBERS if each != name])
     cluster_map.epoch = epoch
     return cluster_map
 
@@ -108,7 +108,7 @@ async def test_empty_nodes_bootstrap_exactly_one_cluster(hosts: Hosts) -> None:
     """The node with the lowest name creates the map, and the others fetch it from that node."""
     starting = {name: hosts.start(make_config(name)) for name in ("n3", "n2", "n1")}
     first = await starting["n1"]
-    assert first == founded(make_config("n1"))
+    assert first == bootstrap_map(make_config("n1"))
     assert not starting["n2"].done()
     assert not starting["n3"].done()
     hosts.set_member("n1", first)
@@ -129,13 +129,13 @@ async def test_empty_nodes_wait_while_a_peer_is_unreachable(hosts: Hosts) -> Non
     assert not any(each.done() for each in starting)
     assert hosts.wait_reasons["n1"].empty(), "the reason must be reported only once"
     hosts.start(make_config("n3"))
-    assert await starting[0] == founded(make_config("n1"))
+    assert await starting[0] == bootstrap_map(make_config("n1"))
 
 
 @on_hosts
 async def test_empty_nodes_do_not_bootstrap_if_a_peer_knows_the_cluster(hosts: Hosts) -> None:
     """Two nodes that lost their disks form a majority, but must not decide anything (invariant 22)."""
-    before = founded(make_config("n1"))
+    before = bootstrap_map(make_config("n1"))
     for member in before.members[:2]:
         member.uid = "lost"
     hosts.set_member("n3", before)
@@ -195,7 +195,7 @@ def test_node_of_another_cluster_counts_as_unreachable(has_data: bool) -> None:
     async def test(hosts: Hosts) -> None:
         starting = [hosts.start(make_config(name)) for name in ("n1", "n2")]
         if has_data:
-            hosts.set_member("n3", founded(make_config("n1")), "play")
+            hosts.set_member("n3", bootstrap_map(make_config("n1")), "play")
         else:
             hosts.start(make_config("n3", cluster_id="play"))
         assert "n3 does not respond (n3: " in (reason := await hosts.wait_reasons["n1"].get())
@@ -234,7 +234,7 @@ def test_node_that_is_incompatible_with_the_cluster_fails_instead_of_waiting(
 
     @on_hosts
     async def test(hosts: Hosts) -> None:
-        known = founded(make_config("n1"))
+        known = bootstrap_map(make_config("n1"))
         known.level = cluster_level
         hosts.set_member("n1", known)
         with pytest.raises(WrongCluster) as refused:

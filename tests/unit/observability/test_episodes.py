@@ -85,7 +85,7 @@ async def test_election_span_covers_the_time_without_a_leader() -> None:
 
 async def test_disk_stall_and_snapshot_spans_have_duration_and_cause() -> None:
     harness = Harness()
-    harness.tracer.on_disk_moves_again(2.0)
+    harness.tracer.on_disk_stall_ended(2.0)
     harness.tracer.on_snapshot_sent(3, "n2", 900, False, 0.5)
     harness.tracer.on_snapshot_installed(3, "n3", 900, 0.25)
     found = [(span["name"], span["ms"]) for span in harness.spans()]

@@ -71,9 +71,9 @@ def test_lag_is_the_lateness_of_the_timer(loop: FakeLoop, lag: LoopLag) -> None:
 def test_recent_max_lag_includes_a_stall_in_progress(loop: FakeLoop, lag: LoopLag) -> None:
     lag.start()
     loop.now += INTERVAL + 3.0
-    assert lag.greatest == pytest.approx(3.0)
+    assert lag.recent_max == pytest.approx(3.0)
     lag.stop()
-    assert lag.greatest == 0.0
+    assert lag.recent_max == 0.0
 
 
 def test_stop_cancels_the_timer(loop: FakeLoop, lag: LoopLag) -> None:
@@ -87,13 +87,13 @@ def test_stop_cancels_the_timer(loop: FakeLoop, lag: LoopLag) -> None:
 def test_recent_max_lag_expires_after_one_to_two_windows(lag: LoopLag) -> None:
     """The histogram keeps every sample."""
     lag.record(0.5, RECENT)
-    assert lag.greatest == 0.5
+    assert lag.recent_max == 0.5
     lag.record(0.1, RECENT * 1.9)
-    assert lag.greatest == 0.5
+    assert lag.recent_max == 0.5
     lag.record(0.2, RECENT * 2.1)
-    assert lag.greatest == 0.5
+    assert lag.recent_max == 0.5
     lag.record(0.01, RECENT * 3.2)
-    assert lag.greatest == 0.2
+    assert lag.recent_max == 0.2
     assert (lag.lags.count, lag.lags.max_us) == (4, 500_000)
 
 

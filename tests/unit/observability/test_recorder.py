@@ -110,7 +110,7 @@ def test_tail_sampling_is_rate_limited() -> None:
     harness = Harness(tail_samples_per_s_max=3)
     for _ in range(10):
         harness.request(0.0, "NO_LEADER", "UNAVAILABLE")
-    assert (kept(harness), harness.recorder.unkept) == (["failed"] * 3, 7)
+    assert (kept(harness), harness.recorder.dropped) == (["failed"] * 3, 7)
     harness.now += 0.4
     harness.request(0.0, "NO_LEADER", "UNAVAILABLE")
     harness.request(0.0, "NO_LEADER", "UNAVAILABLE")
@@ -133,10 +133,10 @@ def test_call_without_tracing_draws_no_random_ids() -> None:
     """In the simulator, the same seed must produce the same messages (invariant 16)."""
     telemetry = Telemetry()
     calls = RpcInstrumentation(telemetry.recorder, telemetry.tracing)
-    timeline = calls.arrive("put", STRONG, Headers(), FakeContext())
+    timeline = calls.start("put", STRONG, Headers(), FakeContext())
     assert timeline.span is None
     assert current() is None
-    calls.leave(timeline, None, Headers())
+    calls.finish(timeline, None, Headers())
     assert telemetry.recorder.outcomes == {("put", STRONG, "OK"): 1}
 
 
@@ -210,9 +210,9 @@ def test_call_continues_the_callers_trace_with_semantic_convention_attributes() 
     """The attributes follow OpenTelemetry's current conventions for RPC and databases."""
     harness = Harness()
     headers = headers_of((("user-agent", "grpcurl"), ("traceparent", f"00-{TRACE}-{PARENT}-01")))
-    timeline = harness.calls.arrive("put", STRONG, headers, FakeContext())
+    timeline = harness.calls.start("put", STRONG, headers, FakeContext())
     assert current() == timeline.span
-    harness.calls.leave(timeline, None, headers)
+    harness.calls.finish(timeline, None, headers)
     (_, span) = harness.spans()
     assert (span["name"], span["kind"], span["traceId"], span["parentSpanId"]) == (
         "kvapi.v1.KV/Put",
@@ -239,11 +239,11 @@ def test_call_in_an_unsampled_trace_keeps_the_trace_id_and_emits_no_span() -> No
     """The caller's sampling decision wins, and the id still correlates log lines."""
     harness = Harness(sample_ratio=1.0)
     headers = Headers(traceparent=NOT_SAMPLED)
-    timeline = harness.calls.arrive("put", STRONG, headers, FakeContext())
+    timeline = harness.calls.start("put", STRONG, headers, FakeContext())
     span = current()
     assert span is not None
     assert f"{span.trace_id:032x}" == TRACE
-    harness.calls.leave(timeline, None, headers)
+    harness.calls.finish(timeline, None, headers)
     assert harness.spans() == []
 
 
@@ -273,19 +273,21 @@ def test_timing_trailer_is_sent_only_on_request() -> None:
         ("0", ()),
     ):
         headers = headers_of((("x-kvnode-timing", value),))
-        timeline = harness.calls.arrive("put", STRONG, headers, FakeContext())
+        timeline = harness.calls.start("put", STRONG, headers, FakeContext())
         harness.now += 2
-        assert harness.calls.leave(timeline, None, headers) == expected
+        assert harness.calls.finish(timeline, None, headers) == expected
 
 
 def test_batch_operation_with_its_own_traceparent_joins_that_trace() -> None:
     """Operations without a traceparent are children of the batch."""
     harness = Harness()
     headers = Headers(traceparent=f"00-{'1' * 32}-{'2' * 16}-01")
-    batch = harness.calls.arrive("batch", 0, headers, FakeContext())
+    batch = harness.calls.start("batch", 0, headers, FakeContext())
     for number, traceparent in enumerate((f"00-{TRACE}-{PARENT}-01", "")):
-        harness.calls.end(harness.calls.operation("put", STRONG, batch, traceparent, number))
-    harness.calls.leave(batch, None, headers)
+        harness.calls.finish_fast(
+            harness.calls.start_operation_task("put", STRONG, batch, traceparent, number)
+        )
+    harness.calls.finish(batch, None, headers)
     _, own, _, other, _, call = harness.spans()
     assert (own["name"], own["kind"], own["traceId"], own["parentSpanId"]) == ("Put", 1, TRACE, PARENT)
     assert (other["traceId"], other["parentSpanId"]) == (call["traceId"], call["spanId"])
@@ -297,11 +299,11 @@ def test_child_span_is_current_while_a_request_is_forwarded() -> None:
     """The remote node's spans thereby become children of the forward stage."""
     harness = Harness()
     headers = Headers(traceparent=f"00-{TRACE}-{PARENT}-01")
-    timeline = harness.calls.arrive("put", STRONG, headers, FakeContext())
+    timeline = harness.calls.start("put", STRONG, headers, FakeContext())
     with ChildSpan(timeline, FORWARD, REPLY, {"kvnode.node": "n2"}):
         during = current()
     assert current() == timeline.span
-    harness.calls.leave(timeline, None, headers)
+    harness.calls.finish(timeline, None, headers)
     stage = next(span for span in harness.spans() if span["name"] == "forward")
     assert during is not None
     assert stage["spanId"] == f"{during.span_id:016x}"
@@ -350,7 +352,7 @@ def test_span_times_follow_wall_clock_steps_but_ignore_jitter() -> None:
     spans = Spans(harness.tracing, harness.telemetry.times, lambda: wall_ns[0])
 
     def start_ns() -> int:
-        spans.episode("something", harness.now, harness.now, {})
+        spans.background("something", harness.now, harness.now, {})
         return harness.tracing._latest[-1].start_time or 0
 
     assert start_ns() == wall_ns[0]

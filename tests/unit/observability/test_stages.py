@@ -15,7 +15,7 @@ from kvnode.observability.stages import (
     Timeline,
     server_timing,
 )
-from kvnode.observability.wal_timings import MOMENTS_KEPT, WalTimings
+from kvnode.observability.wal_timings import EVENTS_KEPT, WalTimings
 
 SHARD = 3
 INDEX = 7
@@ -153,7 +153,7 @@ def test_untimed_timeline_records_nothing(clock: ManualClock) -> None:
     UNTIMED.enter("leader_wait")
     UNTIMED.proposed(clock.times, SHARD, INDEX)
     UNTIMED.accepted(clock.times, SHARD, 1)
-    UNTIMED.describe("a", 1)
+    UNTIMED.set_attribute("a", 1)
     assert not UNTIMED.is_recorded
     assert (list(UNTIMED.stages()), UNTIMED.attributes) == ([], None)
 
@@ -190,10 +190,10 @@ def test_log_truncation_discards_the_timings_of_later_indexes(clock: ManualClock
 
 def test_evicted_index_has_no_timing(clock: ManualClock) -> None:
     """The lookup must not return the timing of a later index instead."""
-    for index in range(1, MOMENTS_KEPT + 10):
+    for index in range(1, EVENTS_KEPT + 10):
         clock.at(index).on_apply(SHARD, index)
     assert clock.times.applied_at(SHARD, 3) is None
-    assert clock.times.applied_at(SHARD, MOMENTS_KEPT) == MOMENTS_KEPT
+    assert clock.times.applied_at(SHARD, EVENTS_KEPT) == EVENTS_KEPT
 
 
 def test_first_commit_of_an_index_is_kept(clock: ManualClock) -> None:

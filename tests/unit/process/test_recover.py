@@ -10,11 +10,11 @@ from kvapi.v1.replication_pb2 import Command
 from kvnode.config.settings import Config
 from kvnode.process import recover as command
 from kvnode.process.exit_codes import FAILED, OK, UNUSABLE_DATA, USAGE
-from kvnode.process.recover import recover
+from kvnode.process.recover import run_force_new_cluster
 from kvnode.protocol.raft.role import ENTRY_COMMAND
 from kvnode.runtime.wal_replay import MAP_RECORD
 from kvnode.storage.records import EntryRecord, NodeRecord
-from tests.support.cluster_map import founded
+from tests.support.cluster_map import bootstrap_map
 from tests.support.doctor_subjects import make_config, stopped_node
 
 SHARDS = 8
@@ -23,7 +23,7 @@ SHARDS = 8
 @pytest.fixture(autouse=True)
 def _skip_directory_lock(monkeypatch: pytest.MonkeyPatch) -> None:
     """Skip the directory lock, which the command would hold until the test process exits."""
-    monkeypatch.setattr(command, "take", lambda directory: None)
+    monkeypatch.setattr(command, "lock_data_dir", lambda directory: None)
 
 
 def node_with(directory: Path, shards: int) -> Config:
@@ -31,7 +31,7 @@ def node_with(directory: Path, shards: int) -> Config:
     config = make_config(directory)
     term_start = Command(hlc=1, term_start={}).SerializeToString()
     entries = [EntryRecord(shard, 1, 1, ENTRY_COMMAND, term_start) for shard in range(shards)]
-    stopped_node(directory, [NodeRecord(MAP_RECORD, founded(config).SerializeToString()), *entries])
+    stopped_node(directory, [NodeRecord(MAP_RECORD, bootstrap_map(config).SerializeToString()), *entries])
     return config
 
 
@@ -46,13 +46,13 @@ def test_recover_changes_nothing_unless_confirmed_with_the_cluster_id(
     config = node_with(tmp_path, SHARDS)
     before = log_of(tmp_path)
     for typed, code in (("", OK), ("play", USAGE)):
-        assert recover(config, typed, False) == code
+        assert run_force_new_cluster(config, typed, False) == code
         output = capsys.readouterr().out
         assert "n1 would become a one-node cluster. It has 8 of 8 shards" in output
         assert "n2, n3 will no longer be members" in output
         assert "Nothing was changed. To proceed: kvnode force-new-cluster … --yes orders" in output
         assert log_of(tmp_path) == before
-    assert recover(config, "orders", False) == OK
+    assert run_force_new_cluster(config, "orders", False) == OK
     assert "Done. Start n1 as usual" in capsys.readouterr().out
     assert log_of(tmp_path) != before
 
@@ -61,16 +61,16 @@ def test_recover_refuses_to_lose_a_whole_shard(tmp_path: Path, capsys: pytest.Ca
     """Confirmation does not override this, because another node may have every shard."""
     config = node_with(tmp_path, SHARDS - 2)
     before = log_of(tmp_path)
-    assert recover(config, "orders", False) == FAILED
+    assert run_force_new_cluster(config, "orders", False) == FAILED
     assert "Cannot proceed: this node has no replica of shards 6, 7" in capsys.readouterr().out
     assert log_of(tmp_path) == before
 
 
 def test_recover_without_data_fails(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The directory is either missing or belongs to no cluster. A missing one is not created."""
-    assert recover(make_config(tmp_path / "none"), "orders", False) == UNUSABLE_DATA
+    assert run_force_new_cluster(make_config(tmp_path / "none"), "orders", False) == UNUSABLE_DATA
     assert not (tmp_path / "none").exists()
-    assert recover(make_config(tmp_path), "orders", False) == UNUSABLE_DATA
+    assert run_force_new_cluster(make_config(tmp_path), "orders", False) == UNUSABLE_DATA
     first, second = capsys.readouterr().err.splitlines()
     assert "does not exist" in first
     assert "belongs to no cluster, so there is nothing to recover" in second

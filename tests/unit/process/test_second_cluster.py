@@ -9,15 +9,15 @@ from structlog.testing import capture_logs
 
 from kvnode.process.daemon import Process
 from kvnode.process.sd_notify import SystemdNotifier
-from tests.support.cluster_map import founded
-from tests.support.doctor_subjects import alone, make_config
+from tests.support.cluster_map import bootstrap_map
+from tests.support.doctor_subjects import make_config, without_peers_listed
 
 
 async def test_node_whose_cluster_outgrows_its_configuration_warns_once() -> None:
     """`cluster.members` lists only this node. An invited node does not count until it has joined."""
-    config = alone(make_config())
+    config = without_peers_listed(make_config())
     process: Any = Process(config, lambda: config, SystemdNotifier({}))
-    process._node = SimpleNamespace(map=founded(config), me=SimpleNamespace(node="n1"))
+    process._node = SimpleNamespace(map=bootstrap_map(config), me=SimpleNamespace(node="n1"))
     with capture_logs() as logs:
         process._warn_if_alone()
         process._node.map.members.add(name="n2", address="10.0.0.2:7401")

@@ -10,7 +10,7 @@ import pytest
 
 from kvnode.process import watchdog
 from kvnode.process.sd_notify import SystemdNotifier
-from kvnode.process.watchdog import Supervision, replaying
+from kvnode.process.watchdog import Watchdog, report_replay_progress
 from tests.support.virtual_time import in_virtual_time
 
 
@@ -24,7 +24,7 @@ class RecordingNotifier(SystemdNotifier):
         self.sent: asyncio.Event | None = None
 
     @property
-    def listens(self) -> bool:
+    def is_enabled(self) -> bool:
         return True
 
     def _send(self, message: str) -> None:
@@ -67,7 +67,7 @@ class Harness:
         self.ticking = True
         self.ticks = 0
         self.polled = asyncio.Event()
-        self.supervision = Supervision(
+        self.supervision = Watchdog(
             self.notifier,
             asyncio.get_running_loop(),
             lambda: f"ACTIVE: {self.ticks}",
@@ -90,7 +90,7 @@ class Harness:
 @pytest.fixture
 async def harness(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Harness]:
     """Yield a harness with a very short keep-alive interval."""
-    monkeypatch.setattr(watchdog, "SIGN_INTERVAL_MIN", 0.001)
+    monkeypatch.setattr(watchdog, "PING_INTERVAL_MIN", 0.001)
     harness = Harness()
     yield harness
     harness.supervision.stop()
@@ -154,7 +154,7 @@ async def test_no_probes_run_without_a_watchdog() -> None:
     """The unit file enables the watchdog with WatchdogSec."""
     notifier = RecordingNotifier()
     worker = StallingWorker()
-    watched = Supervision(notifier, asyncio.get_running_loop(), lambda: "", lambda: 0, worker)  # type: ignore[arg-type]
+    watched = Watchdog(notifier, asyncio.get_running_loop(), lambda: "", lambda: 0, worker)  # type: ignore[arg-type]
     watched.start()
     await asyncio.sleep(0)
     watched.stop()
@@ -172,7 +172,7 @@ def test_replay_extends_the_timeout_and_reports_progress() -> None:
             time += 0.0005
             yield number
 
-    assert list(replaying(records(), notifier, lambda: time)) == list(range(5_000))
+    assert list(report_replay_progress(records(), notifier, lambda: time)) == list(range(5_000))
     assert notifier.messages == [
         "EXTEND_TIMEOUT_USEC=30000000",
         "STATUS=RECOVERING: replaying the WAL",
@@ -198,7 +198,7 @@ def test_slow_replay_extends_the_timeout_before_it_expires() -> None:
             time += 0.1
             yield number
 
-    list(replaying(records(), TimedNotifier(), lambda: time))
+    list(report_replay_progress(records(), TimedNotifier(), lambda: time))
     assert (
         max(later - earlier for earlier, later in pairwise([*extended_at, time])) < watchdog.REPLAY_STEP_MAX
     )
@@ -206,7 +206,7 @@ def test_slow_replay_extends_the_timeout_before_it_expires() -> None:
 
 def test_fast_replay_reports_only_its_start() -> None:
     notifier = RecordingNotifier()
-    assert len(list(replaying(range(10_000), notifier, lambda: 0.0))) == 10_000
+    assert len(list(report_replay_progress(range(10_000), notifier, lambda: 0.0))) == 10_000
     assert notifier.messages == [
         "EXTEND_TIMEOUT_USEC=30000000",
         "STATUS=RECOVERING: replaying the WAL",

@@ -14,8 +14,8 @@ from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.shard.evaluate import locks_of
 from kvnode.types import Txn
-from tests.support.state_machine import Part, delete, get, named, part, put, ranged, txn
-from tests.support.two_phase_harness import PUSH_AFTER, TwoPhaseHarness, simulated, turns
+from tests.support.state_machine import Part, delete, get, part, put, ranged, txn, txn_to_proto
+from tests.support.two_phase_harness import PUSH_AFTER, TwoPhaseHarness, simulated, yield_to_loop
 
 OLD = txn(1, 10)
 MIDDLE = txn(2, 20)
@@ -29,7 +29,7 @@ def vote(
 ) -> asyncio.Task[two_phase_commit_pb2.PrepareResponse]:
     """Start a prepare request for shard 0, as a coordinator would."""
     request = two_phase_commit_pb2.PrepareRequest(
-        transaction=named(each), shard=0, anchor=0, participants=[0, 1], part=work
+        transaction=txn_to_proto(each), shard=0, anchor=0, participants=[0, 1], part=work
     )
     return asyncio.ensure_future(harness.two_phase.participants.serve(request))
 
@@ -39,7 +39,7 @@ async def until_free(
 ) -> None:
     """Wait up to `seconds` for the `wanted` locks, as transaction `me` or as a newly arrived write."""
     locks = harness.local.locks
-    await locks.until_free(harness.replica, wanted, harness.context(seconds), me or locks.age(), me)
+    await locks.until_free(harness.replica, wanted, harness.context(seconds), me or locks.new_priority(), me)
 
 
 def proposals(harness: TwoPhaseHarness, kind: str = "prepare") -> list[bytes]:
@@ -57,7 +57,7 @@ async def test_lock_waiters_fail_immediately_on_shutdown(harness: TwoPhaseHarnes
     """The writes have not been proposed, so the client can retry them on another node."""
     await harness.lock(OLD, get(b"k"))
     waiting = asyncio.ensure_future(until_free(harness, WRITE))
-    await turns()
+    await yield_to_loop()
     stopped_at = harness.loop.time()
     harness.local.stop_serving()
     for each in (waiting, until_free(harness, WRITE)):
@@ -102,10 +102,10 @@ async def test_timed_out_write_names_the_lock_holder(harness: TwoPhaseHarness) -
 @simulated
 async def test_transaction_timed_out_behind_an_older_waiter_reports_that(harness: TwoPhaseHarness) -> None:
     """The key is not locked, but an older transaction is waiting for it and for a locked key."""
-    harness.note_pushes()
+    harness.record_pushes()
     await harness.lock(txn(9, 1), put(b"b"))
     older = asyncio.ensure_future(until_free(harness, Locks(writes=(b"a", b"b")), 60.0, OLD))
-    await turns()
+    await yield_to_loop()
     with pytest.raises(DeadlineExpired, match="older transactions were waiting"):
         await until_free(harness, Locks(writes=(b"a",)), 0.5, YOUNG)
     older.cancel()
@@ -114,7 +114,7 @@ async def test_transaction_timed_out_behind_an_older_waiter_reports_that(harness
 @simulated
 async def test_strong_write_does_not_push_the_lock_holder(harness: TwoPhaseHarness) -> None:
     """Only transactions wound. Recovery pushes a holder that keeps its locks for too long."""
-    harness.note_pushes()
+    harness.record_pushes()
     await harness.lock(YOUNG, put(b"k"))
     with pytest.raises(DeadlineExpired):
         await until_free(harness, WRITE, 1.0)
@@ -125,7 +125,7 @@ async def test_strong_write_does_not_push_the_lock_holder(harness: TwoPhaseHarne
 async def test_lock_waiter_fails_immediately_when_leadership_is_lost(harness: TwoPhaseHarness) -> None:
     await harness.lock(OLD, put(b"k"))
     waiting = asyncio.ensure_future(until_free(harness, WRITE, 60.0))
-    await turns()
+    await yield_to_loop()
     begun = harness.loop.time()
     harness.follow("2")
     with pytest.raises(NoLeader):
@@ -137,10 +137,10 @@ async def test_lock_waiter_fails_immediately_when_leadership_is_lost(harness: Tw
 async def test_cancelled_lock_waiter_is_removed(harness: TwoPhaseHarness) -> None:
     await harness.lock(OLD, put(b"k"))
     waiting = asyncio.ensure_future(until_free(harness, WRITE))
-    await turns()
+    await yield_to_loop()
     waiting.cancel()
-    await turns()
-    assert (harness.local.locks.waiting(0), harness.replica.waits._for_leader) == (0, {})
+    await yield_to_loop()
+    assert (harness.local.locks.waiting(0), harness.replica.waiters._for_leader) == (0, {})
 
 
 # ---- wound-wait ----
@@ -148,7 +148,7 @@ async def test_cancelled_lock_waiter_is_removed(harness: TwoPhaseHarness) -> Non
 
 @simulated
 async def test_younger_transaction_waits_for_an_older_one(harness: TwoPhaseHarness) -> None:
-    harness.note_pushes()
+    harness.record_pushes()
     await harness.lock(OLD, put(b"k"))
     voting = vote(harness, YOUNG, part(put(b"k")))
     await asyncio.sleep(PUSH_AFTER * 0.8)
@@ -160,7 +160,7 @@ async def test_younger_transaction_waits_for_an_older_one(harness: TwoPhaseHarne
 @simulated
 async def test_older_transaction_wounds_a_younger_one_after_a_grace_period(harness: TwoPhaseHarness) -> None:
     """A holder that is older than the waiter is not pushed."""
-    harness.note_pushes()
+    harness.record_pushes()
     await harness.lock(OLD, get(b"k"))
     await harness.lock(YOUNG, get(b"k"))
     voting = vote(harness, MIDDLE, part(put(b"k")))
@@ -177,7 +177,7 @@ async def test_older_transaction_wounds_a_younger_one_after_a_grace_period(harne
 async def test_younger_transaction_that_finishes_in_the_grace_period_is_not_wounded(
     harness: TwoPhaseHarness,
 ) -> None:
-    harness.note_pushes()
+    harness.record_pushes()
     await harness.lock(YOUNG, put(b"k"))
     voting = vote(harness, OLD, part(put(b"k")))
     await asyncio.sleep(WOUND_AFTER / 2)
@@ -227,18 +227,18 @@ async def test_transactions_with_conflicting_locks_all_make_progress(harness: Tw
 
 @simulated
 async def test_oldest_waiting_transaction_goes_first(harness: TwoPhaseHarness) -> None:
-    harness.note_pushes()
+    harness.record_pushes()
     holder = txn(9, 1)
     await harness.lock(holder, put(b"k"))
     waiting = [vote(harness, each, part(put(b"k"))) for each in (YOUNG, OLD, MIDDLE)]
-    await turns()
+    await yield_to_loop()
     await harness.decide(holder)
-    await turns()
+    await yield_to_loop()
     assert [task.done() for task in waiting] == [False, True, False]
     assert proposals(harness)[:2] == [holder.id, OLD.id]
     for each in (OLD, MIDDLE):
         await harness.decide(each)
-        await turns()
+        await yield_to_loop()
     assert [(await task).state for task in waiting] == [PREPARED] * 3
     assert proposals(harness) == [each.id for each in (holder, OLD, MIDDLE, YOUNG)]
 
@@ -255,7 +255,7 @@ async def test_waiting_strong_writes_proceed_in_arrival_order(
         asyncio.ensure_future(harness.local.execute(harness.replica, each, WRITE, harness.context()))
         for each in commands
     ]
-    await turns()
+    await yield_to_loop()
     await harness.decide(OLD)
     revisions = [(await write).revision for write in writes]
     assert revisions == sorted(revisions)
@@ -276,7 +276,7 @@ async def test_strong_write_that_hits_a_new_lock_keeps_its_priority(harness: Two
     second = asyncio.ensure_future(
         harness.local.execute(harness.replica, commands[1], WRITE, harness.context())
     )
-    await turns()
+    await yield_to_loop()
     assert harness.local.locks.waiting(0) == 2
     await harness.decide(OLD)
     assert (await first).revision < (await second).revision
@@ -289,7 +289,7 @@ async def test_waiters_over_the_limit_are_rejected(harness: TwoPhaseHarness) -> 
         patch.setattr(limits, "LOCK_WAITERS_PER_SHARD_MAX", 1)
         await harness.lock(OLD, put(b"k"))
         waiting = asyncio.ensure_future(until_free(harness, WRITE))
-        await turns()
+        await yield_to_loop()
         with pytest.raises(Overloaded):
             await until_free(harness, WRITE)
         await harness.decide(OLD)
@@ -305,7 +305,7 @@ async def test_prepare_in_flight_blocks_conflicting_prepares(harness: TwoPhaseHa
     first = vote(harness, OLD, part(put(b"k")))
     second = vote(harness, YOUNG, part(put(b"k"), put(b"j")))
     assert (await first).state == PREPARED
-    await turns()
+    await yield_to_loop()
     assert (second.done(), proposals(harness)) == (False, [OLD.id])
     await harness.decide(OLD)
     assert (await second).state == PREPARED
@@ -318,12 +318,12 @@ async def test_released_claim_wakes_waiters(harness: TwoPhaseHarness) -> None:
     wanted = Locks(writes=(b"k",))
     await until_free(harness, wanted, me=OLD)
     waiting = asyncio.ensure_future(until_free(harness, wanted, 60.0, YOUNG))
-    await turns()
+    await yield_to_loop()
     other = asyncio.ensure_future(until_free(harness, Locks(reads=(b"other",)), me=MIDDLE))
-    await turns()
+    await yield_to_loop()
     assert (waiting.done(), other.done()) == (False, True)
     begun = harness.loop.time()
-    locks.give_back(harness.replica, OLD)
+    locks.release(harness.replica, OLD)
     await waiting
     assert harness.loop.time() == begun
 
@@ -336,7 +336,7 @@ async def test_duplicate_claim_does_not_wait_and_is_released_with_the_first(harn
         await asyncio.wait_for(until_free(harness, WRITE, me=OLD), 0.01)
     assert not locks.are_free(harness.replica, WRITE)
     for _ in range(2):
-        locks.give_back(harness.replica, OLD)
+        locks.release(harness.replica, OLD)
         assert locks.are_free(harness.replica, WRITE)
 
 
@@ -348,8 +348,8 @@ async def test_claim_of_a_waiter_cancelled_at_wakeup_is_released(harness: TwoPha
     leaving, waiting = (
         asyncio.ensure_future(until_free(harness, WRITE, 60.0, each)) for each in (MIDDLE, YOUNG)
     )
-    await turns()
-    locks.give_back(harness.replica, OLD)
+    await yield_to_loop()
+    locks.release(harness.replica, OLD)
     leaving.cancel()
     await asyncio.wait_for(waiting, 0.01)
     assert leaving.cancelled()
@@ -378,7 +378,7 @@ async def test_reader_waits_only_for_write_locks(
     reading = asyncio.ensure_future(
         harness.local.locks.until_readable(harness.replica, what, found.index, harness.context())
     )
-    await turns()
+    await yield_to_loop()
     assert reading.done() is not waits
     await harness.decide(OLD)
     await reading
@@ -406,7 +406,7 @@ async def test_range_reader_waits_for_every_writer_in_the_range(harness: TwoPhas
         )
     )
     await harness.decide(OLD)
-    await turns()
+    await yield_to_loop()
     await harness.lock(MIDDLE, put(b"d"))
     assert not reading.done()
     await harness.decide(YOUNG)
@@ -434,13 +434,13 @@ async def test_lowest_prepare_index_is_that_of_the_first_conflicting_writer(
     harness: TwoPhaseHarness,
 ) -> None:
     wanted = Locks(reads=(b"a",), ranges=(Interval(b"k", b"l"),))
-    assert harness.local.locks.lowest_vote(harness.replica, wanted) is None
+    assert harness.local.locks.lowest_prepare_index(harness.replica, wanted) is None
     await harness.lock(MIDDLE, get(b"a"))
     await harness.lock(txn(9, 9), put(b"x"))
-    assert harness.local.locks.lowest_vote(harness.replica, wanted) is None
+    assert harness.local.locks.lowest_prepare_index(harness.replica, wanted) is None
     first = await harness.lock(YOUNG, put(b"k1"))
     await harness.lock(OLD, put(b"k2"))
-    assert harness.local.locks.lowest_vote(harness.replica, wanted) == first.index
+    assert harness.local.locks.lowest_prepare_index(harness.replica, wanted) == first.index
 
 
 @pytest.mark.parametrize(("rounds", "quiet"), [(0, False), (1, True)])
@@ -452,9 +452,9 @@ async def test_until_unlocked_waits_for_writers_a_bounded_number_of_rounds(
     await harness.lock(YOUNG, get(b"j"))
     wanted = locks_of(part(get(b"k"), get(b"j")))
     waiting = asyncio.ensure_future(
-        harness.local.locks.until_quiet(harness.replica, wanted, rounds, harness.context())
+        harness.local.locks.until_unlocked(harness.replica, wanted, rounds, harness.context())
     )
-    await turns()
+    await yield_to_loop()
     await harness.decide(OLD)
     assert await waiting is quiet
 
@@ -463,7 +463,7 @@ async def test_until_unlocked_waits_for_writers_a_bounded_number_of_rounds(
 async def test_until_unlocked_returns_false_at_the_deadline(harness: TwoPhaseHarness) -> None:
     await harness.lock(OLD, put(b"k"))
     begun = harness.loop.time()
-    assert not await harness.local.locks.until_quiet(
+    assert not await harness.local.locks.until_unlocked(
         harness.replica, Locks(reads=(b"k",)), 3, harness.context(0.5)
     )
     assert harness.loop.time() == pytest.approx(begun + 0.5)

@@ -113,20 +113,20 @@ async def test_eventual_write_with_more_acks_than_replicas_is_rejected(harness: 
     """Otherwise the write would be stored and then always time out."""
     with pytest.raises(InvalidRequest) as error:
         await harness.router.put(put(level=EVENTUAL, acks=4), context(harness))
-    assert (error.value.field, harness.replica.holder.size) == ("acks", 0)
+    assert (error.value.field, harness.replica.pending_writes.size) == ("acks", 0)
 
 
 async def test_acks_are_counted_by_a_replica_that_no_longer_serves(harness: RouterHarness) -> None:
     """The shard moved away while the client waited, and came back as a learner."""
     harness.follow("2")
     local = harness.router.local
-    holder = harness.replica.holder
+    holder = harness.replica.pending_writes
     writing = asyncio.ensure_future(harness.router.put(put(level=EVENTUAL, acks=2), context(harness, 10.0)))
     while not holder.ack_wanted and not writing.done():
         await asyncio.sleep(0)
     local.replicas = {}
     holder.on_peer_holds("2", holder.me, 1)
-    local.on_held(0)
+    local.on_eventual_ack(0)
     holder.on_peer_holds("2", holder.me, 0)  # A later, lower report does not reduce the count.
     assert (await writing).acks == 2
 
@@ -198,8 +198,8 @@ async def test_session_read_waits_until_the_eventual_write_arrives(harness: Rout
 async def test_session_of_another_generation_fails_at_the_first_entry(harness: RouterHarness) -> None:
     """An empty replica does not know its generation yet. Once it does, the read stops waiting."""
     machine = harness.replica.machine
-    history = machine.history
-    machine.history = 0
+    history = machine.generation
+    machine.generation = 0
     lost = kv_pb2.SessionToken(
         positions=[{"shard": 0, "revision": 99, "history": history + 1}]
     ).SerializeToString()
@@ -207,7 +207,7 @@ async def test_session_of_another_generation_fails_at_the_first_entry(harness: R
         harness.router.get(get(level=SESSION, session=lost), context(harness, 5.0))
     )
     await asyncio.sleep(0)
-    machine.history = history
+    machine.generation = history
     await harness.router.put(put(), context(harness))
     with pytest.raises(SessionLost):
         await reading
@@ -253,7 +253,7 @@ async def test_bounded_range_with_a_bound_below_the_round_trip_time_terminates(
     def answered(number: int, sent: float) -> None:
         for shard, replica in harness.replicas.items():
             ack = failure_detection_pb2.ShardAck(term=replica.raft.term, accepted=True)
-            replica.raft.on_lead_ack("2", ack, number, sent, harness.loop.time())
+            replica.raft.on_heartbeat_ack("2", ack, number, sent, harness.loop.time())
             harness.driver.wake(shard)
 
     harness.want_round = want_round  # type: ignore[method-assign]
@@ -415,7 +415,7 @@ def test_prefix_with_a_complete_hash_tag_maps_to_one_shard(prefix: bytes, one_sh
 def test_operation_state_is_applied_settled_or_unknown(harness: RouterHarness) -> None:
     machine = harness.replica.machine
     machine.sequenced[Origin("2", 1)] = 3
-    machine.placed.append((Origin("2", 1), 3, 8, b"k"))
+    machine.recent_eventual.append((Origin("2", 1), 3, 8, b"k"))
     states = [
         harness.router._operation(harness.replica, Origin("2", 1), sequence).state for sequence in (3, 2, 4)
     ]

@@ -11,8 +11,8 @@ from kvapi.v1 import kv_pb2
 from kvapi.v1.two_phase_commit_pb2 import PrepareRequest
 from kvnode.errors import CompareFailed, DeadlineExpired, InvalidRequest, SessionExpired
 from kvnode.routing import session
-from tests.support.state_machine import delete, get, named, part, put, request, txn
-from tests.support.two_phase_harness import TwoPhaseHarness, simulated, turns
+from tests.support.state_machine import delete, get, part, put, request, txn, txn_to_proto
+from tests.support.two_phase_harness import TwoPhaseHarness, simulated, yield_to_loop
 
 STRONG = kv_pb2.CONSISTENCY_STRONG
 EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
@@ -109,7 +109,7 @@ async def test_strong_page_is_a_consistent_snapshot_of_its_shard(
     await write(harness, early, b"old")
     harness.answers_rounds = False
     reading = scan(harness)
-    await turns()
+    await yield_to_loop()
     locking = asyncio.ensure_future(harness.lock(ONE, delete(early) if remove else put(early, b"new")))
     await locking
     await write(harness, late, b"newer")
@@ -131,10 +131,10 @@ async def test_strong_range_is_not_starved_by_overlapping_transactions(harness: 
     async def keep_writing(name: bytes, first: int) -> None:
         await asyncio.sleep(0.005 * first)
         for number in range(first, 2000, 2):
-            transaction = txn(number, harness.local.locks.age().start)
+            transaction = txn(number, harness.local.locks.new_priority().start)
             part_of = part(put(harness.key(0, name), b"%d" % number))
             voting = PrepareRequest(
-                transaction=named(transaction), shard=0, anchor=0, participants=[0, 1], part=part_of
+                transaction=txn_to_proto(transaction), shard=0, anchor=0, participants=[0, 1], part=part_of
             )
             await harness.two_phase.participants.serve(voting)
             await asyncio.sleep(0.01)
@@ -158,7 +158,7 @@ async def test_token_of_a_strong_page_covers_everything_in_the_page(harness: Two
     await write(harness, early, b"old")
     harness.answers_rounds = False
     reading = scan(harness)
-    await turns()
+    await yield_to_loop()
     await harness.lock(ONE, put(early, b"new"))
     await write(harness, late, b"newer")
     harness.answers_rounds = True
@@ -221,8 +221,8 @@ async def test_eventual_write_blocked_by_a_transaction_is_pending(
     key = harness.key(0)
     await harness.lock(ONE, put(key, b"strong"))
     written = await write(harness, key, b"eventual", EVENTUAL)
-    await turns()
-    assert (harness.replica.holder.size, len(harness.replica.machine.waiting)) == (0, 1)
+    await yield_to_loop()
+    assert (harness.replica.pending_writes.size, len(harness.replica.machine.blocked_writes)) == (0, 1)
     asked = kv_pb2.OperationRequest(operation_id=written.operation_id)
     assert (await harness.router.operation(asked, harness.context())).state == kv_pb2.OPERATION_STATE_PENDING
     await harness.decide(ONE, commit)
@@ -237,7 +237,7 @@ async def test_blocked_eventual_write_is_visible_as_tentative(harness: TwoPhaseH
     await write(harness, key, b"old")
     await harness.lock(ONE, get(key))
     written = await write(harness, key, b"waiting", EVENTUAL)
-    await turns()
+    await yield_to_loop()
     for level in (EVENTUAL, SESSION):
         fields = {"session": written.served.session} if level == SESSION else {}
         found = await read(harness, key, level, **fields)
@@ -289,7 +289,7 @@ async def test_duplicate_writes_waiting_for_a_lock_execute_once(harness: TwoPhas
     key = harness.key(0)
     await harness.lock(ONE, put(key))
     attempts = [write(harness, key, request=request(CLIENT, 1, started=1 << 16)) for _ in range(2)]
-    await turns()
+    await yield_to_loop()
     await harness.decide(ONE)
     first, second = [await attempt for attempt in attempts]
     assert first.revision == second.revision

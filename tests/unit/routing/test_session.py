@@ -68,7 +68,7 @@ def test_advance_keeps_the_maximum_of_each_position(replica: Replica) -> None:
     )
     expected = position(revision=7, n2=4, n1=1)
     expected.hlc = 7
-    expected.history = replica.machine.history
+    expected.history = replica.machine.generation
     expected.generation = 1
     assert session.position(after, 0) == expected
     assert session.position(after, 3) == position(shard=3, revision=9)
@@ -77,14 +77,14 @@ def test_advance_keeps_the_maximum_of_each_position(replica: Replica) -> None:
 def test_token_of_a_simple_operation_has_no_origins(replica: Replica) -> None:
     token = session.decode(session.advance(b"", replica, 1, 5, {}, 0))
     (seen,) = token.positions
-    assert (seen.revision, seen.history, list(seen.origins)) == (5, replica.machine.history, [])
+    assert (seen.revision, seen.history, list(seen.origins)) == (5, replica.machine.generation, [])
 
 
 @pytest.mark.parametrize(("behind", "refused"), [(0, False), (1, True), (-1, True)])
 def test_session_of_another_generation_is_rejected(replica: Replica, behind: int, refused: bool) -> None:
     """A cluster that was recreated with the same name lacks the session's data, whatever its log length."""
     seen = position(revision=1)
-    seen.history = replica.machine.history - behind
+    seen.history = replica.machine.generation - behind
     with (
         pytest.raises(SessionLost, match=r"another cluster.*start a new session")
         if refused
@@ -98,7 +98,7 @@ def test_generation_is_not_checked_if_session_or_replica_has_none(replica: Repli
     session.check_history(replica, position(revision=9))
     seen = position(revision=1)
     seen.history = 7
-    replica.machine.history = 0
+    replica.machine.generation = 0
     session.check_history(replica, seen)
 
 
@@ -115,7 +115,7 @@ def test_merged_tokens_list_each_shard_once() -> None:
         positions=[position(revision=3, n1=2), position(shard=4, revision=1)]
     ).SerializeToString()
     two = kv_pb2.SessionToken(positions=[position(revision=2, n1=4)]).SerializeToString()
-    whole = session.joined([one, two, b"", one])
+    whole = session.merge([one, two, b"", one])
     assert list(session.decode(whole).positions) == [
         position(revision=3, n1=4),
         position(shard=4, revision=1),
@@ -136,7 +136,7 @@ def test_tokens_with_many_shards_are_processed_in_linear_time(replica: Replica) 
         token = kv_pb2.SessionToken(
             positions=[{"shard": n, "revision": n} for n in range(shards)]
         ).SerializeToString()
-        assert len(session.decode(session.joined([token])).positions) == shards
+        assert len(session.decode(session.merge([token])).positions) == shards
         assert len(session.decode(session.advance(token, replica, 1, 1, {}, 0)).positions) == shards
 
     assert count_steps(lambda: read(1_000)) < 3 * count_steps(lambda: read(500))

@@ -8,10 +8,10 @@ import pytest
 
 from kvapi.v1 import kv_pb2
 from kvapi.v1.two_phase_commit_pb2 import PrepareRequest
-from kvnode.concurrency.contention_queue import TURN, WAIT
+from kvnode.concurrency.contention_queue import RESERVATION_TTL, WAIT_MAX
 from kvnode.errors import Conflict, NoLeader, Overloaded
-from tests.support.state_machine import named, part, put, txn
-from tests.support.two_phase_harness import TwoPhaseHarness, simulated, turns
+from tests.support.state_machine import part, put, txn, txn_to_proto
+from tests.support.two_phase_harness import TwoPhaseHarness, simulated, yield_to_loop
 
 STRONG = kv_pb2.CONSISTENCY_STRONG
 A, B, C, D = (name * 16 for name in (b"a", b"b", b"c", b"d"))
@@ -28,7 +28,7 @@ def read(
 
 async def completed(*reading: asyncio.Task[kv_pb2.GetResponse]) -> list[bool]:
     """Run the event loop briefly and return which of the reads have completed."""
-    await turns()
+    await yield_to_loop()
     return [each.done() for each in reading]
 
 
@@ -36,7 +36,7 @@ async def completed(*reading: asyncio.Task[kv_pb2.GetResponse]) -> list[bool]:
 async def test_first_attempts_do_not_wait_or_create_a_queue(harness: TwoPhaseHarness) -> None:
     """Most transactions are uncontended and must not pay for the queue."""
     await asyncio.gather(*(read(harness, each, wait=False) for each in (A, B, C)))
-    assert harness.local.turns.lines() == []
+    assert harness.local.contention.queues() == []
 
 
 @simulated
@@ -48,13 +48,13 @@ async def test_queued_transactions_read_one_at_a_time(harness: TwoPhaseHarness) 
     assert await completed(second, third) == [False, False]
     with pytest.raises(Conflict, match="are queued"):
         await read(harness, D, wait=False)
-    assert [(shard, count) for shard, _, count, _ in harness.local.turns.lines()] == [(0, 2)]
-    harness.local.turns.end(A)
+    assert [(shard, count) for shard, _, count, _ in harness.local.contention.queues()] == [(0, 2)]
+    harness.local.contention.release(A)
     assert await completed(second, third) == [True, False]
-    harness.local.turns.end(B)
+    harness.local.contention.release(B)
     await third
-    harness.local.turns.end(C)
-    assert harness.local.turns.lines() == []
+    harness.local.contention.release(C)
+    assert harness.local.contention.queues() == []
 
 
 @simulated
@@ -63,10 +63,10 @@ async def test_longest_waiting_transaction_goes_first(harness: TwoPhaseHarness) 
     await read(harness, A)
     young = read(harness, B)
     old = read(harness, C, waited_ms=900)
-    await turns()
-    harness.local.turns.end(A)
+    await yield_to_loop()
+    harness.local.contention.release(A)
     assert await completed(young, old) == [False, True]
-    harness.local.turns.end(C)
+    harness.local.contention.release(C)
     await young
 
 
@@ -75,7 +75,7 @@ async def test_reservation_of_a_dead_client_expires(harness: TwoPhaseHarness) ->
     await read(harness, A)
     begun = harness.loop.time()
     await read(harness, B)
-    assert harness.loop.time() == pytest.approx(begun + TURN)
+    assert harness.loop.time() == pytest.approx(begun + RESERVATION_TTL)
 
 
 @simulated
@@ -86,11 +86,11 @@ async def test_commit_releases_the_reservation(harness: TwoPhaseHarness) -> None
         begun = harness.loop.time()
         await read(harness, each)
         waiting = read(harness, following)
-        await turns()
+        await yield_to_loop()
         puts = [kv_pb2.BatchOperation(put=kv_pb2.PutRequest(key=key)) for key in keys[:count]]
         await harness.two_phase.router.txn(kv_pb2.TxnRequest(then=puts, turn=each), harness.context())
         await waiting
-        assert harness.loop.time() < begun + TURN
+        assert harness.loop.time() < begun + RESERVATION_TTL
 
 
 @simulated
@@ -98,11 +98,11 @@ async def test_prepare_in_another_shard_keeps_the_reservation(harness: TwoPhaseH
     """The hot key is not locked yet, so the next transaction would read a value that is about to change."""
     await read(harness, A)
     waiting = read(harness, B)
-    await turns()
+    await yield_to_loop()
     for shard, proceeds in ((1, False), (0, True)):
         work = part(put(harness.key(shard)))
         prepare = PrepareRequest(
-            transaction=named(txn(1)), shard=shard, anchor=1, participants=[0, 1], part=work, turn=A
+            transaction=txn_to_proto(txn(1)), shard=shard, anchor=1, participants=[0, 1], part=work, turn=A
         )
         await harness.two_phase.participants.serve(prepare)
         await harness.decide(txn(1), shard=shard)
@@ -113,7 +113,7 @@ async def test_prepare_in_another_shard_keeps_the_reservation(harness: TwoPhaseH
 async def test_transaction_can_release_its_reservation_without_committing(harness: TwoPhaseHarness) -> None:
     await read(harness, A)
     waiting = read(harness, B)
-    await turns()
+    await yield_to_loop()
     await read(harness, A, wait=False, over=True)
     assert await completed(waiting) == [True]
 
@@ -124,15 +124,15 @@ async def test_read_is_rejected_if_the_estimated_wait_exceeds_its_budget(harness
     await read(harness, A)
     others = [read(harness, each) for each in (B, C)]
     await asyncio.sleep(0.4)
-    harness.local.turns.end(A)
-    await turns()
+    harness.local.contention.release(A)
+    await yield_to_loop()
     with pytest.raises(Overloaded, match=r"2 transactions are queued for key .* wait of 0\.8 s") as refused:
         await read(harness, D, within_ms=700)
     assert refused.value.retry_after_ms == pytest.approx(800, abs=5)
     patient = read(harness, D, within_ms=900)
     for each in (B, C):
-        await turns()
-        harness.local.turns.end(each)
+        await yield_to_loop()
+        harness.local.contention.release(each)
     await asyncio.gather(patient, *others)
 
 
@@ -143,18 +143,18 @@ async def test_queued_read_returns_conflict_after_the_maximum_wait(harness: TwoP
     begun = harness.loop.time()
     waiting = read(harness, B)
     while not waiting.done():
-        await asyncio.sleep(TURN / 2)
-        harness.local.turns.prolong(harness.key(0), A)
+        await asyncio.sleep(RESERVATION_TTL / 2)
+        harness.local.contention.prolong(harness.key(0), A)
     with pytest.raises(Conflict):
         await waiting
-    assert harness.loop.time() == pytest.approx(begun + WAIT, abs=TURN)
+    assert harness.loop.time() == pytest.approx(begun + WAIT_MAX, abs=RESERVATION_TTL)
 
 
 @simulated
 async def test_queued_read_fails_immediately_when_leadership_is_lost(harness: TwoPhaseHarness) -> None:
     await read(harness, A)
     waiting = read(harness, B)
-    await turns()
+    await yield_to_loop()
     harness.follow("2")
     with pytest.raises(NoLeader):
         await waiting
@@ -167,9 +167,9 @@ async def test_cancelled_waiters_do_not_block_the_queue(harness: TwoPhaseHarness
     leaving = read(harness, B)
     also = read(harness, C)
     waiting = read(harness, D)
-    await turns()
+    await yield_to_loop()
     also.cancel()
-    await turns()
-    harness.local.turns.end(A)
+    await yield_to_loop()
+    harness.local.contention.release(A)
     leaving.cancel()
     assert await completed(waiting) == [True]

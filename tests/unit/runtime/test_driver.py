@@ -13,7 +13,7 @@ from kvapi.v1 import election_pb2, replication_pb2
 from kvnode.invariant import InvariantViolated
 from kvnode.protocol.raft.messages import Answer, Send
 from kvnode.protocol.raft.role import Role
-from kvnode.protocol.ready import DurableMark, Ready, Reply
+from kvnode.protocol.ready import DurablePosition, Ready, Reply
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK
 from kvnode.shard.event_buffer import EventBuffer
 from kvnode.storage.disk import DiskFailed, OutOfSpace
@@ -51,7 +51,7 @@ class ScriptedReplica:
         self.commit = 0
         self.applied = 0
         self.due: list[Ready] = []
-        self.durable: list[DurableMark] = []
+        self.durable: list[DurablePosition] = []
         self.raft = self.machine = self
         self.events = EventBuffer()
         self.role = Role.FOLLOWER
@@ -69,7 +69,7 @@ class ScriptedReplica:
             raise due
         return due
 
-    def on_durable(self, mark: DurableMark, now: float) -> None:
+    def on_durable(self, mark: DurablePosition, now: float) -> None:
         self.durable.append(mark)
 
     def on_time(self, now: float) -> None:
@@ -86,7 +86,7 @@ def ready(index: int = 0, **fields: Any) -> Ready:
     """Return a `Ready` with `fields` set and, if `index` is not 0, one entry to write."""
     options: dict[str, Any] = {
         "entries": (Entry(index, 1, 1, b""),) if index else (),
-        "durable": DurableMark(index, 1, 0, ()) if index else None,
+        "durable": DurablePosition(index, 1, 0, ()) if index else None,
     }
     result = Ready(1e12)
     for name, value in (options | fields).items():
@@ -237,7 +237,7 @@ async def test_full_disk_defers_entries_but_persists_votes(harness: Harness) -> 
         ready(
             1,
             hard_state=HardState(4, "b", 0),
-            durable=DurableMark(1, 1, 4, ()),
+            durable=DurablePosition(1, 1, 4, ()),
             answers=(
                 Answer(append, replication_pb2.ShardAppendResult(shard=0)),
                 Answer(vote, election_pb2.RequestVoteResponse(shard=0)),
@@ -251,13 +251,13 @@ async def test_full_disk_defers_entries_but_persists_votes(harness: Harness) -> 
     assert records == [HardStateRecord(0, 4, "b", 0)]
     await harness.written()
     assert (append.done(), vote.done(), other.done()) == (False, True, True)
-    assert harness.replica.durable == [DurableMark(0, 0, 4, ())]
+    assert harness.replica.durable == [DurablePosition(0, 0, 4, ())]
     await harness.turn(ready(answers=(Answer(later, replication_pb2.ShardAppendResult(shard=0)),)))
     assert not later.done()
     harness.driver._retry()
     await harness.written()
     assert (append.done(), later.done()) == (True, True)
-    assert harness.replica.durable[1:] == [DurableMark(1, 1, 0, ())]
+    assert harness.replica.durable[1:] == [DurablePosition(1, 1, 0, ())]
     harness.driver.set_out_of_space(False)
     assert harness.replica.full == [True, False]
 
@@ -266,13 +266,13 @@ async def test_full_disk_without_reserve_withholds_votes_until_space_returns(har
     vote = harness.future()
     answers = (Answer(vote, election_pb2.RequestVoteResponse(shard=0)),)
     await harness.turn(
-        ready(hard_state=HardState(4, "b", 0), durable=DurableMark(0, 0, 4, ()), answers=answers)
+        ready(hard_state=HardState(4, "b", 0), durable=DurablePosition(0, 0, 4, ()), answers=answers)
     )
     await harness.written(OutOfSpace("full"))
     assert (vote.done(), harness.worker.writes, harness.fatal) == (False, [], [])
     harness.driver._resubmit(harness.driver._writing)
     await harness.written()
-    assert (vote.done(), harness.replica.durable) == (True, [DurableMark(0, 0, 4, ())])
+    assert (vote.done(), harness.replica.durable) == (True, [DurablePosition(0, 0, 4, ())])
 
 
 async def test_invariant_violation_halts_the_node(harness: Harness) -> None:
@@ -285,13 +285,13 @@ async def test_invariant_violation_halts_the_node(harness: Harness) -> None:
 async def test_disk_stall_and_recovery_are_reported_to_the_replica(harness: Harness) -> None:
     """A leader whose disk stalls must step down (invariant 6)."""
     await harness.turn(ready(1))
-    harness.driver.watch_disk(0.8)
+    harness.driver.check_disk_stall(0.8)
     assert harness.replica.stalled == []
     harness.driver._writing_since -= 1.0
-    harness.driver.watch_disk(0.8)
-    harness.driver.watch_disk(0.8)
+    harness.driver.check_disk_stall(0.8)
+    harness.driver.check_disk_stall(0.8)
     await harness.written()
-    harness.driver.watch_disk(0.8)
+    harness.driver.check_disk_stall(0.8)
     assert harness.replica.stalled == [True, False]
 
 

@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 from kvapi.v1 import failure_detection_pb2, message_pb2, replication_pb2
 from kvnode.errors import InvalidRequest
 from kvnode.observability.wal_timings import WalTimings
-from kvnode.peer.fast_handler import REFUSAL_LOGGED_EVERY
+from kvnode.peer.fast_handler import REJECTION_LOG_INTERVAL
 from kvnode.peer.handler import PeerHandler
 
 
@@ -37,7 +37,7 @@ async def test_rejections_are_logged_at_most_once_per_interval_per_peer() -> Non
     with capture_logs() as logs:
         for sender in ("n3", "n3", "n4"):
             await send(sender)
-        clock.now = REFUSAL_LOGGED_EVERY
+        clock.now = REJECTION_LOG_INTERVAL
         await send("n3")
     assert [entry["sender"] for entry in logs] == ["n3", "n4", "n3"]
     assert "a term has one leader" in logs[0]["error"]
@@ -62,7 +62,9 @@ async def timing_of_append(
         collector.set_result(replication_pb2.ShardAppendResult(success=True))
 
     driver: Any = SimpleNamespace(loop=asyncio.get_running_loop(), wake=lambda shard: None)
-    stub: Any = SimpleNamespace(check=lambda _: None, seal=lambda _, it: it, on_heartbeat=None, on_probe=None)
+    stub: Any = SimpleNamespace(
+        check=lambda _: None, add_header=lambda _, it: it, on_heartbeat=None, on_probe=None
+    )
     replicas: Any = {0: SimpleNamespace(on_append=on_append, shard=0)}
     handler = PeerHandler(driver, replicas, stub, stub, stub, stub, times, {}, lambda request: None)
     append = replication_pb2.ShardAppend(shard=0, previous_index=4, entries=[replication_pb2.LogEntry()])

@@ -9,13 +9,13 @@ import pytest
 
 from kvapi.v1 import election_pb2, failure_detection_pb2, members_pb2, message_pb2, replication_pb2
 from kvnode import cluster_version
-from kvnode.errors import InvalidRequest, OldCopy, Unavailable, WrongCluster
+from kvnode.errors import InvalidRequest, StaleDataDir, Unavailable, WrongCluster
 from kvnode.peer.header import PeerHeaders
-from kvnode.protocol.placement.cluster_map import ClusterMap, InitialMember, found, successor
+from kvnode.protocol.placement.cluster_map import ClusterMap, InitialMember, initial_map, successor
 from kvnode.runtime.incarnations import Incarnation, IncarnationTracker
 
 GENERATION = 7
-MAP = found(
+MAP = initial_map(
     {name: InitialMember(f"{name}:1", f"uid-{name}") for name in "abc"},
     4,
     3,
@@ -34,7 +34,7 @@ def make_headers(me: str = "a", cluster_map: ClusterMap = MAP, **fields: Any) ->
         "uid": f"uid-{me}",
         "incarnation": 2,
         "incarnations": IncarnationTracker({"uid-b": Incarnation(2, BOOT_ID)}, lambda: None),
-        "check_start": lambda peer, mark, address: None,
+        "check_incarnation": lambda peer, mark, address: None,
         **fields,
     }
     return PeerHeaders(
@@ -44,7 +44,7 @@ def make_headers(me: str = "a", cluster_map: ClusterMap = MAP, **fields: Any) ->
 
 def message_from_b(request: Any = None, **changes: Any) -> Any:
     """Return a message from b to a, with `changes` applied to its header."""
-    message = make_headers("b").seal("a", request or replication_pb2.AppendRequest())
+    message = make_headers("b").add_header("a", request or replication_pb2.AppendRequest())
     for name, value in changes.items():
         setattr(message.message, name, value)
     return message
@@ -85,7 +85,7 @@ def test_message_from_a_member_is_accepted() -> None:
     ],
 )
 def test_header_has_the_message_type_of_its_protocol(message: Any, kind: int) -> None:
-    assert make_headers().seal("b", message).message.type == kind
+    assert make_headers().add_header("b", message).message.type == kind
 
 
 @pytest.mark.parametrize(
@@ -155,7 +155,7 @@ def test_new_incarnation_is_accepted_only_after_a_heartbeat(kind: Any) -> None:
         receiver.check(append)
     receiver.check(message_from_b(kind(lives=[BOOT_ID, 66]), from_incarnation=3))
     receiver.check(append)
-    with pytest.raises(OldCopy):
+    with pytest.raises(StaleDataDir):
         receiver.check(message_from_b(from_incarnation=2))
 
 
@@ -166,7 +166,7 @@ def test_cluster_map_is_accepted_from_an_unconfirmed_incarnation() -> None:
     """
     answer = members_pb2.IntroduceResponse(map=MAP)
     make_headers().check(message_from_b(answer, from_incarnation=3))
-    with pytest.raises(OldCopy):
+    with pytest.raises(StaleDataDir):
         make_headers().check(message_from_b(answer, from_incarnation=1))
 
 
@@ -174,14 +174,14 @@ def test_accepted_senders_follow_the_latest_cluster_map() -> None:
     """An invited member has no uid yet and is rejected until it has joined."""
     receiver = make_headers()
     sender = make_headers("d")
-    heartbeat = sender.seal("a", failure_detection_pb2.HeartbeatRequest(lives=[1]))
+    heartbeat = sender.add_header("a", failure_detection_pb2.HeartbeatRequest(lives=[1]))
     for known in (MAP, invited("d")):
-        receiver.follow(known)
+        receiver.apply_cluster_map(known)
         with pytest.raises(WrongCluster):
             receiver.check(heartbeat)
-    receiver.follow(invited("d", "uid-d"))
+    receiver.apply_cluster_map(invited("d", "uid-d"))
     receiver.check(heartbeat)
-    receiver.follow(MAP)
+    receiver.apply_cluster_map(MAP)
     with pytest.raises(WrongCluster, match="not a peer of a"):
         receiver.check(heartbeat)
 
@@ -190,8 +190,8 @@ def test_node_without_a_cluster_may_introduce_itself() -> None:
     """A non-member of another cluster, or one that already has a generation, may not."""
     receiver = make_headers()
     nowhere = ClusterMap(level=99)
-    introduction = make_headers("z", nowhere).seal("", members_pb2.IntroduceRequest())
-    receiver.check_stranger(introduction)
+    introduction = make_headers("z", nowhere).add_header("", members_pb2.IntroduceRequest())
+    receiver.check_cluster(introduction)
     with pytest.raises(WrongCluster):
         receiver.check(introduction)
     for changes in ({"cluster_id": "other"}, {"history": GENERATION + 1}, {"history": GENERATION}):
@@ -199,4 +199,4 @@ def test_node_without_a_cluster_may_introduce_itself() -> None:
         for name, value in changes.items():
             setattr(other.message, name, value)
         with pytest.raises(WrongCluster):
-            receiver.check_stranger(other)
+            receiver.check_cluster(other)

@@ -38,7 +38,7 @@ def flusher_of(store: FullStore, clock: Any, node_rows: Callable[[], Any] = list
     driver: Any = SimpleNamespace(loop=loop, set_out_of_space=lambda full, why: None)
     table: Any = SimpleNamespace(size_bytes=1, freeze=dict, thaw=lambda flushed: None)
     replica: Any = SimpleNamespace(
-        before_freeze=lambda: 1, local_rows=list, machine=SimpleNamespace(torn_by=None)
+        before_freeze=lambda: 1, local_rows=list, machine=SimpleNamespace(corruption=None)
     )
     node: Any = SimpleNamespace(rows=node_rows)
     disk: Any = SimpleNamespace(release_ballast=lambda: None)

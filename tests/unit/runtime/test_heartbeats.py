@@ -12,9 +12,9 @@ from structlog.testing import capture_logs
 
 from kvapi.v1 import failure_detection_pb2
 from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE, NODE_STATE_FAILED, NODE_STATE_INACTIVE
-from kvnode.errors import KvnodeError, NotAMember, OldCopy, WrongCluster
+from kvnode.errors import KvnodeError, NotAMember, StaleDataDir, WrongCluster
 from kvnode.peer import heartbeats
-from kvnode.peer.heartbeats import LIVES, STAMP_BITS, Heartbeats
+from kvnode.peer.heartbeats import INCARNATION_MODULUS, STAMP_BITS, Heartbeats
 from kvnode.peer.transport import PeerUnreachable, PostsByCall
 from kvnode.protocol.failure_detection import FailureDetectionSettings, FailureDetector
 from kvnode.protocol.raft.configuration import Configuration
@@ -49,7 +49,7 @@ def test_stamp_of_another_incarnation_is_ignored() -> None:
 
 @pytest.mark.interpreted
 def test_stamp_fits_64_bits_for_any_incarnation() -> None:
-    instance = stamper(LIVES * 3 + 5)
+    instance = stamper(INCARNATION_MODULUS * 3 + 5)
     stamp = instance._stamp(1e9)
     assert stamp < 1 << 64
     assert stamp >> STAMP_BITS == 5
@@ -122,8 +122,8 @@ class Peers(PostsByCall):
     def say_goodbye(self) -> asyncio.Task[None]:
         """Announce a shutdown and return the task that waits for the peers to receive it."""
         self.state = NODE_STATE_INACTIVE
-        self.heartbeats.say_goodbye()
-        return asyncio.create_task(self.heartbeats.wait_heard(asyncio.get_running_loop().time() + 60))
+        self.heartbeats.announce_shutdown()
+        return asyncio.create_task(self.heartbeats.wait_announced(asyncio.get_running_loop().time() + 60))
 
 
 @pytest.mark.interpreted
@@ -131,7 +131,7 @@ async def test_startup_announcement_waits_for_every_reachable_peer() -> None:
     """A rejection also shows that the peer received the heartbeat."""
     peers = Peers()
     peers.heartbeats.start()
-    announced = asyncio.create_task(peers.heartbeats.wait_heard(asyncio.get_running_loop().time() + 60))
+    announced = asyncio.create_task(peers.heartbeats.wait_announced(asyncio.get_running_loop().time() + 60))
     peers.answers["n2"].set()
     for _ in range(10):
         await asyncio.sleep(0)
@@ -174,12 +174,12 @@ async def test_shutdown_announcement_does_not_wait_for_unreachable_or_failed_pee
         "state",
         {"n1": NODE_STATE_ACTIVE, "n2": NODE_STATE_ACTIVE, "n3": NODE_STATE_FAILED}.get,
     )
-    monkeypatch.setattr(heartbeats, "HEARD_WAIT_MAX", 60.0)
+    monkeypatch.setattr(heartbeats, "ANNOUNCE_WAIT_MAX", 60.0)
     peers.unreachable["n2"] = None
     announced = peers.say_goodbye()
     peers.answers["n2"].set()
     await asyncio.wait_for(announced, 5)
-    monkeypatch.setattr(heartbeats, "HEARD_WAIT_MAX", 0.0)
+    monkeypatch.setattr(heartbeats, "ANNOUNCE_WAIT_MAX", 0.0)
     peers.answers["n2"].clear()
     await peers.say_goodbye()
     peers.heartbeats.stop()
@@ -191,7 +191,7 @@ async def test_response_confirms_only_the_round_and_send_time_of_its_request() -
     peers = Peers()
     confirmed = []
     raft = SimpleNamespace(
-        on_lead_ack=lambda peer, ack, round_, sent_at, heard_at: confirmed.append((round_, sent_at))
+        on_heartbeat_ack=lambda peer, ack, round_, sent_at, heard_at: confirmed.append((round_, sent_at))
     )
     replica: Any = SimpleNamespace(raft=raft, is_leader=False)
     peers.heartbeats._replicas = {0: replica}
@@ -283,9 +283,9 @@ def test_rejected_heartbeats_are_logged_once_after_a_grace_period() -> None:
 async def test_node_stops_when_a_peer_reports_its_data_directory_as_stale() -> None:
     """The node may have forgotten votes and acknowledgements. A report about another node is ignored."""
     peers = Peers()
-    peers.heartbeats._on_rejected("n2", OldCopy("n3 has run since", node="n3"))
-    with pytest.raises(OldCopy):
-        peers.heartbeats._on_rejected("n2", OldCopy("n1 has run since", node="n1"))
+    peers.heartbeats._on_rejected("n2", StaleDataDir("n3 has run since", node="n3"))
+    with pytest.raises(StaleDataDir):
+        peers.heartbeats._on_rejected("n2", StaleDataDir("n1 has run since", node="n1"))
 
 
 @pytest.mark.interpreted
@@ -295,7 +295,7 @@ def test_set_peers_starts_and_stops_heartbeats() -> None:
     async def main(loop: SimulatedLoop) -> None:
         peers = Peers(interval=1.0)
         peers.heartbeats.start()
-        announced = asyncio.create_task(peers.heartbeats.wait_heard(loop.time() + 60))
+        announced = asyncio.create_task(peers.heartbeats.wait_announced(loop.time() + 60))
         peers.answers["n2"].set()
         await asyncio.sleep(0.1)
         assert not announced.done()

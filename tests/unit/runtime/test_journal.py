@@ -40,7 +40,7 @@ class RingHarness:
     def restart(self) -> None:
         """Rebuild the ring from the WAL and the store."""
         self.log = Wal(self.disk, 16 * 1024)
-        journals = replay(self.log.recover()).journals
+        journals = replay(self.log.recover()).ring_records
         rows = list(self.store.scan(NODE_ROWS, b"e", b"f"))
         driver: Any = self
         self.ring: DurableRing[cluster_pb2.NodeEvent] = DurableRing(
@@ -61,7 +61,7 @@ class RingHarness:
         """Commit the rows and truncate the WAL."""
         segment = self.begin_flush()
         self.ring.on_flushed()
-        self.log.cut({}, segment)
+        self.log.truncate({}, segment)
 
     def fill_segment(self) -> None:
         """Write filler records until the WAL starts a new segment."""
@@ -120,7 +120,7 @@ def test_events_appended_during_a_flush_are_in_the_next_flush() -> None:
     segment = harness.begin_flush()
     harness.ring.append(event(2))
     harness.ring.on_flushed()
-    harness.log.cut({}, segment)
+    harness.log.truncate({}, segment)
     harness.fill_segment()
     harness.flush()
     harness.restart()

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.errors import Corrupt, OldCopy, Unavailable
-from kvnode.runtime.incarnations import KEPT, Incarnation, IncarnationTracker, decode_lives
+from kvnode.errors import Corrupt, StaleDataDir, Unavailable
+from kvnode.runtime.incarnations import BOOT_IDS_MAX, Incarnation, IncarnationTracker, decode_incarnations
 
 UID = "n3-disk1"
 BOOT_IDS = itertools.count(1)
@@ -29,7 +29,7 @@ class Directory:
     def started(self) -> Directory:
         """Start a new incarnation and return this directory."""
         self.incarnation += 1
-        self.boot_ids = (*self.boot_ids, next(BOOT_IDS))[-KEPT:]
+        self.boot_ids = (*self.boot_ids, next(BOOT_IDS))[-BOOT_IDS_MAX:]
         return self
 
     def send_heartbeat(self, peer: IncarnationTracker) -> None:
@@ -56,10 +56,10 @@ def test_unknown_incarnation_must_send_its_boot_ids_first() -> None:
     for _ in range(2):
         directory.send_heartbeat(tracker)
         directory.send_message(tracker)
-    assert [decode_lives(data) for data in saved] == [{UID: Incarnation(1, directory.boot_ids[-1])}]
+    assert [decode_incarnations(data) for data in saved] == [{UID: Incarnation(1, directory.boot_ids[-1])}]
 
 
-@given(st.integers(1, KEPT - 1))
+@given(st.integers(1, BOOT_IDS_MAX - 1))
 def test_restart_is_accepted_even_if_the_peer_missed_some_incarnations(starts: int) -> None:
     """Delayed messages from the earlier incarnation are rejected afterwards."""
     tracker = peer()
@@ -72,7 +72,7 @@ def test_restart_is_accepted_even_if_the_peer_missed_some_incarnations(starts: i
         directory.send_message(tracker)
     directory.send_heartbeat(tracker)
     directory.send_message(tracker)
-    with pytest.raises(OldCopy):
+    with pytest.raises(StaleDataDir):
         before.send_message(tracker)
 
 
@@ -81,9 +81,9 @@ def test_node_is_considered_stale_if_the_peer_missed_too_many_incarnations() -> 
     tracker = peer()
     directory = Directory().started()
     directory.send_heartbeat(tracker)
-    for _ in range(KEPT):
+    for _ in range(BOOT_IDS_MAX):
         directory.started()
-    with pytest.raises(OldCopy):
+    with pytest.raises(StaleDataDir):
         directory.send_heartbeat(tracker)
 
 
@@ -100,7 +100,9 @@ def test_stale_directory_is_rejected_however_often_it_is_started(
     directory.send_heartbeat(tracker)
     for _ in range(starts_of_the_copy):
         copy.started()
-        with pytest.raises(OldCopy, match=r"Never start this copy again.*kvctl node replace n3") as refused:
+        with pytest.raises(
+            StaleDataDir, match=r"Never start this copy again.*kvctl node replace n3"
+        ) as refused:
             copy.send_heartbeat(tracker)
         assert refused.value.metadata["node"] == "n3"  # This field tells the stale node to stop.
     directory.send_message(tracker)
@@ -117,7 +119,7 @@ def test_only_the_first_of_two_clones_is_accepted(starts: int, starts_of_the_oth
     directory.send_heartbeat(tracker)
     for _ in range(starts_of_the_other):
         other.started()
-    with pytest.raises(OldCopy):
+    with pytest.raises(StaleDataDir):
         other.send_heartbeat(tracker)
     directory.send_heartbeat(tracker)
 
@@ -126,18 +128,18 @@ def test_directories_of_former_members_are_forgotten() -> None:
     """Otherwise the record would grow with every replacement."""
     tracker = IncarnationTracker({"a": Incarnation(1, 2), "b": Incarnation(3, 4)}, lambda: None)
     tracker.forget_others(["b", "c"])
-    assert decode_lives(tracker.encode()) == {"b": Incarnation(3, 4)}
+    assert decode_incarnations(tracker.encode()) == {"b": Incarnation(3, 4)}
 
 
 @given(st.dictionaries(st.text(), st.builds(Incarnation, st.integers(0, 2**64), st.integers(0, 2**64))))
 def test_incarnations_round_trip_through_their_encoding(tracker: dict[str, Incarnation]) -> None:
-    assert decode_lives(IncarnationTracker(tracker, lambda: None).encode()) == tracker
+    assert decode_incarnations(IncarnationTracker(tracker, lambda: None).encode()) == tracker
 
 
 @given(st.binary() | st.text().map(str.encode))
 def test_decoding_arbitrary_bytes_raises_only_corrupt(data: bytes) -> None:
     try:
-        assert all(type(incarnation) is Incarnation for incarnation in decode_lives(data).values())
+        assert all(type(incarnation) is Incarnation for incarnation in decode_incarnations(data).values())
     except Corrupt:
         pass
 
@@ -147,4 +149,4 @@ def test_decoding_arbitrary_bytes_raises_only_corrupt(data: bytes) -> None:
 )
 def test_json_of_the_wrong_shape_is_corrupt(data: bytes) -> None:
     with pytest.raises(Corrupt):
-        decode_lives(data)
+        decode_incarnations(data)

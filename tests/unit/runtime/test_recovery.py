@@ -7,7 +7,7 @@ import pytest
 from kvapi.v1 import replication_pb2
 from kvnode.errors import Corrupt, WrongCluster
 from kvnode.protocol.eventual.write import write_of
-from kvnode.protocol.placement.cluster_map import InitialMember, found
+from kvnode.protocol.placement.cluster_map import InitialMember, initial_map
 from kvnode.runtime.incarnations import Incarnation, IncarnationTracker
 from kvnode.runtime.wal_replay import (
     ALIVE_RECORD,
@@ -88,7 +88,7 @@ def test_replay_groups_records_by_shard_and_kind() -> None:
     write = replication_pb2.EventualWrite(node="n", incarnation=1, sequence=1, key=b"k")
     identity = Identity("c", "n", "u", 4, 8, marks=(11, 12))
     lives = {"u": Incarnation(3, 77)}
-    first, later = (found({"n": InitialMember("h:1", "u")}, 8, 3, history, 1) for history in (5, 6))
+    first, later = (initial_map({"n": InitialMember("h:1", "u")}, 8, 3, history, 1) for history in (5, 6))
     replayed = replay(
         [
             NodeRecord(IDENTITY_RECORD, identity._replace(incarnation=3).encode()),
@@ -111,11 +111,14 @@ def test_replay_groups_records_by_shard_and_kind() -> None:
             NodeRecord(15, b"of a later release"),
         ]
     )
-    assert (replayed.identity, replayed.clock_bound, replayed.lives) == (identity, 10, lives)
+    assert (replayed.identity, replayed.clock_bound, replayed.incarnations) == (identity, 10, lives)
     assert (replayed.cluster_map, replayed.floors) == (later, {2: (3, 9), 7: (0, 0)})
     assert replayed.shard(1).hard_state == HardState(6, "b", 3)
     assert replayed.shard(1).entries == [Entry(1, 5, 1, b"x")]
-    assert replayed.journals == {NODE_EVENT_RECORD: [b"event", b"event"], LEADERSHIP_RECORD: [b"leadership"]}
+    assert replayed.ring_records == {
+        NODE_EVENT_RECORD: [b"event", b"event"],
+        LEADERSHIP_RECORD: [b"leadership"],
+    }
     assert (replayed.shard(2).eventual, replayed.alive_ms, replayed.records) == (
         [write_of(write)],
         1_700_000_002_000,

@@ -18,7 +18,7 @@ def test_caller_is_authenticated_again_when_any_input_changes(changed: str) -> N
     guard = Mock()
     authorizer = MethodAuthorizer(guard, "/kvapi.v1.KV/Get", Mock())
     first = authorizer.caller_of(call)
-    guard.identify.side_effect = Unauthenticated("no")
+    guard.authenticate.side_effect = Unauthenticated("no")
     assert authorizer.caller_of(call) is first
     setattr(
         {"link": call, "metadata": call.head, "received_at": call.connection, "map": guard}[changed],

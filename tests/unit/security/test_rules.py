@@ -35,7 +35,7 @@ LOOPBACK_PEER = "ipv6:%5B::1%5D:5000"
 
 def changed(rules: access_pb2.AccessRules, **change: Any) -> access_pb2.AccessRules:
     """Return the rules after applying one change."""
-    return rbac.changed(rules, access_pb2.ChangeAccessRequest(**change), 0)
+    return rbac.apply_change(rules, access_pb2.ChangeAccessRequest(**change), 0)
 
 
 def with_token(lifetime_s: float = 60, role: str = "shop") -> access_pb2.AccessRules:
@@ -49,8 +49,8 @@ def with_token(lifetime_s: float = 60, role: str = "shop") -> access_pb2.AccessR
 def authenticator_with(rules: access_pb2.AccessRules) -> Authenticator:
     """Return an authenticator without TLS that has these rules."""
     authenticator = Authenticator(Security(), audit.Audit(asyncio.get_running_loop()))
-    authenticator.follow(ClusterMap(access=rules))
-    authenticator.is_informed = True
+    authenticator.apply_cluster_map(ClusterMap(access=rules))
+    authenticator.has_current_rules = True
     return authenticator
 
 
@@ -112,19 +112,19 @@ def test_leader_rejects_a_change_from_a_former_admin() -> None:
 async def test_plaintext_token_is_accepted_only_on_loopback_and_until_it_expires() -> None:
     """A starting node also rejects tokens until it has the current rules."""
     authenticator = authenticator_with(with_token())
-    authenticator.is_informed = False
+    authenticator.has_current_rules = False
     with pytest.raises(Unavailable):
-        authenticator.identify({}, METADATA, LOOPBACK_PEER)
-    authenticator.is_informed = True
+        authenticator.authenticate({}, METADATA, LOOPBACK_PEER)
+    authenticator.has_current_rules = True
     assert (
-        authenticator.identify({}, METADATA, LOOPBACK_PEER).name,
-        authenticator.identify({}, [], LOOPBACK_PEER),
+        authenticator.authenticate({}, METADATA, LOOPBACK_PEER).name,
+        authenticator.authenticate({}, [], LOOPBACK_PEER),
     ) == ("alice", ANONYMOUS)
     assert 0 < authenticator.expiries(time.time())["token", "alice"].ends - time.time() <= 60
     with pytest.raises(Unauthenticated, match="sent in plaintext"):
-        authenticator.identify({}, METADATA, "ipv4:10.0.0.9:5000")
+        authenticator.authenticate({}, METADATA, "ipv4:10.0.0.9:5000")
     with pytest.raises(Unauthenticated, match="has expired; to replace it, run: kvctl token new alice"):
-        authenticator_with(with_token(-1)).identify({}, METADATA, LOOPBACK_PEER)
+        authenticator_with(with_token(-1)).authenticate({}, METADATA, LOOPBACK_PEER)
 
 
 @pytest.mark.parametrize(
@@ -138,7 +138,7 @@ async def test_token_urgency_depends_on_the_remaining_share_of_its_lifetime(
     rules = with_token(DAY_S)
     rules.tokens[0].created_ms = 0 if age_s is None else int((now - age_s) * 1000)
     authenticator = authenticator_with(rules)
-    authenticator.identify({}, METADATA, LOOPBACK_PEER)
+    authenticator.authenticate({}, METADATA, LOOPBACK_PEER)
     assert authenticator.expiries(now)["token", "alice"].urgency(now) is urgency
 
 
@@ -148,7 +148,7 @@ async def test_credential_that_was_not_due_at_its_last_use_raises_no_alert() -> 
     rules = with_token(15 * 60)
     rules.tokens[0].created_ms = int((now - 45 * 60) * 1000)
     authenticator = authenticator_with(rules)
-    authenticator.identify({}, METADATA, LOOPBACK_PEER)
+    authenticator.authenticate({}, METADATA, LOOPBACK_PEER)
     assert ("token", "alice") in authenticator.expiries(now)
     assert authenticator.expiries(now + 9 * 60) == {}
 
@@ -180,12 +180,12 @@ async def test_flood_of_rejections_does_not_evict_changes_from_the_audit_log() -
     with structlog.testing.capture_logs() as lines:
         log = audit.Audit(asyncio.get_running_loop())
         for _ in range(audit.WAITING_MAX + 7):
-            log.note(audit.REFUSED)
-        log.note(audit.CHANGE)
+            log.record(audit.REFUSED)
+        log.record(audit.CHANGE)
         await asyncio.sleep(0)
         assert [line["event"] for line in lines] == ["refused", "change"]
         log.flush()
-    assert (len(lines), +log.lost) == (audit.WAITING_MAX + 1, {"refused": 7})
+    assert (len(lines), +log.dropped) == (audit.WAITING_MAX + 1, {"refused": 7})
 
 
 def test_user_stays_suspended_until_it_is_resumed() -> None:

@@ -95,7 +95,7 @@ class Schedule(PureCluster):
 
     def on_flushed(self, node: PureNode) -> None:
         """Record that the flush made the node's pending eventual writes durable."""
-        for write in node.replica.holder.writes():
+        for write in node.replica.pending_writes.writes():
             self.disk_eventual[node.name][write.origin.node, write.origin.incarnation, write.sequence] = None
 
     def on_ready(self, node: PureNode, ready: Ready) -> None:
@@ -107,10 +107,10 @@ class Schedule(PureCluster):
             )
             self.leader_of[raft.term] = node.name
             self._check_leader_completeness(node)
-        before = self.seen_applied.get((node.name, node.life), raft.log.offset)
+        before = self.seen_applied.get((node.name, node.incarnation), raft.log.offset)
         for index in range(max(before, raft.log.offset) + 1, node.replica.applied + 1):
             self._check_applied(node, raft.log.entry(index))
-        self.seen_applied[node.name, node.life] = node.replica.applied
+        self.seen_applied[node.name, node.incarnation] = node.replica.applied
         digest = node.replica.machine.state_hash
         assert self.hashes.setdefault(node.replica.applied, digest) == digest, (
             f"state hashes differ at index {node.replica.applied}"
@@ -181,8 +181,8 @@ class Schedule(PureCluster):
             if node.up:
                 self._check_staleness(node)
                 self._check_pending_writes(node)
-                waiting = sum(proposal.size_bytes for proposal in node.replica.waiting.by_index.values())
-                assert node.replica.waiting.size_bytes == waiting, (
+                waiting = sum(proposal.size_bytes for proposal in node.replica.proposals.by_index.values())
+                assert node.replica.proposals.size_bytes == waiting, (
                     f"{node.name} has a wrong byte count for its pending proposals"
                 )
 
@@ -199,11 +199,11 @@ class Schedule(PureCluster):
         assert not missed, f"{node.name} reports a staleness of {bound:.3f} s but lacks revisions {missed}"
 
     def _check_pending_writes(self, node: PureNode) -> None:
-        holder = node.replica.holder
+        holder = node.replica.pending_writes
         machine = node.replica.machine
         held = {(w.origin.node, w.origin.incarnation, w.sequence): None for w in holder.writes()}
         for name in self.names:
-            for life in range(1, self.nodes[name].life + 1):
+            for life in range(1, self.nodes[name].incarnation + 1):
                 for sequence in range(
                     machine.sequenced[Origin(name, life)] + 1, holder.held(Origin(name, life)) + 1
                 ):
@@ -288,7 +288,7 @@ class Schedule(PureCluster):
     def _beat_some(self) -> None:
         for name in self.leaders():
             self._record(f"beat {name}")
-            self.beat(name)
+            self.send_heartbeats(name)
 
     def _client(self) -> None:
         leaders = self.leaders()
@@ -324,7 +324,7 @@ class Schedule(PureCluster):
             self.accept(node.name, self.event_rng.choice(KEYS), value, self._token())
 
     def _spread_some(self) -> None:
-        self.spread(self._random_node().name)
+        self.replicate_eventual(self._random_node().name)
 
     def _flush_some(self) -> None:
         node = self._random_node()
@@ -359,7 +359,7 @@ class Schedule(PureCluster):
         elif what == 2:
             for name in self.leaders():
                 self._record(f"transfer leadership from {name} to {node.name}")
-                self.hand_over(name, node.name)
+                self.transfer_leadership(name, node.name)
         elif what == 3:
             stalled = rng.random() < 0.5
             self._record(f"stall {node.name} {stalled}")
@@ -387,8 +387,8 @@ class Schedule(PureCluster):
             self.time += 0.05
             for name in self.names:
                 self.tick(name)
-                self.beat(name)
-                self.spread(name)
+                self.send_heartbeats(name)
+                self.replicate_eventual(name)
             for _ in range(4):
                 for name in self.names:
                     self.durable(name)
@@ -403,7 +403,7 @@ class Schedule(PureCluster):
         return (
             len(self.leaders()) == 1
             and len(lasts) == 1
-            and all(replica.applied in lasts and not replica.holder.size for replica in replicas)
+            and all(replica.applied in lasts and not replica.pending_writes.size for replica in replicas)
             and all(replica.staleness(self.now(replica.me.node)) is not None for replica in replicas)
         )
 
@@ -428,7 +428,7 @@ class Schedule(PureCluster):
             f"commit {node.replica.raft.commit} "
             f"log ({node.replica.raft.log.offset}, {node.replica.raft.log.last_index}] "
             f"applied {node.replica.applied} "
-            f"pending {node.replica.holder.size} {node.replica.raft.progress}"
+            f"pending {node.replica.pending_writes.size} {node.replica.raft.progress}"
             for node in self.nodes.values()
         )
 

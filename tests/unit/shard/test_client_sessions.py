@@ -271,7 +271,7 @@ def test_decide_for_executed_request_aborts_and_returns_first_response() -> None
     machine.decide(txn(1), request=request(A, 1), response=first)
     machine.prepare(txn(2), part(put(value=b"second")))
     decision = machine.decide(txn(2), request=request(A, 1), response=b"other")
-    assert (decision.end.committed, decision.executed, decision.refused) == (False, first, None)  # type: ignore[attr-defined]
+    assert (decision.outcome.committed, decision.executed, decision.refused) == (False, first, None)  # type: ignore[attr-defined]
     assert (machine.value(), bool(machine.transactions.locks)) == (b"first", False)
 
 
@@ -281,7 +281,7 @@ def test_decide_for_expired_request_aborts_with_session_expired() -> None:
     machine.prepare(txn(1), part(delete()))
     decision = machine.decide(txn(1), request=request(A, 1, started=NOW + SKEW + 1))
     assert isinstance(decision.refused, SessionExpired)  # type: ignore[attr-defined]
-    assert (decision.end.committed, bool(machine.transactions.locks)) == (False, False)  # type: ignore[attr-defined]
+    assert (decision.outcome.committed, bool(machine.transactions.locks)) == (False, False)  # type: ignore[attr-defined]
 
 
 @pytest.mark.parametrize("if_revision", [None, 7])
@@ -300,9 +300,9 @@ def test_request_of_aborted_transaction_can_be_retried() -> None:
     machine = Machine()
     machine.prepare(txn(1), part(put()))
     machine.decide(txn(1), commit=False)
-    assert not machine.decide(txn(1), request=request(A, 1)).end.committed  # type: ignore[attr-defined]
+    assert not machine.decide(txn(1), request=request(A, 1)).outcome.committed  # type: ignore[attr-defined]
     machine.prepare(txn(2), part(put()))
-    assert machine.decide(txn(2), request=request(A, 1), response=b"r").end.committed  # type: ignore[attr-defined]
+    assert machine.decide(txn(2), request=request(A, 1), response=b"r").outcome.committed  # type: ignore[attr-defined]
     assert machine.transact(part(), request=request(A, 1)) == TxnResult(b"r")
 
 
@@ -312,7 +312,7 @@ def test_repeated_decide_records_result_once() -> None:
     machine.decide(txn(1), request=request(A, 1), response=b"r")
     before = machine.reloaded().rows()
     decision = machine.decide(txn(1), request=request(A, 1), response=b"other")
-    assert decision.end.committed  # type: ignore[attr-defined]
+    assert decision.outcome.committed  # type: ignore[attr-defined]
     assert [row for row in machine.rows() if row[0][:1] == b"c"] == [
         row for row in before if row[0][:1] == b"c"
     ]

@@ -28,7 +28,7 @@ def restart_and_write(cluster: PureCluster, name: str, times: int) -> None:
         restart(cluster, name)
         cluster.accept(name, b"k%d" % number, b"v", f"{name} {number}")
         cluster.settle()
-        cluster.spread(name)
+        cluster.replicate_eventual(name)
         cluster.settle()
         cluster.propose("1", put(), f"then {number}")
         cluster.settle()
@@ -39,7 +39,7 @@ def collect(cluster: PureCluster) -> None:
     cluster.nodes["1"].replica.maybe_collect(cluster.names, cluster.now("1"))
     cluster.drain(cluster.nodes["1"])
     cluster.settle()
-    cluster.beat("1")
+    cluster.send_heartbeats("1")
     cluster.settle()
 
 
@@ -64,9 +64,9 @@ def test_gc_keeps_incarnation_with_unsequenced_write() -> None:
     cluster.settle()
     collect(cluster)
     assert cluster.nodes["1"].replica.machine.sequenced[Origin("3", 2)] == EVERYTHING, "GC retired nothing"
-    cluster.spread("3")
+    cluster.replicate_eventual("3")
     cluster.settle()
-    cluster.beat("1")
+    cluster.send_heartbeats("1")
     cluster.settle()
     for node in cluster.nodes.values():
         version = node.replica.machine.version(b"late")
@@ -86,4 +86,8 @@ def test_duplicate_from_retired_incarnation_is_ignored() -> None:
     replica.on_eventual(batch, "token", cluster.now("2"))
     (answer,) = (a for a in replica.raft.out_answers if isinstance(a, Answer) and a.token == "token")
     assert isinstance(answer.message, replication_pb2.EventualHeld)
-    assert (answer.message.held, replica.holder.size, replica.machine.state_hash) == (EVERYTHING, 0, before)
+    assert (answer.message.held, replica.pending_writes.size, replica.machine.state_hash) == (
+        EVERYTHING,
+        0,
+        before,
+    )

@@ -28,7 +28,7 @@ def cluster_with_leader(nodes: int = 3, **options: int) -> PureCluster:
     cluster.start_all()
     cluster.campaign("1")
     cluster.settle()
-    cluster.beat("1")
+    cluster.send_heartbeats("1")
     cluster.settle()
     return cluster
 
@@ -59,7 +59,7 @@ def test_follower_rejects_write_with_definite_error() -> None:
 def test_leader_rejects_write_during_leadership_transfer() -> None:
     """The log must stop growing so that the target can catch up (Raft thesis, section 3.10)."""
     cluster = cluster_with_leader()
-    cluster.hand_over("1", "2")
+    cluster.transfer_leadership("1", "2")
     cluster.propose("1", put(), "w")
     assert isinstance(cluster.outcomes["w"], NoLeader)
 
@@ -76,9 +76,9 @@ def test_overwritten_proposal_fails_with_definite_error() -> None:
     cluster.settle()
     cluster.time += 0.6
     cluster.tick("2")
-    cluster.beat("2")
+    cluster.send_heartbeats("2")
     cluster.settle()
-    cluster.beat("2")
+    cluster.send_heartbeats("2")
     cluster.settle()
     assert isinstance(cluster.outcomes["w"], NoLeader)
 
@@ -119,7 +119,7 @@ def test_proposal_whose_index_is_reused_by_reelected_leader_has_unknown_outcome(
     cluster.settle()
     cluster.time += 0.6
     cluster.tick("2")
-    cluster.beat("2")
+    cluster.send_heartbeats("2")
     cluster.settle()
     cluster.time += 0.9
     monkeypatch.setattr(
@@ -127,13 +127,13 @@ def test_proposal_whose_index_is_reused_by_reelected_leader_has_unknown_outcome(
     )
     cluster.campaign("1")
     cluster.settle()
-    assert (replica.is_leader, sorted(replica.waiting.by_index)) == (True, [3, 4])
+    assert (replica.is_leader, sorted(replica.proposals.by_index)) == (True, [3, 4])
     cluster.propose("1", put(), "new")
     monkeypatch.undo()
     drain(cluster.nodes["1"])
     cluster.settle()
     assert isinstance(cluster.outcomes["given away"], OutcomeUnknown)
-    assert (cluster.outcomes["new"], replica.waiting.size_bytes) == (WriteResult(4, False), 0)
+    assert (cluster.outcomes["new"], replica.proposals.size_bytes) == (WriteResult(4, False), 0)
 
 
 def test_proposal_covered_by_snapshot_has_unknown_outcome() -> None:
@@ -162,7 +162,7 @@ def test_eventual_write_timestamp_exceeds_session_timestamp() -> None:
     replica = cluster.nodes["2"].replica
     ahead = replica.clock() + (300 << 16)
     replica.accept(b"k", b"later", ahead, "e", cluster.now("2"))
-    assert [write.hlc for write in replica.holder.held_at_key(b"k")] == [ahead + 1]
+    assert [write.hlc for write in replica.pending_writes.held_at_key(b"k")] == [ahead + 1]
 
 
 def test_eventual_write_is_acknowledged_when_durable_and_ordered_after_visible_writes() -> None:
@@ -171,7 +171,7 @@ def test_eventual_write_is_acknowledged_when_durable_and_ordered_after_visible_w
     cluster.nodes["1"].skew_ms = 400
     cluster.propose("1", put(), "w")
     cluster.settle()
-    cluster.beat("1")
+    cluster.send_heartbeats("1")
     cluster.settle()
     cluster.accept("2", b"k", b"1", "e1")
     cluster.accept("2", b"k", b"2", "e2")
@@ -195,7 +195,7 @@ def test_pending_writes_keep_order_across_flush_and_restart() -> None:
     cluster.flush("2")
     cluster.crash("2")
     cluster.start("2")
-    holder = cluster.nodes["2"].replica.holder
+    holder = cluster.nodes["2"].replica.pending_writes
     assert [write.sequence for write in holder.writes()] == list(range(1, 13))
     assert holder.held(Origin("2", 1)) == 12
 
@@ -208,7 +208,7 @@ def test_row_deletions_of_failed_flush_are_repeated_by_next_flush() -> None:
     cluster.settle()
     held = [key for key, value in replica.local_rows() if value is not None]
     replica.on_flushed(1, 0)
-    replica.holder.on_sequenced(replica.me, 1)
+    replica.pending_writes.on_sequenced(replica.me, 1)
     assert replica.local_rows() == [(held[0], None)]
     # The flush fails, for example on a full disk, so `on_flushed` is not called.
     assert replica.local_rows() == [(held[0], None)]
@@ -231,7 +231,7 @@ def test_flushed_state_counts_as_committed_after_a_restart() -> None:
 def test_snapshot_install_wakes_session_waiters() -> None:
     cluster = cluster_with_leader()
     node = cluster.nodes["1"]
-    node.replica.waits.for_change("waiting")
+    node.replica.waiters.for_change("waiting")
     cluster.drain(node)
     assert "waiting" not in cluster.outcomes
     other = cluster_with_leader()
@@ -312,12 +312,12 @@ def test_no_staleness_bound_until_leader_commits_in_its_term() -> None:
                 cluster.durable(name)
     replica = cluster.nodes["1"].replica
     assert replica.is_leader
-    assert replica.lead("2", cluster.now("1")).quorum_age_ms == QUORUM_AGE_UNKNOWN
+    assert replica.make_heartbeat("2", cluster.now("1")).quorum_age_ms == QUORUM_AGE_UNKNOWN
     assert replica.staleness(cluster.now("1")) is None
     assert not replica.caught_up
     follower = cluster.nodes["2"].replica
     lead = failure_detection_pb2.ShardLead(term=1, quorum_age_ms=QUORUM_AGE_UNKNOWN)
-    assert follower.on_lead("1", lead, 9.9, 10.0)
+    assert follower.on_heartbeat("1", lead, 9.9, 10.0)
     assert follower.staleness(10.0) is None
 
 
@@ -329,12 +329,12 @@ def test_follower_staleness_counts_from_leaders_last_quorum() -> None:
     cluster = cluster_with_leader()
     replica = cluster.nodes["2"].replica
     lead = failure_detection_pb2.ShardLead(term=1, commit=1, match=1, quorum_age_ms=50)
-    assert replica.on_lead("1", lead, 19.9, 20.0)
+    assert replica.on_heartbeat("1", lead, 19.9, 20.0)
     staleness = replica.staleness(20.0)
     assert staleness is not None
     assert abs(staleness - 0.15) < 1e-9
     later = failure_detection_pb2.ShardLead(term=1, commit=9, match=1, quorum_age_ms=0)
-    assert replica.on_lead("1", later, 20.5, 20.6)
+    assert replica.on_heartbeat("1", later, 20.5, 20.6)
     later_staleness = replica.staleness(20.6)
     assert later_staleness is not None
     assert abs(later_staleness - 0.75) < 1e-9
@@ -370,7 +370,7 @@ def test_no_staleness_bound_until_leader_applies_earlier_terms() -> None:
     replica.raft.term_start_index = 5
     replica.raft.commit = 5
     assert replica.staleness(cluster.now("1")) is None
-    assert not replica.caught_up or replica.freshness.at is not None
+    assert not replica.caught_up or replica.staleness_tracker.at is not None
 
 
 # ---- tombstones ------------------------------------------------------------------------------------------
@@ -384,7 +384,7 @@ def test_tombstone_gc_waits_for_all_live_replicas() -> None:
     cluster.settle()
     cluster.propose("1", put(b"other"), "w")
     cluster.settle()
-    cluster.beat("1")
+    cluster.send_heartbeats("1")
     cluster.settle()
     replica = cluster.nodes["1"].replica
     before = replica.raft.log.last_index

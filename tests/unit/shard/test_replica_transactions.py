@@ -11,7 +11,7 @@ from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.transaction_table import Vote
 from kvnode.types import Origin
 from tests.support.pure_cluster import PureCluster
-from tests.support.state_machine import Command, get, named, part, txn
+from tests.support.state_machine import Command, get, part, txn, txn_to_proto
 
 ONE = txn(1)
 
@@ -24,10 +24,10 @@ def cluster() -> PureCluster:
     cluster.start_all()
     cluster.campaign("1")
     cluster.settle()
-    cluster.beat("1")
+    cluster.send_heartbeats("1")
     cluster.settle()
     prepare = replication_pb2.PrepareCommand(
-        transaction=named(ONE), anchor=0, participants=[0, 1], part=part(get())
+        transaction=txn_to_proto(ONE), anchor=0, participants=[0, 1], part=part(get())
     )
     cluster.propose("1", Command(prepare=prepare), "vote")
     settle(cluster)
@@ -39,17 +39,17 @@ def settle(cluster: PureCluster) -> None:
     """Deliver all messages and eventual writes, and propagate the commit index."""
     cluster.settle()
     for name in cluster.names:
-        cluster.spread(name)
+        cluster.replicate_eventual(name)
     cluster.settle()
     cluster.time += 0.1
     cluster.tick("1")
-    cluster.beat("1")
+    cluster.send_heartbeats("1")
     cluster.settle()
 
 
 def resolve(cluster: PureCluster, commit: bool = True) -> None:
     """Commit or abort transaction ONE."""
-    decide = replication_pb2.DecideCommand(transaction=named(ONE), commit=commit, succeeded=True)
+    decide = replication_pb2.DecideCommand(transaction=txn_to_proto(ONE), commit=commit, succeeded=True)
     cluster.propose("1", Command(decide=decide), "end")
     settle(cluster)
     assert isinstance(cluster.outcomes["end"], Decision)
@@ -58,7 +58,7 @@ def resolve(cluster: PureCluster, commit: bool = True) -> None:
 def test_lock_waiters_wake_when_resolution_is_applied(cluster: PureCluster) -> None:
     """Waiters wake on the leader and on the followers. Other entries do not wake them."""
     for name in cluster.names:
-        cluster.nodes[name].replica.waits.for_end(f"waiting {name}")
+        cluster.nodes[name].replica.waiters.for_end(f"waiting {name}")
     cluster.propose("1", Command(put=replication_pb2.PutCommand(key=b"other")), "w")
     settle(cluster)
     assert not [token for token in cluster.outcomes if str(token).startswith("waiting")]
@@ -71,10 +71,10 @@ def test_lock_waiters_wake_when_resolution_is_applied(cluster: PureCluster) -> N
 def test_lock_waiters_wake_when_snapshot_contains_resolution(cluster: PureCluster) -> None:
     """A snapshot replaces the lock table, so waiters must check again or they would never wake."""
     follower = cluster.nodes["3"]
-    follower.replica.waits.for_end("waiting")
+    follower.replica.waiters.for_end("waiting")
     cluster.drain(follower)
     assert follower.replica.machine.transactions.locks.is_locked(b"k")
-    decide = replication_pb2.DecideCommand(transaction=named(ONE), commit=True, succeeded=True)
+    decide = replication_pb2.DecideCommand(transaction=txn_to_proto(ONE), commit=True, succeeded=True)
     cluster.propose("1", Command(decide=decide), "end")
     for message in [sent for sent in cluster.network if sent.to == "3"]:
         cluster.drop(message)
@@ -95,11 +95,14 @@ def test_eventual_write_to_locked_key_is_blocked_on_every_replica(cluster: PureC
     settle(cluster)
     for name in cluster.names:
         replica = cluster.nodes[name].replica
-        assert (replica.holder.size, replica.machine.waiting.has(Origin("2", 1), 1)) == (0, True)
+        assert (replica.pending_writes.size, replica.machine.blocked_writes.has(Origin("2", 1), 1)) == (
+            0,
+            True,
+        )
     cluster.flush("3")
     cluster.crash("3")
     cluster.start("3")
-    assert cluster.nodes["3"].replica.machine.waiting.has(Origin("2", 1), 1)
+    assert cluster.nodes["3"].replica.machine.blocked_writes.has(Origin("2", 1), 1)
     settle(cluster)
     resolve(cluster)
     for name in cluster.names:
@@ -135,9 +138,9 @@ def test_leader_stops_sequencing_at_blocked_write_count_limit(
     cluster.accept("1", b"k", b"2", "e2")
     settle(cluster)
     replica = cluster.nodes["1"].replica
-    assert (len(replica.machine.waiting), replica.holder.size) == (1, 1)
+    assert (len(replica.machine.blocked_writes), replica.pending_writes.size) == (1, 1)
     resolve(cluster)
-    assert (len(replica.machine.waiting), replica.holder.size) == (0, 0)
+    assert (len(replica.machine.blocked_writes), replica.pending_writes.size) == (0, 0)
     version = replica.machine.version(b"k")
     assert version is not None
     assert version.value == b"2"
@@ -149,7 +152,7 @@ def test_eventual_write_timestamp_exceeds_visible_blocked_write(cluster: PureClu
     cluster.accept("2", b"k", b"shown", "e2")
     settle(cluster)
     replica = cluster.nodes["1"].replica
-    assert [write.value for write in replica.machine.waiting.at_key(b"k")] == [b"shown"]
+    assert [write.value for write in replica.machine.blocked_writes.at_key(b"k")] == [b"shown"]
     cluster.accept("1", b"k", b"later", "e1")
     settle(cluster)
     assert cluster.outcomes["e1"].hlc > cluster.outcomes["e2"].hlc
@@ -169,6 +172,6 @@ def test_leader_stops_sequencing_at_blocked_write_size_limit(
     cluster.accept("1", b"other", b"2", "e2")
     settle(cluster)
     replica = cluster.nodes["1"].replica
-    assert (replica.machine.waiting.size_bytes, replica.holder.size) == (100, 1)
+    assert (replica.machine.blocked_writes.size_bytes, replica.pending_writes.size) == (100, 1)
     resolve(cluster)
-    assert (replica.machine.waiting.size_bytes, replica.holder.size) == (0, 0)
+    assert (replica.machine.blocked_writes.size_bytes, replica.pending_writes.size) == (0, 0)

@@ -27,11 +27,11 @@ def test_sequencer_limits_entries_in_flight(writes: int, size: int, entries: int
     """At the limit, the next entry is proposed only after an earlier one is applied."""
     holder: Any = SimpleNamespace(
         size=1,
-        wants_places=True,
+        has_unproposed=True,
         on_become_leader=lambda: None,
         next_to_sequence=lambda *bounds: [write_of(EventualWrite(value=bytes(size)))] * writes,
     )
-    machine: Any = SimpleNamespace(waiting=NoBlockedWrites(), sequenced=Watermarks())
+    machine: Any = SimpleNamespace(proposals=NoBlockedWrites(), sequenced=Watermarks())
     sequencer = Sequencer(holder, machine, GATHER_FOR)
     assert not sequencer.next(0.0)
     sequencer.start()

@@ -113,7 +113,7 @@ def test_eventual_write_sequenced_twice_takes_effect_once() -> None:
     version = machine.version(b"k")
     assert version is not None
     assert (version.value, version.revision, version.node, version.strong_index) == (b"e", 1, "b", 0)
-    assert machine.place_of(B, 1) == (1, b"k")
+    assert machine.find_eventual(B, 1) == (1, b"k")
 
 
 def test_gap_in_origin_sequence_halts() -> None:
@@ -187,7 +187,7 @@ def test_gc_threshold_replaces_collected_tombstone() -> None:
     machine.put()
     machine.delete()
     machine.collect(2)
-    assert (machine.version(b"k"), machine.tombstones, machine.horizon) == (None, 0, 2)
+    assert (machine.version(b"k"), machine.tombstones, machine.gc_threshold) == (None, 0, 2)
     machine.sequence(eventual(1, base=1))
     assert (machine.value(), machine.superseded[B, 1].outcome) == (
         None,
@@ -214,7 +214,7 @@ def test_gc_threshold_never_decreases() -> None:
     machine.collect(1)
     assert (machine.version(b"a"), machine.tombstones) == (None, 1)
     machine.collect(0)
-    assert (machine.horizon, machine.tombstones) == (1, 1)
+    assert (machine.gc_threshold, machine.tombstones) == (1, 1)
 
 
 def test_oldest_tombstones_respects_count_and_index_limits() -> None:
@@ -231,7 +231,7 @@ def test_oldest_tombstones_respects_count_and_index_limits() -> None:
 
 def test_full_superseded_ring_evicts_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
     """The in-memory ring and the stored rows keep the same records."""
-    monkeypatch.setattr(limits, "SUPERSEDED_KEPT_PER_SHARD", 3)
+    monkeypatch.setattr(limits, "SUPERSEDED_WRITES_PER_SHARD_MAX", 3)
     machine = Machine()
     machine.put()
     for sequence in range(1, 6):
@@ -244,11 +244,11 @@ def test_full_superseded_ring_evicts_oldest(monkeypatch: pytest.MonkeyPatch) -> 
 
 def test_full_recent_eventual_ring_evicts_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
     """The status of an evicted write is reported as SETTLED."""
-    monkeypatch.setattr(limits, "PLACED_KEPT_PER_SHARD", 2)
+    monkeypatch.setattr(limits, "SEQUENCED_WRITES_PER_SHARD_MAX", 2)
     machine = Machine()
     for sequence in range(1, 5):
         machine.sequence(eventual(sequence))
-    assert [sequence for _, sequence, *_ in machine.placed] == [3, 4]
+    assert [sequence for _, sequence, *_ in machine.recent_eventual] == [3, 4]
 
 
 COMMANDS = st.lists(

@@ -173,10 +173,15 @@ def test_commit_writes_chosen_branch_and_releases_locks(anchor: bool, succeeded:
     end = machine.decide if anchor else machine.resolve
     result = end(ONE, succeeded=succeeded)
     assert isinstance(result, Decision)
-    assert (result.end.committed, result.end.succeeded) == (True, succeeded)
+    assert (result.outcome.committed, result.outcome.succeeded) == (True, succeeded)
     version = machine.version(key)
     assert version is not None
-    assert (version.revision, version.create_revision, version.strong_index, version.place) == (1, 1, 3, 3)
+    assert (version.revision, version.create_revision, version.strong_index, version.effective_index) == (
+        1,
+        1,
+        3,
+        3,
+    )
     assert (machine.keys, bool(machine.transactions.locks), states(machine, ONE)) == (
         2,
         False,
@@ -220,7 +225,7 @@ def test_transaction_tombstone_is_collected_by_commit_index() -> None:
     machine.decide(ONE)
     version = machine.version(b"k")
     assert version is not None
-    assert (version.revision, version.place) == (2, 4)
+    assert (version.revision, version.effective_index) == (2, 4)
     machine.collect(3)
     assert (machine.version(b"k"), machine.tombstones) == (version, 1)
     assert machine.oldest_tombstones(9, 9) == 4
@@ -248,8 +253,8 @@ def test_first_decision_in_the_anchors_log_wins(first: str, then: str, committed
     later = machine.decide(ONE, commit=then == "commit", succeeded=False, hlc=NOW + 9)
     assert isinstance(decided, Decision)
     assert later == decided
-    assert decided.end.committed is committed
-    assert decided.end == (
+    assert decided.outcome.committed is committed
+    assert decided.outcome == (
         TxnOutcome(True, True, NOW + 1, (4,), 1) if committed else TxnOutcome(False, number=1)
     )
     assert machine.version(b"k") == version
@@ -260,7 +265,7 @@ def test_anchor_aborts_commit_of_unprepared_transaction() -> None:
     machine = Machine()
     decision = machine.decide(ONE)
     assert isinstance(decision, Decision)
-    assert not decision.end.committed
+    assert not decision.outcome.committed
     assert isinstance(machine.prepare(ONE, part(put())), AlreadyResolved)
     assert (machine.value(), states(machine, ONE)) == (None, [State.ABORTED])
 
@@ -272,7 +277,7 @@ def test_prepare_after_abort_is_rejected(end: str) -> None:
     getattr(machine, end)(ONE, commit=False)
     result = machine.reloaded().prepare(ONE, part(put()))
     assert isinstance(result, AlreadyResolved)
-    assert (result.end.committed, result.horizon) == (False, 0)
+    assert (result.outcome.committed, result.horizon) == (False, 0)
     assert machine.prepare(ONE, part(put())) == result
     assert not machine.transactions.locks
 
@@ -284,7 +289,7 @@ def test_prepare_after_commit_returns_outcome() -> None:
     machine.resolve(ONE)
     result = machine.prepare(ONE, part(put()))
     assert isinstance(result, AlreadyResolved)
-    assert (result.end.committed, bool(machine.transactions.locks)) == (True, False)
+    assert (result.outcome.committed, bool(machine.transactions.locks)) == (True, False)
 
 
 def test_repeated_resolve_changes_nothing() -> None:
@@ -320,7 +325,7 @@ def test_conflicting_resolve_returns_first_outcome(first: bool) -> None:
 @pytest.fixture
 def few_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the shard retain only two transaction outcomes."""
-    monkeypatch.setattr(limits, "TRANSACTIONS_ENDED_PER_SHARD_MAX", 2)
+    monkeypatch.setattr(limits, "TRANSACTION_OUTCOMES_PER_SHARD_MAX", 2)
 
 
 def abort_many(machine: Machine, *starts: int) -> None:
@@ -386,7 +391,7 @@ def test_resolve_of_evicted_transaction_changes_nothing(commit: bool) -> None:
     ends = machine.transactions.ends
     result = machine.resolve(ONE, commit=commit)
     assert isinstance(result, Decision)
-    assert (result.end.committed, machine.value(), machine.transactions.ends) == (commit, b"since", ends)
+    assert (result.outcome.committed, machine.value(), machine.transactions.ends) == (commit, b"since", ends)
 
 
 @pytest.mark.usefixtures("few_ends")
@@ -397,10 +402,13 @@ def test_commit_decision_is_kept_until_all_participants_resolve() -> None:
     machine.decide(ONE)
     abort_many(machine, 50, 60, 70, 80)
     machine = machine.reloaded()
-    assert (list(machine.transactions.spreading), states(machine, ONE)) == ([ONE], [State.COMMITTED])
-    assert machine.transactions.spreading[ONE].unresolved == (3, 4)
+    assert (list(machine.transactions.unresolved_commits), states(machine, ONE)) == ([ONE], [State.COMMITTED])
+    assert machine.transactions.unresolved_commits[ONE].unresolved == (3, 4)
     machine.forget(ONE, TWO)
-    assert (machine.transactions.spreading, list(machine.transactions.ended)) == ({}, [txn(980, 80), ONE])
+    assert (machine.transactions.unresolved_commits, list(machine.transactions.ended)) == (
+        {},
+        [txn(980, 80), ONE],
+    )
     assert states(machine, ONE, TWO) == [State.COMMITTED, State.ABORTED]
     abort_many(machine, 90, 100)
     assert states(machine, ONE) == [State.ABORTED]
@@ -439,7 +447,7 @@ def test_commit_with_anchor_as_only_participant_is_fully_resolved() -> None:
     machine = Machine()
     machine.prepare(ONE, part(put()), participants=(0,))
     machine.decide(ONE)
-    assert (machine.transactions.spreading, list(machine.transactions.ended)) == ({}, [ONE])
+    assert (machine.transactions.unresolved_commits, list(machine.transactions.ended)) == ({}, [ONE])
 
 
 def test_decide_records_client_response_verbatim() -> None:

@@ -137,7 +137,7 @@ def test_replicas_stay_identical_across_reloads(
 ) -> None:
     """This is invariant 13 with transactions. Small limits force evictions and rejected prepares."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(limits, "TRANSACTIONS_ENDED_PER_SHARD_MAX", 2)
+        patch.setattr(limits, "TRANSACTION_OUTCOMES_PER_SHARD_MAX", 2)
         patch.setattr(limits, "TRANSACTIONS_PREPARED_PER_SHARD_MAX", 3)
         live = Machine()
         other = Machine()
@@ -169,16 +169,16 @@ def check(machine: Machine) -> None:
     locks = machine.transactions.locks
     for txn_id, prepared in transactions.prepared.items():
         assert txn_id not in transactions.ended
-        assert txn_id not in transactions.spreading
+        assert txn_id not in transactions.unresolved_commits
         assert [locks.writer(key) for key in locks.held(txn_id).writes] == [txn_id] * len(
             locks.held(txn_id).writes
         )
         assert prepared.index <= machine.applied
     assert transactions.size_bytes == sum(txn_id.size_bytes for txn_id in transactions.prepared.values())
     assert bool(locks) == bool(transactions.prepared)
-    assert all(locks.is_locked(key) for key in list(machine.waiting.keys()))
+    assert all(locks.is_locked(key) for key in list(machine.blocked_writes.keys()))
     assert machine.keys == sum(version.value is not None for _, version in machine.scan(b"", None))
-    assert len(transactions.ended) <= limits.TRANSACTIONS_ENDED_PER_SHARD_MAX
+    assert len(transactions.ended) <= limits.TRANSACTION_OUTCOMES_PER_SHARD_MAX
 
 
 # ---- serializability, checked against a dict -------------------------------------------------------------

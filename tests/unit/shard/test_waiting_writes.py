@@ -31,10 +31,14 @@ def test_write_to_locked_key_is_sequenced_but_blocked() -> None:
     """Sequencing stops the origin from resending. The write takes effect when the transaction resolves."""
     machine = locked()
     assert machine.sequence(eventual(1)) == Sequenced({B: 1})
-    assert (machine.sequenced[B], machine.value(), len(machine.waiting)) == (1, None, 1)
-    assert (machine.waiting.has(B, 1), machine.waiting.has(B, 2), len(machine.placed)) == (True, False, 0)
+    assert (machine.sequenced[B], machine.value(), len(machine.blocked_writes)) == (1, None, 1)
+    assert (
+        machine.blocked_writes.has(B, 1),
+        machine.blocked_writes.has(B, 2),
+        len(machine.recent_eventual),
+    ) == (True, False, 0)
     machine.decide(ONE, commit=False)
-    assert (machine.value(), len(machine.waiting), machine.place_of(B, 1)) == (b"e", 0, (3, b"k"))
+    assert (machine.value(), len(machine.blocked_writes), machine.find_eventual(B, 1)) == (b"e", 0, (3, b"k"))
     assert not any(key[:1] == b"w" for key, _ in machine.rows())
 
 
@@ -42,7 +46,7 @@ def test_write_to_unlocked_key_is_not_blocked() -> None:
     """This holds even after a blocked write from the same origin."""
     machine = locked(put(b"k"))
     machine.sequence(eventual(1), eventual(2, b"free"))
-    assert (machine.value(b"free"), len(machine.waiting)) == (b"e", 1)
+    assert (machine.value(b"free"), len(machine.blocked_writes)) == (b"e", 1)
 
 
 def test_duplicate_write_is_blocked_once() -> None:
@@ -50,7 +54,7 @@ def test_duplicate_write_is_blocked_once() -> None:
     machine = locked()
     machine.sequence(eventual(1))
     machine.sequence(eventual(1))
-    assert len(machine.waiting) == 1
+    assert len(machine.blocked_writes) == 1
 
 
 @pytest.mark.parametrize("operation", [put(), delete(), get(), ranged(b"k")])
@@ -58,7 +62,7 @@ def test_every_kind_of_lock_blocks_write(operation: object) -> None:
     """A range lock also covers keys that do not exist."""
     machine = locked(operation)
     machine.sequence(eventual(1))
-    assert len(machine.waiting) == 1
+    assert len(machine.blocked_writes) == 1
 
 
 def test_blocked_writes_to_one_key_apply_in_log_order() -> None:
@@ -115,10 +119,10 @@ def test_write_stays_blocked_until_all_shared_locks_are_released() -> None:
     machine.prepare(TWO, part(ranged(b"k")))
     machine.sequence(eventual(1))
     machine.decide(ONE)
-    assert (machine.value(), len(machine.waiting)) == (None, 1)
+    assert (machine.value(), len(machine.blocked_writes)) == (None, 1)
     machine = machine.reloaded()
     machine.resolve(TWO, commit=False)
-    assert (machine.value(), len(machine.waiting)) == (b"e", 0)
+    assert (machine.value(), len(machine.blocked_writes)) == (b"e", 0)
 
 
 def test_blocked_writes_are_released_per_key() -> None:
@@ -130,10 +134,10 @@ def test_blocked_writes_are_released_per_key() -> None:
     machine.decide(ONE)
     assert [machine.value(key) for key in (b"a", b"both", b"b")] == [b"e", None, None]
     machine = machine.reloaded()
-    assert sorted(machine.waiting.keys()) == [b"b", b"both"]
+    assert sorted(machine.blocked_writes.keys()) == [b"b", b"both"]
     machine.decide(TWO)
     assert [machine.value(key) for key in (b"a", b"both", b"b")] == [b"e"] * 3
-    assert machine.waiting.add(write_of(eventual(9))) == 1
+    assert machine.blocked_writes.add(write_of(eventual(9))) == 1
 
 
 def test_blocked_write_timestamp_is_clamped_at_resolution_time() -> None:

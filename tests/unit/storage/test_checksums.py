@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.errors import DamagedRow
+from kvnode.errors import CorruptRow
 from kvnode.storage.store import LmdbStore
 
 ROWS = [(b"d%03d" % number, b"value %d" % number) for number in range(300)]
@@ -41,7 +41,7 @@ def scrubbed(store: LmdbStore) -> set[int]:
     after, _ = store.scrub(b"", 400)
     while after:
         after, _ = store.scrub(after, 400)
-    return set(store.damaged)
+    return set(store.corrupt_shards)
 
 
 def test_intact_rows_are_read_as_written_and_pass_a_scrub(directory: Path) -> None:
@@ -56,7 +56,7 @@ def test_corrupt_value_is_rejected_and_its_neighbours_are_served(directory: Path
     with opened(directory) as store:
         assert list(store.scan(1, b"", b"d004")) == ROWS[:4]
         assert list(store.scan(1, b"d005", None, reverse=True)) == ROWS[:4:-1]
-        with pytest.raises(DamagedRow):
+        with pytest.raises(CorruptRow):
             store.get(1, b"d004")
         assert scrubbed(store) == {1}
 
@@ -72,12 +72,12 @@ def test_corrupt_key_causes_no_wrong_result_and_is_repaired_by_snapshot(director
         with opened(directory) as store:
             assert scrubbed(store) == {1}
             for reverse in (False, True):
-                with pytest.raises(DamagedRow):
+                with pytest.raises(CorruptRow):
                     list(store.scan(1, b"", None, reverse))
             for shard, (key, value) in itertools.product(range(3), ROWS):
-                with suppress(DamagedRow):
+                with suppress(CorruptRow):
                     assert store.get(shard, key) == value
-                with suppress(DamagedRow):
+                with suppress(CorruptRow):
                     assert next(store.scan(shard, key, None)) == (key, value)
             store.replace(1, b"l", ROWS[:100])
             for shard, rows in enumerate((ROWS, ROWS[:100], ROWS)):

@@ -10,7 +10,7 @@ import pytest
 from kvnode import __version__
 from kvnode.errors import Corrupt, UnknownFormat
 from kvnode.storage import data_format, frame
-from kvnode.storage.data_format import FORMAT_NAME, VERSION, FormatVersion, read_mark, settle
+from kvnode.storage.data_format import FORMAT_NAME, VERSION, FormatVersion, ensure_format, read_format_file
 from kvnode.storage.disk import Disk
 from kvnode.storage.records import HardStateRecord
 from kvnode.storage.wal import Wal
@@ -42,7 +42,7 @@ def write_log(disk: Disk) -> None:
 
 def start(disk: Disk) -> None:
     """Perform a node's first startup steps: check the format, then write to the WAL."""
-    settle(disk, WHERE)
+    ensure_format(disk, WHERE)
     write_log(disk)
 
 
@@ -66,23 +66,23 @@ def set_segment_version(disk: Disk, version: int) -> None:
 
 def test_new_directory_gets_format_file(machine: Machine) -> None:
     """The file records the format and the release. The next start changes nothing."""
-    settle(machine.disk, WHERE)
+    ensure_format(machine.disk, WHERE)
     assert (
         machine.disk.read(FORMAT_NAME) == f"kvnode data format 1\nwritten by kvnode {__version__}\n".encode()
     )
     before = machine.content()
     assert list(before) == [FORMAT_NAME]
-    settle(machine.restart(), WHERE)
+    ensure_format(machine.restart(), WHERE)
     assert machine.content() == before
-    assert read_mark(machine.disk, WHERE) == FormatVersion(VERSION, __version__)
+    assert read_format_file(machine.disk, WHERE) == FormatVersion(VERSION, __version__)
 
 
 def test_directory_without_format_file_is_format_1(machine: Machine) -> None:
     """Releases that predate the file had only one format. The file is added, and the data is unchanged."""
     write_log(machine.disk)
     before = machine.content()
-    settle(machine.restart(), WHERE)
-    assert read_mark(machine.disk, WHERE) == FormatVersion(1, __version__)
+    ensure_format(machine.restart(), WHERE)
+    assert read_format_file(machine.disk, WHERE) == FormatVersion(1, __version__)
     after = machine.content()
     del after[FORMAT_NAME]
     assert after == before
@@ -116,7 +116,7 @@ def test_unknown_format_is_rejected_without_changes(machine: Machine, content: b
     put(machine.disk, "snapshot-3", b"left over")
     before = machine.content()
     with pytest.raises(UnknownFormat) as refused:
-        settle(machine.restart(), WHERE)
+        ensure_format(machine.restart(), WHERE)
     assert words in refused.value.message
     assert "Nothing was changed" in refused.value.message
     assert "corrupt" not in refused.value.message.lower()
@@ -128,7 +128,7 @@ def test_empty_format_file_is_rejected(machine: Machine) -> None:
     machine.disk.preallocate(FORMAT_NAME, 1)
     machine.truncate(FORMAT_NAME, 0)
     with pytest.raises(UnknownFormat, match="FORMAT is not a valid format file: it is empty"):
-        settle(machine.restart(), WHERE)
+        ensure_format(machine.restart(), WHERE)
 
 
 def test_newer_segments_without_format_file_are_rejected(machine: Machine) -> None:
@@ -137,13 +137,13 @@ def test_newer_segments_without_format_file_are_rejected(machine: Machine) -> No
     set_segment_version(machine.disk, 9)
     before = machine.content()
     with pytest.raises(UnknownFormat, match="data has data format 9, from a newer release"):
-        settle(machine.restart(), WHERE)
+        ensure_format(machine.restart(), WHERE)
     assert machine.content() == before
 
 
 def test_wal_rejects_segment_of_newer_format(machine: Machine) -> None:
     """The segment is reported as an unknown format and not as corruption."""
-    settle(machine.disk, WHERE)
+    ensure_format(machine.disk, WHERE)
     write_log(machine.disk)
     set_segment_version(machine.disk, 9)
     before = machine.content()
@@ -156,7 +156,7 @@ def test_corrupt_segment_without_format_file_is_reported_by_wal(machine: Machine
     """A segment whose first frame is unreadable reveals nothing about its format."""
     write_log(machine.disk)
     machine.flip_bit(SEGMENT, 8 * 20)
-    settle(machine.restart(), WHERE)
+    ensure_format(machine.restart(), WHERE)
     with pytest.raises(Corrupt, match="first frame is corrupt"):
         machine.recovered()
 
@@ -165,11 +165,11 @@ def test_format_file_is_deferred_on_full_disk(machine: Machine) -> None:
     """A full disk must not keep the node from serving reads. The next start with space writes the file."""
     write_log(machine.disk)
     machine.limit(1)
-    settle(machine.restart(), WHERE)
-    assert read_mark(machine.disk, WHERE) is None
+    ensure_format(machine.restart(), WHERE)
+    assert read_format_file(machine.disk, WHERE) is None
     machine.limit(2**40)
-    settle(machine.restart(), WHERE)
-    assert read_mark(machine.disk, WHERE) == FormatVersion(1, __version__)
+    ensure_format(machine.restart(), WHERE)
+    assert read_format_file(machine.disk, WHERE) == FormatVersion(1, __version__)
 
 
 def _stop_at(disk: SimulatedDisk, sync: int) -> Callable[[str], None]:
@@ -198,9 +198,9 @@ def test_power_failure_at_any_moment_leaves_a_directory_that_starts(sync: int, o
             start(disk)
         disk.on_sync = None
         disk.crash()
-        assert read_mark(disk, WHERE) in (None, FormatVersion(VERSION, __version__))
-        settle(disk, WHERE)
-        assert read_mark(disk, WHERE) == FormatVersion(VERSION, __version__)
+        assert read_format_file(disk, WHERE) in (None, FormatVersion(VERSION, __version__))
+        ensure_format(disk, WHERE)
+        assert read_format_file(disk, WHERE) == FormatVersion(VERSION, __version__)
         found = list(Wal(disk, SEGMENT_SIZE_BYTES).recover())
         assert found[: len(expected)] == expected
 

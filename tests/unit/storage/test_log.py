@@ -99,16 +99,16 @@ def test_compaction_deletes_oldest_segments_that_all_shards_have_flushed(machine
     active = log.active_segment
     assert active > 5
     everything = {1: 1000, 2: 1000}
-    assert log.cut({1: 1000}, active + 1) == 0
-    assert log.cut({1: 1000, 2: last_in_segment[1] - 1}, active + 1) == 0
-    assert log.cut({1: last_in_segment[2], 2: 1000}, active + 1) == 2
-    assert log.cut(everything, 4) == 1
+    assert log.truncate({1: 1000}, active + 1) == 0
+    assert log.truncate({1: 1000, 2: last_in_segment[1] - 1}, active + 1) == 0
+    assert log.truncate({1: last_in_segment[2], 2: 1000}, active + 1) == 2
+    assert log.truncate(everything, 4) == 1
     size_bytes = log.size_bytes
     again, found = machine.recovered()
     assert (again.active_segment, again.size_bytes) == (active, size_bytes)
     assert found[0] == EntryRecord(1, last_in_segment[3] + 1, 2, 1, [*found[0]][4])
-    assert again.cut(everything, active + 1) == active - 4
-    assert again.cut(everything, active + 1) == 0
+    assert again.truncate(everything, active + 1) == active - 4
+    assert again.truncate(everything, active + 1) == 0
     assert again.active_segment == active
 
 
@@ -119,13 +119,13 @@ def test_compaction_keeps_hard_states_and_node_records(machine: Machine) -> None
     log.write([HardStateRecord(5, 9, "n3", 7), HardStateRecord(6, 2, "", 0), NodeRecord(3, b"new")])
     for i in range(1, 300, 10):
         log.write(entries(i, 10))
-    assert log.cut({1: 1000}, 1000) > 0
+    assert log.truncate({1: 1000}, 1000) > 0
     log, found = machine.recovered()
     kept: list[Record] = [HardStateRecord(5, 9, "n3", 7), HardStateRecord(6, 2, "", 0), NodeRecord(3, b"new")]
     assert found[:3] == kept
     for i in range(300, 600, 10):
         log.write(entries(i, 10))
-    assert log.cut({1: 1000}, 1000) > 0
+    assert log.truncate({1: 1000}, 1000) > 0
     assert machine.recovered()[1][:3] == kept
 
 
@@ -142,9 +142,9 @@ def test_compaction_ignores_entries_that_a_later_record_replaces(
         log.write(entries(50, 1))
     needed = 49 if is_in_later_segment else 50
     assert log.active_segment > 2
-    assert log.cut({1: needed - 1, 2: 1000}, 3) == 0
+    assert log.truncate({1: needed - 1, 2: 1000}, 3) == 0
     assert log.pinned_by == [1]
-    assert log.cut({1: needed, 2: 1000}, 3) == 2
+    assert log.truncate({1: needed, 2: 1000}, 3) == 2
 
 
 def test_full_wal_rejects_entries_but_accepts_hard_states(machine: Machine) -> None:
@@ -171,7 +171,7 @@ def test_full_wal_rejects_entries_but_accepts_hard_states(machine: Machine) -> N
     with pytest.raises(OutOfSpace):
         again.write(entries(1000, 10))
     again.write([vote])
-    assert again.cut({1: 10_000}, 1000) > 0
+    assert again.truncate({1: 10_000}, 1000) > 0
     again.write(entries(1000, 10))
     assert machine.recovered()[1][-10:] == entries(1000, 10)
 

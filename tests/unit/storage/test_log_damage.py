@@ -338,7 +338,7 @@ def test_power_failures_lose_no_acknowledged_record(seed: int) -> None:
                     flushed = rng.randrange(index + 1)
                     needed = [n for n, r in acknowledged if isinstance(r, EntryRecord) and r.index > flushed]
                     cut_below = max(cut_below, min(needed, default=log.active_segment))
-                    log.cut({1: flushed}, 10_000)
+                    log.truncate({1: flushed}, 10_000)
         except PowerFailure:
             disk.on_sync = None
             disk.crash()

@@ -80,7 +80,7 @@ def test_repack_stops_at_a_corrupt_key(store: LmdbStore, tmp_path: Path) -> None
     with closing(LmdbStore(tmp_path, 64 * MIB)) as damaged:
         before = damaged.usage()
         repack(damaged)
-        assert list(damaged.damaged) == [0]
+        assert list(damaged.corrupt_shards) == [0]
         assert damaged.usage() == before
 
 

@@ -8,7 +8,7 @@ from kvapi.v1 import two_phase_commit_pb2
 from kvnode.errors import InvalidRequest
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.types import Txn
-from tests.support.state_machine import named
+from tests.support.state_machine import txn_to_proto
 from tests.support.two_phase_harness import TwoPhaseHarness, simulated
 
 ONE = Txn(1, b"i" * 16)
@@ -17,7 +17,7 @@ ONE = Txn(1, b"i" * 16)
 @simulated
 async def test_commit_without_a_prepare_is_rejected_before_the_log(harness: TwoPhaseHarness) -> None:
     """In the log, the entry would violate an invariant on every replica and on every restart."""
-    resolve = two_phase_commit_pb2.ResolveRequest(transaction=named(ONE), shard=0, commit=True)
+    resolve = two_phase_commit_pb2.ResolveRequest(transaction=txn_to_proto(ONE), shard=0, commit=True)
     last = harness.replicas[0].raft.log.last_index
     with pytest.raises(InvalidRequest, match="has not voted"):
         await harness.two_phase.participants.serve(resolve)
@@ -29,6 +29,6 @@ async def test_commit_without_a_prepare_is_rejected_before_the_log(harness: TwoP
 async def test_abort_without_a_prepare_leaves_a_tombstone(harness: TwoPhaseHarness) -> None:
     """The tombstone rejects a prepare that arrives late."""
     await harness.two_phase.participants.serve(
-        two_phase_commit_pb2.ResolveRequest(transaction=named(ONE), shard=0)
+        two_phase_commit_pb2.ResolveRequest(transaction=txn_to_proto(ONE), shard=0)
     )
     assert harness.state(ONE) is State.ABORTED

@@ -10,7 +10,7 @@ from kvapi.v1 import kv_pb2, two_phase_commit_pb2
 from kvnode import limits
 from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.evaluate import ReadSet
-from kvnode.transactions.split import ResultSlot, ShardedTxn, joined, split
+from kvnode.transactions.split import ResultSlot, ShardedTxn, merge_results, split
 from tests.support.state_machine import Compare, Machine, delete, get, part, put, ranged
 
 SHARDS = 4
@@ -110,7 +110,7 @@ def merged(limit: int, *pages: kv_pb2.BatchResult) -> tuple[list[bytes], bytes]:
     request = txn(ranged(b"p", limit=limit))
     parts = ShardedTxn({}, 0, [[ResultSlot(shard, 0) for shard in range(len(pages))]], [], True)
     found = {shard: Response(then=[each]) for shard, each in enumerate(pages)}
-    response = joined(request, parts, True, found)
+    response = merge_results(request, parts, True, found)
     result = response.results[0].range
     assert result.count == len(result.items)
     return [item.key for item in result.items], result.next_page_token
@@ -149,7 +149,7 @@ def test_merge_takes_each_result_from_its_slot_in_the_executed_branch() -> None:
     request = txn(put(a), otherwise=[get(b), get(a), get(b)])
     results = [kv_pb2.BatchResult(get=kv_pb2.GetResponse(found=True, revision=n)) for n in range(3)]
     found = {0: Response(otherwise=[results[0]]), 1: Response(otherwise=[results[1], results[2]])}
-    response = joined(request, split(request, MAP), False, found)
+    response = merge_results(request, split(request, MAP), False, found)
     assert (response.succeeded, [each.get.revision for each in response.results]) == (False, [1, 0, 2])
 
 
@@ -192,7 +192,7 @@ def test_sharded_execution_matches_a_single_shard(
         )
         for shard, each in parts.parts.items()
     }
-    response = joined(request, parts, succeeded, found)
+    response = merge_results(request, parts, succeeded, found)
     expected = ReadSet(single).results(then if succeeded else otherwise, 1)
     assert len(response.results) == len(expected)
     for answer, wanted in zip(response.results, expected, strict=True):

@@ -13,10 +13,10 @@ from kvnode.errors import Conflict, InvalidRequest, KvnodeError, NotLeader, Over
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.routing import session
 from kvnode.routing.leader_client import LeaderClient
-from kvnode.transactions.pushes import AT_ONCE_PER_ANCHOR_MAX, REQUEST_TIMEOUT
+from kvnode.transactions.pushes import IN_FLIGHT_PER_ANCHOR_MAX, REQUEST_TIMEOUT
 from kvnode.types import Txn
-from tests.support.state_machine import Compare, get, named, part, put, ranged, request, txn
-from tests.support.two_phase_harness import PUSH_AFTER, TwoPhaseHarness, simulated, turns
+from tests.support.state_machine import Compare, get, part, put, ranged, request, txn, txn_to_proto
+from tests.support.two_phase_harness import PUSH_AFTER, TwoPhaseHarness, simulated, yield_to_loop
 
 ONE = txn(1, 10)
 TWO = txn(2, 20)
@@ -43,7 +43,7 @@ def value(harness: TwoPhaseHarness, key: bytes) -> bytes | None:
 def all_resolved(harness: TwoPhaseHarness) -> bool:
     """Return True if no shard has a prepared transaction or a decision left to distribute."""
     tables = [replica.machine.transactions for replica in harness.replicas.values()]
-    return not any(each.prepared or each.spreading for each in tables)
+    return not any(each.prepared or each.unresolved_commits for each in tables)
 
 
 # ---- two-phase commit ----
@@ -184,7 +184,7 @@ async def test_transaction_below_a_shards_gc_threshold_restarts_above_it(harness
     b = harness.key(1)
     ahead = Txn(harness._clock() + (1 << 30), b"ahead")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(limits, "TRANSACTIONS_ENDED_PER_SHARD_MAX", 0)
+        patch.setattr(limits, "TRANSACTION_OUTCOMES_PER_SHARD_MAX", 0)
         await harness.decide(ahead, commit=False, shard=1)
     response = await run_txn(harness, put(a), put(b))
     assert int(response.transaction_id.partition(".")[0]) > ahead.start
@@ -242,7 +242,7 @@ async def test_read_only_transaction_of_one_shard_sees_a_consistent_snapshot(
     b = harness.key(0, b"b")
     harness.answers_rounds = False
     reading = run_txn(harness, get(a), get(b))
-    await turns()
+    await yield_to_loop()
     await harness.lock(ONE, put(a, b"first"))
     await harness.propose(put=replication_pb2.PutCommand(key=b, value=b"second"))
     harness.answers_rounds = True
@@ -280,7 +280,7 @@ async def test_read_only_transaction_stays_consistent_under_continuous_writes(
 
 def prepare_request(each: Txn, work: Any, shard: int = 0) -> two_phase_commit_pb2.PrepareRequest:
     return two_phase_commit_pb2.PrepareRequest(
-        transaction=named(each), shard=shard, anchor=0, participants=[0, 1], part=work
+        transaction=txn_to_proto(each), shard=shard, anchor=0, participants=[0, 1], part=work
     )
 
 
@@ -317,7 +317,9 @@ async def test_status_request_decides_a_transaction_only_with_push(
     participants = harness.two_phase.participants
 
     async def status(each: Txn, push: bool = False) -> State:
-        asked = two_phase_commit_pb2.TransactionStatusRequest(transaction=named(each), anchor=0, push=push)
+        asked = two_phase_commit_pb2.TransactionStatusRequest(
+            transaction=txn_to_proto(each), anchor=0, push=push
+        )
         name = two_phase_commit_pb2.TransactionState.Name((await participants.serve(asked)).state)
         return State(name.removeprefix("TRANSACTION_STATE_"))
 
@@ -399,13 +401,13 @@ async def test_manual_resolve_ends_the_transaction_in_every_shard(
         await harness.prepare(ONE, part(put(harness.key(shard))), shard=shard)
         await harness.prepare(TWO, part(put(harness.key(shard, b"2"))), shard=shard)
     await harness.decide(TWO)
-    assert [await harness.two_phase.pushes.end(each, 0) for each in (ONE, TWO)] == [False, True]
+    assert [await harness.two_phase.pushes.resolve(each, 0) for each in (ONE, TWO)] == [False, True]
     assert [harness.state(each, 1) for each in (ONE, TWO)] == [State.ABORTED, State.COMMITTED]
 
 
 async def abandon_many(harness: TwoPhaseHarness) -> list[Txn]:
     """Prepare more transactions in shard 1 than a node pushes at once, and push them all."""
-    abandoned = [txn(number, 10 + number) for number in range(1, AT_ONCE_PER_ANCHOR_MAX + 4)]
+    abandoned = [txn(number, 10 + number) for number in range(1, IN_FLIGHT_PER_ANCHOR_MAX + 4)]
     for number, each in enumerate(abandoned):
         await harness.prepare(each, part(put(harness.key(1, b"%d" % number))), shard=1)
     for each in abandoned:
@@ -417,7 +419,7 @@ async def abandon_many(harness: TwoPhaseHarness) -> list[Txn]:
 async def test_pushes_beyond_the_limit_run_when_others_end(harness: TwoPhaseHarness) -> None:
     """The extra pushes wait in a backlog and need no further call to `step`."""
     abandoned = await abandon_many(harness)
-    assert len(harness.two_phase.pushes._tasks) == AT_ONCE_PER_ANCHOR_MAX
+    assert len(harness.two_phase.pushes._tasks) == IN_FLIGHT_PER_ANCHOR_MAX
     await asyncio.sleep(0.5)
     assert {harness.state(each, 1) for each in abandoned} == {State.ABORTED}
 
@@ -454,7 +456,7 @@ async def test_defect_in_a_background_task_stops_the_node(
     else:
         with pytest.raises(KvnodeError):
             await run_txn(harness, put(harness.key(0)), put(harness.key(1)), seconds=0.1)
-    await turns()
+    await yield_to_loop()
     assert set(fatal) == {defect}
 
 

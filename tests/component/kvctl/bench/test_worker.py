@@ -18,8 +18,8 @@ import pytest
 from kvclient.errors import KvError
 from kvctl.bench.plan import KINDS, Plan
 from kvctl.bench.precise_loop import precise_loop
-from kvctl.bench.samples import Finished, Message, Notes, Progress, Ready, Sample
-from kvctl.bench.worker import Go, Stop, Worker, _Flushes, flush_moments
+from kvctl.bench.samples import Finished, Message, Progress, Ready, Sample, SampleBuffer
+from kvctl.bench.worker import Go, Stop, Worker, _Flushes, flush_times
 from tests.sim.loop import SimulatedLoop, run
 from tests.support.bench_plans import plan
 from tests.support.fake_cluster import NO_SPACE, OVERLOADED, FakeCluster
@@ -87,7 +87,7 @@ async def test_worker_loads_measures_and_cleans_up_only_its_own_keys() -> None:
             recorded.update(
                 {kind: len(array("Q", found.latencies_us)) for kind, found in sample.kinds.items()}
             )
-            assert not any(found.errors or found.absent for found in sample.kinds.values())
+            assert not any(found.errors or found.not_found for found in sample.kinds.values())
     assert recorded.total() == 60
     assert sum(message.keys for message in messages if isinstance(message, Progress)) == 200
     other_messages = [type(message) for message in messages if not isinstance(message, Sample | Progress)]
@@ -181,9 +181,9 @@ async def test_worker_traces_only_measured_operations(tmp_path: Path, ratio: flo
 
 def test_flush_times_include_the_end_of_each_interval_and_of_the_run() -> None:
     """Each flush time is paired with the number of its interval."""
-    moments = list(itertools.islice(flush_moments(100.0, 1.0, 101.3), 7))
+    moments = list(itertools.islice(flush_times(100.0, 1.0, 101.3), 7))
     assert moments == [(100.25, 0), (100.5, 0), (100.75, 0), (101.0, 0), (101.25, 1), (101.3, 1), (101.5, 1)]
-    assert list(itertools.islice(flush_moments(0.0, 0.1, 0.2), 3)) == [
+    assert list(itertools.islice(flush_times(0.0, 0.1, 0.2), 3)) == [
         (0.1, 0),
         (0.2, 1),
         (pytest.approx(0.3), 2),
@@ -195,7 +195,7 @@ def test_flushes_after_the_measurement_period_are_marked_late() -> None:
 
     async def main(loop: SimulatedLoop) -> list[tuple[int, bool]]:
         messages: list[Any] = []
-        flushes = _Flushes(0.0, 1.0, 1.5, Notes(["read"]), messages.append)
+        flushes = _Flushes(0.0, 1.0, 1.5, SampleBuffer(["read"]), messages.append)
         await asyncio.sleep(1.9)
         flushes.end()
         await asyncio.sleep(10.0)

@@ -32,7 +32,7 @@ PUT = kv_pb2.PutRequest(key=b"other", value=b"v")
 
 @pytest.fixture(autouse=True)
 def _small_admission_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "UNDER_WAY_MIN", 8)
+    monkeypatch.setattr(admission, "IN_FLIGHT_LIMIT_MIN", 8)
     monkeypatch.setattr(admission, "WAIT_S_MAX", 0.0)
 
 
@@ -61,7 +61,7 @@ async def test_waiting_reads_do_not_starve_writes(
         await asyncio.sleep(6)
     await advance(kv)
     assert {await outcome(call) for call in calls} == {"OK"}
-    assert cluster.node(node).kv.overload.parked == cluster.node(node).kv.in_flight == 0
+    assert cluster.node(node).kv.admission.parked == cluster.node(node).kv.in_flight == 0
 
 
 @on_simulated_cluster()
@@ -147,10 +147,10 @@ async def test_user_keeps_a_reserve_while_the_writes_of_another_wait_for_a_lock(
     tokens = [await admin.add_user(user, write=[PREFIX]) for user in ("busy", "modest")]
     lease = await grant(cluster)
     local = cluster.node("n1").serving.local
-    holder = local.locks.age()
+    holder = local.locks.new_priority()
     await local.locks.until_free(local.replicas[0], Locks(writes=(KEY,)), RequestContext(0.0), holder, holder)
-    monkeypatch.setattr(admission, "UNDER_WAY_MIN", 64)
-    monkeypatch.setattr(cluster.node("n1").kv.overload, "_limit", 64)
+    monkeypatch.setattr(admission, "IN_FLIGHT_LIMIT_MIN", 64)
+    monkeypatch.setattr(cluster.node("n1").kv.admission, "_limit", 64)
     stub = cluster.stub(node)
     batches = []
     for token in tokens:
@@ -158,7 +158,7 @@ async def test_user_keeps_a_reserve_while_the_writes_of_another_wait_for_a_lock(
         batches.append(stub.Batch(request, metadata=token.metadata, timeout=20))
         await asyncio.sleep(0.2)
     assert await outcome(stub.Renew(kv_pb2.RenewRequest(leases=[lease]), timeout=1)) == "OK"
-    local.locks.give_back(local.replicas[0], holder)
+    local.locks.release(local.replicas[0], holder)
     assert [reasons(await batch) for batch in batches] == [
         {"OK": 32, "OVERLOADED": 8},
         {"OK": 2, "OVERLOADED": 38},
@@ -173,7 +173,7 @@ async def test_forwarded_requests_queue_per_peer_and_a_light_user_skips_the_queu
     monkeypatch.setattr(limits, "FORWARDS_PER_PEER_MAX", 4)
     modest = await Admin(cluster).add_user("modest", write=[b""])
     local = cluster.node("n1").serving.local
-    holder = local.locks.age()
+    holder = local.locks.new_priority()
     await local.locks.until_free(local.replicas[0], Locks(writes=(KEY,)), RequestContext(0.0), holder, holder)
     stub = cluster.stub("n2")
     batch = stub.Batch(kv_pb2.BatchRequest(operations=40 * [{"put": {"key": KEY}}]), timeout=20)
@@ -181,7 +181,7 @@ async def test_forwarded_requests_queue_per_peer_and_a_light_user_skips_the_queu
     assert await outcome(stub.Put(PUT, metadata=modest.metadata, timeout=1)) == "OK"
     with pytest.raises(grpc.RpcError, match="queue of requests to forward to n1; nothing was stored"):
         await stub.Put(PUT, timeout=1)
-    local.locks.give_back(local.replicas[0], holder)
+    local.locks.release(local.replicas[0], holder)
     assert reasons(await batch) == {"OK": 40}
 
 
@@ -222,10 +222,10 @@ async def test_waiting_batch_buffers_no_more_than_the_response_size_limit(
         tracemalloc.stop()
     assert held < 12_000_000
     assert (
-        7_900_000 < cluster.node("n1").kv.overload.parked_bytes.total < limits.BATCH_RESPONSE_SIZE_BYTES_MAX
+        7_900_000 < cluster.node("n1").kv.admission.parked_bytes.total < limits.BATCH_RESPONSE_SIZE_BYTES_MAX
     )
     batch.cancel()
-    await cluster.until(lambda: cluster.node("n1").kv.overload.parked_bytes.total == 0)
+    await cluster.until(lambda: cluster.node("n1").kv.admission.parked_bytes.total == 0)
 
 
 @pytest.mark.parametrize("timeout", [20, SLOW_PATH_TIMEOUT_S])
@@ -256,7 +256,7 @@ async def test_waiting_requests_hold_a_limited_number_of_bytes(
     assert reasons(await stub.Batch(batch_of(LARGE, LARGE, LARGE), timeout=timeout)) == {"OK": 3}
     await advance(kv)
     assert [reasons(await batch)["OVERLOADED"] for batch in batches] == [0, 1, 1, 1, 0]
-    assert cluster.node("n1").kv.overload.parked_bytes.total == 0
+    assert cluster.node("n1").kv.admission.parked_bytes.total == 0
 
 
 @on_simulated_cluster()
@@ -363,7 +363,7 @@ async def test_user_gets_a_watch_while_another_holds_all_filters_under_a_prefix(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The reserve for other users does not reduce the busy user's share of the filter limit."""
-    monkeypatch.setattr(limits, "WATCH_FILTERS_ALIKE_MAX", 16)
+    monkeypatch.setattr(limits, "WATCH_FILTERS_PER_PREFIX_MAX", 16)
     admin = Admin(cluster)
     calls = []
     for user, expected in (("busy", 16), ("modest", 17)):
@@ -432,7 +432,7 @@ async def test_new_leader_renews_a_lease_whose_grant_it_has_not_applied_yet(
     cluster.network.slow("n3", "n2", 100)
     await cluster.until(lambda: any(cluster.node(name).replicas[0].is_leader for name in ("n2", "n3")))
     node = cluster.node(cluster.leader().name)
-    assert lease not in node.replicas[0].machine.expiry.leases.living
+    assert lease not in node.replicas[0].machine.expiry.leases.active
     response = await cluster.stub(node.me.node).Renew(kv_pb2.RenewRequest(leases=[lease]), timeout=5)
     assert not response.ended
     assert response.served.revision > node.replicas[0].raft.term_start_index

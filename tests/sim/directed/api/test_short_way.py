@@ -13,33 +13,33 @@ import pytest
 from structlog.testing import capture_logs
 
 from kvapi.v1 import kv_pb2, replication_pb2
-from kvnode.api.admission import UNDER_WAY_MIN, WAIT_S_MAX, WINDOW, AdmissionController
+from kvnode.api.admission import IN_FLIGHT_LIMIT_MIN, WAIT_S_MAX, WINDOW, AdmissionController
 from kvnode.api.fast_path import FastPath
 from kvnode.errors import Corrupt
 from kvnode.runtime.request_context import RequestContext
 from tests.support.in_memory_cluster import InMemoryCluster, on_in_memory_cluster
 from tests.support.node_services import dispatch
-from tests.support.state_machine import named, part, put, txn
+from tests.support.state_machine import part, put, txn, txn_to_proto
 
 STRONG = kv_pb2.CONSISTENCY_STRONG
 EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
 DEADLINE_S = 5.0
 
 
-class Call:
+class FakeCall:
     """A fake `kvwire.ServerCall` with the members that an inline handler uses."""
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, metadata: tuple[Any, ...] = (), timeout: float = DEADLINE_S
     ) -> None:
         self.head = SimpleNamespace(metadata=metadata)
-        self.link = SimpleNamespace(peer="ipv4:127.0.0.1:5555")
+        self.protocol = SimpleNamespace(peer="ipv4:127.0.0.1:5555")
         self.deadline = loop.time() + timeout
         self.ended: asyncio.Future[tuple[int, bytes, str]] = loop.create_future()
         self.handed_over = False
 
     @property
-    def is_over(self) -> bool:
+    def done(self) -> bool:
         return self.ended.done()
 
     def respond(self, data: bytes) -> None:
@@ -48,7 +48,7 @@ class Call:
     def finish(self, code: int, details: str = "", metadata: Any = ()) -> None:
         self.ended.set_result((code, b"", details))
 
-    def shed_alike(self, ending: bytes, is_wanted: Any) -> None:
+    def shed_connection(self, ending: bytes, is_wanted: Any) -> None:
         self.sheds = is_wanted
 
     def serve(self) -> None:
@@ -63,9 +63,9 @@ def method_of(request: Any) -> str:
     return type(request).__name__.removesuffix("Request").lower()
 
 
-async def call_fast_path(node: Any, request: Any, **options: Any) -> Call:
+async def call_fast_path(node: Any, request: Any, **options: Any) -> FakeCall:
     """Send a request through the fast path, and return the call when it has completed."""
-    call = Call(node.loop, **options)
+    call = FakeCall(node.loop, **options)
     assert getattr(FastPath(node.kv), method_of(request))(call, request.SerializeToString())
     await call.ended
     return call
@@ -134,10 +134,10 @@ async def test_fast_path_declines_unsupported_requests(nodes: InMemoryCluster) -
         (leader, put, {"metadata": (("x-kvnode-timing", "1"),)}),
         (leader, put, {"timeout": 0.1}),
     ):
-        call = Call(node.loop, **options)
+        call = FakeCall(node.loop, **options)
         assert not getattr(FastPath(node.kv), method_of(request))(call, request.SerializeToString()), request
-        assert not call.is_over
-    assert not FastPath(leader.kv).put(Call(leader.loop), b"\xff")  # type: ignore[arg-type]
+        assert not call.done
+    assert not FastPath(leader.kv).put(FakeCall(leader.loop), b"\xff")  # type: ignore[arg-type]
 
 
 @on_in_memory_cluster
@@ -146,7 +146,7 @@ async def test_fast_path_falls_back_for_a_key_locked_by_a_transaction(nodes: InM
     node = leader_of(nodes, b"k")
     shard = node.core.shard_map.shard_of(b"k")
     vote = replication_pb2.PrepareCommand(
-        transaction=named(txn(1, 10)), anchor=shard, participants=[shard], part=part(put(b"k", b"new"))
+        transaction=txn_to_proto(txn(1, 10)), anchor=shard, participants=[shard], part=part(put(b"k", b"new"))
     )
     context = RequestContext(node.loop.time() + DEADLINE_S)
     fast_path = FastPath(node.kv)
@@ -157,14 +157,14 @@ async def test_fast_path_falls_back_for_a_key_locked_by_a_transaction(nodes: InM
     )
     await asyncio.sleep(0)
     assert not voting.done()
-    writing = Call(node.loop)
-    reading = Call(node.loop)
+    writing = FakeCall(node.loop)
+    reading = FakeCall(node.loop)
     assert fast_path.put(writing, kv_pb2.PutRequest(key=b"k", value=b"v").SerializeToString())  # type: ignore[arg-type]
     await voting
     assert fast_path.get(reading, kv_pb2.GetRequest(key=b"k").SerializeToString())  # type: ignore[arg-type]
-    await nodes.until(lambda: all(call.is_over or call.handed_over for call in (writing, reading)))
-    assert [(call.handed_over, call.is_over) for call in (writing, reading)] == [(True, False)] * 2
-    assert not fast_path.put(Call(node.loop), kv_pb2.PutRequest(key=b"k", value=b"v").SerializeToString())  # type: ignore[arg-type]
+    await nodes.until(lambda: all(call.done or call.handed_over for call in (writing, reading)))
+    assert [(call.handed_over, call.done) for call in (writing, reading)] == [(True, False)] * 2
+    assert not fast_path.put(FakeCall(node.loop), kv_pb2.PutRequest(key=b"k", value=b"v").SerializeToString())  # type: ignore[arg-type]
 
 
 @on_in_memory_cluster
@@ -208,7 +208,7 @@ async def test_batch_returns_a_result_for_each_operation(nodes: InMemoryCluster)
 async def test_cancelled_put_is_counted_and_gets_no_response(nodes: InMemoryCluster) -> None:
     """The write still takes effect."""
     leader = leader_of(nodes, b"k")
-    call = Call(leader.loop)
+    call = FakeCall(leader.loop)
     assert FastPath(leader.kv).put(call, kv_pb2.PutRequest(key=b"k", value=b"v").SerializeToString())  # type: ignore[arg-type]
     call.finish(1)
     await nodes.until(lambda: leader.kv.in_flight == 0)
@@ -230,14 +230,14 @@ async def test_error_while_building_a_response_fails_only_that_call(nodes: InMem
 
     store.get = failing_get
     for consistency in (STRONG, EVENTUAL):
-        call = Call(node.loop)
+        call = FakeCall(node.loop)
         accepted = FastPath(node.kv).get(
             call, kv_pb2.GetRequest(key=b"k", consistency=consistency).SerializeToString()
         )  # type: ignore[arg-type]
         if accepted:
             assert (await call.ended)[0] == Corrupt.code
     fast_path = FastPath(node.kv)
-    calls = [Call(node.loop) for _ in range(100)]
+    calls = [FakeCall(node.loop) for _ in range(100)]
     with capture_logs() as logs:
         for call in calls:
             assert fast_path.get(
@@ -256,7 +256,7 @@ async def test_batch_counts_as_one_request_in_flight(nodes: InMemoryCluster) -> 
     batch = kv_pb2.BatchRequest(
         operations=[kv_pb2.BatchOperation(put=kv_pb2.PutRequest(key=b"k", value=b"v"))] * 1_000
     )
-    call = Call(node.loop)
+    call = FakeCall(node.loop)
     assert FastPath(node.kv).batch(call, batch.SerializeToString())  # type: ignore[arg-type]
     assert node.kv.in_flight == 1
     await call.ended
@@ -271,12 +271,12 @@ async def test_rejected_connection_is_shed_to_leave_capacity_for_others(nodes: I
     """
     node = leader_of(nodes, b"k")
     get = kv_pb2.GetRequest(key=b"k")
-    node.kv.overload.under_way = UNDER_WAY_MIN
+    node.kv.admission.in_flight = IN_FLIGHT_LIMIT_MIN
     rejected = await call_fast_path(node, get)
-    node.kv.overload.under_way = UNDER_WAY_MIN // 2
+    node.kv.admission.in_flight = IN_FLIGHT_LIMIT_MIN // 2
     assert rejected.sheds(node.loop.time())
     assert (await call_fast_path(node, get)).ended.result()[0] == 0
-    node.kv.overload.under_way = 0
+    node.kv.admission.in_flight = 0
     assert not rejected.sheds(node.loop.time())
     assert node.env.telemetry.recorder.series["get", 0].outcomes == {"OVERLOADED": 2}
 
@@ -285,7 +285,7 @@ async def test_rejected_connection_is_shed_to_leave_capacity_for_others(nodes: I
 async def test_rejected_peer_connection_is_not_shed(nodes: InMemoryCluster) -> None:
     """A peer forwards the requests of all its clients, including those that send few."""
     node = leader_of(nodes, b"k")
-    node.kv.overload.under_way = UNDER_WAY_MIN
+    node.kv.admission.in_flight = IN_FLIGHT_LIMIT_MIN
     rejected = await call_fast_path(node, kv_pb2.GetRequest(key=b"k"), metadata=(("kvnode-hops", "1"),))
     assert not hasattr(rejected, "sheds")
 
@@ -293,16 +293,16 @@ async def test_rejected_peer_connection_is_not_shed(nodes: InMemoryCluster) -> N
 def test_admission_rejects_requests_that_cannot_complete_in_time() -> None:
     """The limit is the number of requests that complete in `WAIT_S_MAX`, but never below a minimum."""
     overload = AdmissionController("n1", lambda: 1)
-    for _ in range(UNDER_WAY_MIN):
-        assert not overload.refuses(0.0)
+    for _ in range(IN_FLIGHT_LIMIT_MIN):
+        assert not overload.should_reject(0.0)
         overload.begin()
-    assert overload.refuses(0.01)
+    assert overload.should_reject(0.01)
     for number in range(int(20 * WINDOW * 10_000)):  # Complete 10,000 requests per second.
         now = number / 10_000
         overload.end()
         overload.begin()
-        overload.refuses(now)
-    assert not overload.refuses(now)
-    assert not overload.refuses(now, waiting=int(WAIT_S_MAX * 9_000) - UNDER_WAY_MIN)
-    assert overload.refuses(now, waiting=int(WAIT_S_MAX * 6_000) - UNDER_WAY_MIN, is_flood=True)
-    assert overload.refuses(now, waiting=int(WAIT_S_MAX * 11_000) - UNDER_WAY_MIN)
+        overload.should_reject(now)
+    assert not overload.should_reject(now)
+    assert not overload.should_reject(now, waiting=int(WAIT_S_MAX * 9_000) - IN_FLIGHT_LIMIT_MIN)
+    assert overload.should_reject(now, waiting=int(WAIT_S_MAX * 6_000) - IN_FLIGHT_LIMIT_MIN, is_flood=True)
+    assert overload.should_reject(now, waiting=int(WAIT_S_MAX * 11_000) - IN_FLIGHT_LIMIT_MIN)

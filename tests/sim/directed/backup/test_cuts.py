@@ -11,7 +11,7 @@ from kvapi.v1 import cuts_pb2
 from kvapi.v1.backup_pb2 import BeginBackupRequest, KeepBackupRequest, ReadBackupRequest
 from kvclient import AsyncClient, Delete, Increment, Put
 from kvnode.backup.coordinator import IDLE_MAX
-from kvnode.backup.participant import CUTS_MAX, EVICTABLE_AFTER, KEPT
+from kvnode.backup.participant import BACKUPS_MAX, EVICTABLE_AFTER, SNAPSHOT_TTL
 from kvnode.backup.shard_snapshot import SLICE_ROWS
 from kvnode.errors import Unavailable
 from kvnode.protocol.raft import leader
@@ -132,7 +132,7 @@ async def test_backup_stays_open_while_it_is_read_and_expires_when_idle(
     await kv.put("k", "v")
     stub = backup_stub(cluster, "n2")
     request = ReadBackupRequest(backup=(await stub.BeginBackup(BeginBackupRequest())).backup)
-    await asyncio.sleep(KEPT + 1)
+    await asyncio.sleep(SNAPSHOT_TTL + 1)
     assert [(await stub.ReadBackup(request)).chunk.keys for _ in range(2)] == [[b"k"]] * 2
     with pytest.raises(grpc.RpcError, match="next chunk"):
         await stub.ReadBackup(ReadBackupRequest(backup=request.backup, number=2))
@@ -147,7 +147,7 @@ async def test_new_backup_evicts_only_an_idle_backup(cluster: SimulatedCluster, 
     """Reads and keepalives both protect a backup, even if they arrive through a follower."""
     await kv.put("k", "v")
     stub = backup_stub(cluster, "n2")
-    backups = [(await stub.BeginBackup(BeginBackupRequest())).backup for _ in range(CUTS_MAX)]
+    backups = [(await stub.BeginBackup(BeginBackupRequest())).backup for _ in range(BACKUPS_MAX)]
     reading, *beating, silent = backups
     with pytest.raises(grpc.RpcError, match="backups run"):
         await stub.BeginBackup(BeginBackupRequest())

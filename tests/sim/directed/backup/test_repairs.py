@@ -8,7 +8,7 @@ import pytest
 
 from kvapi.v1.kv_pb2 import IncrementRequest
 from kvclient import AsyncClient, Increment, errors
-from kvnode.errors import DamagedRow
+from kvnode.errors import CorruptRow
 from kvnode.peer.scrubber import FIRST_SCRUB_AFTER
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
@@ -20,7 +20,7 @@ async def corrupt_row(cluster: SimulatedCluster, kv: AsyncClient, *names: str) -
     for name in cluster.nodes:
         await cluster.node(name).storage.flusher.flush()
     for name in names:
-        cluster.nodes[name].store.damage(0, b"db")
+        cluster.nodes[name].store.corrupt(0, b"db")
 
 
 async def await_repair(cluster: SimulatedCluster, value: bytes, *names: str) -> None:
@@ -80,10 +80,10 @@ async def test_half_applied_entry_is_neither_read_nor_flushed(
     stub = cluster.stub("n1")
     for key in (b"a", b"b"):
         await stub.Increment(IncrementRequest(key=key, consistency="CONSISTENCY_EVENTUAL"))
-    await cluster.until(lambda: node.replicas[0].machine.torn_by)
+    await cluster.until(lambda: node.replicas[0].machine.corruption)
     before = node.env.store.get(0, b"da")
     assert node.core.replica_set.tables[0].get(b"da") != before
-    with pytest.raises(DamagedRow):
+    with pytest.raises(CorruptRow):
         node.replicas[0].machine.version(b"a")
     await node.storage.flusher.flush()
     assert node.env.store.get(0, b"da") == before
@@ -99,7 +99,7 @@ async def test_sole_replica_with_a_corrupt_row_serves_all_other_keys(
         with pytest.raises(errors.DataLoss):
             await operation()
     assert (await kv.increment("a")).value == 2
-    assert cluster.node("n1").peers.scrubber.damaged == [0]
+    assert cluster.node("n1").peers.scrubber.corrupt_shards == [0]
 
 
 @on_simulated_cluster()
@@ -110,7 +110,7 @@ async def test_corrupt_expiry_row_fails_every_check_for_due_keys(
     await kv.put("k", "v", ttl=100)
     node = cluster.node("n1")
     await node.storage.flusher.flush()
-    node.env.store.damage(0, next(node.env.store.scan(0, b"x", b"y"))[0])
+    node.env.store.corrupt(0, next(node.env.store.scan(0, b"x", b"y"))[0])
     for _ in range(2):
-        with pytest.raises(DamagedRow):
+        with pytest.raises(CorruptRow):
             node.replicas[0].machine.expiry.has_due(200_000)

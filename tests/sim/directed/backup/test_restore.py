@@ -356,7 +356,7 @@ async def test_removed_and_unlisted_nodes_are_not_members_after_a_restore(
     header = header_after_removal()
     new_map = restore.first_map(configuration("n1", members), header, "uid", 1, EPOCH_MS, False, False)
     authenticator = Authenticator(Security(), Audit(asyncio.get_running_loop()))
-    authenticator.follow(new_map)
+    authenticator.apply_cluster_map(new_map)
     assert [member.name for member in new_map.members] == ["n1", "n3"]
     assert [
         name for name in (*NODES, "n4", "added-and-removed-later") if not authenticator.is_removed(name)

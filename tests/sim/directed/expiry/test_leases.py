@@ -105,7 +105,7 @@ async def test_renewals_are_batched_and_bypass_full_queues(
     leases = [kv.lease(6) for _ in range(200)]
     await asyncio.gather(*(lease.id_for("k") for lease in leases))
     monkeypatch.setattr(limits, "PROPOSALS_PER_SHARD_MAX", 0)
-    cluster.node("n1").kv.overload.under_way = 1 << 30
+    cluster.node("n1").kv.admission.in_flight = 1 << 30
     monkeypatch.setattr(kv._context.executor.limiter, "acquire", lambda _: cluster.loop.create_future())
     before = cluster.node("n1").replicas[0].applied
     await asyncio.sleep(20)
@@ -119,7 +119,7 @@ async def test_keys_that_expire_together_are_deleted_and_garbage_collected_promp
 ) -> None:
     """The leader proposes the entries back to back, and the shard is idle afterwards."""
     monkeypatch.setattr(limits, "EXPIRE_MAX", 4)
-    monkeypatch.setattr(limits, "COLLECT_TOMBSTONES_MAX", 16)
+    monkeypatch.setattr(limits, "GC_TOMBSTONES_MAX", 16)
     machine = cluster.node("n1").replicas[0].machine
     await kv.put_many({f"k{number}": "v" for number in range(400)}, ttl=1)
     await cluster.until(lambda: not machine.keys, within=1.5)

@@ -56,7 +56,7 @@ async def test_last_eventual_write_wins_on_a_node_with_a_slower_clock(
                 .run()
             )
     cluster.network.heal()
-    await cluster.until(lambda: not cluster.node("n3").replicas[0].holder.size)
+    await cluster.until(lambda: not cluster.node("n3").replicas[0].pending_writes.size)
     assert (await kv.get("k")).text == "new"
 
 

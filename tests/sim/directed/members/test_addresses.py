@@ -10,11 +10,11 @@ from structlog.testing import capture_logs
 
 from kvapi.v1 import cluster_pb2, failure_detection_pb2, kv_pb2, members_pb2
 from kvclient import AsyncClient
-from kvctl.commands.health import judge
-from kvnode.errors import InvalidRequest, OldCopy, Unavailable
+from kvctl.commands.health import evaluate_health
+from kvnode.errors import InvalidRequest, StaleDataDir, Unavailable
 from kvnode.peer.transport import PeerUnreachable
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
-from tests.sim.workloads.membership import unsettled
+from tests.sim.workloads.membership import unfinished_change
 from tests.support.node_services import cluster_service
 
 OLD = {f"n{number}": f"127.0.0.1:{7400 + number}" for number in range(1, 6)}
@@ -32,7 +32,7 @@ def restart(cluster: SimulatedCluster, addresses: dict[str, str]) -> None:
 
 async def settle(cluster: SimulatedCluster) -> None:
     """Wait until all nodes agree on a map with the current addresses and reach each other there."""
-    await cluster.until(lambda: not unsettled(cluster))
+    await cluster.until(lambda: not unfinished_change(cluster))
     nodes = [cluster.node(sim.name) for sim in cluster.live()]
     links = [link for node in nodes for link in node.core.detector.reachability.links.values()]
     await cluster.until(lambda: not any(link.is_failing or link.other_address for link in links))
@@ -135,7 +135,7 @@ async def test_unreachable_advertised_address_stays_out_of_the_cluster_map(
     await asyncio.sleep(10)
     service = cluster_service(cluster.node("n1"))
     assert cluster.node("n1").core.detector.routable("n2")
-    problems = judge(await service.topology.topology(cluster_pb2.TopologyRequest()), {}).problems
+    problems = evaluate_health(await service.topology.topology(cluster_pb2.TopologyRequest()), {}).problems
     assert problems[0].startswith(f"n2 advertises {NEW['n2']}, but the cluster map has {OLD['n2']}")
 
 
@@ -147,7 +147,7 @@ def clone_heartbeat(
     request = failure_detection_pb2.HeartbeatRequest(
         address=address, lives=[*node.core.identity.marks, 12345]
     )
-    node.peers.headers.seal("n1", request)
+    node.peers.headers.add_header("n1", request)
     request.message.from_incarnation += 1
     return request
 
@@ -165,7 +165,7 @@ async def test_clone_at_another_address_does_not_displace_the_running_member(
     with pytest.raises(Unavailable, match="once it is known to have stopped"):
         await node.peer_handler.handle(copy.copy(request))
     await asyncio.sleep(1)
-    with pytest.raises(OldCopy, match=f"n2 runs at {OLD['n2']}"):
+    with pytest.raises(StaleDataDir, match=f"n2 runs at {OLD['n2']}"):
         await node.peer_handler.handle(request)
     await asyncio.sleep(5)
     assert node.core.detector.routable("n2")

@@ -10,7 +10,7 @@ import pytest
 
 from kvapi.v1 import kv_pb2, members_pb2
 from kvnode.errors import UnusableDirectory
-from kvnode.membership.unsafe_recovery import Survivor, examine, force_new_cluster
+from kvnode.membership.unsafe_recovery import Survivor, force_new_cluster, read_survivor
 from kvnode.node import Node
 from kvnode.protocol.placement.cluster_map import successor, validate_map
 from kvnode.runtime.request_context import RequestContext
@@ -20,7 +20,7 @@ from kvnode.storage.records import NodeRecord
 from kvnode.storage.wal import Wal
 from tests.sim.disk import SimulatedDisk
 from tests.sim.loop import SimulatedLoop, run
-from tests.support.cluster_map import HISTORY
+from tests.support.cluster_map import GENERATION
 from tests.support.in_memory_cluster import SHARDS, InMemoryCluster
 
 KEYS = [f"key-{number}".encode() for number in range(20)]
@@ -39,7 +39,7 @@ def in_virtual_time(test: Callable[[SimulatedLoop], Awaitable[None]]) -> None:
 def open_data_dir(node: Node) -> tuple[Wal, Survivor]:
     """Open the WAL of a stopped node and examine its data directory, as the command does."""
     log = Wal(node.env.disk, node.config.storage.segment_size_bytes)
-    return log, examine(log, node.env.store, "data")
+    return log, read_survivor(log, node.env.store, "data")
 
 
 async def restart(node: Node) -> Node:
@@ -69,7 +69,7 @@ def test_survivor_serves_all_its_data_as_a_cluster_of_one() -> None:
 
     async def test(loop: SimulatedLoop) -> None:
         nodes = InMemoryCluster(loop)
-        await nodes.led()
+        await nodes.wait_for_leaders()
         for key in KEYS:
             await nodes.put(key, b"of " + key)
         await nodes.until(lambda: _have_converged(nodes))
@@ -94,7 +94,7 @@ def test_survivor_serves_all_its_data_as_a_cluster_of_one() -> None:
         assert await get(restarted, b"new") == b"1"
         assert [member.name for member in restarted.map.members] == ["n2"]
         assert (restarted.map.history, validate_map(restarted.map, SHARDS)) == (NEW_GENERATION, None)
-        assert restarted.replicas[0].machine.place.cluster_map == restarted.map, (
+        assert restarted.replicas[0].machine.placement.cluster_map == restarted.map, (
             "the next membership change must start from this map"
         )
         await restarted.stop()
@@ -116,11 +116,11 @@ def test_new_cluster_map_supersedes_every_map_of_the_lost_nodes() -> None:
 
     async def test(loop: SimulatedLoop) -> None:
         nodes = InMemoryCluster(loop)
-        await nodes.led()
+        await nodes.wait_for_leaders()
         await nodes.stop()
         node = nodes.nodes["n3"]
         log, before = open_data_dir(node)
-        assert before.cluster_map.history == HISTORY
+        assert before.cluster_map.history == GENERATION
         force_new_cluster(before, log, node.env.store, NEW_GENERATION, node.env.wall_ms(), False)
         log.close()
         _, after = open_data_dir(node)
@@ -142,7 +142,7 @@ def test_survivor_that_missed_a_revocation_does_not_revive_the_token() -> None:
 
     async def test(loop: SimulatedLoop) -> None:
         nodes = InMemoryCluster(loop)
-        await nodes.led()
+        await nodes.wait_for_leaders()
         await nodes.stop()
         node = nodes.nodes["n3"]
         log, survivor = open_data_dir(node)
@@ -164,7 +164,7 @@ def test_shard_without_a_local_replica_is_reported_as_missing() -> None:
 
     async def test(loop: SimulatedLoop) -> None:
         nodes = InMemoryCluster(loop)
-        await nodes.led()
+        await nodes.wait_for_leaders()
         await nodes.stop()
         node = nodes.nodes["n1"]
         log, survivor = open_data_dir(node)
@@ -183,6 +183,6 @@ def test_directory_that_belongs_to_no_cluster_has_nothing_to_recover() -> None:
     async def test(loop: SimulatedLoop) -> None:
         log = Wal(SimulatedDisk(loop.random("disk")), 64 * 1024)
         with pytest.raises(UnusableDirectory, match="data belongs to no cluster"):
-            examine(log, MemoryStore(loop.random("store")), "data")
+            read_survivor(log, MemoryStore(loop.random("store")), "data")
 
     in_virtual_time(test)

@@ -31,15 +31,15 @@ async def test_readded_replica_does_not_reuse_a_sequence_number(
     context = RequestContext(cluster.loop.now + 60)
     put = kv_pb2.PutRequest(key=b"k", value=b"v", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
     first = await node.kv.put(put, context)
-    await cluster.until(lambda: not node.replicas[0].holder.size)
+    await cluster.until(lambda: not node.replicas[0].pending_writes.size)
     cluster.cut_off("n3")
     for _ in range(2):  # The second pass removes a replica that has not yet learned its last sequence number.
-        replica_manager.give_up(0)
-        await cluster.until(lambda: 0 in node.replicas or replica_manager.take(0, ("n1", "n2", "n3")))
-        node.core.replica_set.serve_if_due(node.replicas[0])
+        replica_manager.remove_replica(0)
+        await cluster.until(lambda: 0 in node.replicas or replica_manager.add_replica(0, ("n1", "n2", "n3")))
+        node.core.replica_set.maybe_serve(node.replicas[0])
         with pytest.raises(Unavailable, match="has moved back"):
             await node.kv.put(put, context)
-    node.replicas[0].holder.on_sequenced(node.me, 1)
+    node.replicas[0].pending_writes.on_sequenced(node.me, 1)
     assert (first.operation_id, (await node.kv.put(put, context)).operation_id) == ("0.n3.1.1", "0.n3.1.2")
 
 
@@ -56,7 +56,7 @@ async def test_range_fails_with_a_retryable_error_when_its_replica_is_removed(
     )
     await asyncio.sleep(0.02)
     assert not reading.done()
-    node.membership.replica_manager.give_up(0)
+    node.membership.replica_manager.remove_replica(0)
     node.replicas[1].awaits_repair = False
     node.storage.driver.wake(1)
     with pytest.raises(NoLeader, match="shard 0 has moved away from n3"):
@@ -75,12 +75,12 @@ async def test_flush_during_replica_removal_keeps_pending_writes_not_yet_handed_
         await node.kv.put(
             kv_pb2.PutRequest(key=key, value=bytes(600_000), consistency=kv_pb2.CONSISTENCY_EVENTUAL), context
         )
-    node.membership.replica_manager.give_up(0)
+    node.membership.replica_manager.remove_replica(0)
     await asyncio.sleep(1)
     assert await node.storage.flusher.flush()
     cluster.nodes["n3"].lose_power()
     cluster.nodes["n3"].start()
-    assert cluster.node("n3").replicas[0].holder.size == 3
+    assert cluster.node("n3").replicas[0].pending_writes.size == 3
 
 
 @on_simulated_cluster()
@@ -96,7 +96,7 @@ async def test_replica_removed_on_a_full_disk_keeps_its_rows_until_its_log_is_vo
     machine.disk.capacity_bytes = 0
     while not node.storage.driver.writing_blocked:
         await kv.put("k", bytes(100_000))
-    node.membership.replica_manager.give_up(0)
+    node.membership.replica_manager.remove_replica(0)
     await asyncio.sleep(0.1)
     machine.lose_power()
     machine.disk.capacity_bytes = 1 << 30
@@ -120,7 +120,7 @@ async def test_snapshot_for_a_removed_replica_is_not_installed(
     start_install = node.peers.snapshots._start_install
 
     def leave_and_install(*arguments: Any) -> Any:
-        node.membership.replica_manager.give_up(0)
+        node.membership.replica_manager.remove_replica(0)
         return start_install(*arguments)
 
     monkeypatch.setattr(node.peers.snapshots, "_start_install", leave_and_install)
@@ -149,7 +149,7 @@ async def test_stop_during_row_deletion_leaves_no_applied_position_without_rows(
         stopping.extend(task.cancel() for task in asyncio.all_tasks() if task.get_name() == "remove shard 0")
 
     with patch.object(node.env.store, "replace", replace_and_stop):
-        node.membership.replica_manager.give_up(0)
+        node.membership.replica_manager.remove_replica(0)
         await cluster.until(lambda: stopping)
     await node.storage.flusher.flush()
     assert node.env.store.get(0, META) is None
@@ -171,7 +171,7 @@ async def test_removed_replica_is_garbage_collected(cluster: SimulatedCluster, k
     # holds.
     node.replicas[0].on_configured = lambda replica: None
     alive = weakref.ref(node.replicas[0].on_configured)
-    node.membership.replica_manager.give_up(0)
+    node.membership.replica_manager.remove_replica(0)
     await asyncio.sleep(15)
     gc.collect()
     assert alive() is None

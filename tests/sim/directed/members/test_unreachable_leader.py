@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 
 from kvapi.v1 import cluster_pb2
 from kvclient import AsyncClient
-from kvctl.commands.health import judge
+from kvctl.commands.health import evaluate_health
 from kvnode.errors import InvalidRequest
 from kvnode.protocol.raft import leader
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
@@ -50,7 +50,9 @@ async def test_unreachable_leader_transfers_leadership_once_and_is_reported(
     answers = {
         name: await service.status.status(cluster_pb2.StatusRequest()) for name, service in services.items()
     }
-    problems = judge(await services["n2"].topology.topology(cluster_pb2.TopologyRequest()), answers).problems
+    problems = evaluate_health(
+        await services["n2"].topology.topology(cluster_pb2.TopologyRequest()), answers
+    ).problems
     assert problems[0].startswith("n1 is running, but n2, n3 cannot reach it at 127.0.0.1:7401")
 
 

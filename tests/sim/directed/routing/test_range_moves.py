@@ -23,7 +23,7 @@ async def test_count_fails_when_a_shard_moves_away(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch, shard: int
 ) -> None:
     """The count spans many event loop iterations, and the rows are deleted during one of them."""
-    monkeypatch.setattr(range_router, "SCAN_ROWS_PER_TURN", 1)
+    monkeypatch.setattr(range_router, "SCAN_ROWS_PER_ITERATION", 1)
     await kv.put_many({f"k{number}": "v" for number in range(KEYS)})
     node = cluster.node("n3")
     node.storage.flusher.interval = 0.1
@@ -33,7 +33,7 @@ async def test_count_fails_when_a_shard_moves_away(
     counting = asyncio.ensure_future(node.kv.range(request, RequestContext(node.loop.time() + 5)))
     for _ in range(10):
         await asyncio.sleep(0)
-    node.membership.replica_manager.give_up(shard)
+    node.membership.replica_manager.remove_replica(shard)
     # Virtual time does not advance during the count, so the store's thread would not run.
     node.env.store.replace(shard, KEEP_NO_ROWS, ())
     with pytest.raises(NoLeader, match=f"shard {shard} has moved away"):

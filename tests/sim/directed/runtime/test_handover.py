@@ -10,7 +10,7 @@ import pytest
 from kvapi.v1 import kv_pb2, message_pb2
 from kvnode.errors import OutcomeUnknown, Unavailable
 from kvnode.node import Node
-from kvnode.peer.leadership_transfer import CATCH_UP_WAIT_MAX, LEAVE_MAX
+from kvnode.peer.leadership_transfer import CATCH_UP_WAIT_MAX, DRAIN_TIMEOUT
 from kvnode.protocol.raft import leader
 from kvnode.routing.local_replicas import OUTCOME_WAIT_MAX
 from kvnode.runtime.request_context import RequestContext
@@ -33,7 +33,7 @@ async def lead_all(nodes: InMemoryCluster, name: str) -> Node:
             leader.start_transfer(other.replicas[shard].raft, name, nodes.loop.time())
             other.storage.driver.wake(shard)
     await nodes.until(lambda: len(led_shards(node)) == SHARDS)
-    await nodes.led()
+    await nodes.wait_for_leaders()
     return node
 
 
@@ -152,7 +152,7 @@ async def test_drain_finishes_in_time_without_reachable_peers(nodes: InMemoryClu
     """The node cannot know whether its peers will return, but its process must still exit."""
     n1 = await lead_all(nodes, "n1")
     nodes.cut_off.update(("n2", "n3"))
-    assert await timed_drain(nodes, n1) <= LEAVE_MAX + 0.01
+    assert await timed_drain(nodes, n1) <= DRAIN_TIMEOUT + 0.01
     nodes.cut_off.clear()
 
 

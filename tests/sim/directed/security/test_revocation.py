@@ -108,7 +108,7 @@ async def test_revoked_writes_waiting_for_a_lock_are_never_proposed(
     admin = Admin(cluster)
     token = await admin.add_user("app", write=[PREFIX])
     local = cluster.node("n1").serving.local
-    holder = local.locks.age()
+    holder = local.locks.new_priority()
     await local.locks.until_free(local.replicas[0], Locks(writes=(KEY,)), RequestContext(0.0), holder, holder)
     put = kv_pb2.PutRequest(key=KEY, value=b"by the revoked token")
     stub = cluster.stub(node)
@@ -121,7 +121,7 @@ async def test_revoked_writes_waiting_for_a_lock_are_never_proposed(
     await cluster.until(lambda: local.locks.waiting(0) == 3)
     await admin.change(revoke_token=token.id)
     await cluster.until(lambda: local.locks.waiting(0) == 0, within=0.1)
-    local.locks.give_back(local.replicas[0], holder)
+    local.locks.release(local.replicas[0], holder)
     assert [await outcome(call) for call in calls] == 3 * ["OUTCOME_UNKNOWN"]
     assert await kv.get(KEY) is None
 

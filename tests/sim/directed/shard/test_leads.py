@@ -16,4 +16,4 @@ async def test_leader_with_a_lease_never_releases_its_followers(
     replica = cluster.node("n1").replicas[0]
     for has_lease in (True, False):
         replica.raft.settings = replace(replica.raft.settings, leader_lease=has_lease)
-        assert replica.lead("n2", cluster.loop.now).without_lease != has_lease
+        assert replica.make_heartbeat("n2", cluster.loop.now).without_lease != has_lease

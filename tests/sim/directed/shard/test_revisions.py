@@ -40,13 +40,13 @@ def test_writes_released_by_one_transaction_get_increasing_revisions(transaction
     machine.sequence(eventual(1, b"k", b"superseded", hlc=NOW - 1, base=0, node="a"))
     machine.decide(txn(1))
     events = [machine.events.event(at) for at in range(len(machine.events.keys))]
-    assert events[-1].lost is not None
+    assert events[-1].superseded is not None
     for key, first_sequence in ((b"k", 1), (b"other", 2)):
-        writes = [event for event in events if event.key == key and event.lost is None]
+        writes = [event for event in events if event.key == key and event.superseded is None]
         revisions = [decode_version(event.row).revision for event in writes]
         assert revisions == sorted(set(revisions))
         assert revisions[-1] == machine.version(key).revision
         assert writes[-1].old.revision == revisions[-2]
         assert [
-            machine.place_of(Origin("b", 1), sequence)[0] for sequence in range(first_sequence, 9, 2)
+            machine.find_eventual(Origin("b", 1), sequence)[0] for sequence in range(first_sequence, 9, 2)
         ] == revisions[-4:]

@@ -85,7 +85,7 @@ async def test_uncommitted_entry_does_not_block_wal_truncation(
     await limit(cluster, SMALL)
     (stalled,), (busy,) = keys_of(0, 1), keys_of(1, 1)
     raft = cluster.node("n1").replicas[0].raft
-    raft.holds_commit = True
+    raft.commits_paused = True
     put = asyncio.create_task(kv.put(stalled, "kept", timeout=120))
     for _ in range(10 * MIB // len(VALUE)):
         await kv.put(busy, VALUE)
@@ -98,7 +98,7 @@ async def test_uncommitted_entry_does_not_block_wal_truncation(
             sim.start()
         await cluster.until(lambda: (node := cluster.nodes["n2"].node) and node.replicas[0].machine.keys == 1)
     else:
-        raft.holds_commit = False
+        raft.commits_paused = False
         await kv.put(keys_of(0, 2)[1], "")
     await put
     assert [item.value async for item in kv.range(prefix=stalled)] == [b"kept"]

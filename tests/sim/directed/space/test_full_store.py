@@ -354,7 +354,7 @@ async def test_lease_revocation_waits_for_a_lagging_flush(cluster: SimulatedClus
         await limit(cluster, SMALL)
         revocation = asyncio.ensure_future(stub.Revoke(kv_pb2.RevokeRequest(lease=granted.lease), timeout=5))
         await asyncio.sleep(1)
-        assert granted.lease in node.replicas[0].machine.expiry.leases.living
+        assert granted.lease in node.replicas[0].machine.expiry.leases.active
     assert (await revocation).found
 
 
@@ -394,7 +394,7 @@ async def test_node_short_of_space_stages_one_snapshot_at_a_time(
             shard=shard, term=raft.term, last_index=10_000, data=b"x", crc32c=crc32c(b"x")
         )
         part.message.from_node = raft.leader or ""
-        await follower.peers.snapshots.on_part(part)
+        await follower.peers.snapshots.on_chunk(part)
         return [name for name in follower.env.disk.names() if name.startswith("snapshot")]
 
     assert await offer(0) == ["snapshot-0"]

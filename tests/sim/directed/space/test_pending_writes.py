@@ -55,7 +55,7 @@ async def drain(cluster: SimulatedCluster, kv: AsyncClient, keys: list[str]) -> 
     await cluster.until(
         lambda: (
             not any(
-                replica.holder.size
+                replica.pending_writes.size
                 for name in cluster.nodes
                 for replica in cluster.node(name).replicas.values()
             )
@@ -156,7 +156,7 @@ async def test_partitioned_node_with_an_uncommitted_entry_keeps_its_reserve(
     with pytest.raises(grpc.RpcError):
         await cluster.stub("n1").Put(kv_pb2.PutRequest(key=b"uncommitted"), timeout=1)
     pending = await fill_with_pending_writes(cluster, "n1")
-    assert not cluster.node("n1").core.wal.is_short
+    assert not cluster.node("n1").core.wal.needs_truncation
     assert_reserve_is_left(cluster)
     cluster.network.heal()
     await drain(cluster, kv, pending)

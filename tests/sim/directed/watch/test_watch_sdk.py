@@ -25,7 +25,7 @@ async def read_events(watch: AsyncWatch, quiet_s: float = 1.0) -> list[Any]:
 def clear_event_buffers(cluster: SimulatedCluster, *names: str) -> None:
     """Clear the event buffers of the named nodes."""
     for replica in (replica for name in names for replica in cluster.node(name).replicas.values()):
-        replica.machine.events.forget(1 << 60, replica.applied)
+        replica.machine.events.evict(1 << 60, replica.applied)
 
 
 async def outdated_token(cluster: SimulatedCluster, kv: AsyncClient) -> bytes:

@@ -12,7 +12,7 @@ import pytest
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, Put
 from kvnode import limits
-from kvnode.protocol.raft.leader import COMMIT_NEWS_DELAY
+from kvnode.protocol.raft.leader import COMMIT_BROADCAST_DELAY
 from kvnode.watch import event_batch
 from kvnode.watch.filter import Filter
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
@@ -43,7 +43,7 @@ async def test_event_for_many_watches_is_encoded_once_and_sent_over_several_loop
     for number, call in enumerate(calls):
         await begin(call, key=b"hot")
         await begin(call, watch=1, key=b"%d" % number)
-    encoded = count_calls(monkeypatch, "show_event")
+    encoded = count_calls(monkeypatch, "add_event")
     filter_checks = count_calls(monkeypatch, "has")
     sent = [0]
     serve_streams = watches._serve_streams
@@ -53,7 +53,7 @@ async def test_event_for_many_watches_is_encoded_once_and_sent_over_several_loop
     await kv.put("hot", "v")
     assert {(await call.read()).events[0].item.value for call in calls} == {b"v"}
     assert (len(encoded), len(filter_checks)) == (1, 3)
-    assert 0 < sent[1] <= event_batch.TURN_US / event_batch.RESPONSE_US < sent[-1]
+    assert 0 < sent[1] <= event_batch.ITERATION_BUDGET_US / event_batch.RESPONSE_US < sent[-1]
 
 
 @on_simulated_cluster(nodes=1)
@@ -85,7 +85,7 @@ async def test_follower_with_a_watch_learns_of_commits_immediately(
         await call.read()
         waits.append(cluster.loop.now - answered)
         await asyncio.sleep(0.05)
-    assert sorted(waits)[-3] < COMMIT_NEWS_DELAY / 2
+    assert sorted(waits)[-3] < COMMIT_BROADCAST_DELAY / 2
 
 
 @on_simulated_cluster(nodes=4)
@@ -132,7 +132,7 @@ async def test_resume_token_of_another_history_fails_without_waiting(
     assert (await call.read()).events[0].item.value == b"v"
 
 
-@pytest.mark.parametrize("limit", ["WATCHES_MAX", "WATCH_FILTERS_ALIKE_MAX"])
+@pytest.mark.parametrize("limit", ["WATCHES_MAX", "WATCH_FILTERS_PER_PREFIX_MAX"])
 @on_simulated_cluster(nodes=1)
 async def test_watch_beyond_a_limit_is_rejected_until_another_stops(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch, limit: str
@@ -176,7 +176,7 @@ async def test_snapshot_of_a_removed_replica_is_not_reported_as_complete(
     await call.read()
     ticks = node.lifecycle.ticks
     await cluster.until(lambda: node.lifecycle.ticks > ticks)
-    node.membership.replica_manager.give_up(0)
+    node.membership.replica_manager.remove_replica(0)
     await cluster.until(lambda: 0 not in node.core.replica_set.tables)
     assert (await begin(call, grant=1 << 20)).error.reason == "WRONG_SHARD"
 
@@ -265,7 +265,7 @@ async def test_exception_in_one_watch_ends_only_its_stream(
     await begin(broken, key=b"a")
     await begin(other, key=b"b")
     with monkeypatch.context() as patch:
-        patch.setattr(Filter, "show_event", lambda *_: 1 / 0)
+        patch.setattr(Filter, "add_event", lambda *_: 1 / 0)
         await kv.put("a", "v")
         with pytest.raises(grpc.RpcError, match="ZeroDivisionError"):
             await broken.read()

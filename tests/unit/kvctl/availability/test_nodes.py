@@ -265,7 +265,7 @@ def test_ongoing_outage_counts_until_now() -> None:
     found = compute(world)
     assert_outages(found, [("n2", 10_000, 30_000)])
     assert node(found, "n2").outages[0].ongoing
-    assert (node(found, "n2").state, node(found, "n2").answers) == ("FAILED", False)
+    assert (node(found, "n2").state, node(found, "n2").responded) == ("FAILED", False)
 
 
 def test_window_clips_outages_at_both_ends() -> None:

@@ -50,7 +50,10 @@ def test_shard_is_down_from_leader_crash_until_next_leader_commits() -> None:
     assert begin == pytest.approx(10_000, abs=TOLERANCE_MS)
     assert found.outages[0].reason == "n1 failed, n2 was elected"
     assert found.figures.failures == 1
-    assert [(name, span.to_ms - EPOCH_MS) for name, span in found.led] == [("n1", begin), ("n2", 30_000)]
+    assert [(name, span.to_ms - EPOCH_MS) for name, span in found.leaderships] == [
+        ("n1", begin),
+        ("n2", 30_000),
+    ]
 
 
 def test_leadership_transfer_is_planned_downtime() -> None:
@@ -217,7 +220,7 @@ def test_window_clips_shard_outages_elections_and_leaderships() -> None:
     (outage,) = shard(found).outages
     assert (outage.interval.ms, outage.began_before, outage.ongoing) == (1000, True, False)
     assert [election.term for election in shard(found).elections] == [2]
-    assert [(name, span.ms) for name, span in shard(found).led] == [("n2", 3000)]
+    assert [(name, span.ms) for name, span in shard(found).leaderships] == [("n2", 3000)]
     assert found.system.figures.uptime_share == pytest.approx(0.75)
 
 

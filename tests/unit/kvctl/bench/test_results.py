@@ -107,7 +107,7 @@ def test_recorder_merges_workers_and_counts_successes_in_time() -> None:
     for process in (0, 1):
         recorder.on_message(process, finished(2.5))
     total = recorder.total()
-    assert (total.ended, total.succeeded_in_time, total.failed, total.absent) == (6, 4, 1, 1)
+    assert (total.ended, total.succeeded_in_time, total.failed, total.not_found) == (6, 4, 1, 1)
     assert recorder.measured_s == 2.0
     summary = recorder.kinds["read"].latency.summary()
     assert summary is not None
@@ -187,7 +187,7 @@ def overloaded() -> Recorder:
 
 
 def test_report_of_an_overloaded_open_loop_explains_the_shortfall() -> None:
-    notes = " ".join(report(overloaded()).sentences())
+    notes = " ".join(report(overloaded()).notes())
     assert "The cluster completed only 3,912 of 5,000 operations/s. Latencies include the time that" in notes
     assert "10,880 operations could not be started before the end" in notes
     assert "Once started, operations took 200 ms (p50) and 200 ms (p99)" in notes
@@ -199,7 +199,7 @@ def test_report_of_an_open_loop_that_keeps_up_has_no_notes() -> None:
     recorder.on_message(0, Sample(0, True, {"read": kind_sample([1.1] * 4_990, [1.0] * 4_990)}))
     recorder.on_message(0, Sample(9, False, {"read": kind_sample([1.1] * 10, [1.0] * 10)}))
     recorder.on_message(0, finished(10.0))
-    assert report(recorder).sentences() == []
+    assert report(recorder).notes() == []
 
 
 def test_report_of_a_short_open_loop_does_not_mistake_in_flight_operations_for_overload() -> None:
@@ -210,7 +210,7 @@ def test_report_of_a_short_open_loop_does_not_mistake_in_flight_operations_for_o
     recorder.on_message(0, Sample(0, True, {"read": kind_sample([200] * 23, [200] * 23)}))
     recorder.on_message(0, Sample(0, False, {"read": kind_sample([200] * 5, [200] * 5)}))
     recorder.on_message(0, finished(1.2))
-    assert report(recorder).sentences() == []
+    assert report(recorder).notes() == []
 
 
 def test_report_shows_the_time_and_size_of_a_stall() -> None:
@@ -223,7 +223,7 @@ def test_report_shows_the_time_and_size_of_a_stall() -> None:
             latencies = [stall_ms if second == 3 else 5.0] * 10
             recorder.on_message(0, Sample(second, True, {"read": kind_sample(latencies, latencies)}))
         recorder.on_message(0, finished(6.0))
-        assert "".join(report(recorder).sentences()) == words
+        assert "".join(report(recorder).notes()) == words
 
 
 def test_report_of_a_closed_loop_suggests_a_rate() -> None:
@@ -231,7 +231,7 @@ def test_report_of_a_closed_loop_suggests_a_rate() -> None:
     recorder = Recorder(plan(concurrency=64, duration_s=10.0, operations=None))
     recorder.on_message(0, Sample(0, True, {"read": kind_sample([1.0] * 26_030)}))
     recorder.on_message(0, finished(10.0))
-    (notes,) = report(recorder).sentences()
+    (notes,) = report(recorder).notes()
     assert notes.startswith("Throughput with 64 callers: 2,603 operations/s.")
     assert notes.endswith("--rate 1300")
 
@@ -241,13 +241,13 @@ def test_report_separates_unknown_outcomes_from_errors(capsys: pytest.CaptureFix
     errors = {"COMPARE_FAILED": 2, "OUTCOME_UNKNOWN": 1, "OVERLOADED": 1}
     recorder.on_message(0, Sample(0, True, {"cas": kind_sample([1] * 6, errors=errors)}))
     recorder.on_message(0, finished(1.0))
-    notes = report(recorder).sentences()
+    notes = report(recorder).notes()
     assert "Errors: 2 COMPARE_FAILED (another client wrote the key first), 1 OVERLOADED." in notes
     assert "1 write may or may not have taken effect (OUTCOME_UNKNOWN)." in notes
     shown = report(recorder).json()["operations"]["cas"]
     assert shown["errors"] == {"COMPARE_FAILED": 2, "OVERLOADED": 1}
     assert (shown["outcome_unknown"], shown["count"], shown["per_second"]) == (1, 6, 2.0)
-    show(report(recorder).answer(), Output.TABLE)
+    show(report(recorder).to_result(), Output.TABLE)
     head, row = capsys.readouterr().out.splitlines()[3:5]
     assert (head.split()[-2:], row.split()[-2:]) == (["ERRORS", "UNKNOWN"], ["3", "1"])
     assert report(recorder).exit_code is ExitCode.OK
@@ -266,7 +266,7 @@ def test_report_explains_reads_that_found_no_key(changes: dict[str, Any], words:
     recorder = Recorder(plan(**changes))
     recorder.on_message(0, Sample(0, True, {"read": kind_sample([1, 1, 1], absent=2)}))
     recorder.on_message(0, finished(10.0))
-    assert f"2 reads found no key; {words}." in report(recorder).sentences()
+    assert f"2 reads found no key; {words}." in report(recorder).notes()
 
 
 @pytest.mark.parametrize(
@@ -278,7 +278,7 @@ def test_report_warns_if_the_load_generator_is_saturated(cpu: float, late: list[
     recorder = Recorder(plan(rate=10.0, operations=1))
     recorder.on_message(0, Sample(0, True, {"read": kind_sample([1], [1])}))
     recorder.on_message(0, finished(1.0, cpu=cpu, late=late))
-    (notes,) = report(recorder).sentences()
+    (notes,) = report(recorder).notes()
     assert words in notes
 
 
@@ -298,7 +298,7 @@ def test_report_has_no_table_if_interrupted_before_measuring(
 ) -> None:
     recorder = Recorder(plan(duration_s=10.0, operations=None))
     recorder.on_message(0, finished(0.0))
-    show(report(recorder, interrupted=True).answer(), Output.TABLE)
+    show(report(recorder, interrupted=True).to_result(), Output.TABLE)
     out = capsys.readouterr().out
     assert "Interrupted by Ctrl-C before anything was measured." in out
     assert "P99" not in out
@@ -317,7 +317,7 @@ def test_report_table_has_a_row_per_kind_and_a_total(
         ),
     )
     recorder.on_message(0, finished(2.0))
-    show(report(recorder).answer(), Output.TABLE)
+    show(report(recorder).to_result(), Output.TABLE)
     lines = capsys.readouterr().out.splitlines()
     assert lines[0] == "2 s, an open loop of 2 operations/s (Poisson): 50 % read, 50 % write"
     assert lines[1] == "100 keys bench/… (uniform), values of 10 B to 20 B, strong reads, strong writes"
@@ -343,7 +343,7 @@ def test_report_table_has_a_row_per_kind_and_a_total(
 def test_report_json_includes_the_workload(capsys: pytest.CaptureFixture[str]) -> None:
     """The JSON must contain enough to repeat the run."""
     recorder = overloaded()
-    show(report(recorder).answer(), Output.JSON)
+    show(report(recorder).to_result(), Output.JSON)
     shown = json.loads(capsys.readouterr().out)
     assert shown["workload"]["seed"] == 1
     assert shown["workload"]["prefix"] == "bench/"
@@ -396,4 +396,4 @@ def test_report_does_not_mistake_failed_operations_for_overload() -> None:
         0, Sample(0, True, {"cas": kind_sample([1] * 10, [1] * 10, errors={"COMPARE_FAILED": 8})})
     )
     recorder.on_message(0, finished(1.0))
-    assert report(recorder).sentences() == ["Errors: 8 COMPARE_FAILED (another client wrote the key first)."]
+    assert report(recorder).notes() == ["Errors: 8 COMPARE_FAILED (another client wrote the key first)."]

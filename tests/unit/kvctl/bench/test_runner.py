@@ -11,7 +11,7 @@ import pytest
 
 from kvclient.errors import Overloaded
 from kvctl.bench.runner import Runner
-from kvctl.bench.samples import CUT_SHORT, Notes
+from kvctl.bench.samples import INTERRUPTED, SampleBuffer
 from kvctl.bench.schedule import ArrivalSchedule, ClosedLoop, OpenLoop, even
 from tests.sim.loop import SimulatedLoop, run
 
@@ -34,11 +34,11 @@ class StallingServer:
         return False
 
 
-def measured(make_schedule: Any, callers: int) -> tuple[Notes, ArrivalSchedule]:
+def measured(make_schedule: Any, callers: int) -> tuple[SampleBuffer, ArrivalSchedule]:
     """Run concurrent callers against a stalling server, and return their samples and the schedule."""
 
-    async def main(loop: SimulatedLoop) -> tuple[Notes, ArrivalSchedule]:
-        samples = Notes(["read"])
+    async def main(loop: SimulatedLoop) -> tuple[SampleBuffer, ArrivalSchedule]:
+        samples = SampleBuffer(["read"])
         schedule = make_schedule(loop)
         runner = Runner([None] * callers, lambda: "read", {"read": StallingServer(loop).read})  # type: ignore[list-item]
         await runner.run(schedule, samples)
@@ -69,7 +69,7 @@ def test_open_loop_reveals_a_server_stall() -> None:
     assert percentile_s(services, 99) == pytest.approx(SERVICE_S, rel=0.01)
     assert sum(service > 10 * SERVICE_S * 1e6 for service in services) == 4
     assert isinstance(schedule, OpenLoop)
-    assert list(schedule.left_over()) == []
+    assert list(schedule.unstarted()) == []
 
 
 def test_closed_loop_hides_a_server_stall() -> None:
@@ -89,7 +89,7 @@ def test_overloaded_open_loop_accounts_for_every_operation() -> None:
     """One caller completes 1,000 of 2,000 scheduled operations, and the rest are reported as unstarted."""
     samples, schedule = measured(lambda loop: OpenLoop(loop, even(0.0, 2_000.0), until=1.0), callers=1)
     assert isinstance(schedule, OpenLoop)
-    left_over = list(schedule.left_over())
+    left_over = list(schedule.unstarted())
     latencies = samples.latencies["read"]
     assert len(latencies) + len(left_over) == 2_000
     assert len(latencies) == pytest.approx(1_000, abs=2)
@@ -100,7 +100,7 @@ def test_overloaded_open_loop_accounts_for_every_operation() -> None:
 def test_runner_records_errors_by_reason_and_missing_keys() -> None:
     """The latency of a failed operation is recorded too."""
 
-    async def main(loop: SimulatedLoop) -> Notes:
+    async def main(loop: SimulatedLoop) -> SampleBuffer:
         kinds = iter(["read", "write", "read", "write"])
 
         async def read(target: Any) -> bool:
@@ -111,15 +111,15 @@ def test_runner_records_errors_by_reason_and_missing_keys() -> None:
             await asyncio.sleep(0.25)
             raise Overloaded("full")
 
-        samples = Notes(["read", "write"])
+        samples = SampleBuffer(["read", "write"])
         runner = Runner([None], kinds.__next__, {"read": read, "write": write})  # type: ignore[list-item]
         await runner.run(ClosedLoop(loop, math.inf, 4), samples)
         return samples
 
     samples = run(main, 1)
     taken = samples.take()
-    assert (taken["read"].absent, taken["read"].errors) == (2, {})
-    assert (taken["write"].absent, taken["write"].errors) == (0, {"OVERLOADED": 2})
+    assert (taken["read"].not_found, taken["read"].errors) == (2, {})
+    assert (taken["write"].not_found, taken["write"].errors) == (0, {"OVERLOADED": 2})
     assert list(array("Q", taken["write"].latencies_us)) == [250_000, 250_000]
     assert samples.take() == {}
 
@@ -133,7 +133,7 @@ def test_runner_stops_and_propagates_an_unexpected_exception() -> None:
 
         runner = Runner([None] * 3, lambda: "read", {"read": read})  # type: ignore[list-item]
         with pytest.raises(ZeroDivisionError):
-            await runner.run(ClosedLoop(loop, math.inf), Notes(["read"]))
+            await runner.run(ClosedLoop(loop, math.inf), SampleBuffer(["read"]))
         assert loop.time() == pytest.approx(0.1)
 
     run(main, 1)
@@ -142,14 +142,14 @@ def test_runner_stops_and_propagates_an_unexpected_exception() -> None:
 def test_stopped_runner_interrupts_operations_after_a_grace_period() -> None:
     """After Ctrl-C, operations have one second to complete. The rest count with their latency so far."""
 
-    async def main(loop: SimulatedLoop) -> Notes:
+    async def main(loop: SimulatedLoop) -> SampleBuffer:
         seconds = iter([1.5, 100.0])
 
         async def read(target: Any) -> bool:
             await asyncio.sleep(next(seconds))
             return False
 
-        samples = Notes(["read"])
+        samples = SampleBuffer(["read"])
         runner = Runner([None] * 2, lambda: "read", {"read": read})  # type: ignore[list-item]
         loop.call_later(1.0, runner.stop)
         await runner.run(ClosedLoop(loop, math.inf), samples)
@@ -158,4 +158,4 @@ def test_stopped_runner_interrupts_operations_after_a_grace_period() -> None:
 
     taken = run(main, 1).take()["read"]
     assert sorted(array("Q", taken.latencies_us)) == [1_500_000, 2_000_000]
-    assert taken.errors == {CUT_SHORT: 1}
+    assert taken.errors == {INTERRUPTED: 1}

@@ -74,7 +74,7 @@ def test_open_loop_keeps_scheduled_start_times_when_callers_are_busy() -> None:
         while (due := await schedule.take()) is not None:
             taken.append((due, round(loop.time(), 3)))
             await asyncio.sleep(1.0 if due == 0.1 else 0.0)
-        assert max(schedule.wakes_late_s) < 1e-6  # The caller was late, but the timers were not.
+        assert max(schedule.wakeup_delays_s) < 1e-6  # The caller was late, but the timers were not.
         return taken
 
     assert run(main, 1) == [(0.1, 0.1), (0.2, 1.1), (0.3, 1.1), (1.2, 1.2)]
@@ -88,7 +88,7 @@ def test_open_loop_reports_unstarted_arrivals_with_their_wait() -> None:
         assert await schedule.take() == pytest.approx(0.1)
         await asyncio.sleep(2.0)
         assert await schedule.take() is None
-        assert list(schedule.left_over()) == pytest.approx([1.0 - number / 10 for number in range(2, 10)])
+        assert list(schedule.unstarted()) == pytest.approx([1.0 - number / 10 for number in range(2, 10)])
 
     run(main, 1)
 
@@ -103,7 +103,7 @@ def test_stopping_an_open_loop_releases_all_waiting_callers() -> None:
         schedule.stop()
         assert await asyncio.gather(*callers) == [0.0, None, None]
         assert await schedule.take() is None
-        assert list(schedule.left_over()) == []
+        assert list(schedule.unstarted()) == []
         assert loop.time() == pytest.approx(1.0)
 
     run(main, 1)

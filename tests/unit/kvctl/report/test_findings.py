@@ -70,7 +70,7 @@ def test_findings_report_failures_seen_only_by_clients() -> None:
 
 def test_findings_start_with_unreachable_nodes() -> None:
     """Missing data affects all other findings. There are at most three findings."""
-    found = findings(report(sources=Sources(AT_MS, asked=["x"], silent={"n3": "refused"})))
+    found = findings(report(sources=Sources(AT_MS, queried=["x"], unreachable={"n3": "refused"})))
     assert found[0] == "n3 did not respond, so its data is missing."
     assert len(found) == 3
 

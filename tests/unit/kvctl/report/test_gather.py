@@ -75,7 +75,7 @@ def test_slowest_are_the_longest_and_some_of_each_kind(store: TraceStore) -> Non
     assert first.request.trace_id == TRACE
     assert "42 of 52 ms waiting for fsync on n2" in first.explanation.text
     assert sum(first.parts.values()) == first.request.duration_ns
-    assert first.left_out == 0
+    assert first.omitted_rows == 0
     assert first.rows[0].name == "Put"
 
 
@@ -97,17 +97,17 @@ def row(depth: int, critical_ns: int, duration_ns: int = 10) -> Row:
 
 def test_row_selection_keeps_critical_rows_and_their_ancestors() -> None:
     every = [row(0, 0), *(row(1, 0, 5) for _ in range(500)), row(1, 0, 4), row(2, 0, 3), row(3, 7, 2)]
-    kept = gather.most_telling(every, 10)
+    kept = gather.select_rows(every, 10)
     assert len(kept) == 10
     assert kept[0] is every[0]
     assert kept[-3:] == every[-3:]
-    assert gather.most_telling(every[:3], 10) == every[:3]
+    assert gather.select_rows(every[:3], 10) == every[:3]
 
 
 def test_row_selection_never_drops_parent_of_kept_row() -> None:
     every = [row(0, 0), row(1, 1), row(2, 9), row(1, 8), row(2, 0, 99), row(2, 5), row(3, 6), row(1, 0)]
     for rows_max in range(1, len(every) + 1):
-        kept = gather.most_telling(every, rows_max)
+        kept = gather.select_rows(every, rows_max)
         assert len(kept) <= rows_max
         depth = -1
         for one in kept:
@@ -181,7 +181,7 @@ def test_background_events_have_causes_and_exclude_group_commits() -> None:
     scene.add("kvnode.disk_stall", 9, 60, node="n2")
     scene.add("kvnode.election", 2, 8, node="n1", kvnode__shard=3, kvnode__cause="n2 was FAILED")
     with filled(scene.spans) as store:
-        found = gather.happenings(store)
+        found = gather.background_events(store)
     assert [(one.name, one.node, one.shard, one.cause) for one in found] == [
         ("election", "n1", 3, "n2 was FAILED"),
         ("disk_stall", "n2", None, ""),
@@ -199,7 +199,7 @@ def test_client_and_node_outcomes_are_counted_separately() -> None:
 
 
 def test_report_of_files_has_members_but_no_availability(store: TraceStore) -> None:
-    found = gather.make(store, None, Sources(AT_MS, files=["x"]), 5)
+    found = gather.build_report(store, None, Sources(AT_MS, files=["x"]), 5)
     assert [member.name for member in found.members] == ["n1"]
     assert found.availability is None
     assert found.outcomes == ()

@@ -12,7 +12,7 @@ import pytest
 from kvcommon.histogram import summarize
 from kvctl.availability.outcomes import success_rates
 from kvctl.report import gather
-from kvctl.report.model import Event, Kind, Latency, Member, Report, Slow, Sources
+from kvctl.report.model import Event, Kind, Latency, Member, Report, SlowRequest, Sources
 from kvctl.report.page import PARTS, page
 from kvctl.traces.critical_path import Part
 from kvctl.traces.explain import Explanation
@@ -73,7 +73,7 @@ ELEMENTS = {
 }
 
 
-def slow(rows: list[Row], name: str = "put", node: str = "n1", error: str = "") -> Slow:
+def slow(rows: list[Row], name: str = "put", node: str = "n1", error: str = "") -> SlowRequest:
     """Return a slow request with these waterfall rows."""
     request = Request(
         "ab" * 16,
@@ -94,7 +94,7 @@ def slow(rows: list[Row], name: str = "put", node: str = "n1", error: str = "") 
         0,
     )
     explanation = Explanation("ab" * 16, name, node, 50_000_000, None, error, (), ())
-    return Slow(
+    return SlowRequest(
         request, explanation, {Part("fsync", node): 40_000_000, Part(name, node): 10_000_000}, rows, 7
     )
 
@@ -104,7 +104,7 @@ def evil() -> Report:
     kind = Kind(EVIL, EVIL)
     values = histogram([1000])
     return Report(
-        Sources(AT_MS, files=[EVIL], asked=[EVIL], silent={EVIL: EVIL}, damaged_lines=1),
+        Sources(AT_MS, files=[EVIL], queried=[EVIL], unreachable={EVIL: EVIL}, corrupt_lines=1),
         cluster_id=EVIL,
         members=[Member(EVIL, EVIL, EVIL, 1, 1, (0,))],
         window=(AT_MS, AT_MS + 60_000),
@@ -127,7 +127,7 @@ def evil_files() -> Report:
         availability=None,
         outcomes=(),
         outcomes_of_traces=evil().outcomes,
-        happenings=[event],
+        events=[event],
     )
 
 
@@ -218,7 +218,7 @@ def test_page_without_cluster_explains_missing_data() -> None:
 
 @pytest.mark.parametrize("asked", [[], ["127.0.0.1:7401"]])
 def test_empty_page_has_placeholder_in_each_section(asked: list[str]) -> None:
-    parsed = ParsedPage(page(Report(Sources(AT_MS, asked=asked))))
+    parsed = ParsedPage(page(Report(Sources(AT_MS, queried=asked))))
     assert len(parsed.all("p", "none")) == 5
     assert "nan" not in parsed.all("main")[0].text
 
@@ -226,7 +226,7 @@ def test_empty_page_has_placeholder_in_each_section(asked: list[str]) -> None:
 def test_page_names_unreachable_nodes() -> None:
     """The header names the node, and the last section gives the reason."""
     parsed = ParsedPage(
-        page(report(sources=Sources(AT_MS, asked=["x"], silent={"n3": "connection refused"})))
+        page(report(sources=Sources(AT_MS, queried=["x"], unreachable={"n3": "connection refused"})))
     )
     assert "n3 did not respond" in parsed.all("header")[0].text
     assert "missing: n3connection refused" in parsed.all(id="about")[0].text

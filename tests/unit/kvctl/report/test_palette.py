@@ -8,8 +8,8 @@ import re
 import pytest
 
 from kvctl.report import palette
-from kvctl.report.gather import HAPPENINGS
-from kvctl.traces.format import WAITS
+from kvctl.report.gather import EVENT_NAMES
+from kvctl.traces.format import WAIT_DESCRIPTIONS
 from kvctl.traces.latency import STAGES
 
 # Machado, Oliveira and Fernandes (2009), severity 1.0, on linear RGB.
@@ -75,10 +75,10 @@ def test_adjacent_stages_are_distinguishable_with_any_vision(vision: str, ground
 
 
 def test_every_known_stage_has_unique_colour_and_description() -> None:
-    background = {*HAPPENINGS, *(stage for stage in WAITS if stage.startswith("eventual."))}
-    missing = {*STAGES, *WAITS} - background - {"", *palette.STAGES}
+    background = {*EVENT_NAMES, *(stage for stage in WAIT_DESCRIPTIONS if stage.startswith("eventual."))}
+    missing = {*STAGES, *WAIT_DESCRIPTIONS} - background - {"", *palette.STAGES}
     assert not missing
-    assert all(look.words for look in palette.STAGES.values())
+    assert all(look.description for look in palette.STAGES.values())
     assert len({look.light for look in palette.STAGES.values()}) == len(palette.STAGES)
     assert len({look.dark for look in palette.STAGES.values()}) == len(palette.STAGES)
 

@@ -84,5 +84,5 @@ def test_timelines_handle_zero_length_window() -> None:
     found = availability()
     instant = Interval(AT_MS, AT_MS)
     assert "nan" not in timeline.node_line(found.nodes[1], instant)
-    assert "nan" not in timeline.shard_line(replace(found.shards[0], led=()), instant, [])
+    assert "nan" not in timeline.shard_line(replace(found.shards[0], leaderships=()), instant, [])
     assert "nan" not in timeline.system_line(found.system, instant)

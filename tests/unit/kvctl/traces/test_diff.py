@@ -42,7 +42,7 @@ def test_rank_test_is_not_moved_by_one_outlier() -> None:
 def test_rank_test_uses_ranks_not_means() -> None:
     """Most requests became faster, although two outliers raise the mean."""
     found = rank_test([5.0] * 40, [4.0] * 38 + [1e9] * 2)
-    assert (found.is_significant, found.is_more) == (True, False)
+    assert (found.is_significant, found.is_slower) == (True, False)
 
 
 def test_tail_test_matches_hypergeometric_distribution() -> None:
@@ -51,8 +51,8 @@ def test_tail_test_matches_hypergeometric_distribution() -> None:
     ways = [math.comb(100, count) * math.comb(100, 10 - count) for count in range(11)]
     p_value = sum(way for way in ways if way <= ways[1]) / math.comb(200, 10)
     assert tail_test(before, after).p_value == pytest.approx(p_value)
-    assert tail_test(before, after).is_more
-    assert not tail_test(after, before).is_more
+    assert tail_test(before, after).is_slower
+    assert not tail_test(after, before).is_slower
     assert tail_test(before, before).p_value == pytest.approx(1)
 
 
@@ -62,7 +62,7 @@ def test_comparison_detects_slower_tail_with_equal_medians() -> None:
     slow = [150e6 if number % 10 == 0 else 0.0 for number in range(200)]
     after = Samples([1e6 + number % 50 + slow[number] for number in range(200)], {"fsync": slow})
     (difference,) = compare({PUT: before}, {PUT: after})
-    assert difference.whole.verdict is Verdict.SLOWER_TAIL
+    assert difference.total.verdict is Verdict.SLOWER_TAIL
     assert difference.text == (
         "Put (strong): slower tail, p95 1.0 ms → 151 ms, p99 1.0 ms → 151 ms, median 1.0 ms → 1.0 ms; "
         "mean +15 ms, due to fsync +15 ms (100%)."
@@ -73,7 +73,7 @@ def test_comparison_reports_chance_difference_as_noise() -> None:
     chance = random.Random(3)
     before, after = (Samples([1e6 * chance.lognormvariate(0, 1) for _ in range(20)]) for _ in range(2))
     (difference,) = compare({PUT: before}, {PUT: after})
-    assert difference.whole.verdict is Verdict.NOISE
+    assert difference.total.verdict is Verdict.NOISE
     assert difference.text.startswith("Put (strong): within noise, median ")
     assert "(p = " in difference.text
 
@@ -82,7 +82,7 @@ def test_comparison_of_too_few_requests_names_the_minimum() -> None:
     before = Samples([1e6] * 7)
     after = Samples([9e6] * 100)
     (difference,) = compare({PUT: before}, {PUT: after})
-    assert difference.whole.verdict is Verdict.TOO_FEW
+    assert difference.total.verdict is Verdict.TOO_FEW
     assert difference.text == (
         f"Put (strong): too few to compare (7 and 100 requests; at least {COUNT_MIN} each), "
         "median 1.0 ms → 9.0 ms."
@@ -97,7 +97,7 @@ def test_comparison_attributes_change_to_stages() -> None:
         {"fsync": [4e6] * 20, "apply": [1e6] * 20, "lock_wait": [1e6] * 20},
     )
     (difference,) = compare({PUT: before}, {PUT: after})
-    assert difference.whole.verdict is Verdict.SLOWER
+    assert difference.total.verdict is Verdict.SLOWER
     assert [(one.stage, round(one.share, 2)) for one in difference.stages] == [
         ("fsync", 0.75),
         ("lock_wait", 0.25),

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kvctl.traces.explain import Typical, explain
-from kvctl.traces.format import MS, duration_words, listed, of_words, wait_words
+from kvctl.traces.format import MS, describe_wait, format_duration, format_part_of, join_names
 from kvctl.traces.related import Related
 from kvctl.traces.span import Span
 from kvctl.traces.tree import build
@@ -343,7 +343,7 @@ def test_explain_describes_background_work() -> None:
 def test_durations_and_name_lists_are_formatted() -> None:
     """Short durations keep two significant digits, and a part uses the unit of its total."""
     texts = [
-        duration_words(ms * MS) for ms in (0, 0.0001, 0.004, 0.42, 0.999, 3.14, 9.99, 41.4, 9999, 12_345)
+        format_duration(ms * MS) for ms in (0, 0.0001, 0.004, 0.42, 0.999, 3.14, 9.99, 41.4, 9999, 12_345)
     ]
     assert texts == [
         "0 ms",
@@ -357,8 +357,11 @@ def test_durations_and_name_lists_are_formatted() -> None:
         "9999 ms",
         "12.3 s",
     ]
-    assert (of_words(41 * MS, 52 * MS), of_words(400 * MS, 12_000 * MS)) == ("41 of 52 ms", "0.4 of 12.0 s")
-    assert [listed(names) for names in ([], ["a"], ["a", "b"], ["a", "b", "c"])] == [
+    assert (format_part_of(41 * MS, 52 * MS), format_part_of(400 * MS, 12_000 * MS)) == (
+        "41 of 52 ms",
+        "0.4 of 12.0 s",
+    )
+    assert [join_names(names) for names in ([], ["a"], ["a", "b"], ["a", "b", "c"])] == [
         "",
         "a",
         "a and b",
@@ -368,4 +371,4 @@ def test_durations_and_name_lists_are_formatted() -> None:
 
 def test_braces_in_stage_name_are_not_interpreted() -> None:
     """Stage names come from trace files and must not be used as format strings."""
-    assert wait_words("GET /users/{id}", "shop", "") == "in GET /users/{id} on shop"
+    assert describe_wait("GET /users/{id}", "shop", "") == "in GET /users/{id} on shop"

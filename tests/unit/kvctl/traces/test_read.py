@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from kvctl.cli.errors import CliError
-from kvctl.traces.read import Reading, files_of, read_files
+from kvctl.traces.read import ReadStatus, find_trace_files, read_files
 from tests.support.synthetic_traces import Put, as_line, trace_id_of, usual_puts, write
 
 
-def _ids(paths: list[Path]) -> tuple[set[str], Reading]:
-    status = Reading()
+def _ids(paths: list[Path]) -> tuple[set[str], ReadStatus]:
+    status = ReadStatus()
     return {span.trace_id for span in read_files(paths, status)}, status
 
 
@@ -40,7 +40,7 @@ def test_directory_is_searched_for_trace_files_only(tmp_path: Path) -> None:
 
 def test_file_named_twice_is_read_once(tmp_path: Path) -> None:
     path = write(tmp_path / "traces.jsonl", usual_puts(1))
-    assert files_of([path, tmp_path]) == [path]
+    assert find_trace_files([path, tmp_path]) == [path]
 
 
 def test_truncated_line_is_skipped_and_counted(tmp_path: Path) -> None:
@@ -50,7 +50,7 @@ def test_truncated_line_is_skipped_and_counted(tmp_path: Path) -> None:
     path.write_text(f"{first}\n{first[:100]}\n\n{second}\n{second[:50]}")
     found, status = _ids([path])
     assert found == {trace_id_of(1), trace_id_of(2)}
-    assert status.damaged_lines == 2
+    assert status.corrupt_lines == 2
 
 
 def test_lines_with_other_telemetry_are_skipped(tmp_path: Path) -> None:
@@ -58,7 +58,7 @@ def test_lines_with_other_telemetry_are_skipped(tmp_path: Path) -> None:
     path = tmp_path / "all.jsonl"
     path.write_text(f'{{"resourceLogs": []}}\n{as_line(usual_puts(1))}\n{{"resourceMetrics": []}}\n')
     found, status = _ids([path])
-    assert (len(found), status.damaged_lines) == (1, 0)
+    assert (len(found), status.corrupt_lines) == (1, 0)
 
 
 def test_output_of_collector_file_exporter_is_read(tmp_path: Path) -> None:
@@ -76,7 +76,7 @@ def test_output_of_collector_file_exporter_is_read(tmp_path: Path) -> None:
         '"events":[{"timeUnixNano":"1544712660500000000","name":"e"}],'
         '"status":{}}]}],"schemaUrl":"https://opentelemetry.io/schemas/1.37.0"}]}\n'
     )
-    (span,) = read_files([path], Reading())
+    (span,) = read_files([path], ReadStatus())
     assert (span.node, span.kind, span.parent_id, span.shard, span.duration_ns) == (
         "n1",
         "server",
@@ -92,9 +92,9 @@ def test_path_without_traces_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "log.jsonl").write_text('{"event": "started"}\n')
     (tmp_path / "new.jsonl").touch()
     with pytest.raises(FileNotFoundError):
-        files_of([tmp_path / "absent"])
+        find_trace_files([tmp_path / "absent"])
     with pytest.raises(CliError, match="contains no trace files"):
-        files_of([tmp_path / "empty"])
+        find_trace_files([tmp_path / "empty"])
     with pytest.raises(CliError, match="contains no traces"):
         _ids([tmp_path / "log.jsonl"])
     assert _ids([tmp_path / "new.jsonl"])[0] == set()

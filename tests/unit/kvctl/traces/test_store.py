@@ -12,9 +12,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from kvctl.cli.errors import CliError
-from kvctl.trace_sources import Filter, filter_of, split, where_of
+from kvctl.trace_sources import Filter, build_filter, parse_condition, split
 from kvctl.traces.diff import compare
-from kvctl.traces.read import Reading, decode
+from kvctl.traces.read import ReadStatus, decode
 from kvctl.traces.store import TraceStore
 from tests.support.synthetic_traces import (
     MS,
@@ -140,27 +140,27 @@ def test_command_line_filters_are_combined_with_and(store: TraceStore) -> None:
         "Get", 0, 2, None, "n3", error__type="NO_LEADER", kvnode__sampled_by="failed", kvnode__shard=5
     )
     store.add(failed.spans)
-    assert chosen(store, filter_of(operation="GET")) == ["ffff"]
-    assert chosen(store, filter_of(sampled_by="slow")) == ["4bf9"]
-    assert chosen(store, filter_of(node="n3")) == ["ffff"]
-    assert chosen(store, filter_of(min_ms=1.5)) == ["4bf9", "ffff"]
-    assert chosen(store, filter_of(errors=True)) == ["ffff"]
-    assert chosen(store, filter_of(where="shard=5,operation=get")) == ["ffff"]
-    assert chosen(store, filter_of(where="shard in (4, 5) or duration_ns > 50e6")) == ["4bf9", "ffff"]
-    assert chosen(store, filter_of(where="shard=5", min_ms=3)) == []
-    assert len(chosen(store, filter_of(since="2023-11-14T22:13:20.100Z"))) == 21
-    assert chosen(store, filter_of(since="1h")) == []
+    assert chosen(store, build_filter(operation="GET")) == ["ffff"]
+    assert chosen(store, build_filter(sampled_by="slow")) == ["4bf9"]
+    assert chosen(store, build_filter(node="n3")) == ["ffff"]
+    assert chosen(store, build_filter(min_ms=1.5)) == ["4bf9", "ffff"]
+    assert chosen(store, build_filter(errors=True)) == ["ffff"]
+    assert chosen(store, build_filter(where="shard=5,operation=get")) == ["ffff"]
+    assert chosen(store, build_filter(where="shard in (4, 5) or duration_ns > 50e6")) == ["4bf9", "ffff"]
+    assert chosen(store, build_filter(where="shard=5", min_ms=3)) == []
+    assert len(chosen(store, build_filter(since="2023-11-14T22:13:20.100Z"))) == 21
+    assert chosen(store, build_filter(since="1h")) == []
     store.add([Scene(trace_id_of(0xEEEE0000)).add("kvnode.election", 0, 900, node="n2")])
-    assert chosen(store, filter_of(background=True)) == ["eeee"]
-    assert chosen(store, filter_of(min_ms=500)) == []
+    assert chosen(store, build_filter(background=True)) == ["eeee"]
+    assert chosen(store, build_filter(min_ms=500)) == []
 
 
 def test_invalid_sql_filter_reports_duckdb_error_on_one_line(store: TraceStore) -> None:
     with pytest.raises(CliError, match='column "bla" not found') as raised:
-        store.requests(filter_of(where="bla > 3").where)
+        store.requests(build_filter(where="bla > 3").where)
     assert "\n" not in raised.value.message
-    assert where_of("node=n1,shard=3") == ("node::varchar = ? and shard::varchar = ?", "n1", "3")
-    assert where_of("node = 'n1'") == ("node = 'n1'",)
+    assert parse_condition("node=n1,shard=3") == ("node::varchar = ? and shard::varchar = ?", "n1", "3")
+    assert parse_condition("node = 'n1'") == ("node = 'n1'",)
 
 
 def test_arguments_are_split_into_trace_ids_and_files(
@@ -192,7 +192,7 @@ def test_samples_of_two_leaders_reveal_differing_stage() -> None:
 
 
 def _where(text: str) -> tuple[str, list[object]]:
-    found = filter_of(where=text)
+    found = build_filter(where=text)
     return found.where, found.parameters
 
 
@@ -251,7 +251,7 @@ def test_store_handles_arbitrary_file_content(lines: list[list[object]], service
         texts.append(
             json.dumps({"resourceSpans": [{"resource": resource, "scopeSpans": [{"spans": spans}]}]})
         )
-    reading = Reading()
+    reading = ReadStatus()
     with TraceStore() as store:
         store.add(decode(texts, reading))
         requests = store.requests()

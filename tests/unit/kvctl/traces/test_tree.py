@@ -9,7 +9,7 @@ import pytest
 from kvctl.traces.node import Node
 from kvctl.traces.related import Related
 from kvctl.traces.span import Span
-from kvctl.traces.tree import Trace, build, served
+from kvctl.traces.tree import Trace, build, serving_operation
 from tests.support.stage_coverage import coverage
 from tests.support.synthetic_traces import EPOCH_NS, MS, Follower, Put, Scene, slow_put, trace_id_of
 
@@ -91,7 +91,7 @@ def test_tree_corrects_skew_along_forwarding_chain() -> None:
     ]
     request = trace.requests()[0]
     assert request.stage == "client"
-    server = served(request)
+    server = serving_operation(request)
     assert server is not None
     assert server.where == "n2"
 

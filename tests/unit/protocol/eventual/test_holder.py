@@ -63,7 +63,7 @@ def test_accepted_writes_are_numbered_consecutively_from_one() -> None:
     assert (*first.origin, first.sequence, first.base, first.change is None) == ("a", 7, 1, 9, False)
     assert (second.sequence, second.hlc, second.change is None) == (2, 6, True)
     assert [w.sequence for w in pending.held_at_key(b"k")] == [1, 2]
-    assert list(pending.keys_held()) == [b"k"]
+    assert list(pending.pending_keys()) == [b"k"]
 
 
 def test_pending_write_is_visible_only_once_it_is_durable() -> None:
@@ -154,7 +154,7 @@ def test_writes_are_dropped_only_when_applied_locally() -> None:
     assert [w.sequence for w in pending.writes()] == [3, 4]
     assert pending.at_key(b"k1") == []
     pending.on_sequenced(OTHER, 9)
-    assert (pending.size, pending.held(OTHER), list(pending.keys_held())) == (0, 9, [])
+    assert (pending.size, pending.held(OTHER), list(pending.pending_keys())) == (0, 9, [])
 
 
 @pytest.mark.parametrize("sequenced", [0, 3])
@@ -222,14 +222,14 @@ def test_other_origins_writes_are_handed_off_after_a_delay_starting_with_a_probe
     pending.on_batch(batch(1, 2), 0, 10.0)
     pending.on_durable(OTHER, 2)
     assert pending.batches_for("c", "", 10, 10_000, 10.4) == []
-    assert pending.relay_deadline(10.0) == 10.5
+    assert pending.handoff_deadline(10.0) == 10.5
     assert sequences(pending.batches_for("c", "", 10, 10_000, 10.5)) == [("b", 0, [])]
     assert pending.batches_for("b", "", 10, 10_000, 10.5) == []
     pending.on_peer_holds("c", OTHER, 1)
     assert sequences(pending.batches_for("c", "", 10, 10_000, 10.5)) == [("b", 0, [2])]
     pending.on_sequenced(OTHER, 2)
     assert pending.batches_for("c", "", 10, 10_000, 10.5) == []
-    assert pending.relay_deadline(10.6) is None
+    assert pending.handoff_deadline(10.6) is None
 
 
 def test_waiting_for_acks_probes_peers_even_if_the_writes_are_sequenced() -> None:
@@ -346,14 +346,14 @@ def test_every_write_is_sequenced_once_and_in_order_under_random_events(seed: in
 def test_visible_sequence_covers_only_durable_contiguous_writes() -> None:
     """A session must not depend on a write that a crash could lose or that follows a gap."""
     pending = new_pending()
-    assert pending.shown(OTHER) == 0
+    assert pending.visible_sequence(OTHER) == 0
     pending.on_batch(batch(1, 2), 0, 0.0)
-    assert pending.shown(OTHER) == 0
+    assert pending.visible_sequence(OTHER) == 0
     pending.on_durable(OTHER, 2)
-    assert pending.shown(OTHER) == 2
+    assert pending.visible_sequence(OTHER) == 2
     pending.on_batch(batch(11, sequenced=10), 0, 0.0)
     pending.on_durable(OTHER, 11)
-    assert pending.shown(OTHER) == 2
+    assert pending.visible_sequence(OTHER) == 2
 
 
 def test_writes_are_sent_immediately_while_an_ack_is_awaited() -> None:

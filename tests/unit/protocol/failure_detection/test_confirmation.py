@@ -40,7 +40,7 @@ def test_only_a_helpers_first_response_counts() -> None:
     confirmation.on_answer("n2", False)
     confirmation.on_answer("n2", True)
     assert confirmation.verdict(0.0) is Verdict.DEAD
-    assert confirmation.said(alive=False) == "n2"
+    assert confirmation.helpers_reporting(alive=False) == "n2"
 
 
 def test_choose_helpers_returns_distinct_nodes_up_to_the_limit() -> None:

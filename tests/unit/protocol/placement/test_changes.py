@@ -19,14 +19,14 @@ from kvnode.protocol.placement.changes import (
     admitted,
     decide,
     departed,
-    may_be_forgotten,
     moved,
+    removable_members,
 )
 from kvnode.protocol.placement.cluster_map import (
     REMOVE,
     ClusterMap,
     InitialMember,
-    found,
+    initial_map,
     member_of,
     successor,
     validate_map,
@@ -41,7 +41,7 @@ def cluster(nodes: int = 4, wanted: int = 3) -> ClusterMap:
     initial_members = {
         f"n{number}": InitialMember(f"h{number}:1", f"disk{number}") for number in range(1, nodes + 1)
     }
-    return found(initial_members, SHARDS, wanted, 7, 1)
+    return initial_map(initial_members, SHARDS, wanted, 7, 1)
 
 
 def view(down: Sequence[str] = (), waiting: Sequence[str] = (), members: int = 9) -> LivenessView:
@@ -178,10 +178,10 @@ def test_added_node_joins_immediately_or_when_it_starts() -> None:
     """A waiting node joins at once. Any other is invited, and joins when it presents its data directory."""
     known = cluster()
     joins = decide(known, add("n5"), view(waiting=["n5"]))
-    assert (joins.said, joins.warnings) == ("n5 joins", ("5 nodes, 4 shards: 1 will not lead any shard",))
+    assert (joins.message, joins.warnings) == ("n5 joins", ("5 nodes, 4 shards: 1 will not lead any shard",))
     assert (joins.map.members[-1].uid, joins.map.members[-1].address) == ("new-disk-of-n5", "new-n5:1")
     invited = decide(known, add("n5", "h5:1"), view())
-    assert invited.said == "n5 is invited: it joins when it starts"
+    assert invited.message == "n5 is invited: it joins when it starts"
     joined = admitted(invited.map, members_pb2.Admission(name="n5", uid="disk5", zone="x"))
     assert (joined.members[-1].uid, joined.members[-1].address, joined.members[-1].zone) == (
         "disk5",
@@ -201,15 +201,15 @@ def test_lost_node_is_replaced_by_a_new_data_dir_or_by_another_node() -> None:
     known = cluster()
     down = ["n4"]
     later = decide(known, replace("n4"), view(down))
-    assert later.said == "n4~2 replaces n4: start n4 with an empty data directory"
+    assert later.message == "n4~2 replaces n4: start n4 with an empty data directory"
     assert plans(later.map) == {"n1": HOLDS, "n2": HOLDS, "n3": HOLDS, "n4": REMOVE, "n4~2": HOLDS}
     now = decide(known, replace("n4"), view(down, waiting=["n4"]))
-    assert (now.said, now.map.members[-1].uid) == ("n4~2 replaces n4", "new-disk-of-n4")
+    assert (now.message, now.map.members[-1].uid) == ("n4~2 replaces n4", "new-disk-of-n4")
     by_new_node = decide(known, replace("n4", by="n5"), view(down, waiting=["n5"]))
-    assert (by_new_node.said, by_new_node.map.members[-1].name) == ("n5 replaces n4", "n5")
+    assert (by_new_node.message, by_new_node.map.members[-1].name) == ("n5 replaces n4", "n5")
     drained = decide(known, drain("n3"), view()).map
     by_member = decide(drained, replace("n4", by="n3"), view(down))
-    assert (by_member.said, plans(by_member.map)["n3"]) == ("n3 replaces n4", HOLDS)
+    assert (by_member.message, plans(by_member.map)["n3"]) == ("n3 replaces n4", HOLDS)
 
 
 def test_replacing_a_node_by_its_own_name_creates_a_new_member() -> None:
@@ -222,10 +222,10 @@ def test_replacement_that_is_lost_before_it_gets_replicas_can_be_replaced() -> N
     """The request counts as a duplicate until another new data directory waits under the same name."""
     once = decide(cluster(), replace("n4"), view(["n4"], waiting=["n4"])).map
     down = ["n4", "n4~2"]
-    assert decide(once, replace("n4"), view(down)).said == "n4 is already being replaced"
+    assert decide(once, replace("n4"), view(down)).message == "n4 is already being replaced"
     waiting = {"n4": JoinCandidate("third-disk-of-n4", "new-n4:1")}
     again = decide(once, replace("n4"), view(down)._replace(waiting=waiting))
-    assert (again.said, again.map.members[-1].uid) == ("n4~3 replaces n4~2", "third-disk-of-n4")
+    assert (again.message, again.map.members[-1].uid) == ("n4~3 replaces n4~2", "third-disk-of-n4")
     assert plans(again.map)["n4~2"] == REMOVE
 
 
@@ -238,16 +238,16 @@ def test_removed_member_leaves_the_map_once_it_has_no_replicas() -> None:
         shard.next.CopyFrom(others)
         known = moved(known, number, others)
     assert not any(shard.HasField("next") for shard in known.shards)
-    assert may_be_forgotten(known) == ["n4"]
+    assert removable_members(known) == ["n4"]
     assert [member.name for member in departed(known, "n4").members] == ["n1", "n2", "n3"]
     drained = decide(departed(known, "n4"), drain("n3", copies=1), view()).map
-    assert (plans(drained)["n3"], drained.copies, may_be_forgotten(drained)) == (DRAIN, 1, [])
-    assert decide(drained, add("n3"), view()).said == "n3 takes shards again"
+    assert (plans(drained)["n3"], drained.copies, removable_members(drained)) == (DRAIN, 1, [])
+    assert decide(drained, add("n3"), view()).message == "n3 takes shards again"
 
 
 def test_replication_factor_above_the_node_count_is_accepted_with_a_warning() -> None:
     decision = decide(cluster(), Request(copies=5), view())
-    assert (decision.map.copies, decision.said) == (5, "each shard gets 5 replicas")
+    assert (decision.map.copies, decision.message) == (5, "each shard gets 5 replicas")
     assert decision.warnings == ("there are only 4 nodes: add nodes to get more replicas",)
 
 
@@ -281,7 +281,7 @@ def test_repeated_change_is_idempotent(case: str) -> None:
     first = decide(cluster(), change, seen)
     again = decide(first.map, change, seen._replace(waiting={}))  # The waiting node has joined.
     assert again.map is first.map
-    assert expected in again.said
+    assert expected in again.message
 
 
 NAMES = st.sampled_from(["n1", "n2", "n3", "n4", "n5"])
@@ -312,7 +312,7 @@ def test_map_stays_valid_after_any_sequence_of_changes(
         except (ChangeRefused, InvalidRequest):
             continue
         assert following.epoch == known.epoch + (following is not known)
-        for name in may_be_forgotten(following):
+        for name in removable_members(following):
             following = departed(following, name)
         assert validate_map(following, SHARDS) is None
         assert any(member.plan == HOLDS and member.uid for member in following.members)

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.protocol.placement.allocator import choose, copies, deal
+from kvnode.protocol.placement.allocator import allocate, choose, effective_replication
 
 NODES = st.dictionaries(
     st.from_regex(r"[a-z][0-9]?", fullmatch=True),
@@ -38,12 +38,12 @@ def test_effective_replication_is_limited_by_the_node_count(
     """With too few nodes, the number of voters is odd, because one more voter would tolerate no more
     failures.
     """
-    assert copies(nodes, wanted) == (voters, followers)
+    assert effective_replication(nodes, wanted) == (voters, followers)
 
 
 @given(st.integers(1, 20), st.integers(1, 7))
 def test_too_few_nodes_give_an_odd_number_of_voters_and_at_most_one_learner(nodes: int, wanted: int) -> None:
-    voters, followers = copies(nodes, wanted)
+    voters, followers = effective_replication(nodes, wanted)
     assert voters + followers == min(nodes, wanted)
     assert followers in (0, 1)
     assert voters % 2 == 1 or voters == wanted
@@ -74,17 +74,17 @@ def test_allocation_is_independent_of_node_order_and_spreads_over_zones(
 ) -> None:
     shuffled = list(nodes.items())
     random.Random(shards).shuffle(shuffled)
-    allocation = deal(nodes, shards, wanted)
-    assert deal(dict(shuffled), shards, wanted) == allocation
+    allocation = allocate(nodes, shards, wanted)
+    assert allocate(dict(shuffled), shards, wanted) == allocation
     for voters, followers in allocation:
-        assert (len(voters), len(followers)) == copies(len(nodes), wanted)
+        assert (len(voters), len(followers)) == effective_replication(len(nodes), wanted)
         holders = [*voters, *followers]
         assert zones_of(holders, nodes) == min(len(holders), zones_of(nodes, nodes))
 
 
 def test_nodes_in_the_same_zone_share_its_replicas() -> None:
     nodes = {"n1": "x", "n2": "y", "n3": "z", "n4": "z"}
-    allocation = deal(nodes, 200, 3)
+    allocation = allocate(nodes, 200, 3)
     held = {name: sum(name in voters for voters, _ in allocation) for name in nodes}
     preferred = {name: sum(name == voters[0] for voters, _ in allocation) for name in nodes}
     assert (held["n1"], held["n2"], held["n3"] + held["n4"]) == (200, 200, 200)

@@ -8,13 +8,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvapi.v1 import cluster_pb2, members_pb2
-from kvnode.protocol.placement.allocator import copies
+from kvnode.protocol.placement.allocator import effective_replication
 from kvnode.protocol.placement.changes import abandoned, moved
 from kvnode.protocol.placement.cluster_map import (
     ClusterMap,
     InitialMember,
-    found,
-    is_in_vain,
+    initial_map,
+    is_move_obsolete,
     replicas_of,
     successor,
 )
@@ -33,7 +33,7 @@ def cluster(zones: Sequence[str], shards: int, wanted: int = 3) -> ClusterMap:
         f"n{number}": InitialMember(f"h{number}:1", f"disk{number}", zone)
         for number, zone in enumerate(zones, 1)
     }
-    return found(initial_members, shards, wanted, 7, 1)
+    return initial_map(initial_members, shards, wanted, 7, 1)
 
 
 def with_members(known: ClusterMap, zones: Sequence[str]) -> ClusterMap:
@@ -115,7 +115,9 @@ def check_settled(known: ClusterMap) -> None:
     for shard in known.shards:
         held = replica_names(shard.now)
         assert set(held) <= set(zones)
-        assert (len(shard.now.voters), len(shard.now.followers)) == copies(len(zones), known.copies)
+        assert (len(shard.now.voters), len(shard.now.followers)) == effective_replication(
+            len(zones), known.copies
+        )
         assert zones_of(held, zones) == min(len(held), zones_of(zones, zones))
         for source in held:
             for destination in zones:
@@ -204,8 +206,10 @@ def test_moves_use_only_healthy_members_and_keep_the_replica_count(
         after = replica_names(move.replicas)
         assert all(name in healthy for name in after if name not in before)
         assert all(name in departing or name in healthy for name in before if name not in after)
-        assert len(after) >= min(len(before), sum(copies(len(eligible(known)), wanted)))
-        assert (len(move.replicas.voters), len(move.replicas.followers)) == copies(len(after), wanted)
+        assert len(after) >= min(len(before), sum(effective_replication(len(eligible(known)), wanted)))
+        assert (len(move.replicas.voters), len(move.replicas.followers)) == effective_replication(
+            len(after), wanted
+        )
 
 
 def test_repairs_take_precedence_over_balancing() -> None:
@@ -249,9 +253,9 @@ def test_move_to_a_departing_member_is_abandoned() -> None:
     before = with_members(cluster(["", "", ""], 1), [""])
     target = members_pb2.Replicas(voters=["n1", "n2", "n4"])
     known = with_moves(before, [Move(0, target)])
-    assert not is_in_vain(known, 0)
+    assert not is_move_obsolete(known, 0)
     known = with_plans(known, {"n4": REMOVE})
-    assert is_in_vain(known, 0)
+    assert is_move_obsolete(known, 0)
     assert abandoned(known, 0, members_pb2.Replicas(voters=["n2", "n1", "n4"])) == known, (
         "a report about a different move should be ignored"
     )
@@ -261,7 +265,9 @@ def test_move_to_a_departing_member_is_abandoned() -> None:
 
 def test_move_from_a_departing_member_is_not_obsolete() -> None:
     known = with_plans(with_members(cluster(["", "", ""], 1), [""]), {"n3": REMOVE})
-    assert not is_in_vain(with_moves(known, [Move(0, members_pb2.Replicas(voters=["n1", "n2", "n4"]))]), 0)
+    assert not is_move_obsolete(
+        with_moves(known, [Move(0, members_pb2.Replicas(voters=["n1", "n2", "n4"]))]), 0
+    )
 
 
 def test_departing_voter_is_not_chosen_as_preferred_leader() -> None:

@@ -233,7 +233,7 @@ def test_election_timeout_never_expires_during_leader_stickiness() -> None:
         raft = DrivenRaft(term=1)
         raft.rng.seed(seed)
         raft.append("b", 1, (0, 0), now=100.0)
-        assert not raft.hears_leader(raft.deadline)
+        assert not raft.has_live_leader(raft.deadline)
 
 
 def test_restarted_voter_assumes_the_longest_leader_stickiness() -> None:
@@ -246,10 +246,10 @@ def test_restarted_voter_assumes_the_longest_leader_stickiness() -> None:
     voter = DrivenRaft(term=3)
     voters = Configuration(("a", "b", "c"))
     fresh = Raft(0, "a", voters, RaftLog(), HardState(3, "b", 0), voter.settings, voter.rng, bytes, 50.0)
-    assert fresh.hears_leader(50.8)
-    assert not fresh.hears_leader(50.81)
+    assert fresh.has_live_leader(50.8)
+    assert not fresh.has_live_leader(50.81)
     new = Raft(0, "a", voters, RaftLog(), HardState(), voter.settings, voter.rng, bytes, 50.0)
-    assert not new.hears_leader(50.0)
+    assert not new.has_live_leader(50.0)
 
 
 def test_candidate_follows_a_leader_of_its_own_term() -> None:
@@ -306,7 +306,7 @@ def test_leader_failure_brings_the_campaign_forward_to_the_end_of_stickiness() -
 def test_stickiness_ends_early_only_for_a_failed_leader_without_a_lease(but: str) -> None:
     """The failure detector may be wrong, and a leader with a lease may still be serving reads."""
     raft = DrivenRaft(term=1)
-    raft.on_lead("b", ShardLead(term=1, without_lease=but != "a lease"), 100.0)
+    raft.on_heartbeat("b", ShardLead(term=1, without_lease=but != "a lease"), 100.0)
     if but == "an earlier term":
         raft.append("b", 2, (0, 0), now=100.0)
     if but != "alive":
@@ -321,7 +321,7 @@ def test_stickiness_ends_early_only_for_a_failed_leader_without_a_lease(but: str
 def test_rejected_early_campaign_is_retried_at_the_normal_time() -> None:
     """The other voter may not have detected the leader's failure yet."""
     raft = DrivenRaft(term=1)
-    raft.on_lead("b", ShardLead(term=1, without_lease=True), 100.0)
+    raft.on_heartbeat("b", ShardLead(term=1, without_lease=True), 100.0)
     raft.on_node_failed("b", 100.1)
     raft.on_time(raft.deadline)
     raft.voted("c", 1, granted=False, pre=True, now=100.5)

@@ -115,11 +115,11 @@ def test_follower_is_caught_up_if_one_append_covers_its_lag(entries: int, size: 
     next_append(raft, "c")
     raft.result("c", 1)
     raft.log.append([Entry(2 + number, 1, COMMAND, bytes(size)) for number in range(entries)])
-    assert leader.is_close(raft.core, "c") == caught_up
+    assert leader.is_caught_up(raft.core, "c") == caught_up
     for now in (100.0, 106.0):
         leader.maybe_rebalance(raft.core, True, now)
     assert (raft.transfer is not None) == caught_up
-    assert not leader.is_close(raft.core, "b"), "the progress of b is still unknown"
+    assert not leader.is_caught_up(raft.core, "b"), "the progress of b is still unknown"
 
 
 def test_follower_that_lacks_compacted_entries_is_not_caught_up() -> None:
@@ -133,4 +133,4 @@ def test_follower_that_lacks_compacted_entries_is_not_caught_up() -> None:
     raft.write()
     raft.log.compact(3)
     assert raft.progress["c"].mode is Mode.REPLICATE
-    assert not leader.is_close(raft.core, "c")
+    assert not leader.is_caught_up(raft.core, "c")

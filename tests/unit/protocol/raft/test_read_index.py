@@ -133,7 +133,7 @@ def test_lease_runs_from_the_send_time_and_expires_before_leader_stickiness() ->
     assert not leader.holds_lease(raft.core, 110.793)
     voter = DrivenRaft(term=1)
     voter.heartbeat("a", 1, now=110.0)
-    assert voter.hears_leader(110.807)
+    assert voter.has_live_leader(110.807)
 
 
 def test_lease_is_disabled_by_default() -> None:
