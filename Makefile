@@ -44,7 +44,7 @@ LOWEST_TESTS := tests/integration/test_serve.py \
 	tests/unit/api \
 	tests/unit/config/test_settings.py \
 	tests/unit/security/test_certificates.py \
-	tests/unit/kvclient/test_hashing.py \
+	tests/unit/kvcommon/test_hashing.py \
 	$(patsubst %,tests/unit/kvctl/bench/test_%.py,results runner) \
 	$(patsubst %,tests/unit/kvctl/traces/test_%.py,store waterfall) \
 	$(patsubst %,tests/unit/observability/test_%.py,logging recorder tracing) \
@@ -52,10 +52,10 @@ LOWEST_TESTS := tests/integration/test_serve.py \
 	$(patsubst %,tests/component/kvclient/test_%.py,client failures package tracing transport) \
 	$(patsubst %,tests/component/kvctl/test_%.py,process stats usage_errors) \
 	tests/component/kvctl/bench/test_worker.py \
-	tests/component/observability/test_metrics_server.py \
-	tests/component/runtime/test_grpc_transport.py \
+	tests/component/metrics/test_server.py \
+	tests/component/peer/test_grpc_transport.py \
 	tests/sim/directed/api \
-	tests/sim/directed/observe/test_metrics.py
+	tests/sim/directed/metrics/test_metrics.py
 # The tests find grpcurl in .venv.
 LOWEST_PYTEST := PATH="$$PATH:$(CURDIR)/$(BIN)" .venv-lowest/bin/python -m pytest -q -n $(JOBS) --dist loadfile
 # The directories of `make install`, each below DESTDIR.

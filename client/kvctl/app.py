@@ -13,8 +13,8 @@ from typing import Annotated
 
 import typer
 
+from kvcommon.interrupts import interruptible
 from kvctl.cli.errors import ExitCode
-from kvctl.cli.interrupts import interruptible
 from kvctl.cli.options import (
     Context,
     CredentialsOption,

@@ -38,10 +38,10 @@ from kvcommon.credentials import (
     TRUST_DOMAIN_URI,
     node_dns_name,
 )
+from kvcommon.interrupts import uninterrupted
 from kvctl.atomic_write import atomic_write
 from kvctl.cli.errors import usage
 from kvctl.cli.files import sync
-from kvctl.cli.interrupts import uninterrupted
 from kvwire.core.pem import private_key_pem
 
 CA_DIR = "authority"

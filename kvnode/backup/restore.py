@@ -23,7 +23,7 @@ from kvnode.protocol.raft.configuration import Configuration
 from kvnode.runtime.wal_replay import IDENTITY_RECORD, MAP_RECORD, Identity, clock_record
 from kvnode.shard.expiry import EXPIRING, LEASED
 from kvnode.shard.leases import lease_id
-from kvnode.shard.state import DATA, HISTORY
+from kvnode.shard.row_layout import DATA, HISTORY
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.version import encode_version
 from kvnode.storage import data_format

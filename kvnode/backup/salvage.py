@@ -25,7 +25,7 @@ from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.runtime.wal_replay import Identity, Recovered
 from kvnode.shard.evaluate import written_keys
 from kvnode.shard.expiry import EXPIRING, LEASED
-from kvnode.shard.state import DATA, META
+from kvnode.shard.row_layout import DATA, META
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.transaction_table import TxnOutcome
 from kvnode.storage.memtable import Table

@@ -10,7 +10,7 @@ from kvapi.v1.backup_pb2 import BackupChunk
 from kvapi.v1.cuts_pb2 import CutCommit
 from kvnode.protocol.two_phase_commit.messages import id_of, txn_of
 from kvnode.shard.evaluate import Write, effects_of
-from kvnode.shard.state import DATA
+from kvnode.shard.row_layout import DATA
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.version import Version, decode_version, encode_version
 from kvnode.storage.memtable import Table

@@ -17,7 +17,7 @@ from kvnode.doctor.probe import ProbeResult
 from kvnode.doctor.target import Target, lock_holder
 from kvnode.errors import KvnodeError, UnknownFormat
 from kvnode.runtime.wal_replay import Recovered, replay
-from kvnode.shard.state import META
+from kvnode.shard.row_layout import META
 from kvnode.shard.state_machine import StateMachine
 from kvnode.storage import data_format
 from kvnode.storage.directory import STORE_NAME

@@ -35,7 +35,7 @@ from kvnode.runtime.wal_replay import FORMER_RECORD, Recovered, ShardRecovery, e
 from kvnode.runtime.worker import Worker
 from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.replica import Replica
-from kvnode.shard.state import META
+from kvnode.shard.row_layout import META
 from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.disk import OutOfSpace
 from kvnode.storage.memtable import Table

@@ -19,7 +19,7 @@ from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuratio
 from kvnode.protocol.raft.role import ENTRY_COMMAND
 from kvnode.runtime.wal_replay import MAP_RECORD, Recovered, replay
 from kvnode.shard.placement import CLUSTER_MAP
-from kvnode.shard.state import META
+from kvnode.shard.row_layout import META
 from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.memtable import Change, Table
 from kvnode.storage.records import EntryRecord, HardStateRecord, NodeRecord, Record

@@ -34,8 +34,8 @@ from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import Worker
 from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.replica import Replica
+from kvnode.shard.row_layout import META, Position
 from kvnode.shard.row_validation import checked
-from kvnode.shard.state import META, Position
 from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.disk import Disk, OutOfSpace
 from kvnode.storage.memtable import Table

@@ -65,11 +65,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
             print(f"{priority('error') if is_journal(sys.stderr) else ''}kvnode: {problem}", file=sys.stderr)
         return UNUSABLE_CONFIG if given[:1] == ["run"] else 1
     if options.command == "force-new-cluster":
-        from kvnode.process.recover import run_force_new_cluster
+        from kvnode.process.force_new_cluster import run_force_new_cluster
 
         return run_force_new_cluster(config, options.yes, options.trust_users)
     if options.command == "restore":
-        from kvctl.cli.interrupts import interruptible
+        from kvcommon.interrupts import interruptible
         from kvnode.doctor.peers import running_peers
         from kvnode.process.restore import restore
 

@@ -22,7 +22,7 @@ from kvnode.config.settings import Config, ConfigError
 from kvnode.errors import Corrupt, KvnodeError, UnusableDirectory
 from kvnode.membership import generation
 from kvnode.process.exit_codes import OK, UNUSABLE_CONFIG, UNUSABLE_DATA, USAGE, exit_code
-from kvnode.process.recover import LOST_LOCKS_ADVICE, access_advice
+from kvnode.process.force_new_cluster import LOST_LOCKS_ADVICE, access_advice
 from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.runtime.wal_replay import MAP_RECORD, replay
 from kvnode.storage import data_format

@@ -1,6 +1,6 @@
 """Drives the replicas: drains their `Ready` objects, writes the WAL, and sends messages and responses.
 
-The numbered steps in the comments refer to the contract in `protocol.ready`.
+The numbered steps in the comments refer to the contract in `shard.ready`.
 
 Once per loop iteration, the driver drains every shard that was woken. Their records form one batch for the
 WAL thread, and the next batch accumulates while that one is being synced (group commit). Responses that
@@ -23,11 +23,11 @@ import structlog
 from kvnode.invariant import InvariantViolated
 from kvnode.observability.wal_timings import WalTimings, WalWrite
 from kvnode.protocol.raft.role import Role
-from kvnode.protocol.ready import Ready
 from kvnode.runtime.waiters import resolve
 from kvnode.runtime.wal_batch import WalBatch
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK
 from kvnode.runtime.worker import Worker
+from kvnode.shard.ready import Ready
 from kvnode.shard.replica import Replica
 from kvnode.storage.disk import OutOfSpace
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, NodeRecord, Record

@@ -10,7 +10,7 @@ from typing import Any
 
 from kvapi.v1 import election_pb2
 from kvnode.protocol.raft.messages import Answer
-from kvnode.protocol.ready import DurablePosition, Reply
+from kvnode.shard.ready import DurablePosition, Reply
 from kvnode.shard.replica import Replica
 from kvnode.storage.records import EntryRecord, EventualRecord, Record
 from kvnode.types import Index, Shard

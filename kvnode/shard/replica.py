@@ -25,12 +25,12 @@ from kvnode.protocol.raft.core import Raft, RaftSettings
 from kvnode.protocol.raft.log import RaftLog
 from kvnode.protocol.raft.messages import Answer
 from kvnode.protocol.raft.role import Role
-from kvnode.protocol.ready import DurablePosition, Ready, Reply
 from kvnode.shard import gc
 from kvnode.shard.apply_result import ApplyResult, Retired, Sequenced
 from kvnode.shard.pending_rows import PendingWriteRows
 from kvnode.shard.placement import Table
 from kvnode.shard.proposals import PendingProposal, Proposals
+from kvnode.shard.ready import DurablePosition, Ready, Reply
 from kvnode.shard.sequencer import Sequencer
 from kvnode.shard.space_budget import Room
 from kvnode.shard.staleness import StalenessTracker

@@ -19,7 +19,7 @@ from kvnode.errors import Corrupt
 from kvnode.protocol.eventual.watermarks import decode_watermarks
 from kvnode.shard.expiry import AGE_FIELDS
 from kvnode.shard.leases import LEASE_FIELDS
-from kvnode.shard.state import Position
+from kvnode.shard.row_layout import Position
 from kvnode.shard.superseded import decode_superseded
 from kvnode.shard.version import decode_version
 from kvnode.types import Index, Term

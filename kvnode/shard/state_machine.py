@@ -51,9 +51,7 @@ from kvnode.shard.event_buffer import EventBuffer, Source
 from kvnode.shard.expiry import Due, Expiry
 from kvnode.shard.leases import lease_id
 from kvnode.shard.placement import MapChanged, PlacementState, Table
-from kvnode.shard.row_validation import HORIZON_FIELDS, META_FIELDS, readable
-from kvnode.shard.sequences import Sequences, sequential_key
-from kvnode.shard.state import (
+from kvnode.shard.row_layout import (
     CLIENT,
     DATA,
     ENDED,
@@ -66,6 +64,8 @@ from kvnode.shard.state import (
     WAITING,
     Position,
 )
+from kvnode.shard.row_validation import HORIZON_FIELDS, META_FIELDS, readable
+from kvnode.shard.sequences import Sequences, sequential_key
 from kvnode.shard.superseded import Settled, SupersededRecord, decode_superseded, encode_superseded
 from kvnode.shard.transaction_table import (
     AlreadyResolved,

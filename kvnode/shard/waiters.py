@@ -7,7 +7,7 @@ waiter does not leak.
 from __future__ import annotations
 
 from kvnode.errors import KvnodeError
-from kvnode.protocol.ready import Reply
+from kvnode.shard.ready import Reply
 from kvnode.types import Index, NodeName, Term
 
 LeaderView = tuple[NodeName, Term, bool]

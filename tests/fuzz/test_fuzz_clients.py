@@ -14,7 +14,7 @@ from kvapi.v1 import cluster_pb2, kv_pb2
 from kvnode.errors import InvalidRequest
 from kvnode.routing import session
 from kvnode.shard.superseded import operation_id, parse_operation_id
-from tests.fuzz.worlds import NODES, Cluster, run_in_cluster
+from tests.fuzz.cluster import NODES, Cluster, run_in_cluster
 from tests.sim.cluster import simulated_cluster
 from tests.support.hypothesis_profile import fuzz
 from tests.support.node_services import cluster_service

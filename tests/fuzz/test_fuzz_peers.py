@@ -21,7 +21,7 @@ from kvapi.v1 import (
 )
 from kvnode import cluster_version
 from tests.fuzz.byzantine_fields import without_byzantine_fields
-from tests.fuzz.worlds import NODES, Cluster, run_in_cluster
+from tests.fuzz.cluster import NODES, Cluster, run_in_cluster
 from tests.support.cluster_map import GENERATION
 from tests.support.hypothesis_profile import fuzz
 from tests.support.protobuf_strategies import keys, messages, names, numbers_64

@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode.errors import KvnodeError
 from kvnode.shard.pending_rows import LOCAL
-from kvnode.shard.state import META
+from kvnode.shard.row_layout import META
 from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.snapshot import encode_chunks
-from tests.fuzz.worlds import Cluster, run_in_cluster
+from tests.fuzz.cluster import Cluster, run_in_cluster
 from tests.support.hypothesis_profile import fuzz
 
 CHUNK_SIZE_BYTES = 200

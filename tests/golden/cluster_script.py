@@ -8,7 +8,7 @@ from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode.errors import KvnodeError
 from kvnode.protocol.eventual.write import Write, decode_write, write_of
 from kvnode.protocol.raft.core import RaftSettings
-from kvnode.protocol.ready import Ready, Reply
+from kvnode.shard.ready import Ready, Reply
 from kvnode.shard.replica import QUORUM_AGE_UNKNOWN
 from kvnode.shard.state_machine import WriteResult
 from kvnode.types import Origin

@@ -29,10 +29,10 @@ from kvnode.shard.apply_result import ApplyResult, Decision
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.transaction_requests import STEPS
 from kvnode.shard.transaction_table import Locked, TransactionTable
-from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.memtable import Table
 from kvnode.types import Entry, Hlc, Shard, Txn
 from tests.golden.txn_drivers import ForgetCommand, PureAttempt, PurePush, Requester
+from tests.support.memory_store import MemoryStore
 
 WALL_MS = 1_000_000
 Command = replication_pb2.Command

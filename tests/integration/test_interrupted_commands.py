@@ -197,7 +197,7 @@ def test_hangup_interrupts_once_unless_it_was_ignored(setup: str, code: int) -> 
     """A second signal does not interrupt the cleanup, and `nohup` keeps its effect."""
     program = f"""if True:
         import signal
-        from kvctl.cli.interrupts import interruptible
+        from kvcommon.interrupts import interruptible
         {setup}
         with interruptible():
             try:

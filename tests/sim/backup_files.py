@@ -19,8 +19,8 @@ from kvctl.formats import jsonl
 from kvnode.backup import restore
 from kvnode.config.settings import Config
 from kvnode.shard.state_machine import StateMachine
-from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.memtable import Table
+from tests.support.memory_store import MemoryStore
 
 from .disk import SimulatedDisk
 

@@ -13,11 +13,11 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from kvnode.protocol.eventual.write import decode_write
-from kvnode.shard.state import META
+from kvnode.shard.row_layout import META
 from kvnode.shard.state_machine import StateMachine
-from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, Record
 from kvnode.types import Index, NodeName, Origin, Shard, Term
+from tests.support.memory_store import MemoryStore
 
 if TYPE_CHECKING:
     from kvnode.shard.replica import Replica

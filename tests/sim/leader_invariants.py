@@ -16,7 +16,7 @@ from .quorums import quorum_time
 
 if TYPE_CHECKING:
     from kvnode.node import Node
-    from kvnode.protocol.ready import Ready
+    from kvnode.shard.ready import Ready
     from kvnode.shard.replica import Replica
 
     from .machine import SimNode

@@ -28,9 +28,9 @@ from kvnode.server import CLOSE_MAX, add_services, build_metrics
 from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.superseded import parse_operation_id
 from kvnode.storage.disk import DiskFailed, OutOfSpace
-from kvnode.storage.memory_store import MemoryStore
 from kvnode.types import NodeName, Shard
 from tests.support.cluster_map import bootstrap_map
+from tests.support.memory_store import MemoryStore
 from tests.support.node_services import dispatch
 
 from .disk import SimulatedDisk

@@ -19,7 +19,7 @@ from .quorums import is_majority, quorum_time
 
 if TYPE_CHECKING:
     from kvnode.node import Node
-    from kvnode.protocol.ready import Ready
+    from kvnode.shard.ready import Ready
     from kvnode.shard.replica import Replica
 
     from .machine import SimNode

@@ -14,8 +14,8 @@ from kvnode.errors import NoLeader
 from kvnode.types import Entry, Index, NodeName, Seconds, Shard, Term
 
 if TYPE_CHECKING:
-    from kvnode.protocol.ready import Ready
     from kvnode.shard.proposals import PendingProposal
+    from kvnode.shard.ready import Ready
     from kvnode.shard.replica import Replica
 
     from .machine import SimNode

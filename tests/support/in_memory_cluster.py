@@ -14,10 +14,10 @@ from kvnode.environment import Environment
 from kvnode.node import Node
 from kvnode.peer.transport import PeerUnreachable, PostsByCall
 from kvnode.runtime.request_context import RequestContext
-from kvnode.storage.memory_store import MemoryStore
 from tests.sim.disk import SimulatedDisk
 from tests.sim.loop import SimulatedLoop, run
 from tests.support.cluster_map import bootstrap_map
+from tests.support.memory_store import MemoryStore
 from tests.support.node_services import dispatch
 
 EPOCH_MS = 1_700_000_000_000

@@ -19,16 +19,16 @@ from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.core import RaftSettings
 from kvnode.protocol.raft.messages import Answer
 from kvnode.protocol.raft.role import Role
-from kvnode.protocol.ready import DurablePosition, Ready, Reply
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK, replay
 from kvnode.shard.pending_rows import LOCAL
+from kvnode.shard.ready import DurablePosition, Ready, Reply
 from kvnode.shard.replica import Replica
-from kvnode.shard.state import META
+from kvnode.shard.row_layout import META
 from kvnode.shard.state_machine import StateMachine
-from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.memtable import Table
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, Record
 from kvnode.types import Index, NodeName, Origin, Seconds, Term
+from tests.support.memory_store import MemoryStore
 
 SHARD = 0
 WALL_MS = 1_000_000

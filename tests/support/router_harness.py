@@ -21,9 +21,9 @@ from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver, Outbox
 from kvnode.runtime.proposal_bytes import ProposalBytes
 from kvnode.shard.replica import Replica
-from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.memtable import Table
 from kvnode.types import HardState, Origin, Txn
+from tests.support.memory_store import MemoryStore
 
 VOTERS = ("1", "2", "3")
 

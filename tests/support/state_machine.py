@@ -7,9 +7,9 @@ from typing import Any
 
 from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
 from kvnode.shard.state_machine import StateMachine
-from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.memtable import Table
 from kvnode.types import Entry, Txn
+from tests.support.memory_store import MemoryStore
 
 Command = replication_pb2.Command
 EventualWrite = replication_pb2.EventualWrite

@@ -21,7 +21,7 @@ from tests.wire.frames import (
     settings,
     window_update,
 )
-from tests.wire.observing import Case, mismatches
+from tests.wire.outcomes import Case, mismatches
 from tests.wire.pairs import Context, Wire, path, service, unary_unary
 from tests.wire.serving import served
 

@@ -7,7 +7,7 @@ import pytest
 from tests.wire import frames as h2
 from tests.wire import raw
 from tests.wire.frames import data, headers, message, request, request_fields
-from tests.wire.observing import REFUSED, Case, mismatches
+from tests.wire.outcomes import REFUSED, Case, mismatches
 from tests.wire.pairs import Context, Wire, path, service, stream_unary, unary_unary
 from tests.wire.serving import served
 

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import kvclient
 from kvclient import AsyncClient, KvError
+from kvcommon.interrupts import TERMINATION_SIGNALS
 from kvctl.bench.operations import Operations, Target
 from kvctl.bench.plan import Plan
 from kvctl.bench.precise_loop import precise_loop
@@ -29,7 +30,6 @@ from kvctl.bench.runner import Runner
 from kvctl.bench.samples import LATENCY_CODE, Failed, Finished, Message, Progress, Ready, Sample, SampleBuffer
 from kvctl.bench.schedule import ArrivalSchedule, ClosedLoop, OpenLoop, even, poisson
 from kvctl.bench.workload import Workload
-from kvctl.cli.interrupts import TERMINATION_SIGNALS
 
 if TYPE_CHECKING:
     from kvctl.bench.traces import Traces

@@ -55,7 +55,7 @@ class ExitCode(IntEnum):
     COMMAND_NOT_FOUND = 127
     """The command of `kvctl lock` does not exist. A shell uses the same code."""
     INTERRUPTED = 130
-    """Interrupted by Ctrl-C. `kvctl.cli.interrupts` changes this to 143 for SIGTERM and 129 for SIGHUP."""
+    """Interrupted by Ctrl-C. `kvcommon.interrupts` changes this to 143 for SIGTERM and 129 for SIGHUP."""
 
 
 CODES_BY_REASON = {

@@ -22,8 +22,8 @@ import typer
 
 from kvctl.cli.errors import CliError, ExitCode, not_installed, usage
 from kvctl.cli.output import Encoding, Output, Result, show, wide_output
+from kvctl.cli.parser import Command, Program
 from kvctl.cli.stdio import STANDARD_OUTPUT, discard_output
-from kvctl.cli.usage_errors import Command, Program
 from kvctl.playground.current import last_playground, playground_endpoints
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from kvcommon.interrupts import uninterrupted
 from kvctl.cli.errors import check_name, usage
-from kvctl.cli.interrupts import uninterrupted
 from kvctl.cli.options import SECURITY, Context, app, command, parse_endpoints
 from kvctl.cli.output import Notice, Result
 from kvctl.cli.table import Table

@@ -15,7 +15,7 @@ from kvnode.doctor.filesystem import check_directory
 from kvnode.doctor.finding import Severity
 from kvnode.doctor.settings import check_readable
 from kvnode.doctor.target import as_user
-from tests.support.doctor_subjects import make_target
+from tests.support.doctor_targets import make_target
 
 NOBODY = 65534
 

@@ -28,7 +28,7 @@ from kvnode.doctor.probe import ProbeFailure, ProbeResult
 from kvnode.doctor.target import Target
 from kvnode.metrics.server import encode, index_page, text_response
 from kvwire.core import addresses
-from tests.support.doctor_subjects import make_target
+from tests.support.doctor_targets import make_target
 
 OWN = ProbeResult("orders", "n1", __version__, {}, 8, 7200.0, 0.001, 0.0)
 REFUSED = ProbeFailure("refuses connections", is_refused=True)

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from kvctl.cli.usage_errors import wants_json
+from kvctl.cli.parser import wants_json
 from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.kvctl_runner import Run
 

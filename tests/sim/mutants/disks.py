@@ -140,7 +140,7 @@ MUTANTS = (
         ("crashes", "transactions", "mixed"),
         (
             Change(
-                "kvnode.shard.state",
+                "kvnode.shard.row_layout",
                 "            self._put_or_delete(CLIENT + name, row)\n",
                 "            pass\n",
             ),

@@ -59,7 +59,7 @@ MUTANTS = (
     _mutant(
         "resume-by-revision",
         "A transaction's event is placed at its revision, which is its vote's.",
-        "kvnode.shard.state",
+        "kvnode.shard.row_layout",
         "self.events.add(self.applied + 1,",
         "self.events.add(index,",
     ),

@@ -18,7 +18,7 @@ from kvnode.doctor.membership import (
 )
 from kvnode.doctor.probe import ProbeFailure, ProbeResult
 from tests.support.cluster_map import bootstrap_map
-from tests.support.doctor_subjects import MEMBERS, make_config, make_target, severities, without_peers_listed
+from tests.support.doctor_targets import MEMBERS, make_config, make_target, severities, without_peers_listed
 
 CLUSTER = ProbeResult("orders", "n2", __version__, MEMBERS, 8, 100.0, 0.002, 0.010)
 OTHERS = {name: address for name, address in MEMBERS.items() if name != "n1"}

@@ -8,7 +8,7 @@ from kvnode import __version__
 from kvnode.doctor.finding import Finding, Severity
 from kvnode.doctor.peers import assess_clocks, assess_peer, check_peers
 from kvnode.doctor.probe import ProbeFailure, ProbeResult
-from tests.support.doctor_subjects import MEMBERS, make_config
+from tests.support.doctor_targets import MEMBERS, make_config
 
 GROWN = {"n1": MEMBERS["n1"], "n2": MEMBERS["n2"], "n4": "10.0.0.4:7401"}
 """The members after a membership change that the configuration does not reflect."""

@@ -17,7 +17,7 @@ from kvnode.doctor.resources import (
     memory_needed,
     soft_limit,
 )
-from tests.support.doctor_subjects import make_config, make_target
+from tests.support.doctor_targets import make_config, make_target
 
 MIB = 1024**2
 LIMITS = """\

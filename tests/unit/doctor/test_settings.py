@@ -7,7 +7,7 @@ import pytest
 from kvnode.config.sources import ConfigError
 from kvnode.doctor.finding import Severity
 from kvnode.doctor.settings import check_invalid, check_settings, is_loopback, is_public
-from tests.support.doctor_subjects import MEMBERS, make_config
+from tests.support.doctor_targets import MEMBERS, make_config
 
 LOCAL = {f"cluster__members.{name}": f"127.0.0.1:740{name[1]}" for name in MEMBERS}
 

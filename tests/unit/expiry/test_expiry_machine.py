@@ -12,13 +12,13 @@ from kvapi.v1.replication_pb2 import Command
 from kvnode import limits
 from kvnode.backup.shard_snapshot import ShardSnapshot
 from kvnode.errors import InvalidRequest, LeaseEnded
+from kvnode.shard.row_layout import Position
 from kvnode.shard.row_validation import checked
 from kvnode.shard.sequences import sequential_key
-from kvnode.shard.state import Position
 from kvnode.shard.state_machine import StateMachine
-from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.memtable import Table
 from kvnode.types import Entry
+from tests.support.memory_store import MemoryStore
 
 TXN = {"start": 1, "id": bytes(16)}
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import typer
 
-from kvctl.cli.usage_errors import Command
+from kvctl.cli.parser import Command
 from tests.support.kvctl_runner import PROGRAM
 from tests.support.source_files import ROOT
 

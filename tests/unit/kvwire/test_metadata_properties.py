@@ -17,7 +17,7 @@ from kvwire.core.metadata import (
     encode_timeout,
 )
 from tests.support.hypothesis_profile import fuzz
-from tests.unit.kvwire.test_header_block_properties import decoded, stateless
+from tests.unit.kvwire.test_hpack_properties import decoded, stateless
 
 keys = st.text("abcdefghijklmnopqrstuvwxyz0123456789_-.", min_size=1, max_size=12).filter(
     lambda key: not key.endswith("-bin")

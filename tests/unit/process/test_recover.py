@@ -8,14 +8,14 @@ import pytest
 
 from kvapi.v1.replication_pb2 import Command
 from kvnode.config.settings import Config
-from kvnode.process import recover as command
+from kvnode.process import force_new_cluster as command
 from kvnode.process.exit_codes import FAILED, OK, UNUSABLE_DATA, USAGE
-from kvnode.process.recover import run_force_new_cluster
+from kvnode.process.force_new_cluster import run_force_new_cluster
 from kvnode.protocol.raft.role import ENTRY_COMMAND
 from kvnode.runtime.wal_replay import MAP_RECORD
 from kvnode.storage.records import EntryRecord, NodeRecord
 from tests.support.cluster_map import bootstrap_map
-from tests.support.doctor_subjects import make_config, stopped_node
+from tests.support.doctor_targets import make_config, stopped_node
 
 SHARDS = 8
 

@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 from kvnode.process.daemon import Process
 from kvnode.process.sd_notify import SystemdNotifier
 from tests.support.cluster_map import bootstrap_map
-from tests.support.doctor_subjects import make_config, without_peers_listed
+from tests.support.doctor_targets import make_config, without_peers_listed
 
 
 async def test_node_whose_cluster_outgrows_its_configuration_warns_once() -> None:

@@ -1,4 +1,4 @@
-"""Tests that the driver follows the contract in `kvnode.protocol.ready`, whose steps the tests cite."""
+"""Tests that the driver follows the contract in `kvnode.shard.ready`, whose steps the tests cite."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from kvapi.v1 import election_pb2, replication_pb2
 from kvnode.invariant import InvariantViolated
 from kvnode.protocol.raft.messages import Answer, Send
 from kvnode.protocol.raft.role import Role
-from kvnode.protocol.ready import DurablePosition, Ready, Reply
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK
 from kvnode.shard.event_buffer import EventBuffer
+from kvnode.shard.ready import DurablePosition, Ready, Reply
 from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.storage.records import EntryRecord, HardStateRecord, NodeRecord
 from kvnode.types import Entry, HardState, Origin

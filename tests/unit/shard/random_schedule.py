@@ -29,8 +29,8 @@ from kvapi.v1 import replication_pb2
 from kvnode.protocol.eventual.write import Write, decode_write, write_of
 from kvnode.protocol.raft.core import RaftSettings
 from kvnode.protocol.raft.role import Role
-from kvnode.protocol.ready import Ready, Reply
 from kvnode.runtime.wal_replay import ShardRecovery
+from kvnode.shard.ready import Ready, Reply
 from kvnode.shard.state_machine import WriteResult
 from kvnode.storage.records import EntryRecord, EventualRecord, Record
 from kvnode.types import Entry, Index, NodeName, Origin, Seconds, Term
@@ -152,7 +152,7 @@ class Schedule(PureCluster):
         return self._flushed(name) >= entry.index
 
     def _flushed(self, name: NodeName) -> Index:
-        from kvnode.shard.state import META
+        from kvnode.shard.row_layout import META
         from kvnode.shard.state_machine import StateMachine
         from tests.support.pure_cluster import SHARD
 

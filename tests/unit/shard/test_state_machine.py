@@ -11,7 +11,7 @@ from kvnode import limits
 from kvnode.errors import CompareFailed
 from kvnode.invariant import InvariantViolated
 from kvnode.shard.apply_result import Sequenced
-from kvnode.shard.state import META
+from kvnode.shard.row_layout import META
 from kvnode.shard.state_machine import StateMachine, WriteResult
 from kvnode.shard.superseded import operation_id, parse_operation_id
 from kvnode.types import Entry, Origin

@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 from kvnode.errors import Corrupt
 from kvnode.storage import store as store_module
 from kvnode.storage.disk import DiskFailed, OutOfSpace
-from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.store import KEY_SIZE_BYTES_MAX, LmdbStore, Store, successor
+from tests.support.memory_store import MemoryStore
 
 MIB = 1024 * 1024
 

@@ -10,8 +10,8 @@ import pytest
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvclient import AsyncClient, Put, Range
 from kvnode.shard import row_validation, sequences
+from kvnode.shard.row_layout import Position
 from kvnode.shard.sequences import sequential_key
-from kvnode.shard.state import Position
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.support.state_machine import Command, Machine, Operation, part, request, txn
 

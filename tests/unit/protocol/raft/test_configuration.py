@@ -12,7 +12,7 @@ from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuration, Configurations
 from kvnode.protocol.raft.role import ENTRY_COMMAND
 from kvnode.types import Entry
-from tests.unit.protocol.raft.driven import DrivenRaft, committed_in_term, next_append
+from tests.unit.protocol.raft.raft_driver import DrivenRaft, committed_in_term, next_append
 
 GROUPS = st.lists(st.sampled_from("abcdefg"), min_size=1, unique=True).map(tuple)
 CONFIGURATIONS = st.builds(

@@ -7,7 +7,7 @@ import pytest
 from kvapi.v1 import election_pb2
 from kvapi.v1.failure_detection_pb2 import ShardLead
 from kvnode.protocol.raft.role import Role
-from tests.unit.protocol.raft.driven import DrivenRaft, new_leader
+from tests.unit.protocol.raft.raft_driver import DrivenRaft, new_leader
 
 
 def test_election_timeout_starts_a_pre_vote() -> None:

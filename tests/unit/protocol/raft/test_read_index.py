@@ -7,7 +7,7 @@ from typing import Any
 from kvapi.v1 import election_pb2
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.role import Role
-from tests.unit.protocol.raft.driven import DrivenRaft, committed_in_term, new_leader, next_append
+from tests.unit.protocol.raft.raft_driver import DrivenRaft, committed_in_term, new_leader, next_append
 
 
 def test_read_waits_for_the_first_commit_of_the_term() -> None:

@@ -10,7 +10,7 @@ from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.protocol.raft.progress import Mode
 from kvnode.protocol.raft.role import Role
-from tests.unit.protocol.raft.driven import DrivenRaft, committed_in_term, new_leader, next_append
+from tests.unit.protocol.raft.raft_driver import DrivenRaft, committed_in_term, new_leader, next_append
 
 # ---- the follower ------------------------------------------------------------------------------------------
 

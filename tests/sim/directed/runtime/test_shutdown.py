@@ -9,7 +9,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from kvnode.node import Node
-from kvnode.shard.state import DATA
+from kvnode.shard.row_layout import DATA
 from tests.support.in_memory_cluster import SHARDS, InMemoryCluster, on_in_memory_cluster
 
 

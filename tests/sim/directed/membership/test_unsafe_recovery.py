@@ -15,13 +15,13 @@ from kvnode.node import Node
 from kvnode.protocol.placement.cluster_map import successor, validate_map
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.wal_replay import MAP_RECORD
-from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.records import NodeRecord
 from kvnode.storage.wal import Wal
 from tests.sim.disk import SimulatedDisk
 from tests.sim.loop import SimulatedLoop, run
 from tests.support.cluster_map import GENERATION
 from tests.support.in_memory_cluster import SHARDS, InMemoryCluster
+from tests.support.memory_store import MemoryStore
 
 KEYS = [f"key-{number}".encode() for number in range(20)]
 NEW_GENERATION = 8

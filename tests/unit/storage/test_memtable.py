@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from kvnode.invariant import InvariantViolated
-from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.memtable import ROW_OVERHEAD_BYTES, Table
+from tests.support.memory_store import MemoryStore
 
 
 def table_over(**rows: bytes) -> tuple[Table, MemoryStore]:

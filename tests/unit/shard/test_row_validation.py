@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from kvnode.errors import Corrupt
+from kvnode.shard.row_layout import META, Position
 from kvnode.shard.row_validation import checked
-from kvnode.shard.state import META, Position
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.version import decode_version, encode_version
-from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.memtable import Table
+from tests.support.memory_store import MemoryStore
 
 
 @pytest.mark.parametrize(

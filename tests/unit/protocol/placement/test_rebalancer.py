@@ -19,7 +19,7 @@ from kvnode.protocol.placement.cluster_map import (
     successor,
 )
 from kvnode.protocol.placement.rebalancer import Move, next_moves
-from tests.unit.protocol.placement.test_dealing import zones_of
+from tests.unit.protocol.placement.test_allocator import zones_of
 
 HOLDS = cluster_pb2.MEMBER_PLAN_UNSPECIFIED
 DRAIN = cluster_pb2.MEMBER_PLAN_DRAIN

@@ -19,7 +19,7 @@ from kvnode.doctor.fsync_latency import (
     measure,
     percentile,
 )
-from tests.support.doctor_subjects import make_target
+from tests.support.doctor_targets import make_target
 from tests.support.harness import until
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from kvnode.config.settings import Config
 from kvnode.membership.bootstrap import unconfigured_peers
-from tests.support.doctor_subjects import make_config, without_peers_listed
+from tests.support.doctor_targets import make_config, without_peers_listed
 
 ONE_OF_THREE = make_config()
 

@@ -14,12 +14,12 @@ from kvnode.doctor.data_dir import ReadOnlyDisk, check_contents
 from kvnode.doctor.finding import Severity
 from kvnode.doctor.probe import ProbeResult
 from kvnode.runtime.wal_replay import MAP_RECORD, Identity
-from kvnode.shard.state import META
+from kvnode.shard.row_layout import META
 from kvnode.storage.disk import Disk, lock_directory
 from kvnode.storage.records import EntryRecord, NodeRecord
 from kvnode.storage.store import LmdbStore
 from tests.support.cluster_map import bootstrap_map
-from tests.support.doctor_subjects import (
+from tests.support.doctor_targets import (
     MEMBERS,
     make_config,
     make_target,

@@ -15,10 +15,10 @@ from kvnode.errors import Corrupt
 from kvnode.runtime.durable_ring import NUMBER, DurableRing, Kind
 from kvnode.runtime.flusher import NODE_ROWS
 from kvnode.runtime.wal_replay import NODE_EVENT_RECORD, replay
-from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.records import NodeRecord
 from kvnode.storage.wal import Wal
 from tests.sim.disk import SimulatedDisk
+from tests.support.memory_store import MemoryStore
 
 KIND = Kind(cluster_pb2.NodeEvent, NODE_EVENT_RECORD, b"e")
 KEPT = 5

@@ -10,7 +10,7 @@ import pytest
 from kvnode.doctor import target
 from kvnode.doctor.target import inspect_target, lock_holder
 from kvnode.storage.disk import lock_directory
-from tests.support.doctor_subjects import make_config
+from tests.support.doctor_targets import make_config
 
 
 def test_lock_holder_is_found_without_taking_the_lock(tmp_path: Path) -> None:

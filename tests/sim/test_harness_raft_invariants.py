@@ -13,7 +13,6 @@ from kvnode.protocol.raft.configuration import Configuration
 from kvnode.protocol.raft.log import RaftLog
 from kvnode.protocol.raft.role import Role
 from kvnode.shard.superseded import operation_id
-from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.records import EntryRecord, HardStateRecord
 from kvnode.types import Origin
 from tests.sim.durable import DurableNode, DurableShard
@@ -21,6 +20,7 @@ from tests.sim.history import Violation
 from tests.sim.raft_invariants import RaftInvariants
 from tests.sim.recorded import all_with, get, put
 from tests.sim.txn_invariants import Footprint, TxnInvariants
+from tests.support.memory_store import MemoryStore
 
 
 class FakeWorld:

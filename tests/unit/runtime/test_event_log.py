@@ -17,9 +17,9 @@ from kvnode.protocol.raft.leader_history import Leadership
 from kvnode.runtime.event_log import ALIVE_INTERVAL, ClusterEventLog
 from kvnode.runtime.flusher import NODE_ROWS
 from kvnode.runtime.wal_replay import ALIVE_RECORD, Recovered, replay
-from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.records import NodeRecord
 from kvnode.types import Origin
+from tests.support.memory_store import MemoryStore
 
 BOOTED_MS = 1_700_000_000_000
 """The wall time at which the event loop's clock reads 0."""

@@ -15,7 +15,7 @@ from kvapi.v1.backup_pb2 import BeginBackupRequest
 from kvclient import AsyncClient, Put
 from kvnode.errors import NoLeader, Unavailable
 from kvnode.runtime.request_context import RequestContext
-from kvnode.shard.state import META
+from kvnode.shard.row_layout import META
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.workloads.backups import backup_stub, read_backup
 from tests.sim.workloads.txn import spread

@@ -10,7 +10,7 @@ from kvnode import limits
 from kvnode.metrics.definitions import DURATION_BOUNDS_US, FAMILIES, UNITS
 from kvnode.runtime.request_context import RequestContext
 from kvnode.server import build_metrics
-from tests.sim.directed.observe.exposed import (
+from tests.sim.directed.metrics.exposition import (
     EVENTUAL,
     FakeRecorder,
     exposed,

@@ -14,7 +14,7 @@ from kvapi.v1.cluster_pb2 import (
 )
 from kvnode.protocol.raft.leader_history import Leadership, without_leader
 from kvnode.protocol.raft.role import Role
-from tests.unit.protocol.raft.driven import DrivenRaft, new_leader, next_append
+from tests.unit.protocol.raft.raft_driver import DrivenRaft, new_leader, next_append
 
 
 def own_leaderships(raft: DrivenRaft) -> list[Leadership]:

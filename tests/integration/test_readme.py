@@ -11,8 +11,8 @@ import pytest
 
 from kvctl.playground.cluster import free_base_port
 from kvctl.remote.probe import ClusterProbe
+from tests.integration.test_doc_pages import run
 from tests.integration.test_doctor import OF_THE_MACHINE
-from tests.integration.test_pages import run
 from tests.support import harness
 from tests.support.cluster import STABLE_LEADERS, start_cluster
 from tests.support.source_files import ROOT

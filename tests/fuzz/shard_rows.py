@@ -8,9 +8,9 @@ import random
 from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
 from kvnode import limits
 from kvnode.shard.state_machine import StateMachine
-from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.memtable import Table
 from kvnode.types import Entry
+from tests.support.memory_store import MemoryStore
 
 Command = replication_pb2.Command
 NOW = 1_700_000_000_000 << 16

@@ -12,7 +12,7 @@ import pytest
 from kvnode.doctor.filesystem import assess_mount, check_directory, check_file_system, check_space, find_mount
 from kvnode.doctor.finding import Severity
 from kvnode.storage.store import LmdbStore
-from tests.support.doctor_subjects import SEGMENT_SIZE_BYTES, make_target, state_of, stopped_node
+from tests.support.doctor_targets import SEGMENT_SIZE_BYTES, make_target, state_of, stopped_node
 
 GIB = 1024**3
 

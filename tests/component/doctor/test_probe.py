@@ -17,7 +17,7 @@ from kvnode.doctor import probe
 from kvnode.doctor.probe import ProbeFailure, ProbeResult, probe_node
 from kvnode.security.audit import Audit
 from kvnode.security.authenticator import Authenticator
-from tests.support.doctor_subjects import MEMBERS, FakeNode, node_shards, serving
+from tests.support.doctor_targets import MEMBERS, FakeNode, node_shards, serving
 
 
 @pytest.fixture(autouse=True)

@@ -9,7 +9,13 @@ from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.progress import Mode
 from kvnode.protocol.raft.role import Role
 from kvnode.types import Entry
-from tests.unit.protocol.raft.driven import COMMAND, DrivenRaft, committed_in_term, new_leader, next_append
+from tests.unit.protocol.raft.raft_driver import (
+    COMMAND,
+    DrivenRaft,
+    committed_in_term,
+    new_leader,
+    next_append,
+)
 
 
 def test_transfer_to_a_lagging_target_times_out_after_a_quarter_election_timeout() -> None:

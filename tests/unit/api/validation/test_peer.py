@@ -22,9 +22,9 @@ from kvnode.api.validation.peer import PeerValidator
 from kvnode.errors import InvalidRequest
 from kvnode.routing.shard_map import make_shard_map
 from kvnode.shard.replica import Replica
-from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.memtable import Table
 from kvnode.types import HardState, Origin
+from tests.support.memory_store import MemoryStore
 from tests.support.raft_messages import append, follower
 
 MEMBERS = {"n1": "a:1", "n2": "a:2", "n3": "a:3"}
