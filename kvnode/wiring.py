@@ -558,7 +558,7 @@ def build_peer_handler(
             **serving.two_phase.participants.handlers,
             **serving.backup_participant.handlers,
             replication_pb2.RepairRequest: peers.scrubber.on_repair,
-            members_pb2.IntroduceRequest: membership.controller.on_introduce,
+            members_pb2.JoinRequest: membership.controller.on_join,
             members_pb2.ChangeRequest: membership.controller.on_change,
         },
         check=peers.validator.check_request,

@@ -19,7 +19,7 @@ from kvnode.grpc_status import abort
 from kvnode.peer.rpcs import PEER_RPCS
 from kvnode.types import Seconds
 
-INTRODUCE = PEER_RPCS[members_pb2.IntroduceRequest]
+JOIN = PEER_RPCS[members_pb2.JoinRequest]
 STOP_GRACE: Seconds = 0.5
 """The grace period for calls at shutdown. Immediate cancellation would make grpcio clients log errors."""
 
@@ -41,7 +41,7 @@ class BootstrapServer(grpc.GenericRpcHandler):
         self._health.set({"": False, KV_SERVICE: False, LEADER_SERVICE: False})
         health_pb2_grpc.add_HealthServicer_to_server(self._health, port.services)
         port.services.add_registered_method_handlers(
-            INTRODUCE.service, {INTRODUCE.name: INTRODUCE.handler(self._on_introduce)}
+            JOIN.service, {JOIN.name: JOIN.handler(self._on_introduce)}
         )
         port.server.add_generic_rpc_handlers((self,))
 

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from kvapi.v1 import backup_pb2, cuts_pb2
+from kvapi.v1 import backup_pb2, backup_peer_pb2
 from kvnode import __version__, limits
 from kvnode.backup.participant import (
     CONFIRM_TIMEOUT,
@@ -54,7 +54,7 @@ def header_of(cluster_id: str, cluster_map: ClusterMap, hlc: Hlc, taken_ms: int)
 @dataclass(slots=True)
 class _Backup:
     leaders: dict[Shard, NodeName]
-    commits: list[cuts_pb2.CutCommit]
+    commits: list[backup_peer_pb2.CommittedTransaction]
     read_at: Seconds
     renewed_at: Seconds
 
@@ -129,7 +129,9 @@ class BackupCoordinator(Subsystem):
             # Release the remote nodes first, because their messages take longer.
             names = sorted(dict.fromkeys(leaders.values()), key=lambda name: name == me)
             releases = (
-                self._call(name, cuts_pb2.ReleaseRequest(cut=backup_id, prefix=request.prefix))
+                self._call(
+                    name, backup_peer_pb2.ResumeCommitsRequest(backup_id=backup_id, prefix=request.prefix)
+                )
                 for name in names
             )
             responses = dict(zip(names, await asyncio.gather(*releases), strict=True))
@@ -160,7 +162,9 @@ class BackupCoordinator(Subsystem):
 
         async def hold(name: NodeName) -> None:
             try:
-                held = await self._call(name, cuts_pb2.HoldRequest(cut=backup_id, hold_ms=hold_ms))
+                held = await self._call(
+                    name, backup_peer_pb2.PauseCommitsRequest(backup_id=backup_id, hold_ms=hold_ms)
+                )
                 leaders.update({shard: name for shard in held.shards if shard in shards})
             except KvnodeError as error:
                 errors.append(error.message)
@@ -195,8 +199,10 @@ class BackupCoordinator(Subsystem):
                 "shard", f"there is no shard {request.shard}, the cluster has {len(backup.leaders)}"
             )
         backup.read_at = self._loop.time()
-        peer_request = cuts_pb2.ReadCutRequest(read=request, commits=() if request.number else backup.commits)
-        response: cuts_pb2.ReadCutResponse = await self._call(
+        peer_request = backup_peer_pb2.ReadSnapshotRequest(
+            read=request, commits=() if request.number else backup.commits
+        )
+        response: backup_peer_pb2.ReadSnapshotResponse = await self._call(
             backup.leaders[request.shard], peer_request, READ_TIMEOUT
         )
         return response.read
@@ -221,7 +227,9 @@ class BackupCoordinator(Subsystem):
         self, backup_id: int, names: Iterable[NodeName], keep: bool, client_alive: bool = False
     ) -> None:
         for name in dict.fromkeys(names):
-            request = cuts_pb2.KeepCutRequest(cut=backup_id, keep=keep, client_alive=client_alive)
+            request = backup_peer_pb2.KeepSnapshotRequest(
+                backup_id=backup_id, keep=keep, client_alive=client_alive
+            )
             self._tasks.start(self._call(name, request), f"renew or release a backup on {name}")
 
     async def _call(self, name: NodeName, request: Any, timeout: Seconds = 2 * CONFIRM_TIMEOUT) -> Any:

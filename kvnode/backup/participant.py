@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from kvapi.v1 import backup_pb2, cuts_pb2
+from kvapi.v1 import backup_pb2, backup_peer_pb2
 from kvnode import limits
 from kvnode.backup.shard_snapshot import ShardSnapshot, append_slice, commits_of
 from kvnode.errors import Corrupt, InvalidRequest, NoLeader, Unavailable
@@ -71,10 +71,10 @@ class BackupParticipant:
         # Errors are ignored here, because the read request that awaits the task receives them.
         self._tasks = BackgroundTasks(self._loop, lambda error: None)
         self.handlers: dict[type, Any] = {
-            cuts_pb2.HoldRequest: self._on_hold,
-            cuts_pb2.ReleaseRequest: self._on_release,
-            cuts_pb2.ReadCutRequest: self._on_read,
-            cuts_pb2.KeepCutRequest: self._on_keep,
+            backup_peer_pb2.PauseCommitsRequest: self._on_hold,
+            backup_peer_pb2.ResumeCommitsRequest: self._on_release,
+            backup_peer_pb2.ReadSnapshotRequest: self._on_read,
+            backup_peer_pb2.KeepSnapshotRequest: self._on_keep,
         }
 
     def __len__(self) -> int:
@@ -93,7 +93,9 @@ class BackupParticipant:
         self._readers.clear()
         await self._tasks.stop()
 
-    async def _on_hold(self, request: cuts_pb2.HoldRequest) -> cuts_pb2.HoldResponse:
+    async def _on_hold(
+        self, request: backup_peer_pb2.PauseCommitsRequest
+    ) -> backup_peer_pb2.PauseCommitsResponse:
         self._local.proposer.check_serving()
         self._maybe_evict()
         limits.admit(len(self._readers) + 1, BACKUPS_MAX, "backups run", node=self._me)
@@ -108,7 +110,7 @@ class BackupParticipant:
             replica.raft.commits_paused = True
         until = self._loop.time() + min(request.hold_ms, HOLD_MS_MAX) / 1000
         self._pause = _CommitPause(
-            request.cut, terms, self._clock(), self._loop.call_at(until, self._resume_commits)
+            request.backup_id, terms, self._clock(), self._loop.call_at(until, self._resume_commits)
         )
         for replica in terms:
             if replica.applied < replica.raft.commit:
@@ -120,7 +122,7 @@ class BackupParticipant:
                         f"the disk of {self._me} lags behind those of its followers; retry the backup"
                     ),
                 )
-        return cuts_pb2.HoldResponse(shards=[replica.shard for replica in terms])
+        return backup_peer_pb2.PauseCommitsResponse(shards=[replica.shard for replica in terms])
 
     def _maybe_evict(self) -> None:
         """At the limit of concurrent backups, evict the one whose client has been idle the longest."""
@@ -145,16 +147,18 @@ class BackupParticipant:
                     leader.maybe_commit(replica.raft, self._loop.time())
                 self._local.driver.wake(replica.shard)
 
-    async def _on_release(self, request: cuts_pb2.ReleaseRequest) -> cuts_pb2.ReleaseResponse:
+    async def _on_release(
+        self, request: backup_peer_pb2.ResumeCommitsRequest
+    ) -> backup_peer_pb2.ResumeCommitsResponse:
         pause = self._pause
-        if pause is None or pause.backup_id != request.cut:
+        if pause is None or pause.backup_id != request.backup_id:
             raise Unavailable(
                 f"backup aborted: {self._me} resumed commits before every leader had paused; retry the backup"
             )
         # Nothing is applied before the next loop iteration, so the snapshots below show the paused state.
         self._resume_commits()
         self._check_leads(pause.terms)
-        response = cuts_pb2.ReleaseResponse()
+        response = backup_peer_pb2.ResumeCommitsResponse()
         readers = {}
         for replica in pause.terms:
             prefix = request.prefix[: limits.KEY_SIZE_BYTES_MAX + 1]
@@ -166,9 +170,9 @@ class BackupParticipant:
             response.commits.extend(commits_of(replica.machine))
             response.pending_eventual += replica.pending_writes.size + len(replica.machine.blocked_writes)
         response.held_us = min(int((self._clock() - pause.since) * 1e6), (1 << 32) - 1)
-        self._readers[request.cut] = readers
-        self._expires_at[request.cut] = self._loop.time() + SNAPSHOT_TTL
-        self._client_seen_at[request.cut] = self._loop.time()
+        self._readers[request.backup_id] = readers
+        self._expires_at[request.backup_id] = self._loop.time() + SNAPSHOT_TTL
+        self._client_seen_at[request.backup_id] = self._loop.time()
         await self._confirm(pause.terms)
         return response
 
@@ -194,7 +198,9 @@ class BackupParticipant:
                     f"{self._me} no longer leads shard {replica.shard}; retry the backup", shard=replica.shard
                 )
 
-    async def _on_read(self, request: cuts_pb2.ReadCutRequest) -> cuts_pb2.ReadCutResponse:
+    async def _on_read(
+        self, request: backup_peer_pb2.ReadSnapshotRequest
+    ) -> backup_peer_pb2.ReadSnapshotResponse:
         self._local.proposer.check_serving()
         read = request.read
         reader = self._readers.get(read.backup, {}).get(read.shard)
@@ -217,10 +223,10 @@ class BackupParticipant:
             raise InvalidRequest(
                 "number", f"is {read.number}, but the next chunk of shard {read.shard} is {reader.count}"
             )
-        return cuts_pb2.ReadCutResponse(read=await asyncio.shield(reader.last))
+        return backup_peer_pb2.ReadSnapshotResponse(read=await asyncio.shield(reader.last))
 
     async def _next_chunk(
-        self, shard: Shard, reader: _ShardReader, commits: Iterable[cuts_pb2.CutCommit]
+        self, shard: Shard, reader: _ShardReader, commits: Iterable[backup_peer_pb2.CommittedTransaction]
     ) -> backup_pb2.ReadBackupResponse:
         reader.slices = reader.slices or reader.snapshot.slices(commits)
         response = backup_pb2.ReadBackupResponse()
@@ -241,14 +247,16 @@ class BackupParticipant:
         response.done = True
         return response
 
-    async def _on_keep(self, request: cuts_pb2.KeepCutRequest) -> cuts_pb2.KeepCutResponse:
+    async def _on_keep(
+        self, request: backup_peer_pb2.KeepSnapshotRequest
+    ) -> backup_peer_pb2.KeepSnapshotResponse:
         if not request.keep:
-            self._release(request.cut)
-        elif request.cut in self._expires_at:
-            self._expires_at[request.cut] = self._loop.time() + SNAPSHOT_TTL
+            self._release(request.backup_id)
+        elif request.backup_id in self._expires_at:
+            self._expires_at[request.backup_id] = self._loop.time() + SNAPSHOT_TTL
             if request.client_alive:
-                self._client_seen_at[request.cut] = self._loop.time()
-        return cuts_pb2.KeepCutResponse()
+                self._client_seen_at[request.backup_id] = self._loop.time()
+        return backup_peer_pb2.KeepSnapshotResponse()
 
     def _release(self, backup_id: int) -> None:
         if self._pause is not None and self._pause.backup_id == backup_id:

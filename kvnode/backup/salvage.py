@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from kvapi.v1 import cuts_pb2, members_pb2, replication_pb2
+from kvapi.v1 import backup_peer_pb2, members_pb2, replication_pb2
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
 from kvnode.backup.coordinator import header_of
 from kvnode.backup.shard_snapshot import ShardSnapshot
@@ -163,7 +163,7 @@ class Salvage:
     def chunks(self) -> Iterator[BackupChunk]:
         """Yield the keys of all shards."""
         commits = [
-            cuts_pb2.CutCommit(
+            backup_peer_pb2.CommittedTransaction(
                 transaction=id_of(txn), succeeded=outcome.succeeded, committed_at=outcome.committed_at
             )
             for txn in {

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from operator import itemgetter
 
 from kvapi.v1.backup_pb2 import BackupChunk
-from kvapi.v1.cuts_pb2 import CutCommit
+from kvapi.v1.backup_peer_pb2 import CommittedTransaction
 from kvnode.protocol.two_phase_commit.messages import id_of, txn_of
 from kvnode.shard.evaluate import Write, effects_of
 from kvnode.shard.row_layout import DATA
@@ -21,10 +21,10 @@ SLICE_SIZE_BYTES = 64 * 1024
 """The limit on the data that is read in one event loop iteration."""
 
 
-def commits_of(state: StateMachine) -> list[CutCommit]:
+def commits_of(state: StateMachine) -> list[CommittedTransaction]:
     """Return the commits that this shard anchors and that a participant may still lack (invariant 10)."""
     return [
-        CutCommit(transaction=id_of(txn), succeeded=end.succeeded, committed_at=end.committed_at)
+        CommittedTransaction(transaction=id_of(txn), succeeded=end.succeeded, committed_at=end.committed_at)
         for txn, end in state.transactions.unresolved_commits.items()
     ]
 
@@ -56,7 +56,7 @@ class ShardSnapshot:
             if vote.matched or not succeeded
         }
 
-    def slices(self, commits: Iterable[CutCommit]) -> Iterator[BackupChunk]:
+    def slices(self, commits: Iterable[CommittedTransaction]) -> Iterator[BackupChunk]:
         """Yield the keys in order, with the writes of the prepared transactions in `commits` applied.
 
         A snapshot can be read only once.
@@ -77,7 +77,7 @@ class ShardSnapshot:
                 size = 0
         yield self._chunk(keys, versions)
 
-    def _rows_with_commits(self, commits: Iterable[CutCommit]) -> Iterable[Row]:
+    def _rows_with_commits(self, commits: Iterable[CommittedTransaction]) -> Iterable[Row]:
         written: dict[bytes, bytes] = {}
         for commit in commits:
             index, effects = self._staged.get((txn_of(commit.transaction), commit.succeeded), (0, []))

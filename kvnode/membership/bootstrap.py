@@ -134,14 +134,12 @@ class Bootstrapper:
         header.from_uid = self._uid
         return message
 
-    async def _introduce(self, name: NodeName) -> members_pb2.IntroduceResponse | str:
+    async def _introduce(self, name: NodeName) -> members_pb2.JoinResponse | str:
         """Introduce this node to a peer. Return the response, or a description of the failure."""
         node = self._config.node
-        request = members_pb2.IntroduceRequest(
-            address=node.advertise, zone=node.zone, founding=self._settings
-        )
+        request = members_pb2.JoinRequest(address=node.advertise, zone=node.zone, founding=self._settings)
         try:
-            response: members_pb2.IntroduceResponse = await self._transport.call(
+            response: members_pb2.JoinResponse = await self._transport.call(
                 name, self._add_header(request, name), POLL_TIMEOUT
             )
         except PeerUnreachable as error:
@@ -156,7 +154,7 @@ class Bootstrapper:
             return f"it belongs to cluster {response.message.cluster_id[:64]}"
         return response
 
-    def _evaluate(self, responses: dict[NodeName, members_pb2.IntroduceResponse | str]) -> ClusterMap | None:
+    def _evaluate(self, responses: dict[NodeName, members_pb2.JoinResponse | str]) -> ClusterMap | None:
         """Return this node's cluster map. If it must keep waiting, record the reason and return None."""
         failures = {name: response for name, response in responses.items() if isinstance(response, str)}
         replies = {name: response for name, response in responses.items() if not isinstance(response, str)}
@@ -215,7 +213,7 @@ class Bootstrapper:
             )
         return latest
 
-    def _bootstrap(self, others: dict[NodeName, members_pb2.IntroduceResponse]) -> ClusterMap:
+    def _bootstrap(self, others: dict[NodeName, members_pb2.JoinResponse]) -> ClusterMap:
         config = self._config
         members = {self._name: InitialMember(config.node.advertise, self._uid, config.node.zone)}
         for name, response in others.items():
@@ -231,7 +229,7 @@ class Bootstrapper:
             cluster_version.MAX_SUPPORTED,
         )
 
-    async def handle(self, request: members_pb2.IntroduceRequest) -> members_pb2.IntroduceResponse:
+    async def handle(self, request: members_pb2.JoinRequest) -> members_pb2.JoinResponse:
         """Respond to a peer's introduction without a map. Raises `WrongCluster` if the cluster ids differ."""
         header = request.message
         if header.cluster_id != self._config.cluster.id:
@@ -239,7 +237,7 @@ class Bootstrapper:
                 f"{self._name} is configured for cluster {self._config.cluster.id}, "
                 f"but the request is for cluster {header.cluster_id[:64] or '(none)'}"
             )
-        response = members_pb2.IntroduceResponse(founding=self._settings, zone=self._config.node.zone)
+        response = members_pb2.JoinResponse(founding=self._settings, zone=self._config.node.zone)
         self._add_header(response, header.from_node)
         return response
 

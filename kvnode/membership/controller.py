@@ -265,7 +265,7 @@ class ClusterMapController(Subsystem):
         return [name for name, is_reached in zip(names, reached, strict=True) if not is_reached]
 
     async def _exchange_with(self, name: NodeName) -> bool:
-        request = members_pb2.IntroduceRequest(map=self.map, founding=self._bootstrap_settings)
+        request = members_pb2.JoinRequest(map=self.map, founding=self._bootstrap_settings)
         try:
             response = await self._transport.call(name, request, SEND_TIMEOUT)
             if node_of(response.message.from_node) != node_of(name):
@@ -277,7 +277,7 @@ class ClusterMapController(Subsystem):
             return False  # The caller retries.
         return True
 
-    async def on_introduce(self, request: members_pb2.IntroduceRequest) -> members_pb2.IntroduceResponse:
+    async def on_join(self, request: members_pb2.JoinRequest) -> members_pb2.JoinResponse:
         """Handle a peer's introduction: adopt its map if newer, or register it as a join candidate.
 
         The response always carries this node's map.
@@ -294,7 +294,7 @@ class ClusterMapController(Subsystem):
             candidate = JoinCandidate(header.from_uid, request.address, request.zone)
             self._candidates[header.from_node] = candidate, self._loop.time()
             self._admit(header.from_node, candidate)
-        response = members_pb2.IntroduceResponse(
+        response = members_pb2.JoinResponse(
             map=self.map, founding=self._bootstrap_settings, level_max=cluster_version.newest()
         )
         version = request.prepare_level
@@ -475,11 +475,11 @@ class ClusterMapController(Subsystem):
         members = [
             member.name for member in self.map.members if member.uid and member.name != self._headers.me
         ]
-        request = members_pb2.IntroduceRequest(
+        request = members_pb2.JoinRequest(
             map=self.map, founding=self._bootstrap_settings, prepare_level=version if prepare else 0
         )
         for name in members:
-            copy = members_pb2.IntroduceRequest()
+            copy = members_pb2.JoinRequest()
             copy.CopyFrom(request)
             try:
                 response = await self._transport.call(name, copy, SEND_TIMEOUT)

@@ -115,7 +115,7 @@ class SplitRestoreDetector(Subsystem):
     async def _probe(self, name: NodeName) -> int:
         """Return the generation of the member's cluster, or 0 if it is unknown or has another cluster id."""
         try:
-            await self._transport.call(name, members_pb2.IntroduceRequest(), PROBE_TIMEOUT)
+            await self._transport.call(name, members_pb2.JoinRequest(), PROBE_TIMEOUT)
         except PeerUnreachable:
             return self.conflicting.get(name, 0)  # It may only be restarting.
         except KvnodeError as error:

@@ -57,8 +57,8 @@ class FollowerAppend:
         self.answered = answered
         # The fields are copied, because a protobuf submessage keeps the whole response in memory.
         self.total_us = timing.total_us
-        self.wal_queue_us = timing.log_queue_us
-        self.wal_write_us = timing.log_write_us
+        self.wal_queue_us = timing.wal_queue_us
+        self.wal_write_us = timing.wal_write_us
         self.fsync_us = timing.fsync_us
 
 

@@ -379,7 +379,7 @@ class GrpcTransport:
             finally:
                 del future  # Its error's traceback refers to this frame, which would be a reference cycle.
         peer = self._peer(to)
-        if kind is members_pb2.IntroduceRequest and peer.connection(kind).is_backing_off:
+        if kind is members_pb2.JoinRequest and peer.connection(kind).is_backing_off:
             # Skip the reconnect backoff: an operator may have just started the peer and be waiting.
             peer.renew(peer.connection(kind))
         connection = peer.data_with_room() if PEER_RPCS[kind].type == DATA else peer.control

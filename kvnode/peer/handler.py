@@ -81,7 +81,7 @@ class PeerHandler(Subsystem):
             WrongCluster: The sender is not a member of this cluster.
             KvnodeError: The request is invalid, or its handler failed.
         """
-        if type(request) is members_pb2.IntroduceRequest:
+        if type(request) is members_pb2.JoinRequest:
             self._headers.check_cluster(request)
         else:
             self._headers.check(request)

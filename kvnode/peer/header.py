@@ -155,7 +155,7 @@ class PeerHeaders:
             self.incarnations.check(sender, header.from_uid, header.from_incarnation, boot_ids)
         except Unavailable:
             # If the sender's cluster map lacks this node, no heartbeat will ever introduce its incarnation.
-            if type(message) is not members_pb2.IntroduceResponse:
+            if type(message) is not members_pb2.JoinResponse:
                 raise
         self.observe(header.sent_at)
 

@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from kvapi.v1 import (
-    cuts_pb2,
+    backup_peer_pb2,
     election_pb2,
     failure_detection_pb2,
     gossip_pb2,
@@ -38,8 +38,8 @@ TYPES: Mapping[str, message_pb2.MessageType] = {
     "Members": CONTROL,
     "Replication": DATA,
     "TwoPhaseCommit": DATA,
-    "Cuts": CONTROL,
-    "ReadCut": DATA,
+    "BackupPeer": CONTROL,
+    "ReadSnapshot": DATA,
     "KV": DATA,
     **dict.fromkeys(("Probe", "ReadIndex", "TransactionStatus"), CONTROL),
 }
@@ -97,7 +97,7 @@ PEER_RPCS = _build_table(
         members_pb2,
         replication_pb2,
         two_phase_commit_pb2,
-        cuts_pb2,
+        backup_peer_pb2,
     )
 )
 """The RPCs of the peer protocols, by request type."""

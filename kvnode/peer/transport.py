@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Collection, Mapping
 from typing import Any, Protocol
 
-from kvapi.v1 import cuts_pb2, replication_pb2, two_phase_commit_pb2
+from kvapi.v1 import backup_peer_pb2, replication_pb2, two_phase_commit_pb2
 from kvcommon.errors import Unavailable
 from kvcommon.watch_client import OnEnd, OnResponse, WatchStream
 from kvnode.errors import KvnodeError
@@ -21,7 +21,7 @@ from kvnode.types import NodeName, Seconds
 READ_RESPONSES = (
     replication_pb2.ReadIndexResponse,
     two_phase_commit_pb2.CollectResponse,
-    cuts_pb2.ReadCutResponse,
+    backup_peer_pb2.ReadSnapshotResponse,
 )
 """The peer responses from which a node serves a client's read."""
 

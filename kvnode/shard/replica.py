@@ -43,7 +43,7 @@ T = TypeVar("T")
 UNKNOWN_AFTER: Final[Seconds] = 2.0
 """The time after which a deposed leader reports the outcome of its pending proposals as unknown."""
 QUORUM_AGE_UNKNOWN: Final = (1 << 64) - 1
-"""The `ShardLead.quorum_age_ms` of a leader that has not yet committed an entry of its term.
+"""The `ShardHeartbeat.quorum_age_ms` of a leader that has not yet committed an entry of its term.
 
 Such a leader's commit index may be behind its predecessor's, so it gives no bound on staleness.
 """
@@ -327,14 +327,14 @@ class Replica:
         )
         self.raft.out_answers.append(Answer(token, answer))
 
-    def make_heartbeat(self, peer: NodeName, now: Seconds) -> failure_detection_pb2.ShardLead:
+    def make_heartbeat(self, peer: NodeName, now: Seconds) -> failure_detection_pb2.ShardHeartbeat:
         """Return this leader's heartbeat for a follower."""
         raft = self.raft
         # Until it commits an entry of its term, a leader's commit index may be lower than what its
         # predecessor acknowledged.
         known = leader.has_committed_in_term(raft)
         quorum_age = now - leader.quorum_heard_at(raft, now)
-        return failure_detection_pb2.ShardLead(
+        return failure_detection_pb2.ShardHeartbeat(
             shard=self.shard,
             term=raft.term,
             commit=raft.commit,
@@ -346,7 +346,7 @@ class Replica:
     def on_heartbeat(
         self,
         sender: NodeName,
-        lead: failure_detection_pb2.ShardLead,
+        lead: failure_detection_pb2.ShardHeartbeat,
         heard_after: Seconds | None,
         now: Seconds,
     ) -> bool:

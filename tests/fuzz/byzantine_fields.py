@@ -35,7 +35,7 @@ def without_byzantine_fields(node: Node, request: Any) -> Any:
     elif isinstance(request, replication_pb2.ReplicateEventualRequest):
         for batch in request.batches:
             _sanitize_batch(node, batch)
-    elif isinstance(request, members_pb2.IntroduceRequest):
+    elif isinstance(request, members_pb2.JoinRequest):
         if request.map.history == node.map.history:
             request.map.epoch = min(request.map.epoch, node.map.epoch)
     elif isinstance(request, members_pb2.ChangeRequest):

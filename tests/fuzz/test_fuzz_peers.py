@@ -60,7 +60,7 @@ plausible = {
     "last_log_term": terms,
     "LogEntry.kind": st.just(1),
     "ShardAppend.shard": st.integers(0, 1),
-    "ShardLead.shard": st.integers(0, 1),
+    "ShardHeartbeat.shard": st.integers(0, 1),
     "EventualBatch.shard": st.integers(0, 1),
     "EventualBatch.node": st.sampled_from(NODES),
     "EventualWrite.node": st.sampled_from(NODES),

@@ -101,6 +101,6 @@ def test_node_that_was_removed_gets_nothing_for_its_certificate(tmp_path: Path) 
         ) as channel:
             with pytest.raises(grpc.RpcError, match="not a member of the cluster"):
                 kv_pb2_grpc.KVStub(channel).Get(kv_pb2.GetRequest(key=b"k"), timeout=10)
-            later = members_pb2.IntroduceRequest(message={"from_node": "n3"}, map={"epoch": 1_000})
+            later = members_pb2.JoinRequest(message={"from_node": "n3"}, map={"epoch": 1_000})
             with pytest.raises(grpc.RpcError, match="is not a member"):
-                members_pb2_grpc.MembersStub(channel).Introduce(later, timeout=10)
+                members_pb2_grpc.MembersStub(channel).Join(later, timeout=10)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from kvapi.v1 import cuts_pb2, election_pb2, failure_detection_pb2
+from kvapi.v1 import backup_peer_pb2, election_pb2, failure_detection_pb2
 from kvnode.protocol.raft import leader, validation
 from kvnode.types import NodeName, Seconds, Shard, Term
 
@@ -40,7 +40,9 @@ class LeaderInvariants:
         on_heartbeat = raft.on_heartbeat
         ready = replica.ready
 
-        def on_lead_and_note(sender: NodeName, lead: failure_detection_pb2.ShardLead, now: Seconds) -> Any:
+        def on_lead_and_note(
+            sender: NodeName, lead: failure_detection_pb2.ShardHeartbeat, now: Seconds
+        ) -> Any:
             self._heard_at[replica.shard, lead.term, sim.name] = self._world.loop.now
             return on_heartbeat(sender, lead, now)
 
@@ -84,10 +86,10 @@ class LeaderInvariants:
     def watch_backups(self, sim: SimNode, node: Node) -> None:
         """Check the node's responses in both rounds of a backup (invariant 26)."""
         participant = node.serving.backup_participant
-        on_hold = participant.handlers[cuts_pb2.HoldRequest]
-        on_release = participant.handlers[cuts_pb2.ReleaseRequest]
+        on_hold = participant.handlers[backup_peer_pb2.PauseCommitsRequest]
+        on_release = participant.handlers[backup_peer_pb2.ResumeCommitsRequest]
 
-        async def hold_and_check(request: cuts_pb2.HoldRequest) -> Any:
+        async def hold_and_check(request: backup_peer_pb2.PauseCommitsRequest) -> Any:
             new_leaders = [
                 shard
                 for shard, replica in node.replicas.items()
@@ -100,7 +102,7 @@ class LeaderInvariants:
                 )
             return response
 
-        async def release_and_check(request: cuts_pb2.ReleaseRequest) -> Any:
+        async def release_and_check(request: backup_peer_pb2.ResumeCommitsRequest) -> Any:
             released_at = node.loop.time()
             before = {shard: replica.raft.configuration for shard, replica in node.replicas.items()}
             response = await on_release(request)
@@ -118,5 +120,5 @@ class LeaderInvariants:
             return response
 
         for handlers in (participant.handlers, node.peer_handler._handlers):
-            handlers[cuts_pb2.HoldRequest] = hold_and_check
-            handlers[cuts_pb2.ReleaseRequest] = release_and_check
+            handlers[backup_peer_pb2.PauseCommitsRequest] = hold_and_check
+            handlers[backup_peer_pb2.ResumeCommitsRequest] = release_and_check

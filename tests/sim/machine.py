@@ -263,7 +263,7 @@ class SimNode:
 
         async def handle(request: Any) -> Any:
             """Serve only introductions, like `kvnode.api.bootstrap_server`."""
-            if isinstance(request, members_pb2.IntroduceRequest):
+            if isinstance(request, members_pb2.JoinRequest):
                 return await bootstrapper.handle(request)
             raise NotAMember(f"this node is not serving yet: {bootstrapper.wait_reason}")
 

@@ -47,7 +47,7 @@ BETWEEN_NODES = (
     "Resolve",
     "Collect",
     "TransactionStatus",
-    "Introduce",
+    "Join",
     "Change",
     "forwarded Put",
     "forwarded Get",
@@ -137,7 +137,8 @@ def _messages(between_nodes: Iterable[str], from_clients: Iterable[str]) -> tupl
 
 
 BACKUP_POINTS = _messages(
-    ("Hold", "Release", "ReadCut", "KeepCut"), ("BeginBackup", "ReadBackup", "KeepBackup", "EndBackup")
+    ("PauseCommits", "ResumeCommits", "ReadSnapshot", "KeepSnapshot"),
+    ("BeginBackup", "ReadBackup", "KeepBackup", "EndBackup"),
 )
 REPAIR_POINTS = _messages(("Repair",), ())
 """These need a store with missing rows, which only a mutant can cause."""

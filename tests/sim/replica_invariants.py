@@ -49,7 +49,9 @@ class ReplicaInvariants:
         on_request_vote = raft.on_request_vote
         promised_until = -math.inf
 
-        def on_lead_and_note(sender: NodeName, lead: failure_detection_pb2.ShardLead, now: Seconds) -> Any:
+        def on_lead_and_note(
+            sender: NodeName, lead: failure_detection_pb2.ShardHeartbeat, now: Seconds
+        ) -> Any:
             nonlocal promised_until
             follows = on_heartbeat(sender, lead, now)
             if follows and not lead.without_lease:

@@ -179,14 +179,12 @@ async def connect_node(address: str, transport: str = TRANSPORT) -> AsyncIterato
 async def cluster_map(node: NodeStubs, cluster_id: str) -> members_pb2.ClusterMap:
     """The cluster's map, as a node tells it to whoever introduces himself."""
     introduce = node.channel.unary_unary(
-        "/kvapi.v1.Members/Introduce",
-        request_serializer=members_pb2.IntroduceRequest.SerializeToString,
-        response_deserializer=members_pb2.IntroduceResponse.FromString,
+        "/kvapi.v1.Members/Join",
+        request_serializer=members_pb2.JoinRequest.SerializeToString,
+        response_deserializer=members_pb2.JoinResponse.FromString,
     )
     stranger = message_pb2.Message(from_node="test", cluster_id=cluster_id, from_uid="test")
-    answer: members_pb2.IntroduceResponse = await introduce(
-        members_pb2.IntroduceRequest(message=stranger), timeout=30
-    )
+    answer: members_pb2.JoinResponse = await introduce(members_pb2.JoinRequest(message=stranger), timeout=30)
     return answer.map
 
 

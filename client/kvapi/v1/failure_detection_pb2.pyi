@@ -34,7 +34,7 @@ class SpaceReport(_message.Message):
     has_pending_writes: bool
     def __init__(self, used_bytes: _Optional[int] = ..., is_full: bool = ..., is_stuck: bool = ..., eventual_room_bytes: _Optional[int] = ..., has_pending_writes: bool = ...) -> None: ...
 
-class ShardLead(_message.Message):
+class ShardHeartbeat(_message.Message):
     __slots__ = ("shard", "term", "commit", "match", "quorum_age_ms", "without_lease")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
@@ -64,7 +64,7 @@ class HeartbeatRequest(_message.Message):
     AVOIDS_LEADING_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     round: int
-    leads: _containers.RepeatedCompositeFieldContainer[ShardLead]
+    leads: _containers.RepeatedCompositeFieldContainer[ShardHeartbeat]
     echo: int
     progress: Progress
     state: _message_pb2.NodeState
@@ -72,7 +72,7 @@ class HeartbeatRequest(_message.Message):
     address: str
     called_address: str
     avoids_leading: bool
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., round: _Optional[int] = ..., leads: _Optional[_Iterable[_Union[ShardLead, _Mapping]]] = ..., echo: _Optional[int] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., lives: _Optional[_Iterable[int]] = ..., address: _Optional[str] = ..., called_address: _Optional[str] = ..., avoids_leading: bool = ...) -> None: ...
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., round: _Optional[int] = ..., leads: _Optional[_Iterable[_Union[ShardHeartbeat, _Mapping]]] = ..., echo: _Optional[int] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., lives: _Optional[_Iterable[int]] = ..., address: _Optional[str] = ..., called_address: _Optional[str] = ..., avoids_leading: bool = ...) -> None: ...
 
 class ShardAck(_message.Message):
     __slots__ = ("shard", "term", "accepted")

@@ -73,7 +73,7 @@ class ClusterCommand(_message.Message):
     map: ClusterMap
     def __init__(self, expected_epoch: _Optional[int] = ..., map: _Optional[_Union[ClusterMap, _Mapping]] = ...) -> None: ...
 
-class IntroduceRequest(_message.Message):
+class JoinRequest(_message.Message):
     __slots__ = ("message", "address", "zone", "founding", "map", "prepare_level")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -89,7 +89,7 @@ class IntroduceRequest(_message.Message):
     prepare_level: int
     def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., address: _Optional[str] = ..., zone: _Optional[str] = ..., founding: _Optional[str] = ..., map: _Optional[_Union[ClusterMap, _Mapping]] = ..., prepare_level: _Optional[int] = ...) -> None: ...
 
-class IntroduceResponse(_message.Message):
+class JoinResponse(_message.Message):
     __slots__ = ("message", "founding", "map", "zone", "level_max")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     FOUNDING_FIELD_NUMBER: _ClassVar[int]

@@ -35,10 +35,10 @@ class MembersStub(object):
         Args:
             channel: A grpc.Channel.
         """
-        self.Introduce = channel.unary_unary(
-                '/kvapi.v1.Members/Introduce',
-                request_serializer=kvapi_dot_v1_dot_members__pb2.IntroduceRequest.SerializeToString,
-                response_deserializer=kvapi_dot_v1_dot_members__pb2.IntroduceResponse.FromString,
+        self.Join = channel.unary_unary(
+                '/kvapi.v1.Members/Join',
+                request_serializer=kvapi_dot_v1_dot_members__pb2.JoinRequest.SerializeToString,
+                response_deserializer=kvapi_dot_v1_dot_members__pb2.JoinResponse.FromString,
                 _registered_method=True)
         self.Change = channel.unary_unary(
                 '/kvapi.v1.Members/Change',
@@ -51,7 +51,7 @@ class MembersServicer(object):
     """Distributes and changes the cluster map.
     """
 
-    def Introduce(self, request, context):
+    def Join(self, request, context):
         """Exchanges identities and the newest known cluster maps between two nodes. It is the only call that a node
         may make before it is a member.
         """
@@ -69,10 +69,10 @@ class MembersServicer(object):
 
 def add_MembersServicer_to_server(servicer, server):
     rpc_method_handlers = {
-            'Introduce': grpc.unary_unary_rpc_method_handler(
-                    servicer.Introduce,
-                    request_deserializer=kvapi_dot_v1_dot_members__pb2.IntroduceRequest.FromString,
-                    response_serializer=kvapi_dot_v1_dot_members__pb2.IntroduceResponse.SerializeToString,
+            'Join': grpc.unary_unary_rpc_method_handler(
+                    servicer.Join,
+                    request_deserializer=kvapi_dot_v1_dot_members__pb2.JoinRequest.FromString,
+                    response_serializer=kvapi_dot_v1_dot_members__pb2.JoinResponse.SerializeToString,
             ),
             'Change': grpc.unary_unary_rpc_method_handler(
                     servicer.Change,
@@ -92,7 +92,7 @@ class Members(object):
     """
 
     @staticmethod
-    def Introduce(request,
+    def Join(request,
             target,
             options=(),
             channel_credentials=None,
@@ -105,9 +105,9 @@ class Members(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/kvapi.v1.Members/Introduce',
-            kvapi_dot_v1_dot_members__pb2.IntroduceRequest.SerializeToString,
-            kvapi_dot_v1_dot_members__pb2.IntroduceResponse.FromString,
+            '/kvapi.v1.Members/Join',
+            kvapi_dot_v1_dot_members__pb2.JoinRequest.SerializeToString,
+            kvapi_dot_v1_dot_members__pb2.JoinResponse.FromString,
             options,
             channel_credentials,
             insecure,

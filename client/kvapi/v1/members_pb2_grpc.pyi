@@ -35,7 +35,7 @@ class MembersStub:
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> MembersAsyncStub: ...
-    Introduce: _grpc.UnaryUnaryMultiCallable[_members_pb2.IntroduceRequest, _members_pb2.IntroduceResponse]
+    Join: _grpc.UnaryUnaryMultiCallable[_members_pb2.JoinRequest, _members_pb2.JoinResponse]
     """Exchanges identities and the newest known cluster maps between two nodes. It is the only call that a node
     may make before it is a member.
     """
@@ -47,7 +47,7 @@ class MembersAsyncStub(MembersStub):
     """Distributes and changes the cluster map."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
-    Introduce: _aio.UnaryUnaryMultiCallable[_members_pb2.IntroduceRequest, _members_pb2.IntroduceResponse]  # type: ignore[assignment]
+    Join: _aio.UnaryUnaryMultiCallable[_members_pb2.JoinRequest, _members_pb2.JoinResponse]  # type: ignore[assignment]
     """Exchanges identities and the newest known cluster maps between two nodes. It is the only call that a node
     may make before it is a member.
     """
@@ -58,11 +58,11 @@ class MembersServicer(metaclass=_abc_1.ABCMeta):
     """Distributes and changes the cluster map."""
 
     @_abc_1.abstractmethod
-    def Introduce(
+    def Join(
         self,
-        request: _members_pb2.IntroduceRequest,
+        request: _members_pb2.JoinRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_members_pb2.IntroduceResponse, _abc.Awaitable[_members_pb2.IntroduceResponse]]:
+    ) -> _typing.Union[_members_pb2.JoinResponse, _abc.Awaitable[_members_pb2.JoinResponse]]:
         """Exchanges identities and the newest known cluster maps between two nodes. It is the only call that a node
         may make before it is a member.
         """

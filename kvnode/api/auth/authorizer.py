@@ -85,7 +85,7 @@ class MethodAuthorizer:
         if caller is ANONYMOUS or self.policy.rule is None or type(request) is MalformedRequest:
             return
         self.policy.rule(caller, request)
-        if type(request) is members_pb2.IntroduceRequest and self._authenticator.is_removed(caller.name):
+        if type(request) is members_pb2.JoinRequest and self._authenticator.is_removed(caller.name):
             if request.map.epoch > self._authenticator.map.epoch or request.prepare_level:
                 raise PermissionDenied(
                     f"{caller} is not a member of the cluster, and may not change the cluster map"

@@ -113,7 +113,7 @@ class _AuthorizedMethod:
                     caller, "see the status of this operation: it lacks read permission for the key"
                 )
             if (
-                type(response) is members_pb2.IntroduceResponse
+                type(response) is members_pb2.JoinResponse
                 and caller is not ANONYMOUS
                 and self._authenticator.is_removed(caller.name)
             ):

@@ -45,7 +45,7 @@ class PeerValidator:
             two_phase_commit_pb2.ResolveRequest: self._resolve,
             two_phase_commit_pb2.CollectRequest: self._collect,
             two_phase_commit_pb2.TransactionStatusRequest: lambda request: _check_start(request.transaction),
-            members_pb2.IntroduceRequest: self._introduction,
+            members_pb2.JoinRequest: self._introduction,
             members_pb2.ChangeRequest: self._change,
         }
         self._responses: dict[type, Callable[[Any], None]] = {
@@ -55,7 +55,7 @@ class PeerValidator:
             ),
             replication_pb2.AppendResponse: self._append_response,
             replication_pb2.ReplicateEventualResponse: self._eventual_response,
-            members_pb2.IntroduceResponse: self._introduction,
+            members_pb2.JoinResponse: self._introduction,
         }
 
     def check_request(self, request: Any) -> None:
@@ -148,7 +148,7 @@ class PeerValidator:
 
     # ---- members -------------------------------------------------------------------------------------------
 
-    def _introduction(self, message: members_pb2.IntroduceRequest | members_pb2.IntroduceResponse) -> None:
+    def _introduction(self, message: members_pb2.JoinRequest | members_pb2.JoinResponse) -> None:
         if message.HasField("map"):
             if problem := validate_map(message.map, self._map.shards):
                 raise InvalidRequest("map", problem)

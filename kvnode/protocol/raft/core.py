@@ -373,7 +373,9 @@ class Raft:
         elif self.role is Role.LEADER and result.term == self.term and sender in self.progress:
             leader.on_append_result(self, sender, result, now)
 
-    def on_heartbeat(self, sender: NodeName, lead: failure_detection_pb2.ShardLead, now: Seconds) -> bool:
+    def on_heartbeat(
+        self, sender: NodeName, lead: failure_detection_pb2.ShardHeartbeat, now: Seconds
+    ) -> bool:
         """Handle a leader's heartbeat.
 
         Return True if this replica follows that leader and the term is durable.

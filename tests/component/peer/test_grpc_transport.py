@@ -300,10 +300,10 @@ async def test_introduce_reconnects_to_a_restarted_peer_immediately(pair: tuple[
     async with running_peer(pair) as (remote, transport):
         await remote.server.stop(None)
         with pytest.raises(PeerUnreachable, match="UNAVAILABLE"):
-            await transport.call("n2", members_pb2.IntroduceRequest(), 60)
+            await transport.call("n2", members_pb2.JoinRequest(), 60)
         await remote.start()
         with pytest.raises(PeerUnreachable, match="UNIMPLEMENTED"):  # This status comes from the peer.
-            await transport.call("n2", members_pb2.IntroduceRequest(), 60)
+            await transport.call("n2", members_pb2.JoinRequest(), 60)
 
 
 @pytest.mark.parametrize("ended_by", ["caller", "peer"])

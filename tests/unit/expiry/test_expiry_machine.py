@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvapi.v1.cuts_pb2 import CutCommit
+from kvapi.v1.backup_peer_pb2 import CommittedTransaction
 from kvapi.v1.replication_pb2 import Command
 from kvnode import limits
 from kvnode.backup.shard_snapshot import ShardSnapshot
@@ -97,7 +97,7 @@ def test_prepared_keep_ttl_write_keeps_expiry_across_restart_and_backup() -> Non
     shard.keys_at(400)
     shard.restart()
     (chunk,) = ShardSnapshot(shard.machine, shard.machine.table).slices(
-        [CutCommit(transaction=TXN, succeeded=True)]
+        [CommittedTransaction(transaction=TXN, succeeded=True)]
     )
     assert (chunk.values, chunk.ttls_ms) == ([b"new"], [600])
     shard.commit()

@@ -74,8 +74,8 @@ class Hosts:
     def set_member(self, name: str, cluster_map: ClusterMap, cluster_id: str = "unit") -> None:
         """Make `name` an established member that responds with `cluster_map`."""
 
-        async def respond(request: members_pb2.IntroduceRequest) -> members_pb2.IntroduceResponse:
-            return members_pb2.IntroduceResponse(
+        async def respond(request: members_pb2.JoinRequest) -> members_pb2.JoinResponse:
+            return members_pb2.JoinResponse(
                 message=message_pb2.Message(cluster_id=cluster_id), map=cluster_map
             )
 
@@ -247,6 +247,6 @@ def test_node_that_is_incompatible_with_the_cluster_fails_instead_of_waiting(
 @on_hosts
 async def test_empty_node_rejects_introduction_from_another_cluster(hosts: Hosts) -> None:
     hosts.start(make_config("n1"))
-    request = members_pb2.IntroduceRequest(message=message_pb2.Message(cluster_id="play", from_node="n2"))
+    request = members_pb2.JoinRequest(message=message_pb2.Message(cluster_id="play", from_node="n2"))
     with pytest.raises(KvnodeError, match=r"n1 is configured for cluster unit, but .* for cluster play"):
         await hosts.handlers["n1"](request)

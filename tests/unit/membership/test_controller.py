@@ -41,9 +41,9 @@ class Peers:
         self.maps = dict.fromkeys(("n1", "n2"), MAP)
 
     async def call(
-        self, to: str, request: members_pb2.IntroduceRequest, timeout: float
-    ) -> members_pb2.IntroduceResponse:
-        response = members_pb2.IntroduceResponse(map=self.maps[to])
+        self, to: str, request: members_pb2.JoinRequest, timeout: float
+    ) -> members_pb2.JoinResponse:
+        response = members_pb2.JoinResponse(map=self.maps[to])
         response.message.from_node = to
         return response
 
@@ -93,9 +93,7 @@ async def test_removed_member_asks_again_when_another_peer_rejects_it(
 async def test_node_that_joined_and_was_removed_is_no_longer_waiting() -> None:
     """The list of waiting nodes is not read between the two maps."""
     map_controller = controller_of_n3(Peers(), [])
-    await map_controller.on_introduce(
-        members_pb2.IntroduceRequest(message={"from_node": "n4", "from_uid": "uid-n4"})
-    )
+    await map_controller.on_join(members_pb2.JoinRequest(message={"from_node": "n4", "from_uid": "uid-n4"}))
     assert list(map_controller.join_candidates()) == ["n4"]
     joined = successor(MAP)
     joined.members.add(name="n4", uid="uid-n4")

@@ -177,7 +177,7 @@ def test_write_has_spans_for_its_stages_followers_and_wal_batch() -> None:
     for peer in ("n2", "n3"):
         harness.now += 1
         timing = replication_pb2.AppendTiming(
-            total_us=600_000, log_queue_us=1, log_write_us=500_000, fsync_us=400_000
+            total_us=600_000, wal_queue_us=1, wal_write_us=500_000, fsync_us=400_000
         )
         times.on_append(shard, peer, index, harness.now - 1, timing)
         times.on_commit(shard, index, peer)

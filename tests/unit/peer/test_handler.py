@@ -77,8 +77,8 @@ async def test_append_response_reports_queue_and_write_times() -> None:
     found = await timing_of_append(write_began=10.5, write_ended=11.0, arrived=10.25, answered=11.0)
     assert found == {
         "total_us": 750_000,
-        "log_queue_us": 250_000,
-        "log_write_us": 500_000,
+        "wal_queue_us": 250_000,
+        "wal_write_us": 500_000,
         "fsync_us": 500_000,
     }
 
@@ -94,4 +94,4 @@ async def test_duplicate_append_does_not_report_the_original_write() -> None:
 async def test_append_timing_saturates_after_a_disk_stall_of_hours() -> None:
     """A duration that overflows its field must not prevent the response."""
     found = await timing_of_append(write_began=10.0, write_ended=20_000.0, arrived=9.0, answered=20_000.0)
-    assert found["log_write_us"] == found["total_us"] == 2**32 - 1
+    assert found["wal_write_us"] == found["total_us"] == 2**32 - 1

@@ -164,7 +164,7 @@ def test_cluster_map_is_accepted_from_an_unconfirmed_incarnation() -> None:
 
     An older incarnation is still rejected.
     """
-    answer = members_pb2.IntroduceResponse(map=MAP)
+    answer = members_pb2.JoinResponse(map=MAP)
     make_headers().check(message_from_b(answer, from_incarnation=3))
     with pytest.raises(StaleDataDir):
         make_headers().check(message_from_b(answer, from_incarnation=1))
@@ -190,7 +190,7 @@ def test_node_without_a_cluster_may_introduce_itself() -> None:
     """A non-member of another cluster, or one that already has a generation, may not."""
     receiver = make_headers()
     nowhere = ClusterMap(level=99)
-    introduction = make_headers("z", nowhere).add_header("", members_pb2.IntroduceRequest())
+    introduction = make_headers("z", nowhere).add_header("", members_pb2.JoinRequest())
     receiver.check_cluster(introduction)
     with pytest.raises(WrongCluster):
         receiver.check(introduction)

@@ -316,7 +316,7 @@ def test_no_staleness_bound_until_leader_commits_in_its_term() -> None:
     assert replica.staleness(cluster.now("1")) is None
     assert not replica.caught_up
     follower = cluster.nodes["2"].replica
-    lead = failure_detection_pb2.ShardLead(term=1, quorum_age_ms=QUORUM_AGE_UNKNOWN)
+    lead = failure_detection_pb2.ShardHeartbeat(term=1, quorum_age_ms=QUORUM_AGE_UNKNOWN)
     assert follower.on_heartbeat("1", lead, 9.9, 10.0)
     assert follower.staleness(10.0) is None
 
@@ -328,12 +328,12 @@ def test_follower_staleness_counts_from_leaders_last_quorum() -> None:
     """
     cluster = cluster_with_leader()
     replica = cluster.nodes["2"].replica
-    lead = failure_detection_pb2.ShardLead(term=1, commit=1, match=1, quorum_age_ms=50)
+    lead = failure_detection_pb2.ShardHeartbeat(term=1, commit=1, match=1, quorum_age_ms=50)
     assert replica.on_heartbeat("1", lead, 19.9, 20.0)
     staleness = replica.staleness(20.0)
     assert staleness is not None
     assert abs(staleness - 0.15) < 1e-9
-    later = failure_detection_pb2.ShardLead(term=1, commit=9, match=1, quorum_age_ms=0)
+    later = failure_detection_pb2.ShardHeartbeat(term=1, commit=9, match=1, quorum_age_ms=0)
     assert replica.on_heartbeat("1", later, 20.5, 20.6)
     later_staleness = replica.staleness(20.6)
     assert later_staleness is not None

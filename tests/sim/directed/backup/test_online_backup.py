@@ -7,7 +7,7 @@ import asyncio
 import grpc
 import pytest
 
-from kvapi.v1 import cuts_pb2
+from kvapi.v1 import backup_peer_pb2
 from kvapi.v1.backup_pb2 import BeginBackupRequest, KeepBackupRequest, ReadBackupRequest
 from kvclient import AsyncClient, Delete, Increment, Put
 from kvnode.backup.coordinator import IDLE_MAX
@@ -91,12 +91,16 @@ async def test_unreleased_commit_pause_expires_and_aborts_the_backup(
 ) -> None:
     """A write is delayed only for the 50 ms of the pause."""
     handlers = cluster.node("n1").serving.backup_participant.handlers
-    await handlers[cuts_pb2.HoldRequest](cuts_pb2.HoldRequest(cut=1, hold_ms=50))
+    await handlers[backup_peer_pb2.PauseCommitsRequest](
+        backup_peer_pb2.PauseCommitsRequest(backup_id=1, hold_ms=50)
+    )
     began = cluster.loop.now
     await kv.put("k", "v")
     assert 0.05 <= cluster.loop.now - began < 0.06
     with pytest.raises(Exception, match="resumed commits before"):
-        await handlers[cuts_pb2.ReleaseRequest](cuts_pb2.ReleaseRequest(cut=1))
+        await handlers[backup_peer_pb2.ResumeCommitsRequest](
+            backup_peer_pb2.ResumeCommitsRequest(backup_id=1)
+        )
 
 
 @on_simulated_cluster()
@@ -104,8 +108,8 @@ async def test_commit_pause_hides_writes_on_every_replica_and_allows_reads(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     """If the write were visible, a write that depends on it could be in the backup without it."""
-    await cluster.node("n1").serving.backup_participant.handlers[cuts_pb2.HoldRequest](
-        cuts_pb2.HoldRequest(cut=1, hold_ms=300)
+    await cluster.node("n1").serving.backup_participant.handlers[backup_peer_pb2.PauseCommitsRequest](
+        backup_peer_pb2.PauseCommitsRequest(backup_id=1, hold_ms=300)
     )
     writing = asyncio.create_task(kv.put("k", "v"))
     await asyncio.sleep(0.25)

@@ -45,8 +45,8 @@ async def test_list_shows_invited_and_waiting_nodes_with_the_next_step(
     )
     for name in ("n3", "n5"):
         sender = {"from_node": name, "from_uid": f"empty-{name}"}
-        await cluster.node("n1").membership.controller.on_introduce(
-            members_pb2.IntroduceRequest(message=sender, address=f"{name}:1")
+        await cluster.node("n1").membership.controller.on_join(
+            members_pb2.JoinRequest(message=sender, address=f"{name}:1")
         )
     listed = await admin(cluster).nodes(cluster_pb2.NodesRequest())
     advice = [

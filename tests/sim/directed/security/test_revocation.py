@@ -238,7 +238,7 @@ async def test_node_confirms_a_map_only_when_it_is_durable(
     newer = successor(node.map)
     node.membership.controller.adopt(newer)
     batches = node.storage.driver.batches_written
-    await node.membership.controller.on_introduce(members_pb2.IntroduceRequest(map=newer))
+    await node.membership.controller.on_join(members_pb2.JoinRequest(map=newer))
     assert node.storage.driver.batches_written > batches
 
 

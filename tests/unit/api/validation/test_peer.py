@@ -78,7 +78,7 @@ def sent_by(sender: str, request: Any) -> Any:
     return request
 
 
-def introduction(**fields: Any) -> members_pb2.IntroduceRequest:
+def introduction(**fields: Any) -> members_pb2.JoinRequest:
     """Return an introduction with a valid map, in which `fields` are replaced."""
     valid = {
         "epoch": 1,
@@ -87,7 +87,7 @@ def introduction(**fields: Any) -> members_pb2.IntroduceRequest:
         "members": [{"name": "n1"}],
         "shards": [{"now": {"voters": ["n1"]}}] * 2,
     }
-    return members_pb2.IntroduceRequest(map=valid | fields)
+    return members_pb2.JoinRequest(map=valid | fields)
 
 
 MALFORMED = {
@@ -97,7 +97,7 @@ MALFORMED = {
         introduction(members=[{"name": "n2"}]),
         introduction(shards=[{}] * 2),
     ],
-    "message.from_node": [sent_by("n" * 1000, members_pb2.IntroduceRequest())],
+    "message.from_node": [sent_by("n" * 1000, members_pb2.JoinRequest())],
     "moved.shard": [members_pb2.ChangeRequest(moved={"shard": 2, "replicas": {"voters": ["n1"]}})],
     "last_log_index": [election_pb2.RequestVoteRequest(term=3, last_log_index=U64)],
     "batches[0].writes[0].key": [eventual(key=b""), eventual(key=b"k" * 401), eventual(key=FOREIGN)],

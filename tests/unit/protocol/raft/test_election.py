@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvapi.v1 import election_pb2
-from kvapi.v1.failure_detection_pb2 import ShardLead
+from kvapi.v1.failure_detection_pb2 import ShardHeartbeat
 from kvnode.protocol.raft.role import Role
 from tests.unit.protocol.raft.raft_driver import DrivenRaft, new_leader
 
@@ -306,7 +306,7 @@ def test_leader_failure_brings_the_campaign_forward_to_the_end_of_stickiness() -
 def test_stickiness_ends_early_only_for_a_failed_leader_without_a_lease(but: str) -> None:
     """The failure detector may be wrong, and a leader with a lease may still be serving reads."""
     raft = DrivenRaft(term=1)
-    raft.on_heartbeat("b", ShardLead(term=1, without_lease=but != "a lease"), 100.0)
+    raft.on_heartbeat("b", ShardHeartbeat(term=1, without_lease=but != "a lease"), 100.0)
     if but == "an earlier term":
         raft.append("b", 2, (0, 0), now=100.0)
     if but != "alive":
@@ -321,7 +321,7 @@ def test_stickiness_ends_early_only_for_a_failed_leader_without_a_lease(but: str
 def test_rejected_early_campaign_is_retried_at_the_normal_time() -> None:
     """The other voter may not have detected the leader's failure yet."""
     raft = DrivenRaft(term=1)
-    raft.on_heartbeat("b", ShardLead(term=1, without_lease=True), 100.0)
+    raft.on_heartbeat("b", ShardHeartbeat(term=1, without_lease=True), 100.0)
     raft.on_node_failed("b", 100.1)
     raft.on_time(raft.deadline)
     raft.voted("c", 1, granted=False, pre=True, now=100.5)

@@ -3,7 +3,7 @@
 import grpc
 import warnings
 
-from kvapi.v1 import cuts_pb2 as kvapi_dot_v1_dot_cuts__pb2
+from kvapi.v1 import backup_peer_pb2 as kvapi_dot_v1_dot_backup__peer__pb2
 
 GRPC_GENERATED_VERSION = '1.76.0'
 GRPC_VERSION = grpc.__version__
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + ' but the generated code in kvapi/v1/cuts_pb2_grpc.py depends on'
+        + ' but the generated code in kvapi/v1/backup_peer_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class CutsStub(object):
+class BackupPeerStub(object):
     """The calls from a backup's coordinator to the shard leaders.
     """
 
@@ -35,54 +35,54 @@ class CutsStub(object):
         Args:
             channel: A grpc.Channel.
         """
-        self.Hold = channel.unary_unary(
-                '/kvapi.v1.Cuts/Hold',
-                request_serializer=kvapi_dot_v1_dot_cuts__pb2.HoldRequest.SerializeToString,
-                response_deserializer=kvapi_dot_v1_dot_cuts__pb2.HoldResponse.FromString,
+        self.PauseCommits = channel.unary_unary(
+                '/kvapi.v1.BackupPeer/PauseCommits',
+                request_serializer=kvapi_dot_v1_dot_backup__peer__pb2.PauseCommitsRequest.SerializeToString,
+                response_deserializer=kvapi_dot_v1_dot_backup__peer__pb2.PauseCommitsResponse.FromString,
                 _registered_method=True)
-        self.Release = channel.unary_unary(
-                '/kvapi.v1.Cuts/Release',
-                request_serializer=kvapi_dot_v1_dot_cuts__pb2.ReleaseRequest.SerializeToString,
-                response_deserializer=kvapi_dot_v1_dot_cuts__pb2.ReleaseResponse.FromString,
+        self.ResumeCommits = channel.unary_unary(
+                '/kvapi.v1.BackupPeer/ResumeCommits',
+                request_serializer=kvapi_dot_v1_dot_backup__peer__pb2.ResumeCommitsRequest.SerializeToString,
+                response_deserializer=kvapi_dot_v1_dot_backup__peer__pb2.ResumeCommitsResponse.FromString,
                 _registered_method=True)
-        self.ReadCut = channel.unary_unary(
-                '/kvapi.v1.Cuts/ReadCut',
-                request_serializer=kvapi_dot_v1_dot_cuts__pb2.ReadCutRequest.SerializeToString,
-                response_deserializer=kvapi_dot_v1_dot_cuts__pb2.ReadCutResponse.FromString,
+        self.ReadSnapshot = channel.unary_unary(
+                '/kvapi.v1.BackupPeer/ReadSnapshot',
+                request_serializer=kvapi_dot_v1_dot_backup__peer__pb2.ReadSnapshotRequest.SerializeToString,
+                response_deserializer=kvapi_dot_v1_dot_backup__peer__pb2.ReadSnapshotResponse.FromString,
                 _registered_method=True)
-        self.KeepCut = channel.unary_unary(
-                '/kvapi.v1.Cuts/KeepCut',
-                request_serializer=kvapi_dot_v1_dot_cuts__pb2.KeepCutRequest.SerializeToString,
-                response_deserializer=kvapi_dot_v1_dot_cuts__pb2.KeepCutResponse.FromString,
+        self.KeepSnapshot = channel.unary_unary(
+                '/kvapi.v1.BackupPeer/KeepSnapshot',
+                request_serializer=kvapi_dot_v1_dot_backup__peer__pb2.KeepSnapshotRequest.SerializeToString,
+                response_deserializer=kvapi_dot_v1_dot_backup__peer__pb2.KeepSnapshotResponse.FromString,
                 _registered_method=True)
 
 
-class CutsServicer(object):
+class BackupPeerServicer(object):
     """The calls from a backup's coordinator to the shard leaders.
     """
 
-    def Hold(self, request, context):
+    def PauseCommits(self, request, context):
         """Briefly pauses commits in the shards that the receiver leads.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Release(self, request, context):
+    def ResumeCommits(self, request, context):
         """Snapshots the paused shards, resumes commits, and confirms that the receiver still leads them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ReadCut(self, request, context):
+    def ReadSnapshot(self, request, context):
         """Returns the next chunk of a shard's snapshot.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def KeepCut(self, request, context):
+    def KeepSnapshot(self, request, context):
         """Extends the lifetime of a backup's snapshots, or releases them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -90,42 +90,42 @@ class CutsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
 
-def add_CutsServicer_to_server(servicer, server):
+def add_BackupPeerServicer_to_server(servicer, server):
     rpc_method_handlers = {
-            'Hold': grpc.unary_unary_rpc_method_handler(
-                    servicer.Hold,
-                    request_deserializer=kvapi_dot_v1_dot_cuts__pb2.HoldRequest.FromString,
-                    response_serializer=kvapi_dot_v1_dot_cuts__pb2.HoldResponse.SerializeToString,
+            'PauseCommits': grpc.unary_unary_rpc_method_handler(
+                    servicer.PauseCommits,
+                    request_deserializer=kvapi_dot_v1_dot_backup__peer__pb2.PauseCommitsRequest.FromString,
+                    response_serializer=kvapi_dot_v1_dot_backup__peer__pb2.PauseCommitsResponse.SerializeToString,
             ),
-            'Release': grpc.unary_unary_rpc_method_handler(
-                    servicer.Release,
-                    request_deserializer=kvapi_dot_v1_dot_cuts__pb2.ReleaseRequest.FromString,
-                    response_serializer=kvapi_dot_v1_dot_cuts__pb2.ReleaseResponse.SerializeToString,
+            'ResumeCommits': grpc.unary_unary_rpc_method_handler(
+                    servicer.ResumeCommits,
+                    request_deserializer=kvapi_dot_v1_dot_backup__peer__pb2.ResumeCommitsRequest.FromString,
+                    response_serializer=kvapi_dot_v1_dot_backup__peer__pb2.ResumeCommitsResponse.SerializeToString,
             ),
-            'ReadCut': grpc.unary_unary_rpc_method_handler(
-                    servicer.ReadCut,
-                    request_deserializer=kvapi_dot_v1_dot_cuts__pb2.ReadCutRequest.FromString,
-                    response_serializer=kvapi_dot_v1_dot_cuts__pb2.ReadCutResponse.SerializeToString,
+            'ReadSnapshot': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadSnapshot,
+                    request_deserializer=kvapi_dot_v1_dot_backup__peer__pb2.ReadSnapshotRequest.FromString,
+                    response_serializer=kvapi_dot_v1_dot_backup__peer__pb2.ReadSnapshotResponse.SerializeToString,
             ),
-            'KeepCut': grpc.unary_unary_rpc_method_handler(
-                    servicer.KeepCut,
-                    request_deserializer=kvapi_dot_v1_dot_cuts__pb2.KeepCutRequest.FromString,
-                    response_serializer=kvapi_dot_v1_dot_cuts__pb2.KeepCutResponse.SerializeToString,
+            'KeepSnapshot': grpc.unary_unary_rpc_method_handler(
+                    servicer.KeepSnapshot,
+                    request_deserializer=kvapi_dot_v1_dot_backup__peer__pb2.KeepSnapshotRequest.FromString,
+                    response_serializer=kvapi_dot_v1_dot_backup__peer__pb2.KeepSnapshotResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'kvapi.v1.Cuts', rpc_method_handlers)
+            'kvapi.v1.BackupPeer', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('kvapi.v1.Cuts', rpc_method_handlers)
+    server.add_registered_method_handlers('kvapi.v1.BackupPeer', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
-class Cuts(object):
+class BackupPeer(object):
     """The calls from a backup's coordinator to the shard leaders.
     """
 
     @staticmethod
-    def Hold(request,
+    def PauseCommits(request,
             target,
             options=(),
             channel_credentials=None,
@@ -138,9 +138,9 @@ class Cuts(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/kvapi.v1.Cuts/Hold',
-            kvapi_dot_v1_dot_cuts__pb2.HoldRequest.SerializeToString,
-            kvapi_dot_v1_dot_cuts__pb2.HoldResponse.FromString,
+            '/kvapi.v1.BackupPeer/PauseCommits',
+            kvapi_dot_v1_dot_backup__peer__pb2.PauseCommitsRequest.SerializeToString,
+            kvapi_dot_v1_dot_backup__peer__pb2.PauseCommitsResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -152,7 +152,7 @@ class Cuts(object):
             _registered_method=True)
 
     @staticmethod
-    def Release(request,
+    def ResumeCommits(request,
             target,
             options=(),
             channel_credentials=None,
@@ -165,9 +165,9 @@ class Cuts(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/kvapi.v1.Cuts/Release',
-            kvapi_dot_v1_dot_cuts__pb2.ReleaseRequest.SerializeToString,
-            kvapi_dot_v1_dot_cuts__pb2.ReleaseResponse.FromString,
+            '/kvapi.v1.BackupPeer/ResumeCommits',
+            kvapi_dot_v1_dot_backup__peer__pb2.ResumeCommitsRequest.SerializeToString,
+            kvapi_dot_v1_dot_backup__peer__pb2.ResumeCommitsResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -179,7 +179,7 @@ class Cuts(object):
             _registered_method=True)
 
     @staticmethod
-    def ReadCut(request,
+    def ReadSnapshot(request,
             target,
             options=(),
             channel_credentials=None,
@@ -192,9 +192,9 @@ class Cuts(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/kvapi.v1.Cuts/ReadCut',
-            kvapi_dot_v1_dot_cuts__pb2.ReadCutRequest.SerializeToString,
-            kvapi_dot_v1_dot_cuts__pb2.ReadCutResponse.FromString,
+            '/kvapi.v1.BackupPeer/ReadSnapshot',
+            kvapi_dot_v1_dot_backup__peer__pb2.ReadSnapshotRequest.SerializeToString,
+            kvapi_dot_v1_dot_backup__peer__pb2.ReadSnapshotResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -206,7 +206,7 @@ class Cuts(object):
             _registered_method=True)
 
     @staticmethod
-    def KeepCut(request,
+    def KeepSnapshot(request,
             target,
             options=(),
             channel_credentials=None,
@@ -219,9 +219,9 @@ class Cuts(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/kvapi.v1.Cuts/KeepCut',
-            kvapi_dot_v1_dot_cuts__pb2.KeepCutRequest.SerializeToString,
-            kvapi_dot_v1_dot_cuts__pb2.KeepCutResponse.FromString,
+            '/kvapi.v1.BackupPeer/KeepSnapshot',
+            kvapi_dot_v1_dot_backup__peer__pb2.KeepSnapshotRequest.SerializeToString,
+            kvapi_dot_v1_dot_backup__peer__pb2.KeepSnapshotResponse.FromString,
             options,
             channel_credentials,
             insecure,

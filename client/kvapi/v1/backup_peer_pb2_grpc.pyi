@@ -7,7 +7,7 @@ docs/adr/0018-a-cut-without-locks.md.
 
 from collections import abc as _abc
 from grpc import aio as _aio
-from kvapi.v1 import cuts_pb2 as _cuts_pb2
+from kvapi.v1 import backup_peer_pb2 as _backup_peer_pb2
 import abc as _abc_1
 import grpc as _grpc
 import sys
@@ -28,69 +28,69 @@ class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ig
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
-class CutsStub:
+class BackupPeerStub:
     """The calls from a backup's coordinator to the shard leaders."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
-    def __new__(cls, channel: _aio.Channel) -> CutsAsyncStub: ...
-    Hold: _grpc.UnaryUnaryMultiCallable[_cuts_pb2.HoldRequest, _cuts_pb2.HoldResponse]
+    def __new__(cls, channel: _aio.Channel) -> BackupPeerAsyncStub: ...
+    PauseCommits: _grpc.UnaryUnaryMultiCallable[_backup_peer_pb2.PauseCommitsRequest, _backup_peer_pb2.PauseCommitsResponse]
     """Briefly pauses commits in the shards that the receiver leads."""
-    Release: _grpc.UnaryUnaryMultiCallable[_cuts_pb2.ReleaseRequest, _cuts_pb2.ReleaseResponse]
+    ResumeCommits: _grpc.UnaryUnaryMultiCallable[_backup_peer_pb2.ResumeCommitsRequest, _backup_peer_pb2.ResumeCommitsResponse]
     """Snapshots the paused shards, resumes commits, and confirms that the receiver still leads them."""
-    ReadCut: _grpc.UnaryUnaryMultiCallable[_cuts_pb2.ReadCutRequest, _cuts_pb2.ReadCutResponse]
+    ReadSnapshot: _grpc.UnaryUnaryMultiCallable[_backup_peer_pb2.ReadSnapshotRequest, _backup_peer_pb2.ReadSnapshotResponse]
     """Returns the next chunk of a shard's snapshot."""
-    KeepCut: _grpc.UnaryUnaryMultiCallable[_cuts_pb2.KeepCutRequest, _cuts_pb2.KeepCutResponse]
+    KeepSnapshot: _grpc.UnaryUnaryMultiCallable[_backup_peer_pb2.KeepSnapshotRequest, _backup_peer_pb2.KeepSnapshotResponse]
     """Extends the lifetime of a backup's snapshots, or releases them."""
 
 @_typing.type_check_only
-class CutsAsyncStub(CutsStub):
+class BackupPeerAsyncStub(BackupPeerStub):
     """The calls from a backup's coordinator to the shard leaders."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
-    Hold: _aio.UnaryUnaryMultiCallable[_cuts_pb2.HoldRequest, _cuts_pb2.HoldResponse]  # type: ignore[assignment]
+    PauseCommits: _aio.UnaryUnaryMultiCallable[_backup_peer_pb2.PauseCommitsRequest, _backup_peer_pb2.PauseCommitsResponse]  # type: ignore[assignment]
     """Briefly pauses commits in the shards that the receiver leads."""
-    Release: _aio.UnaryUnaryMultiCallable[_cuts_pb2.ReleaseRequest, _cuts_pb2.ReleaseResponse]  # type: ignore[assignment]
+    ResumeCommits: _aio.UnaryUnaryMultiCallable[_backup_peer_pb2.ResumeCommitsRequest, _backup_peer_pb2.ResumeCommitsResponse]  # type: ignore[assignment]
     """Snapshots the paused shards, resumes commits, and confirms that the receiver still leads them."""
-    ReadCut: _aio.UnaryUnaryMultiCallable[_cuts_pb2.ReadCutRequest, _cuts_pb2.ReadCutResponse]  # type: ignore[assignment]
+    ReadSnapshot: _aio.UnaryUnaryMultiCallable[_backup_peer_pb2.ReadSnapshotRequest, _backup_peer_pb2.ReadSnapshotResponse]  # type: ignore[assignment]
     """Returns the next chunk of a shard's snapshot."""
-    KeepCut: _aio.UnaryUnaryMultiCallable[_cuts_pb2.KeepCutRequest, _cuts_pb2.KeepCutResponse]  # type: ignore[assignment]
+    KeepSnapshot: _aio.UnaryUnaryMultiCallable[_backup_peer_pb2.KeepSnapshotRequest, _backup_peer_pb2.KeepSnapshotResponse]  # type: ignore[assignment]
     """Extends the lifetime of a backup's snapshots, or releases them."""
 
-class CutsServicer(metaclass=_abc_1.ABCMeta):
+class BackupPeerServicer(metaclass=_abc_1.ABCMeta):
     """The calls from a backup's coordinator to the shard leaders."""
 
     @_abc_1.abstractmethod
-    def Hold(
+    def PauseCommits(
         self,
-        request: _cuts_pb2.HoldRequest,
+        request: _backup_peer_pb2.PauseCommitsRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_cuts_pb2.HoldResponse, _abc.Awaitable[_cuts_pb2.HoldResponse]]:
+    ) -> _typing.Union[_backup_peer_pb2.PauseCommitsResponse, _abc.Awaitable[_backup_peer_pb2.PauseCommitsResponse]]:
         """Briefly pauses commits in the shards that the receiver leads."""
 
     @_abc_1.abstractmethod
-    def Release(
+    def ResumeCommits(
         self,
-        request: _cuts_pb2.ReleaseRequest,
+        request: _backup_peer_pb2.ResumeCommitsRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_cuts_pb2.ReleaseResponse, _abc.Awaitable[_cuts_pb2.ReleaseResponse]]:
+    ) -> _typing.Union[_backup_peer_pb2.ResumeCommitsResponse, _abc.Awaitable[_backup_peer_pb2.ResumeCommitsResponse]]:
         """Snapshots the paused shards, resumes commits, and confirms that the receiver still leads them."""
 
     @_abc_1.abstractmethod
-    def ReadCut(
+    def ReadSnapshot(
         self,
-        request: _cuts_pb2.ReadCutRequest,
+        request: _backup_peer_pb2.ReadSnapshotRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_cuts_pb2.ReadCutResponse, _abc.Awaitable[_cuts_pb2.ReadCutResponse]]:
+    ) -> _typing.Union[_backup_peer_pb2.ReadSnapshotResponse, _abc.Awaitable[_backup_peer_pb2.ReadSnapshotResponse]]:
         """Returns the next chunk of a shard's snapshot."""
 
     @_abc_1.abstractmethod
-    def KeepCut(
+    def KeepSnapshot(
         self,
-        request: _cuts_pb2.KeepCutRequest,
+        request: _backup_peer_pb2.KeepSnapshotRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_cuts_pb2.KeepCutResponse, _abc.Awaitable[_cuts_pb2.KeepCutResponse]]:
+    ) -> _typing.Union[_backup_peer_pb2.KeepSnapshotResponse, _abc.Awaitable[_backup_peer_pb2.KeepSnapshotResponse]]:
         """Extends the lifetime of a backup's snapshots, or releases them."""
 
-def add_CutsServicer_to_server(servicer: CutsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+def add_BackupPeerServicer_to_server(servicer: BackupPeerServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

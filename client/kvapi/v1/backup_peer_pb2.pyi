@@ -9,17 +9,17 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
-class HoldRequest(_message.Message):
-    __slots__ = ("message", "cut", "hold_ms")
+class PauseCommitsRequest(_message.Message):
+    __slots__ = ("message", "backup_id", "hold_ms")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
-    CUT_FIELD_NUMBER: _ClassVar[int]
+    BACKUP_ID_FIELD_NUMBER: _ClassVar[int]
     HOLD_MS_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
-    cut: int
+    backup_id: int
     hold_ms: int
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., cut: _Optional[int] = ..., hold_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., backup_id: _Optional[int] = ..., hold_ms: _Optional[int] = ...) -> None: ...
 
-class HoldResponse(_message.Message):
+class PauseCommitsResponse(_message.Message):
     __slots__ = ("message", "shards")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
@@ -27,17 +27,17 @@ class HoldResponse(_message.Message):
     shards: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., shards: _Optional[_Iterable[int]] = ...) -> None: ...
 
-class ReleaseRequest(_message.Message):
-    __slots__ = ("message", "cut", "prefix")
+class ResumeCommitsRequest(_message.Message):
+    __slots__ = ("message", "backup_id", "prefix")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
-    CUT_FIELD_NUMBER: _ClassVar[int]
+    BACKUP_ID_FIELD_NUMBER: _ClassVar[int]
     PREFIX_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
-    cut: int
+    backup_id: int
     prefix: bytes
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., cut: _Optional[int] = ..., prefix: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., backup_id: _Optional[int] = ..., prefix: _Optional[bytes] = ...) -> None: ...
 
-class CutCommit(_message.Message):
+class CommittedTransaction(_message.Message):
     __slots__ = ("transaction", "succeeded", "committed_at")
     TRANSACTION_FIELD_NUMBER: _ClassVar[int]
     SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
@@ -47,7 +47,7 @@ class CutCommit(_message.Message):
     committed_at: int
     def __init__(self, transaction: _Optional[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]] = ..., succeeded: bool = ..., committed_at: _Optional[int] = ...) -> None: ...
 
-class ReleaseResponse(_message.Message):
+class ResumeCommitsResponse(_message.Message):
     __slots__ = ("message", "applied", "commits", "pending_eventual", "held_us", "sequence_offset")
     class AppliedEntry(_message.Message):
         __slots__ = ("key", "value")
@@ -64,23 +64,23 @@ class ReleaseResponse(_message.Message):
     SEQUENCE_OFFSET_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     applied: _containers.ScalarMap[int, int]
-    commits: _containers.RepeatedCompositeFieldContainer[CutCommit]
+    commits: _containers.RepeatedCompositeFieldContainer[CommittedTransaction]
     pending_eventual: int
     held_us: int
     sequence_offset: int
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., applied: _Optional[_Mapping[int, int]] = ..., commits: _Optional[_Iterable[_Union[CutCommit, _Mapping]]] = ..., pending_eventual: _Optional[int] = ..., held_us: _Optional[int] = ..., sequence_offset: _Optional[int] = ...) -> None: ...
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., applied: _Optional[_Mapping[int, int]] = ..., commits: _Optional[_Iterable[_Union[CommittedTransaction, _Mapping]]] = ..., pending_eventual: _Optional[int] = ..., held_us: _Optional[int] = ..., sequence_offset: _Optional[int] = ...) -> None: ...
 
-class ReadCutRequest(_message.Message):
+class ReadSnapshotRequest(_message.Message):
     __slots__ = ("message", "read", "commits")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     READ_FIELD_NUMBER: _ClassVar[int]
     COMMITS_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     read: _backup_pb2.ReadBackupRequest
-    commits: _containers.RepeatedCompositeFieldContainer[CutCommit]
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., read: _Optional[_Union[_backup_pb2.ReadBackupRequest, _Mapping]] = ..., commits: _Optional[_Iterable[_Union[CutCommit, _Mapping]]] = ...) -> None: ...
+    commits: _containers.RepeatedCompositeFieldContainer[CommittedTransaction]
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., read: _Optional[_Union[_backup_pb2.ReadBackupRequest, _Mapping]] = ..., commits: _Optional[_Iterable[_Union[CommittedTransaction, _Mapping]]] = ...) -> None: ...
 
-class ReadCutResponse(_message.Message):
+class ReadSnapshotResponse(_message.Message):
     __slots__ = ("message", "read")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     READ_FIELD_NUMBER: _ClassVar[int]
@@ -88,19 +88,19 @@ class ReadCutResponse(_message.Message):
     read: _backup_pb2.ReadBackupResponse
     def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., read: _Optional[_Union[_backup_pb2.ReadBackupResponse, _Mapping]] = ...) -> None: ...
 
-class KeepCutRequest(_message.Message):
-    __slots__ = ("message", "cut", "keep", "client_alive")
+class KeepSnapshotRequest(_message.Message):
+    __slots__ = ("message", "backup_id", "keep", "client_alive")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
-    CUT_FIELD_NUMBER: _ClassVar[int]
+    BACKUP_ID_FIELD_NUMBER: _ClassVar[int]
     KEEP_FIELD_NUMBER: _ClassVar[int]
     CLIENT_ALIVE_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
-    cut: int
+    backup_id: int
     keep: bool
     client_alive: bool
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., cut: _Optional[int] = ..., keep: bool = ..., client_alive: bool = ...) -> None: ...
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., backup_id: _Optional[int] = ..., keep: bool = ..., client_alive: bool = ...) -> None: ...
 
-class KeepCutResponse(_message.Message):
+class KeepSnapshotResponse(_message.Message):
     __slots__ = ("message",)
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
