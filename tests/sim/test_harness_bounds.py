@@ -67,7 +67,7 @@ class FakeWorld:
         )
         machine = SimpleNamespace(transactions=SimpleNamespace(prepared=self.prepared))
         replica = SimpleNamespace(
-            shard=0, raft=raft, takes_proposals=True, machine=machine, waiting=Proposals()
+            shard=0, raft=raft, takes_proposals=True, machine=machine, proposals=Proposals()
         )
         worker = SimpleNamespace(_hung=False)
         return SimpleNamespace(
@@ -144,7 +144,7 @@ def test_every_node_queue_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
     waiting = {1: SimpleNamespace(token=object(), size_bytes=3)}
     node: Any = SimpleNamespace(
         config=SimpleNamespace(cluster=SimpleNamespace(shards=1)),
-        replicas={0: SimpleNamespace(waiting=SimpleNamespace(by_index=waiting))},
+        replicas={0: SimpleNamespace(proposals=SimpleNamespace(by_index=waiting))},
         serving=SimpleNamespace(
             router=SimpleNamespace(forwards_in_flight=1, leader_waits=1),
             two_phase=SimpleNamespace(
@@ -152,7 +152,7 @@ def test_every_node_queue_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
             ),
         ),
         peers=SimpleNamespace(
-            outbox=SimpleNamespace(_links={"n2": SimpleNamespace(appends=SimpleNamespace(_in_flight=1))})
+            outbox=SimpleNamespace(_clients={"n2": SimpleNamespace(appends=SimpleNamespace(_in_flight=1))})
         ),
     )
     world = FakeWorld()
@@ -213,7 +213,7 @@ def test_lock_age_counts_from_when_the_leaders_reconnected() -> None:
         )
         empty_machine = SimpleNamespace(transactions=SimpleNamespace(prepared={}))
         sim.node.replicas[1] = SimpleNamespace(
-            shard=1, raft=raft, takes_proposals=True, machine=empty_machine, waiting=Proposals()
+            shard=1, raft=raft, takes_proposals=True, machine=empty_machine, proposals=Proposals()
         )
     age = LockAge(world)  # type: ignore[arg-type]
     world.prepared[Txn(1, b"a")] = SimpleNamespace(command=SimpleNamespace(anchor=1, participants=[0, 1]))

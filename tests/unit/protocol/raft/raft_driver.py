@@ -139,7 +139,7 @@ class DrivenRaft:
 
     def heartbeat(self, sender: str, term: int, commit: int = 0, match: int = 0, now: float = 100.0) -> bool:
         """Deliver a leader's heartbeat, and return whether it was accepted."""
-        return self.on_lead(
+        return self.on_heartbeat(
             sender, failure_detection_pb2.ShardHeartbeat(term=term, commit=commit, match=match), now
         )
 
