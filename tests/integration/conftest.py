@@ -16,7 +16,7 @@ __all__ = ["client", "cluster", "node", "shared_cluster", "sync_client"]
 
 @pytest.fixture(scope="session", autouse=True)
 def _ports_of_this_worker() -> Iterator[None]:
-    """Give each pytest worker its own ports, because the port of a starting or stopped node looks free to the others."""
+    """Give each pytest worker its own port range, because the port of a stopped node looks free to others."""
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
     workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
     size = len(daemons.PORTS) // workers
@@ -27,7 +27,7 @@ def _ports_of_this_worker() -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def grpcurl() -> Path:
-    """The grpcurl program; tests that need it are skipped where it is not installed."""
+    """Return the path of grpcurl, or skip the test if it is not installed."""
     import shutil
     import sys
 

@@ -1,4 +1,4 @@
-"""Starts nodes with longer time limits than those that ship, for tests that a busy machine must not fail."""
+"""Starts nodes with longer time limits than the defaults, so that tests do not fail on a busy machine."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import sys
 
 _SCRIPT = """
 import os, sys
-os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # kvnode's own default comes too late, because the next line imports grpc.
+# kvnode sets this default too late, because the next line imports grpc.
+os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 import kvnode.__main__
 from kvnode.process import daemon
 from kvnode.runtime import handover
@@ -16,7 +17,7 @@ sys.exit(kvnode.__main__.main())
 
 
 def node_command(*assignments: str, config: str = "{config}") -> list[str]:
-    """Return a command that runs a node after `assignments` to constants of the modules `daemon` and `handover`."""
+    """Return a command that runs a node after `assignments` have overridden constants of its modules."""
     return [
         sys.executable,
         "-c",

@@ -1,6 +1,7 @@
-"""Moves a server to another IP address under the same name, and prints how long a peer and a client need to find it.
+"""Moves a server to a new IP address under the same name, and prints how long channels take to reconnect.
 
-Run it in a mount namespace where `HOSTS_FILE` is mounted on /etc/hosts: `python -m tests.integration.renamed_host HOSTS_FILE`.
+Run `python -m tests.integration.renamed_host HOSTS_FILE` in a mount namespace in which `HOSTS_FILE` is
+mounted on /etc/hosts.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ NAME = "moving.kvnode.test"
 
 
 class Peer(failure_detection_pb2_grpc.FailureDetectionServicer):
-    """Answers probes."""
+    """A server that responds to probes."""
 
     async def Probe(self, request: Any, context: Any) -> failure_detection_pb2.ProbeResponse:
         return failure_detection_pb2.ProbeResponse(alive=True)

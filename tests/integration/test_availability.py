@@ -1,7 +1,7 @@
-"""What `kvctl availability` says of real nodes that are killed, frozen and restarted on a schedule, against that schedule and
-against what a client saw meanwhile.
+"""Tests `kvctl availability` against a known schedule of node faults and against what a client observed.
 
-The assertions compare the order of events. The nodes have long timeouts, so that a busy machine causes no further outages.
+The assertions compare the order of events. The nodes have long timeouts, so that a busy machine causes no
+additional outages.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ from tests.support.cluster import STABLE_LEADERS, start_cluster
 SHARDS = 4
 TIMEOUT_MS_MAX = STABLE_LEADERS["failure_detection.timeout_ms_max"]
 TICK_MS = 50
-"""A node records what happened, and takes its own state, so often."""
+"""The interval at which a node records events and samples its own state."""
 PROBE_MS = 50
 PROBE_TIMEOUT_MS = 1000
 
 
 def now_ms() -> float:
-    """Unix milliseconds: all processes are on one machine, so there is one clock."""
+    """Return the Unix time in milliseconds. All processes run on one machine and share this clock."""
     return time.time() * 1000
 
 
 @dataclass
 class Fault:
-    """What the schedule did to a node, and between which moments it must have taken effect and have ended."""
+    """A fault of one node, with the earliest and latest times at which it can have begun and ended."""
 
     what: str
     node: str
@@ -50,39 +50,39 @@ class Fault:
     """The time by which all other nodes had noticed the fault."""
     end: tuple[float, float]
     led: frozenset[int]
-    """The shards that it led just before."""
+    """The shards that the node led just before the fault."""
 
 
 class Schedule:
-    """Does it, and notes when. Between two faults everybody sees everybody ACTIVE again."""
+    """Injects faults one at a time and records their times. The cluster recovers fully between faults."""
 
     def __init__(self, cluster: Playground, prober: Prober) -> None:
         self._cluster = cluster
         self._prober = prober
         self.faults: list[Fault] = []
 
-    async def all_are_well(self) -> None:
-        """Wait until everybody is ACTIVE in everybody's eyes: who has never served cannot fail."""
+    async def wait_all_active(self) -> None:
+        """Wait until every node sees every node as ACTIVE. A node that has never served cannot fail."""
         await asyncio.to_thread(
-            harness.until, self._all_are_well, what="everybody ACTIVE in everybody's eyes"
+            harness.until, self._all_active, what="every node to see every node as ACTIVE"
         )
 
     async def next_victim(self) -> str:
-        """Of the nodes that had no fault yet the one that leads most shards."""
+        """Return the node that leads the most shards among those that have had no fault yet."""
         spared = [name for name in self._cluster.names if name not in [fault.node for fault in self.faults]]
         leads = {name: await asyncio.to_thread(self._led, name) for name in spared}
         return max(spared, key=lambda name: len(leads[name]))
 
     async def kill(self, name: str) -> None:
-        """kill -9, and a start later."""
+        """Send SIGKILL to the node, and start it again once the others have noticed."""
         await self._do("kill", name, lambda: self._cluster.kill(name), lambda: self._cluster.start(name))
 
     async def freeze(self, name: str) -> None:
-        """SIGSTOP, and SIGCONT once the others have noticed."""
+        """Send SIGSTOP to the node, and SIGCONT once the others have noticed."""
         await self._do("freeze", name, lambda: self._cluster.pause(name), lambda: self._cluster.resume(name))
 
     async def restart(self, name: str) -> None:
-        """SIGTERM, and a start."""
+        """Send SIGTERM to the node, and start it again once the others have noticed."""
         await self._do("restart", name, lambda: self._cluster.stop(name), lambda: self._cluster.start(name))
 
     async def _do(self, what: str, name: str, down: Callable[[], object], up: Callable[[], object]) -> None:
@@ -97,7 +97,7 @@ class Schedule:
         ending = now_ms()
         await asyncio.to_thread(up)
         await asyncio.to_thread(self._cluster.wait_caught_up, name)
-        await self.all_are_well()
+        await self.wait_all_active()
         await asyncio.to_thread(
             harness.until, lambda: self._records_itself(name), what=f"{name} ACTIVE in its own record"
         )
@@ -113,7 +113,7 @@ class Schedule:
             state,
         ]
 
-    def _all_are_well(self) -> bool:
+    def _all_active(self) -> bool:
         states = self._states()
         return len(states) == 3 and all(set(seen.values()) == {NODE_STATE_ACTIVE} for seen in states.values())
 
@@ -124,7 +124,7 @@ class Schedule:
         return bool(answer.events[0].to == NODE_STATE_ACTIVE)
 
     def _states(self) -> dict[str, dict[str, int]]:
-        """Each answering node's view of all."""
+        """Return the state of every node as each responding node sees it."""
         running = {node.address: node.name for node in self._cluster.nodes if node.state == "running"}
         request = cluster_pb2.MembersRequest()
         with Admin(list(running), 2) as admin:
@@ -140,22 +140,22 @@ class Schedule:
 
 @dataclass(frozen=True)
 class Put:
-    """A strong write that was acknowledged, Unix milliseconds."""
+    """The start and end of an acknowledged strong write, in Unix milliseconds."""
 
     began: float
     ended: float
 
 
 class Prober:
-    """Sends a strong put to each shard every 50 ms, whether the ones before have ended or not."""
+    """Sends a strong put to each shard every 50 ms, without waiting for earlier puts."""
 
     def __init__(self) -> None:
         self.acked: dict[int, list[Put]] = {}
-        self._under_way: set[asyncio.Task[None]] = set()
+        self._in_flight: set[asyncio.Task[None]] = set()
 
     @asynccontextmanager
-    async def at_work(self, cluster: Playground) -> AsyncIterator[None]:
-        """Once every shard has acknowledged a put."""
+    async def running(self, cluster: Playground) -> AsyncIterator[None]:
+        """Probe for the duration of the block, which starts once every shard has acknowledged a put."""
         keys: dict[int, bytes] = {}
         for number in itertools.count():
             key = b"probe/%d" % number
@@ -170,7 +170,7 @@ class Prober:
                 yield
             finally:
                 prober.cancel()
-                await asyncio.gather(prober, *self._under_way, return_exceptions=True)
+                await asyncio.gather(prober, *self._in_flight, return_exceptions=True)
 
     async def progress(self) -> None:
         """Wait until every shard has acknowledged a put that began after this call."""
@@ -184,8 +184,8 @@ class Prober:
         while True:
             for shard, key in keys.items():
                 task = asyncio.create_task(self._put(client, shard, key))
-                self._under_way.add(task)
-                task.add_done_callback(self._under_way.discard)
+                self._in_flight.add(task)
+                task.add_done_callback(self._in_flight.discard)
             await asyncio.sleep(PROBE_MS / 1000)
 
     async def _put(self, client: kvclient.AsyncClient, shard: int, key: bytes) -> None:
@@ -197,15 +197,18 @@ class Prober:
         self.acked[shard].append(Put(began, now_ms()))
 
 
-async def test_availability_agrees_with_a_schedule_of_failures_and_with_what_clients_saw() -> None:
-    """A node is killed, another one frozen, a third one restarted by plan, with clients at work: each is one outage of its kind
-    with begin and end within the detection's bounds; the shards' times without a leader are those that clients met."""
+async def test_availability_matches_injected_faults_and_client_observations() -> None:
+    """One node is killed, one is frozen and one is restarted gracefully, all under load.
+
+    Each fault must appear as one outage of the right kind, with a start and an end within the failure
+    detector's bounds. No put may succeed while its shard is reported as leaderless.
+    """
     with start_cluster(settings=STABLE_LEADERS, shards=SHARDS) as cluster:
         prober = Prober()
         schedule = Schedule(cluster, prober)
-        await schedule.all_are_well()
+        await schedule.wait_all_active()
         began = now_ms()
-        async with prober.at_work(cluster):
+        async with prober.running(cluster):
             await schedule.kill(await schedule.next_victim())
             await schedule.freeze(await schedule.next_victim())
             await schedule.restart(await schedule.next_victim())
@@ -225,23 +228,23 @@ async def test_availability_agrees_with_a_schedule_of_failures_and_with_what_cli
 
 
 def assert_node_agrees(found: Availability, fault: Fault) -> None:
-    """One outage of one kind, where the schedule made it."""
-    node = next(one for one in found.nodes if one.name == fault.node)
+    """Assert that the node has exactly one outage, whose kind and times match the fault."""
+    node = next(node for node in found.nodes if node.name == fault.node)
     (outage,) = node.outages
     planned = fault.what == "restart"
     assert (node.figures.failures, node.figures.stops, outage.planned) == (
         (0, 1, True) if planned else (1, 0, False)
     )
-    # It begins with the last word that anybody heard. That was not after it died; and a longer silence than the ceiling is
-    # a failure in itself. A goodbye is in the node's own record at once. (Records have whole milliseconds.)
+    # An unplanned outage starts at the last message received from the node, which is at most the maximum
+    # failure timeout before the fault. A node records a planned stop itself, in whole milliseconds.
     assert fault.begin[0] - (1 if planned else TIMEOUT_MS_MAX) <= outage.interval.from_ms <= fault.noticed
     if fault.what == "freeze":
         # The silence that revealed the frozen node is part of the outage.
         (silence_ms,) = re.findall(r"silent for (\d+) ms", outage.reason)
         assert outage.interval.from_ms <= fault.noticed - int(silence_ms) + TICK_MS
-    # It ends when the node serves: not before it was started, and not after the schedule saw it ACTIVE everywhere.
+    # The outage ends after the node was started, and before the test saw it as ACTIVE on all nodes.
     assert fault.end[0] - 1 <= outage.interval.to_ms <= fault.end[1]
-    # The figures follow: of one outage, MTTR is its length, and MTTF all the rest of the time.
+    # With one outage, MTTR is its duration and MTTF is the rest of the observed time.
     figures = node.figures
     assert figures.down_ms == outage.interval.ms
     observed_ms = found.window.to_ms - node.observed[0].from_ms
@@ -253,14 +256,14 @@ def assert_node_agrees(found: Availability, fault: Fault) -> None:
 
 
 def assert_shard_agrees(shard: ShardAvailability, faults: list[Fault], prober: Prober) -> None:
-    """It failed with the nodes that led it and with no other node; no put succeeded during these outages."""
+    """Assert that the shard failed only when its leader did, and that no put succeeded during an outage."""
     puts = sorted(prober.acked[shard.shard], key=lambda put: put.ended)
     failures = [outage for outage in shard.outages if not outage.planned]
     causes = [fault for fault in faults if shard.shard in fault.led and fault.what != "restart"]
     assert len(failures) == len(causes), f"shard {shard.shard}: {failures}, {causes}"
     for outage, fault in zip(failures, causes, strict=True):
         assert fault.begin[0] - TIMEOUT_MS_MAX <= outage.interval.from_ms <= fault.noticed
-        # Not too long: no put that a client sent after the leader's death was acknowledged before the end.
+        # The outage is not overstated: no put sent after the leader died was acknowledged before it ended.
         early = [put for put in puts if put.began > fault.begin[1] and put.ended < outage.interval.to_ms]
         assert not early, (
             f"shard {shard.shard} had no leader in {outage.interval}, and acknowledged {early[0]}"
@@ -268,39 +271,41 @@ def assert_shard_agrees(shard: ShardAvailability, faults: list[Fault], prober: P
         assert puts[0].ended < outage.interval.to_ms < puts[-1].began
     for outage in shard.outages:
         if outage.planned:
-            # From the old leader's word to the new one's first commit: nobody was served by either.
+            # Neither leader serves writes between the start of the transfer and the new leader's first
+            # commit.
             within = [
                 put
                 for put in puts
                 if put.began > outage.interval.from_ms and put.ended < outage.interval.to_ms
             ]
             assert not within, (
-                f"shard {shard.shard} was handed over in {outage.interval}, and acknowledged {within[0]}"
+                f"shard {shard.shard} changed its leader in {outage.interval}, but acknowledged {within[0]}"
             )
 
 
 def assert_system_agrees(found: Availability) -> None:
-    """It was down whenever any shard was."""
+    """Assert that the system is reported as down whenever any shard is."""
     outages = [outage for shard in found.shards for outage in shard.outages]
     assert sum(o.interval.ms for o in found.system.outages) <= sum(o.interval.ms for o in outages)
     assert all(any(_covers(system, outage) for system in found.system.outages) for outage in outages)
     assert found.system.figures.down_ms == sum(outage.interval.ms for outage in found.system.outages)
 
 
-def _covers(one: Outage, other: Outage) -> bool:
-    return one.interval.from_ms <= other.interval.from_ms and other.interval.to_ms <= one.interval.to_ms
+def _covers(outer: Outage, inner: Outage) -> bool:
+    return outer.interval.from_ms <= inner.interval.from_ms and inner.interval.to_ms <= outer.interval.to_ms
 
 
 def print_comparison(found: Availability, schedule: Schedule, prober: Prober) -> None:
-    """How exact it was, for the report of a failure, and for who wants to know."""
+    """Print the reported outages next to the measured ones, to help diagnose a failure."""
     for fault in schedule.faults:
-        node = next(one for one in found.nodes if one.name == fault.node)
+        node = next(node for node in found.nodes if node.name == fault.node)
         for outage in node.outages:
             begin = outage.interval.from_ms - fault.begin[1]
             end = outage.interval.to_ms - fault.end[0]
             most = fault.end[1] - fault.end[0]
             print(
-                f"{fault.what} {fault.node}: began {begin:+.0f} ms, ended {end:+.0f} ms of {most:.0f}; {outage.reason}"
+                f"{fault.what} {fault.node}: began {begin:+.0f} ms, ended {end:+.0f} ms of {most:.0f}; "
+                f"{outage.reason}"
             )
     for shard in found.shards:
         ended = sorted(put.ended for put in prober.acked[shard.shard])
@@ -311,7 +316,8 @@ def print_comparison(found: Availability, schedule: Schedule, prober: Prober) ->
                 for pair in itertools.pairwise(ended)
                 if pair[1] >= span.from_ms and pair[0] <= span.to_ms
             ]
-            met = max((later - earlier for earlier, later in pairs), default=0.0)
+            gap_ms = max((later - earlier for earlier, later in pairs), default=0.0)
             print(
-                f"shard {shard.shard}: {span.ms} ms without a leader, {met:.0f} ms for clients; {outage.reason}"
+                f"shard {shard.shard}: {span.ms} ms without a leader, {gap_ms:.0f} ms for clients; "
+                f"{outage.reason}"
             )

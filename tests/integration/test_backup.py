@@ -1,4 +1,4 @@
-"""Backups of real nodes under load, restored and compared (invariants 25 and 26); salvage; a bit that flips on a disk."""
+"""Tests backup and restore of real nodes (invariants 25 and 26), salvage, and repair of corrupt values."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ ACCOUNTS = [f"account/{number}" for number in range(12)]
 
 
 @pytest.mark.smoke
-async def test_backup_under_load_comes_back_on_other_shards_and_grows_to_all_nodes(tmp_path: Path) -> None:
-    """With the bank's sum, every write acknowledged before, revisions, times and users; without tokens."""
+async def test_backup_under_load_restores_to_different_shard_count_and_replicates(tmp_path: Path) -> None:
+    """The restore keeps the bank's total, acknowledged writes, revisions, TTLs and users, but no tokens."""
     file = tmp_path / "backup"
     with start_cluster(directory=tmp_path, settings=harness.SMALL_STORAGE) as old:
         kvctl(old, "user", "set", "alice", "admin")
@@ -41,8 +41,8 @@ async def test_backup_under_load_comes_back_on_other_shards_and_grows_to_all_nod
 
                 async def transfer() -> None:
                     while not saving.done():
-                        giver, taker = random.sample(ACCOUNTS, 2)
-                        await kv.txn().then(Increment(giver, -7), Increment(taker, 7)).commit()
+                        payer, payee = random.sample(ACCOUNTS, 2)
+                        await kv.txn().then(Increment(payer, -7), Increment(payee, 7)).commit()
 
                 await asyncio.gather(saving, transfer(), transfer(), transfer())
     assert (writers.ledger.errors, file.stat().st_mode & 0o077) == ([], 0)
@@ -72,15 +72,18 @@ async def test_backup_under_load_comes_back_on_other_shards_and_grows_to_all_nod
 
 
 @pytest.mark.parametrize("shards", [2, 5])
-async def test_client_that_has_seen_the_lost_time_misses_nothing_after_a_restore(
+async def test_existing_client_misses_no_changes_after_restore(
     tmp_path: Path, shards: int
 ) -> None:
-    """In etcd it would wait for its old revision. Here nothing goes back, not at a second restore of the same file either."""
+    """Revisions, timestamps and fencing tokens keep increasing, even if the same file is restored twice.
+
+    In etcd, a watcher from before the restore would wait for its old revision.
+    """
     file = tmp_path / "backup"
     with start_cluster(1, directory=tmp_path, shards=2) as old:
         async with harness.connect(old, 30) as kv, kv.mirror("k/") as mirror:
             await kv.put("k/a", "saved")
-            doubtful = kv_pb2.RequestId(
+            old_request_id = kv_pb2.RequestId(
                 session=bytes(16), sequence=1, started=(await kv.get("k/a")).served.hlc
             )
             kvctl(old, "backup", file)
@@ -101,11 +104,11 @@ async def test_client_that_has_seen_the_lost_time_misses_nothing_after_a_restore
                     async with harness.connect_node(new.endpoints[0]) as node:
                         with pytest.raises(grpc.RpcError, match="too old"):
                             await node.kv.Increment(
-                                kv_pb2.IncrementRequest(key=b"n", request=doubtful), timeout=10
+                                kv_pb2.IncrementRequest(key=b"n", request=old_request_id), timeout=10
                             )
                     written = [await kv.put(f"k/{name}/{number}", "new") for number in range(9)]
                     assert all(
-                        one.revision > last.revision and one.served.hlc > last.served.hlc for one in written
+                        result.revision > last.revision and result.served.hlc > last.served.hlc for result in written
                     )
                     async with kv.lock("job") as lock:
                         assert lock.fencing_token > fence
@@ -126,8 +129,11 @@ async def test_client_that_has_seen_the_lost_time_misses_nothing_after_a_restore
                             missing.discard(getattr(change, "key", None))
 
 
-def test_restore_that_must_not_be_is_refused_in_words_and_leaves_nothing(tmp_path: Path) -> None:
-    """The old id, a directory with data, half a file; and an old node beside the new one."""
+def test_invalid_restore_is_rejected_with_reason(tmp_path: Path) -> None:
+    """Restore rejects the old cluster id, a non-empty directory and a truncated file.
+
+    A node of the old cluster also rejects heartbeats from the restored one.
+    """
     file = tmp_path / "backup"
     half = tmp_path / "half"
     with start_cluster(2, directory=tmp_path, shards=1) as old:
@@ -151,8 +157,11 @@ def test_restore_that_must_not_be_is_refused_in_words_and_leaves_nothing(tmp_pat
             new.down()
 
 
-def test_restore_command_that_all_nodes_run_makes_one_cluster(tmp_path: Path) -> None:
-    """With --on-every-node it may be repeated, also after a disk is lost. Without it, `kvctl health` says what happened."""
+def test_restore_on_every_node_creates_one_cluster(tmp_path: Path) -> None:
+    """With --on-every-node, the command can be repeated, even after a disk is lost.
+
+    Without the option, each node forms its own cluster, and `kvctl health` reports that.
+    """
     file = tmp_path / "backup"
     with start_cluster(2, directory=tmp_path, shards=1) as old:
         kvctl(old, "put", "k", "v")
@@ -179,8 +188,8 @@ def test_restore_command_that_all_nodes_run_makes_one_cluster(tmp_path: Path) ->
         split.down()
 
 
-def test_certificate_of_a_user_is_refused_after_a_restore_until_an_admin_resumes_it(tmp_path: Path) -> None:
-    """The user was deleted after the backup."""
+def test_restored_user_is_suspended_until_admin_resumes_it(tmp_path: Path) -> None:
+    """The user was deleted after the backup, so the restore must not silently make its certificate valid."""
     file = tmp_path / "backup"
     old = create_cluster(tmp_path / "old", 1, 1, SETTINGS)
     authority = certify(old)
@@ -208,22 +217,22 @@ def test_certificate_of_a_user_is_refused_after_a_restore_until_an_admin_resumes
             kvctl(new, "put", "k", "v", *alice)
 
 
-def flip(cluster: Playground, name: str) -> None:
-    """A bit of the value "precious", in the store of a node that has stopped."""
+def flip_bit(cluster: Playground, name: str) -> None:
+    """Flip one bit of the value "precious" in the store of a stopped node."""
     store = cluster.node(name).data_path / "store/data.mdb"
     data = store.read_bytes()
     assert b"precious" in data
     store.write_bytes(data.replace(b"precious", b"prdcious"))
 
 
-async def test_flipped_bit_is_never_served_but_repaired_or_named_by_salvage(tmp_path: Path) -> None:
-    """Salvage of a minority, as it was killed, has all other keys, and changes nothing."""
+async def test_corrupt_value_is_repaired_or_reported_by_salvage_but_never_served(tmp_path: Path) -> None:
+    """Salvaging one killed node recovers all other keys and does not modify its data directory."""
     with start_cluster(directory=tmp_path, shards=2, settings=harness.SMALL_STORAGE) as old:
         async with harness.connect(old, 30) as kv:
             await kv.put("k", "precious", ttl=3600)
             harness.await_agreement(old)
             old.stop("n2")
-            flip(old, "n2")
+            flip_bit(old, "n2")
             old.start("n2")
             async with harness.connect_node(old.node("n2").address) as node:
                 request = kv_pb2.GetRequest(key=b"k", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
@@ -237,7 +246,7 @@ async def test_flipped_bit_is_never_served_but_repaired_or_named_by_salvage(tmp_
         left = old.node("n2").data_path
         assert b"in use" in kvnode("salvage", left, exit_code=1).stderr
         old.kill_all(old.names)
-    flip(old, "n2")
+    flip_bit(old, "n2")
     before = {path: path.read_bytes() for path in left.rglob("*") if path.is_file()}
     assert kvnode("salvage", left, exit_code=2).stdout == b""
     done = kvnode("salvage", left, "--yes", old.cluster_id)

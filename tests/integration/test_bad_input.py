@@ -1,4 +1,4 @@
-"""Bad input of every kind, from clients and from would-be peers: a clear error, a living server, and nothing lost."""
+"""Tests that invalid input from clients and peers gets a clear error and does not harm the node."""
 
 from __future__ import annotations
 
@@ -33,23 +33,23 @@ SENTINELS = {f"sentinel/{number}".encode(): os.urandom(64) for number in range(8
 
 @pytest.fixture
 async def node(cluster: Playground) -> AsyncIterator[harness.NodeStubs]:
-    """Stubs of the first node; afterwards all processes are the same as before, and what was stored is there still."""
-    before = {one.name: one.pid for one in cluster.nodes}
-    log_sizes = {one.name: one.log_path.stat().st_size for one in cluster.nodes}
+    """Connect to the first node. After the test, check that no node has crashed and no data is lost."""
+    before = {member.name: member.pid for member in cluster.nodes}
+    log_sizes = {member.name: member.log_path.stat().st_size for member in cluster.nodes}
     async with harness.connect_node(cluster.endpoints[0]) as stubs:
         for key, value in SENTINELS.items():
             await stubs.kv.Put(kv_pb2.PutRequest(key=key, value=value), timeout=10)
         yield stubs
         for key, value in SENTINELS.items():
             assert (await stubs.kv.Get(kv_pb2.GetRequest(key=key), timeout=30)).value == value
-    assert {one.name: one.pid for one in cluster.nodes} == before
+    assert {member.name: member.pid for member in cluster.nodes} == before
     for name in cluster.names:
         lines = cluster.node(name).log_path.read_bytes()[log_sizes[name] :].splitlines()
-        loud = [line for line in lines if b'"level":"critical"' in line]
-        assert not loud, loud
+        critical = [line for line in lines if b'"level":"critical"' in line]
+        assert not critical, critical
 
 
-async def _refusal(call: Any) -> grpc.RpcError:
+async def _rpc_error(call: Any) -> grpc.RpcError:
     with pytest.raises(grpc.RpcError) as failed:
         await call
     return failed.value
@@ -98,12 +98,12 @@ async def _refusal(call: Any) -> grpc.RpcError:
     ],
     ids=lambda value: value if isinstance(value, str) else type(value).__name__,
 )
-async def test_request_out_of_bounds_is_refused_with_its_field(
+async def test_invalid_request_is_rejected_with_field_name(
     node: harness.NodeStubs, request_: Any, field: str, words: str
 ) -> None:
-    """INVALID_ARGUMENT names the field, what is wrong and the bound; ErrorInfo and BadRequest say the same to programs."""
+    """The message states the problem and the limit, and ErrorInfo and BadRequest identify it for programs."""
     method = getattr(node.kv, type(request_).__name__.removesuffix("Request"))
-    error = await _refusal(method(request_, timeout=10))
+    error = await _rpc_error(method(request_, timeout=10))
     assert error.code() is grpc.StatusCode.INVALID_ARGUMENT, error  # type: ignore[attr-defined]
     status, info = harness.error_info(error)
     assert info.domain == "kvnode"
@@ -114,25 +114,24 @@ async def test_request_out_of_bounds_is_refused_with_its_field(
     assert bad.field_violations[0].field == field
 
 
-async def test_request_larger_than_four_mebibytes_is_refused_as_a_whole(node: harness.NodeStubs) -> None:
-    """A batch whose every value is within bounds is still bounded as a whole; none of its operations is done."""
+async def test_batch_over_four_mebibytes_is_rejected_entirely(node: harness.NodeStubs) -> None:
+    """Each value is within its limit, but the batch is not, so none of its operations is applied."""
     puts = [kv_pb2.PutRequest(key=f"huge/{number}".encode(), value=os.urandom(MIB)) for number in range(5)]
     batch = kv_pb2.BatchRequest(operations=[kv_pb2.BatchOperation(put=put) for put in puts])
-    error = await _refusal(node.kv.Batch(batch, timeout=10))
+    error = await _rpc_error(node.kv.Batch(batch, timeout=10))
     assert error.code() in (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.RESOURCE_EXHAUSTED)  # type: ignore[attr-defined]
     assert any(number in error.details().replace(",", "") for number in ("4194304", "4 MiB")), error.details()  # type: ignore[attr-defined]
     left = await node.kv.Range(kv_pb2.RangeRequest(prefix=b"huge/", count_only=True), timeout=10)
     assert left.count == 0
 
 
-async def test_request_larger_than_any_message_is_refused(node: harness.NodeStubs) -> None:
-    """What is larger than even peers may send never reaches the service."""
-    error = await _refusal(node.kv.Put(kv_pb2.PutRequest(key=b"k", value=bytes(20 * MIB)), timeout=20))
+async def test_request_over_max_message_size_is_rejected(node: harness.NodeStubs) -> None:
+    """A request that exceeds even the limit for peer messages never reaches the service."""
+    error = await _rpc_error(node.kv.Put(kv_pb2.PutRequest(key=b"k", value=bytes(20 * MIB)), timeout=20))
     assert error.code() in (grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.INVALID_ARGUMENT)  # type: ignore[attr-defined]
 
 
-async def test_largest_allowed_value_goes_the_whole_way(node: harness.NodeStubs) -> None:
-    """A value of exactly one mebibyte under a key of 400 bytes is stored and read back."""
+async def test_largest_key_and_value_round_trip(node: harness.NodeStubs) -> None:
     key = b"k" * 400
     value = os.urandom(MIB)
     await node.kv.Put(kv_pb2.PutRequest(key=key, value=value), timeout=10)
@@ -141,7 +140,7 @@ async def test_largest_allowed_value_goes_the_whole_way(node: harness.NodeStubs)
 
 
 async def test_request_with_unknown_fields_is_served(node: harness.NodeStubs) -> None:
-    """A newer client's fields are ignored, as protobuf has it."""
+    """The node ignores fields that a newer client may send."""
     raw = (
         kv_pb2.PutRequest(key=b"unknown/field", value=b"1").SerializeToString()
         + b"\xc2\x3e\x03new"
@@ -163,40 +162,39 @@ async def test_request_with_unknown_fields_is_served(node: harness.NodeStubs) ->
         "Gossip/Exchange",
     ],
 )
-async def test_broken_protobuf_gets_an_error(node: harness.NodeStubs, method: str) -> None:
-    """Bytes that are not a message of the method's type are refused."""
+async def test_malformed_protobuf_is_rejected(node: harness.NodeStubs, method: str) -> None:
     call = node.channel.unary_unary(f"/kvapi.v1.{method}")
-    error = await _refusal(call(b"\x0a\xff\xff\xff\xff\x0f broken", timeout=10))
+    error = await _rpc_error(call(b"\x0a\xff\xff\xff\xff\x0f broken", timeout=10))
     assert error.code() is grpc.StatusCode.INVALID_ARGUMENT, error  # type: ignore[attr-defined]
     assert "cannot be parsed" in harness.error_info(error)[0].message
 
 
-async def test_broken_protobuf_in_a_stream_ends_the_stream_alone(node: harness.NodeStubs) -> None:
-    """A peer stream that carries nonsense is refused; other calls on the same connection go on."""
+async def test_malformed_protobuf_closes_only_its_stream(node: harness.NodeStubs) -> None:
+    """Other calls on the same connection still succeed."""
     for method in ("FailureDetection/Heartbeat", "Replication/Append"):
         stream = node.channel.stream_stream(f"/kvapi.v1.{method}")(timeout=10)
         await stream.write(b"\x0a\xff\xff\xff\xff\x0f broken")
-        await _refusal(stream.read())
+        await _rpc_error(stream.read())
         assert (
             await node.kv.Put(kv_pb2.PutRequest(key=b"after/broken", value=b"1"), timeout=10)
         ).revision > 0
 
 
 async def test_unknown_method_is_unimplemented(node: harness.NodeStubs) -> None:
-    """So that a newer client can tell an older server."""
-    error = await _refusal(node.channel.unary_unary("/kvapi.v1.KV/Nonsense")(b"", timeout=10))
+    """A newer client uses this code to detect an older server."""
+    error = await _rpc_error(node.channel.unary_unary("/kvapi.v1.KV/Nonsense")(b"", timeout=10))
     assert error.code() is grpc.StatusCode.UNIMPLEMENTED  # type: ignore[attr-defined]
 
 
-# Would-be peers.
+# Invalid peer messages.
 
 
-async def _envelope(node: harness.NodeStubs, cluster: Playground, **changes: Any) -> message_pb2.Message:
-    """An envelope as n2 would write it for n1, with changes."""
+async def _peer_header(node: harness.NodeStubs, cluster: Playground, **changes: Any) -> message_pb2.Message:
+    """Return a valid header for a message from n2 to n1, with `changes` applied."""
     members = await node.cluster.Members(cluster_pb2.MembersRequest(), timeout=10)
     second = next(member for member in members.members if member.name == "n2")
     known = await harness.cluster_map(node, cluster.cluster_id)
-    right = message_pb2.Message(
+    header = message_pb2.Message(
         id=1,
         from_node="n2",
         to_node="n1",
@@ -209,11 +207,11 @@ async def _envelope(node: harness.NodeStubs, cluster: Playground, **changes: Any
         from_uid=second.uid,
     )
     for name, value in changes.items():
-        setattr(right, name, value)
-    return right
+        setattr(header, name, value)
+    return header
 
 
-STRANGERS = [
+INVALID_HEADERS = [
     ({"cluster_id": "another-cluster"}, "belongs to cluster"),
     ({"cluster_id": ""}, "belongs to cluster"),
     ({"protocol_version": 9}, "uses cluster version 9"),
@@ -226,14 +224,16 @@ STRANGERS = [
 
 
 @pytest.mark.parametrize(
-    ("changes", "words"), STRANGERS, ids=lambda value: str(value) if isinstance(value, dict) else ""
+    ("changes", "words"), INVALID_HEADERS, ids=lambda value: str(value) if isinstance(value, dict) else ""
 )
-async def test_peer_message_of_a_stranger_is_refused_and_changes_nothing(
+async def test_peer_message_with_invalid_header_is_rejected_without_effect(
     cluster: Playground, node: harness.NodeStubs, changes: dict[str, Any], words: str
 ) -> None:
-    """Another cluster, another protocol version, no member, another addressee, another disk: each protocol refuses it, with
-    what to check, and a vote for a high term from there raises no term."""
-    message = await _envelope(node, cluster, **changes)
+    """Every peer service rejects a wrong cluster, version, generation, sender, recipient or data directory.
+
+    The high term in the rejected messages must not raise the node's term.
+    """
+    message = await _peer_header(node, cluster, **changes)
     vote = election_pb2.RequestVoteRequest(
         message=message, shard=0, term=1_000_000, last_log_index=10**9, last_log_term=10**6
     )
@@ -243,7 +243,7 @@ async def test_peer_message_of_a_stranger_is_refused_and_changes_nothing(
         replication_pb2_grpc.ReplicationStub(node.channel).ReadIndex(index, timeout=10),
     ]
     for call in calls:
-        status, info = harness.error_info(await _refusal(call))
+        status, info = harness.error_info(await _rpc_error(call))
         assert info.reason == "WRONG_CLUSTER"
         assert words in status.message
     streams = [
@@ -258,23 +258,22 @@ async def test_peer_message_of_a_stranger_is_refused_and_changes_nothing(
     ]
     for stream, request in zip(streams, requests, strict=True):
         await stream.write(request)
-        status, info = harness.error_info(await _refusal(stream.read()))
+        status, info = harness.error_info(await _rpc_error(stream.read()))
         assert info.reason == "WRONG_CLUSTER"
     part = replication_pb2.InstallSnapshotRequest(
         message=message, shard=0, term=1_000_000, last_index=10**9, done=True
     )
     install = replication_pb2_grpc.ReplicationStub(node.channel).InstallSnapshot(iter([part]), timeout=10)
-    _, info = harness.error_info(await _refusal(install))
+    _, info = harness.error_info(await _rpc_error(install))
     assert info.reason == "WRONG_CLUSTER"
     status_now = await node.cluster.Status(cluster_pb2.StatusRequest(), timeout=10)
     assert all(shard.term < 1_000_000 for shard in status_now.shards)
 
 
-async def test_peer_message_about_an_unknown_shard_is_refused(
+async def test_peer_message_for_unknown_shard_is_rejected(
     cluster: Playground, node: harness.NodeStubs
 ) -> None:
-    """A member that speaks of a shard which does not exist gets an error, in each protocol that names shards."""
-    message = await _envelope(node, cluster)
+    message = await _peer_header(node, cluster)
     election = election_pb2_grpc.ElectionStub(node.channel)
     replication = replication_pb2_grpc.ReplicationStub(node.channel)
     calls = [
@@ -289,16 +288,16 @@ async def test_peer_message_about_an_unknown_shard_is_refused(
         ),
     ]
     for call in calls:
-        _, info = harness.error_info(await _refusal(call))
+        _, info = harness.error_info(await _rpc_error(call))
         assert info.reason == "WRONG_SHARD"
 
 
-async def test_peer_message_from_the_future_does_not_move_the_clock(
+async def test_peer_timestamp_from_the_future_does_not_advance_clock(
     cluster: Playground, node: harness.NodeStubs
 ) -> None:
-    """A clock an hour ahead is not followed: the node's own stamps stay with its own clock."""
+    """The peer's timestamp is an hour ahead, and the node's timestamps must stay close to its own clock."""
     future = (time.time_ns() // 1_000_000 + 3_600_000) << 16
-    message = await _envelope(node, cluster, sent_at=future, type=message_pb2.MESSAGE_TYPE_CONTROL)
+    message = await _peer_header(node, cluster, sent_at=future, type=message_pb2.MESSAGE_TYPE_CONTROL)
     probe = failure_detection_pb2.ProbeRequest(message=message, target="n1")
     try:
         await failure_detection_pb2_grpc.FailureDetectionStub(node.channel).Probe(probe, timeout=10)
@@ -325,10 +324,10 @@ def _garbage() -> Iterator[bytes]:
     yield b""
 
 
-async def test_garbage_on_the_port_ends_that_connection_alone(
+async def test_garbage_on_port_affects_only_its_connection(
     cluster: Playground, node: harness.NodeStubs
 ) -> None:
-    """HTTP/1, TLS, noise, broken HTTP/2 and silence: the port goes on serving, meanwhile and afterwards."""
+    """The node keeps serving while connections send HTTP/1, TLS, random bytes, broken HTTP/2 or nothing."""
     open_sockets: list[socket.socket] = []
     try:
         for address in cluster.endpoints:
@@ -351,8 +350,7 @@ async def test_garbage_on_the_port_ends_that_connection_alone(
             connection.close()
 
 
-async def test_cancelled_and_expired_calls_leave_the_server_well(node: harness.NodeStubs) -> None:
-    """Calls whose caller is gone, or whose deadline passed on the way, are dropped without a trace."""
+async def test_node_keeps_serving_after_cancelled_and_expired_calls(node: harness.NodeStubs) -> None:
     calls = [node.kv.Put(kv_pb2.PutRequest(key=b"cancelled", value=b"x")) for _ in range(50)]
     for call in calls:
         call.cancel()
@@ -360,5 +358,5 @@ async def test_cancelled_and_expired_calls_leave_the_server_well(node: harness.N
         node.kv.Put(kv_pb2.PutRequest(key=b"expired", value=b"x"), timeout=0.000_001) for _ in range(50)
     ]
     for call in expired:
-        assert (await _refusal(call)).code() is grpc.StatusCode.DEADLINE_EXCEEDED  # type: ignore[attr-defined]
+        assert (await _rpc_error(call)).code() is grpc.StatusCode.DEADLINE_EXCEEDED  # type: ignore[attr-defined]
     assert (await node.kv.Put(kv_pb2.PutRequest(key=b"cancelled", value=b"y"), timeout=10)).revision > 0

@@ -1,4 +1,4 @@
-"""`kvctl bench` as a program, at a cluster of one real node: its processes, its results, its end."""
+"""Tests `kvctl bench` as a subprocess against one real node."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support import harness
 
 
 def start(cluster: Playground, *arguments: str) -> subprocess.Popen[str]:
-    """`kvctl bench`, in a session of its own, as a terminal has one."""
+    """Start `kvctl bench` in a new session, so that a test can signal its process group."""
     command = [
         sys.executable,
         "-m",
@@ -40,14 +40,14 @@ def start(cluster: Playground, *arguments: str) -> subprocess.Popen[str]:
 
 
 def finish(program: subprocess.Popen[str], code: int = 0) -> str:
-    """What it printed, when it has ended with `code`."""
+    """Wait for the program, assert that it exits with `code`, and return its output."""
     out, err = program.communicate(timeout=60)
     assert program.returncode == code, err
     return out
 
 
-def is_any_left(group: int) -> bool:
-    """Whether a process group has a process."""
+def has_processes(group: int) -> bool:
+    """Return True if the process group still has a process."""
     try:
         os.killpg(group, 0)
     except ProcessLookupError:
@@ -56,7 +56,7 @@ def is_any_left(group: int) -> bool:
 
 
 def counts_in(path: Path) -> Counter[str]:
-    """How many latencies an HdrHistogram log holds, by tag."""
+    """Return the number of latencies in an HdrHistogram log, by tag."""
     reader = HistogramLogReader(str(path), HdrHistogram(1, 3_600_000_000_000, 3))
     counts = Counter[str]()
     while (histogram := reader.get_next_interval_histogram()) is not None:
@@ -65,11 +65,10 @@ def counts_in(path: Path) -> Counter[str]:
     return counts
 
 
-def test_bench_of_two_processes_agrees_with_its_log_and_leaves_no_key(
+def test_two_process_bench_matches_its_histogram_log_and_cleans_up(
     node: Playground, tmp_path: Path
 ) -> None:
-    """Two seconds of every kind of operation: JSON, time line and HdrHistogram log tell of the same operations; half of
-    them have spans; the keys are gone afterwards."""
+    """The JSON result, the timeline and the HdrHistogram log agree on a run with every kind of operation."""
     log = tmp_path / "bench.hlog"
     spans = tmp_path / "spans.jsonl"
     mix = "read=50,write=20,delete=5,cas=10,txn=10,range=5"
@@ -94,14 +93,11 @@ def test_bench_of_two_processes_agrees_with_its_log_and_leaves_no_key(
     total = found["total"]
     kinds = found["operations"]
     assert list(kinds) == ["read", "write", "delete", "cas", "txn", "range"]
-    assert set(total["errors"]) <= {
-        "COMPARE_FAILED",
-        "CONFLICT",
-    }  # two writers of one hot key, as it should be
+    # Concurrent writers of a hot key are expected to conflict.
+    assert set(total["errors"]) <= {"COMPARE_FAILED", "CONFLICT"}
     assert total["outcome_unknown"] == 0
-    assert (
-        200 < total["count"] + total["not_started"] < 600
-    )  # 400 are due, by Poisson's chance; 10 of its deviations
+    # The Poisson arrivals have a mean of 400, and the bounds are 10 standard deviations away.
+    assert 200 < total["count"] + total["not_started"] < 600
     assert total["count"] == sum(kind["count"] for kind in kinds.values())
     expected = {name: kind["count"] + kind["not_started"] for name, kind in kinds.items()}
     assert counts_in(log) == {name: count for name, count in expected.items() if count}
@@ -124,8 +120,8 @@ def test_bench_of_two_processes_agrees_with_its_log_and_leaves_no_key(
         assert client.count(prefix="bench/") == 0
 
 
-def test_bench_of_a_number_of_operations_does_exactly_so_many(node: Playground) -> None:
-    """A closed loop; the keys that it has written stay, and are those that it says."""
+def test_bench_runs_exactly_the_requested_number_of_operations(node: Playground) -> None:
+    """The run is closed-loop, and without --clean its keys remain."""
     found = json.loads(
         finish(start(node, "--operations", "101", "--concurrency", "8", "--keys", "50", "-o", "json"))
     )
@@ -138,14 +134,14 @@ def test_bench_of_a_number_of_operations_does_exactly_so_many(node: Playground) 
         ]
 
 
-def test_bench_interrupted_by_ctrl_c_prints_what_it_measured(node: Playground, tmp_path: Path) -> None:
-    """It ends long before its time, with a table, the exit code of an interrupted command, and no process left."""
+def test_bench_interrupted_by_ctrl_c_prints_partial_results(node: Playground, tmp_path: Path) -> None:
+    """The command exits with 130 and leaves no worker process behind."""
     log = tmp_path / "bench.hlog"
     program = start(
         node, "--duration", "10min", "--warmup", "0", "--keys", "20", "--hdr", str(log), "--interval", "100ms"
     )
     harness.until(lambda: log.exists() and "Tag=" in log.read_text(), what="a measured interval")
-    os.killpg(program.pid, signal.SIGINT)  # as a terminal does: the whole group
+    os.killpg(program.pid, signal.SIGINT)  # A terminal signals the whole process group.
     out = finish(program, 130)
     assert "Interrupted by Ctrl-C after" in out
     rows = {
@@ -154,4 +150,4 @@ def test_bench_interrupted_by_ctrl_c_prints_what_it_measured(node: Playground, t
         if line.startswith(("read", "write", "all"))
     }
     assert int(rows["all"][1].replace(",", "")) == sum(counts_in(log).values()) > 0
-    harness.until(lambda: not is_any_left(program.pid), what="the end of all processes")
+    harness.until(lambda: not has_processes(program.pid), what="all processes to exit")

@@ -1,4 +1,7 @@
-"""Locks, leases, sessions and mirrors of the blocking client, on real nodes. tests/sim/directed covers asyncio."""
+"""Tests the blocking client's locks, leases, sessions and mirrors on real nodes.
+
+tests/sim/directed covers the asyncio client.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ def kv(node: Playground) -> Iterator[kvclient.Client]:
 
 def renewals_of(kv: kvclient.Client) -> int:
     """Return how many renewals of the client have succeeded."""
-    counted = (one.outcomes for one in kv.statistics().operations if one.operation == "renew")
+    counted = (stats.outcomes for stats in kv.statistics().operations if stats.operation == "renew")
     return sum(outcomes["OK"].count for outcomes in counted if "OK" in outcomes)
 
 
@@ -68,21 +71,24 @@ def test_threads_that_share_one_lock_object_exclude_each_other(kv: kvclient.Clie
     assert kv.get("shared").text == "20"
 
 
-def test_threads_that_try_at_once_write_one_ticket(kv: kvclient.Client) -> None:
-    """The others never join the queue."""
+def test_concurrent_nonblocking_acquires_write_one_lock_key(kv: kvclient.Client) -> None:
+    """The threads that lose never join the lock's queue."""
     locks = [kv.lock("tried") for _ in range(12)]
-    with kv.watch(prefix="lock/{tried}/", kinds="put") as tickets, ThreadPoolExecutor(len(locks)) as pool:
+    with kv.watch(prefix="lock/{tried}/", kinds="put") as lock_keys, ThreadPoolExecutor(len(locks)) as pool:
         assert sum(pool.map(lambda lock: lock.acquire(blocking=False), locks)) == 1
         kv.put("lock/{tried}/end", "", ttl=1)
-        assert [tickets.next(20).key.endswith(b"/end") for _ in range(2)] == [False, True]
+        assert [lock_keys.next(20).key.endswith(b"/end") for _ in range(2)] == [False, True]
 
 
 class TimeLimit(BaseException):
-    """The exception of a signal handler."""
+    """An exception such as a signal handler would raise."""
 
 
 def interrupted(operation: Callable[[], object], number: int) -> bool:
-    """Raise at the `number`-th call or return in the code of locks and leases. Return False if `operation` has fewer."""
+    """Run `operation`, raising `TimeLimit` at the `number`-th call or return in the lock and lease modules.
+
+    Return False if the operation completes with fewer calls and returns.
+    """
     left = number
 
     def profile(frame: FrameType, event: str, _: object) -> None:
@@ -112,8 +118,8 @@ def hold(kv: kvclient.Client, kind: str, number: int) -> None:
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_holder_that_is_interrupted_anywhere_is_not_renewed_forever(kv: kvclient.Client) -> None:
-    """Other leases of the same client are renewed as before."""
+def test_interrupted_lock_or_lease_is_not_renewed_forever(kv: kvclient.Client) -> None:
+    """The client holds another lock meanwhile, which it must keep renewing."""
     with kv.lock("bystander", ttl=5):
         for kind in ("lock", "lease"):
             number = 1
@@ -152,7 +158,7 @@ def test_dropped_lock_is_released_with_a_warning(
 def test_renewal_that_hangs_in_the_transport_is_replaced(
     node: Playground, transport: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its thread stays blocked, and the lock is renewed on a new connection."""
+    """The thread of the first renewal stays blocked, and the lock is renewed on a new connection."""
     monkeypatch.setattr(keepalive, "RENEW_TIMEOUT_S_MAX", 0.5)
     unblock = threading.Event()
     with harness.connect_sync(node, transport) as kv, kv.lock("hanging", ttl=6):
@@ -170,7 +176,7 @@ def test_renewal_that_hangs_in_the_transport_is_replaced(
 def test_waiters_outlast_an_outage_that_is_longer_than_their_ttl(
     node: Playground, kv: kvclient.Client
 ) -> None:
-    """That holds for a lock and a barrier. A lease on all shards is left meanwhile, with one call in flight for each."""
+    """The waiters of a lock and of a barrier both survive. A lease on all shards is revoked in the outage."""
     holder = kv.lock("standby", ttl=5)
     lease = kv.lease(60)
     holder.acquire()
@@ -203,8 +209,8 @@ def test_session_watch_starts_at_the_oldest_read(kv: kvclient.Client) -> None:
 
 
 @pytest.mark.parametrize("closed", ["mirror", "client"])
-def test_mirror_that_has_ended_raises_from_every_accessor(kv: kvclient.Client, closed: str) -> None:
-    """It does not keep showing its last contents."""
+def test_closed_mirror_raises_from_every_accessor(kv: kvclient.Client, closed: str) -> None:
+    """A closed mirror must not keep returning its last contents."""
     kv.put("flag/a", "on")
     mirror: Any = kv.mirror("flag/").open()
     (mirror if closed == "mirror" else kv).close()
@@ -212,7 +218,7 @@ def test_mirror_that_has_ended_raises_from_every_accessor(kv: kvclient.Client, c
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
-def test_client_that_is_dropped_with_an_open_mirror_ends_its_threads(node: Playground) -> None:
+def test_garbage_collected_client_with_open_mirror_stops_its_threads(node: Playground) -> None:
     """The mirror's stream does not keep the client alive."""
     before = set(threading.enumerate())
     harness.connect_sync(node).mirror("flag/").open()
@@ -220,7 +226,7 @@ def test_client_that_is_dropped_with_an_open_mirror_ends_its_threads(node: Playg
 
 
 def test_client_can_be_first_used_after_the_main_thread_has_ended(node: Playground) -> None:
-    """Python refuses some imports and all new executors from then on."""
+    """Python rejects some imports and all new executors once the main thread has ended."""
     program = """if True:
         import sys, threading, kvclient
         def work():
@@ -235,8 +241,8 @@ def test_client_can_be_first_used_after_the_main_thread_has_ended(node: Playgrou
         assert process.communicate(timeout=60) == ("held\n", "")
 
 
-def test_held_and_leaders_follow_the_holder_of_a_lock(kv: kvclient.Client) -> None:
-    """A write that is guarded by `held` succeeds only until the release, and `leaders` yields each change."""
+def test_is_owner_and_observe_track_the_lock_holder(kv: kvclient.Client) -> None:
+    """A write guarded by `is_owner` succeeds only until the release, and `observe` yields each change."""
     with closing(kv.election("fenced").observe()) as leaders, kv.watch(prefix="fenced/") as changes:
         assert next(leaders) is None
         with kv.lock("fenced") as lock:
@@ -248,8 +254,8 @@ def test_held_and_leaders_follow_the_holder_of_a_lock(kv: kvclient.Client) -> No
         assert changes.next(20).json() == {"a": 1}
 
 
-def test_transaction_that_only_reads_in_its_turn_succeeds(kv: kvclient.Client) -> None:
-    """After a conflict the second attempt takes a turn at the key, and gives it up without a write."""
+def test_read_only_transaction_with_reservation_succeeds(kv: kvclient.Client) -> None:
+    """After a conflict, the second attempt reserves the key, and releases the reservation without a write."""
     seen: list[bytes | None] = []
 
     def body(transaction: kvclient.OptimisticTransaction) -> None:

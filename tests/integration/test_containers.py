@@ -1,4 +1,7 @@
-"""A node as process 1 of a container: for it the kernel ignores every signal that nobody handles, and gives it all orphans."""
+"""Tests a node that runs as PID 1 of a container.
+
+The kernel ignores signals for which PID 1 has no handler, and makes it the parent of all orphans.
+"""
 
 from __future__ import annotations
 
@@ -18,14 +21,14 @@ from tests.support.harness import until
 pytestmark = pytest.mark.any_transport
 
 NAMESPACES = ("--pid", "--fork", "--kill-child")
-AS_ROOT_ELSEWHERE = "--map-root-user"
+MAP_ROOT_USER = "--map-root-user"
 
 
 @pytest.fixture(scope="module")
 def unshare() -> list[str]:
-    """What runs a command as process 1; skips where nobody may."""
-    for rights in ([], [AS_ROOT_ELSEWHERE]):
-        command = ["unshare", *rights, *NAMESPACES]
+    """Return a command prefix that runs a program as PID 1, or skip the test if that is not permitted."""
+    for options in ([], [MAP_ROOT_USER]):
+        command = ["unshare", *options, *NAMESPACES]
         try:
             if (
                 subprocess.run([*command, "true"], capture_output=True, timeout=10, check=False).returncode
@@ -41,7 +44,10 @@ def unshare() -> list[str]:
 def container(
     unshare: list[str], directory: Path, *more: str
 ) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
-    """A node that starts as process 1, without a home, with a child it never had; answers what ends with it, and its id."""
+    """Start a node as PID 1, with an inherited child process and without HOME.
+
+    Yield the `unshare` process, which exits with the node, and the node's pid outside the namespace.
+    """
     settings = [
         "--preset",
         "local",
@@ -64,7 +70,7 @@ def container(
         *settings,
     ]
     with (directory / "log").open("wb") as log:
-        # This environment lacks PYTHONSAFEPATH, so in the checkout Python would import the sources instead of the wheel.
+        # PYTHONSAFEPATH is unset here, so in the checkout Python would import the sources, not the wheel.
         outer = subprocess.Popen(
             command, stdout=log, stderr=log, cwd=directory, env={"PATH": os.environ["PATH"]}
         )
@@ -76,35 +82,35 @@ def container(
 
 
 def children(pid: int) -> list[int]:
-    """Its child processes, those that ended and that nobody asked for, too."""
+    """Return the children of a process, including zombies."""
     return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
 def handles(pid: int, number: signal.Signals) -> bool:
-    """Whether the process has a handler for the signal."""
+    """Return True if the process has a handler for the signal."""
     status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
     return bool(int(status["SigCgt"], 16) >> (number - 1) & 1)
 
 
-def test_process_1_told_to_stop_while_it_starts_ends_at_once(unshare: list[str], tmp_path: Path) -> None:
-    """And not when whoever stops the container loses patience, and kills it. (It never gets further than its configuration.)"""
-    endless = tmp_path / "endless.toml"
-    os.mkfifo(endless)
-    with container(unshare, tmp_path, "--config", str(endless)) as (outer, node):
+def test_pid_1_exits_on_sigterm_during_startup(unshare: list[str], tmp_path: Path) -> None:
+    """The node blocks on reading its configuration from a FIFO, and must exit without needing SIGKILL."""
+    fifo = tmp_path / "endless.toml"
+    os.mkfifo(fifo)
+    with container(unshare, tmp_path, "--config", str(fifo)) as (outer, node):
         until(lambda: handles(node, signal.SIGTERM), what="a handler for SIGTERM")
         os.kill(node, signal.SIGTERM)
         assert outer.wait(60) == 0, (tmp_path / "log").read_text()
 
 
-def test_process_1_that_serves_leaves_no_orphan_behind_and_stops_in_order(
+def test_pid_1_reaps_orphans_and_stops_gracefully(
     unshare: list[str], tmp_path: Path
 ) -> None:
-    """What a probe or a shell in the container started ends for good when it ends."""
+    """Processes started by a probe or a shell in the container must not remain as zombies."""
     with container(unshare, tmp_path) as (outer, node):
         until(lambda: "serving" in (tmp_path / "log").read_text(), what="a node that serves")
         (orphan,) = children(node)
         os.kill(orphan, signal.SIGTERM)
-        until(lambda: not children(node), what="the end of an orphan")
+        until(lambda: not children(node), what="the orphan to be reaped")
         os.kill(node, signal.SIGTERM)
         assert outer.wait(60) == 0
         assert "stopped" in (tmp_path / "log").read_text()

@@ -1,4 +1,4 @@
-"""Nodes that die and freeze while clients write: what was acknowledged stays, and the cluster goes on.
+"""Tests that acknowledged writes survive, and the cluster recovers, when nodes are killed or frozen.
 
 The load is bounded. `benchmarks/failover.py` measures how long writes pause.
 """
@@ -21,8 +21,7 @@ from tests.support import harness
 
 @pytest.mark.smoke
 async def test_leader_killed_under_load_loses_no_acknowledged_write(cluster: Playground) -> None:
-    """Three times kill -9 of the leader of the busy shard: strong writes work again, the node comes back and catches up,
-    and in the end every acknowledged write is there and all replicas agree."""
+    """The leader of the busy shard is killed three times. Writes resume each time, and replicas converge."""
     async with harness.connect(cluster) as client:
         async with harness.Writers(client, "kill", strong=8, eventual=2) as writers:
             await writers.progress(10)
@@ -37,8 +36,8 @@ async def test_leader_killed_under_load_loses_no_acknowledged_write(cluster: Pla
 
 
 @pytest.mark.smoke
-async def test_all_nodes_killed_at_once_under_load_lose_nothing_acknowledged(cluster: Playground) -> None:
-    """Every node dies at the same moment, and starts again: strong writes are there, eventual ones too, or superseded."""
+async def test_all_nodes_killed_under_load_lose_no_acknowledged_write(cluster: Playground) -> None:
+    """After the restart, all strong writes are present, and eventual writes are present or superseded."""
     async with (
         harness.connect(cluster, timeout_s=3) as client,
         harness.Writers(client, "all", strong=8, eventual=6) as writers,
@@ -50,34 +49,37 @@ async def test_all_nodes_killed_at_once_under_load_lose_nothing_acknowledged(clu
 
         await harness.until_async(have_written, what="the fiftieth acknowledgement of each kind")
         await asyncio.gather(*(asyncio.to_thread(cluster.kill, name) for name in cluster.names))
-        # The writers have something to fail at, then they stop: what counts is what was acknowledged.
-        writers._over = True
+        # Only acknowledged writes are checked, so the writers can stop now.
+        writers._stopping = True
     await asyncio.to_thread(cluster.up)
     async with harness.connect(cluster) as client:
         await harness.verify(client, ledger, "all")
-        # A replica that is behind reports a write as pending if its leader does not answer at once.
+        # A lagging replica reports a write as pending if its leader does not respond at once.
         await asyncio.to_thread(harness.await_agreement, cluster)
-        fates = await asyncio.gather(
+        statuses = await asyncio.gather(
             *(client.write_status(one) for _, one in list(ledger.eventual.values())[-50:])
         )
         allowed = (WriteState.APPLIED, WriteState.SUPERSEDED, WriteState.SETTLED)
-        assert {fate.state for fate in fates} <= set(allowed)
+        assert {status.state for status in statuses} <= set(allowed)
 
 
 @dataclass
 class CounterHistory:
-    """A counter that only grows by compare-and-set, and what everybody saw of it."""
+    """The history of writes and reads of a counter that is incremented by compare-and-set."""
 
     acked: list[tuple[float, int]] = field(default_factory=list)
-    """When an increment was acknowledged, and to what."""
+    """The time and the new value of each acknowledged increment."""
     begun: list[tuple[float, int]] = field(default_factory=list)
-    """When an increment to this was first tried."""
+    """The start time and the new value of each attempted increment."""
     reads: list[tuple[float, float, int, str]] = field(default_factory=list)
-    """Began, ended, value, node that was asked."""
+    """The start time, end time, value and serving node of each read."""
 
     def check(self) -> None:
-        """Linearizability of a register that counts: no read misses what was acknowledged, or read, before it began; none
-        shows what nobody had begun to write."""
+        """Assert that the history is linearizable.
+
+        A read must not miss a value that was acknowledged or read before it began, and must not return a
+        value that no write had attempted before it ended.
+        """
         seen: list[tuple[float, int, str]] = [(at, value, "acknowledged") for at, value in self.acked]
         seen += [(end, value, f"read at {node}") for _, end, value, node in self.reads]
         seen.sort()
@@ -86,22 +88,23 @@ class CounterHistory:
                 if at >= began:
                     break
                 assert value >= before, (
-                    f"strong read at {node} gave {value}, but {before} was {how} {began - at:.3f} s earlier"
+                    f"strong read at {node} returned {value}, "
+                    f"but {before} was {how} {began - at:.3f} s earlier"
                 )
             assert value <= max((number for at, number in self.begun if at <= ended), default=0)
 
 
 async def _count(
-    client: kvclient.AsyncClient, key: str, history: CounterHistory, over: asyncio.Event
+    client: kvclient.AsyncClient, key: str, history: CounterHistory, stop: asyncio.Event
 ) -> None:
     value = 0
     revision = 0
-    while not over.is_set():
+    while not stop.is_set():
         history.begun.append((time.monotonic(), value + 1))
         try:
             result = await client.compare_and_set(key, str(value + 1), revision, timeout=1)
         except kvclient.KvError:
-            # It may have happened: only this task writes, so what is there now is the truth.
+            # The write may have been applied. This task is the only writer, so a read settles that.
             await asyncio.sleep(0.05)
             try:
                 found = await client.get(key, timeout=1)
@@ -118,7 +121,7 @@ async def _count(
 
 
 async def _read_at(
-    node: harness.NodeStubs, name: str, key: bytes, history: CounterHistory, over: asyncio.Event
+    node: harness.NodeStubs, name: str, key: bytes, history: CounterHistory, stop: asyncio.Event
 ) -> None:
     async def one() -> None:
         began = time.monotonic()
@@ -129,22 +132,24 @@ async def _read_at(
         if answer.found:
             history.reads.append((began, time.monotonic(), int(answer.value), name))
 
-    under_way: list[asyncio.Task[None]] = []
-    while not over.is_set():
-        # A new one every so often, also while earlier ones hang at a frozen node: those are what it answers first afterwards.
-        under_way.append(asyncio.create_task(one()))
+    in_flight: list[asyncio.Task[None]] = []
+    while not stop.is_set():
+        # Keep sending reads while earlier ones hang, because a frozen node serves those first on resuming.
+        in_flight.append(asyncio.create_task(one()))
         await asyncio.sleep(0.02)
-    await asyncio.gather(*under_way)
+    await asyncio.gather(*in_flight)
 
 
 @pytest.mark.smoke
 async def test_frozen_leader_never_serves_a_stale_strong_read(cluster: Playground) -> None:
-    """SIGSTOP of a leader until others take over; after SIGCONT it rejoins, and not one strong read that any node served
-    in all that time, also those that had waited at the frozen one, missed an acknowledged increment."""
+    """A leader is frozen until another node takes over, and is then resumed.
+
+    No strong read may miss an acknowledged increment, including the reads that waited at the frozen node.
+    """
     key = b"counter{busy}"
     frozen = harness.leader_name(cluster, key)
     history = CounterHistory()
-    over = asyncio.Event()
+    stop = asyncio.Event()
     async with harness.connect(cluster) as client:
         await client.delete(key)
         addresses = {node.name: node.address for node in cluster.nodes}
@@ -154,9 +159,9 @@ async def test_frozen_leader_never_serves_a_stale_strong_read(cluster: Playgroun
             harness.connect_node(addresses["n3"]) as n3,
             asyncio.TaskGroup() as tasks,
         ):
-            tasks.create_task(_count(client, key.decode(), history, over))
+            tasks.create_task(_count(client, key.decode(), history, stop))
             for name, node in (("n1", n1), ("n2", n2), ("n3", n3)):
-                tasks.create_task(_read_at(node, name, key, history, over))
+                tasks.create_task(_read_at(node, name, key, history, stop))
             try:
                 await harness.eventually(lambda: history.acked and history.reads, "an increment and a read")
                 await asyncio.to_thread(cluster.pause, frozen)
@@ -170,30 +175,32 @@ async def test_frozen_leader_never_serves_a_stale_strong_read(cluster: Playgroun
                 async def is_back() -> bool:
                     return any(began > resumed_at and node == frozen for began, _, _, node in history.reads)
 
-                await harness.until_async(is_back, what=f"a strong read at {frozen}, which goes on,")
+                await harness.until_async(is_back, what=f"a strong read at {frozen} after it resumed")
             finally:
-                over.set()
+                stop.set()
     assert any(began < resumed_at < ended and node == frozen for began, ended, _, node in history.reads)
     history.check()
     await asyncio.to_thread(cluster.wait_caught_up, frozen)
     await asyncio.to_thread(harness.await_agreement, cluster)
 
 
-async def test_eventual_write_on_a_cut_off_node_converges_or_is_reported_superseded(
+async def test_eventual_write_on_isolated_node_converges_or_is_superseded(
     cluster: Playground,
 ) -> None:
-    """A node whose peers are dead accepts eventual writes and shows them as tentative; strong writes it refuses. When the
-    others are back, a key that nobody else wrote has its value everywhere; on a contested key the strong write stands, and the
-    eventual one is reported as superseded: by Operation and by Cluster.Superseded."""
-    island, *others = cluster.names
+    """A node whose peers are down accepts eventual writes as tentative, and rejects strong writes.
+
+    When the peers return, an uncontested eventual write is applied everywhere. On a contested key the strong
+    write wins, and both `write_status` and Cluster.Superseded report the eventual write as superseded.
+    """
+    isolated, *others = cluster.names
     free = b"island/free"
     contested = b"island/contested"
-    async with harness.connect(cluster) as client, harness.connect_node(cluster.node(island).address) as node:
+    async with harness.connect(cluster) as client, harness.connect_node(cluster.node(isolated).address) as node:
         await client.put(contested, "before")
-        await asyncio.to_thread(cluster.wait_caught_up, island)
+        await asyncio.to_thread(cluster.wait_caught_up, isolated)
         ids: dict[bytes, str] = {}
         try:
-            # (Frozen peers would find the island's writes in their sockets when they go on.)
+            # The peers are killed, because frozen peers would find the writes in their sockets on resuming.
             for name in others:
                 await asyncio.to_thread(cluster.kill, name)
             for key in (free, contested):
@@ -208,8 +215,8 @@ async def test_eventual_write_on_a_cut_off_node_converges_or_is_reported_superse
                 await node.kv.Put(kv_pb2.PutRequest(key=b"island/strong", value=b"?"), timeout=2)
             codes = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
             assert refused.value.code() in codes  # type: ignore[attr-defined]
-            # The island freezes before the others go on: they cannot have its writes when they take the strong one.
-            await asyncio.to_thread(cluster.pause, island)
+            # Freeze the node before its peers restart, so that they accept the strong write first.
+            await asyncio.to_thread(cluster.pause, isolated)
         finally:
             for name in others:
                 await asyncio.to_thread(cluster.start, name)
@@ -218,15 +225,15 @@ async def test_eventual_write_on_a_cut_off_node_converges_or_is_reported_superse
                 lambda: client.put(contested, "strong", timeout=10), what="a strong write"
             )
         finally:
-            await asyncio.to_thread(cluster.resume, island)
-        # Any node may answer the next calls, so it is not enough that one node knows the outcomes.
+            await asyncio.to_thread(cluster.resume, isolated)
+        # Any node may serve the next calls, so all nodes must know the outcomes.
         await asyncio.to_thread(harness.await_agreement, cluster)
-        fate = await client.write_status(ids[free])
-        assert fate.state is WriteState.APPLIED
-        fate = await client.write_status(ids[contested])
-        assert fate.state is WriteState.SUPERSEDED
-        assert fate.reason is SupersededReason.STRONG_WRITE
-        assert fate.superseded_by == strong.revision
+        status = await client.write_status(ids[free])
+        assert status.state is WriteState.APPLIED
+        status = await client.write_status(ids[contested])
+        assert status.state is WriteState.SUPERSEDED
+        assert status.reason is SupersededReason.STRONG_WRITE
+        assert status.superseded_by == strong.revision
         for address in cluster.endpoints:
             async with harness.connect_node(address) as stubs:
                 got = await stubs.kv.Get(kv_pb2.GetRequest(key=contested), timeout=10)
@@ -239,9 +246,8 @@ async def test_eventual_write_on_a_cut_off_node_converges_or_is_reported_superse
                 assert [(write.key, write.superseded_by) for write in mine] == [(contested, strong.revision)]
 
 
-async def test_killed_node_is_recorded_as_failed_and_back_and_needs_no_snapshot(cluster: Playground) -> None:
-    """One crash is one failure in the durable record of who changed state, whatever connections that try again say; and a node
-    that was away for a moment is fed from the log."""
+async def test_killed_node_is_recorded_as_failed_and_recovers_without_snapshot(cluster: Playground) -> None:
+    """Reconnection attempts do not multiply the recorded failures, and the node catches up from the log."""
     seen = {name: len(harness.log_lines(cluster, name)) for name in cluster.names}
 
     def failures_at(name: str) -> list[dict[str, object]]:

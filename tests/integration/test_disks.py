@@ -1,6 +1,6 @@
-"""Disks that are full, lost, damaged or somebody else's, under real processes.
+"""Tests real nodes whose data directory is full, lost, corrupt or belongs to another node.
 
-What a test breaks it puts back, so that the next one finds a healthy cluster.
+Each test repairs what it breaks, so that the next one finds a healthy cluster.
 """
 
 from __future__ import annotations
@@ -36,14 +36,13 @@ QUOTA_BYTES = 24 * MIB
 
 @pytest.fixture(scope="module")
 def shared_cluster() -> Iterator[Playground]:
-    """A cluster whose segments and memory tables are so small, and whose memory of old entries is so short, that a follower
-    which was away needs a snapshot."""
+    """Run a cluster that retains so little of its log that a follower needs a snapshot after downtime."""
     with start_cluster(settings={**harness.SMALL_STORAGE, "replication.entries_retained": 16}) as cluster:
         yield cluster
 
 
 def _run(config_path: Path, *flags: str, timeout_s: float = 20) -> tuple[int, str]:
-    """Run a daemon that is expected to end by itself: its exit code and what it said."""
+    """Run a node that is expected to exit by itself, and return its exit code and output."""
     command = [sys.executable, "-m", "kvnode", "run", "--config", str(config_path), *flags]
     done = subprocess.run(
         command, capture_output=True, text=True, timeout=timeout_s, check=False, cwd=config_path.parent
@@ -52,8 +51,8 @@ def _run(config_path: Path, *flags: str, timeout_s: float = 20) -> tuple[int, st
 
 
 @contextmanager
-def _put_aside(path: Path) -> Iterator[Path]:
-    """The directory is elsewhere inside the block, and back after it, whatever took its place."""
+def _moved_away(path: Path) -> Iterator[Path]:
+    """Move a directory away during the block, and then put it back in place of whatever is at its path."""
     elsewhere = path.with_name(path.name + ".aside")
     path.rename(elsewhere)
     try:
@@ -66,7 +65,7 @@ def _put_aside(path: Path) -> Iterator[Path]:
 async def _write(
     client: kvclient.AsyncClient, name: str, count: int, size_bytes: int = 2000
 ) -> dict[bytes, bytes]:
-    """Write so many new keys, in batches."""
+    """Write `count` new keys in batches, and return them with their values."""
     written = {f"{name}/{number:05}".encode(): os.urandom(size_bytes) for number in range(count)}
     items = list(written.items())
     for first in range(0, count, 50):
@@ -83,12 +82,11 @@ async def _check(client: kvclient.AsyncClient, written: dict[bytes, bytes], name
     assert present == written
 
 
-# Followers that were away.
+# Catching up after downtime.
 
 
-async def test_follower_behind_the_cut_log_gets_a_snapshot_and_agrees(cluster: Playground) -> None:
-    """While a node is down the others write more than they keep in their logs; when it starts it gets snapshots, and its
-    state's hash is that of the others at the same index."""
+async def test_follower_behind_compacted_log_catches_up_by_snapshot(cluster: Playground) -> None:
+    """While n3 is down, the other nodes write more entries than their logs retain."""
     async with harness.connect(cluster) as client:
         before = await _write(client, "snap/before", 100)
         await asyncio.to_thread(cluster.kill, "n3")
@@ -113,8 +111,8 @@ async def test_follower_behind_the_cut_log_gets_a_snapshot_and_agrees(cluster: P
         await _check(client, before, "snap/before")
 
 
-async def test_restarts_after_flushes_and_cuts_find_everything(cluster: Playground) -> None:
-    """After the log was cut behind flushes many times, all nodes die at once: what was flushed and what was not is there."""
+async def test_restart_after_flushes_and_wal_truncation_loses_nothing(cluster: Playground) -> None:
+    """All nodes are killed at once, and both flushed and unflushed writes survive."""
     async with harness.connect(cluster) as client:
         written = await _write(client, "cut", 600)
         await asyncio.gather(*(asyncio.to_thread(cluster.kill, name) for name in cluster.names))
@@ -123,89 +121,92 @@ async def test_restarts_after_flushes_and_cuts_find_everything(cluster: Playgrou
     await asyncio.to_thread(harness.await_agreement, cluster)
 
 
-# Directories of somebody else.
+# Data directories that the node must not use.
 
 
-@pytest.mark.parametrize(
+@pytest.format_file.parametrize(
     ("flags", "words"),
     [
-        (lambda one: ("--cluster.id", "another-cluster"), "was created with cluster"),
-        (lambda one: ("--node.name", "n2", "--node.listen", one.node("n2").address), "was created with node"),
-        (lambda one: ("--cluster.shards", "16"), "was created with shard count"),
+        (lambda cluster: ("--cluster.id", "another-cluster"), "was created with cluster"),
+        (lambda cluster: ("--node.name", "n2", "--node.listen", cluster.node("n2").address), "was created with node"),
+        (lambda cluster: ("--cluster.shards", "16"), "was created with shard count"),
     ],
     ids=["another cluster", "another node", "other shards"],
 )
-def test_data_directory_of_somebody_else_is_refused_at_the_start(
+def test_foreign_data_directory_is_rejected_at_startup(
     cluster: Playground, flags: Callable[[Playground], tuple[str, ...]], words: str
 ) -> None:
-    """A node that finds another cluster's, or another node's, data does not start: exit code 65, and a message with both
-    names. Nothing is changed: with the right configuration it starts."""
+    """The node exits with 65 and names the mismatch. It then starts with the correct configuration."""
     cluster.stop("n1")
     node = cluster.node("n1")
     given = flags(cluster)
     if "--node.name" in given:
         cluster.stop("n2")
-    code, said = _run(node.config_path, *given)
-    assert code == exit_codes.UNUSABLE_DATA, said
-    assert words in said
-    assert str(node.data_path) in said
-    assert "use another data directory" in said
+    code, output = _run(node.config_path, *given)
+    assert code == exit_codes.UNUSABLE_DATA, output
+    assert words in output
+    assert str(node.data_path) in output
+    assert "use another data directory" in output
     cluster.start("n1")
     cluster.wait_caught_up("n1")
 
 
-def test_data_directory_of_a_newer_format_is_refused_before_anything_is_touched(cluster: Playground) -> None:
-    """A release that cannot read the directory says which one can, ends with EX_DATAERR, and leaves every file as it was: not
-    even the ballast, the spare segment or what a broken snapshot left is touched."""
+def test_newer_data_format_is_rejected_without_modifying_files(cluster: Playground) -> None:
+    """The error names the release that can read the directory.
+
+    The node does not even touch the ballast, the spare segment or the remains of an incomplete snapshot.
+    """
     cluster.stop("n1")
     node = cluster.node("n1")
-    mark = node.data_path / "FORMAT"
-    ours = mark.read_text()
+    format_file = node.data_path / "FORMAT"
+    original = format_file.read_text()
     leftover = node.data_path / "snapshot-3"
     leftover.write_text("half a snapshot")
     (node.data_path / "ballast").unlink()
-    mark.write_text("kvnode data format 9\nwritten by kvnode 9.1.0\n")
+    format_file.write_text("kvnode data format 9\nwritten by kvnode 9.1.0\n")
     before = {path: (path.stat().st_mtime_ns, path.stat().st_size) for path in node.data_path.rglob("*")}
-    code, said = _run(node.config_path)
-    assert code == 65, said
-    assert f"{node.data_path} has data format 9" in said
-    assert "reads format 1" in said
-    assert "Install kvnode 9.1.0" in said
+    code, output = _run(node.config_path)
+    assert code == 65, output
+    assert f"{node.data_path} has data format 9" in output
+    assert "reads format 1" in output
+    assert "Install kvnode 9.1.0" in output
     assert {
         path: (path.stat().st_mtime_ns, path.stat().st_size) for path in node.data_path.rglob("*")
     } == before
-    mark.write_text(ours)
+    format_file.write_text(original)
     cluster.start("n1")
     cluster.wait_caught_up("n1")
     assert not leftover.exists()
 
 
-def test_data_directory_in_use_is_refused_at_the_start(cluster: Playground) -> None:
-    """Two processes on one data directory would destroy it: the second one does not start, the first one is not disturbed."""
+def test_data_directory_in_use_is_rejected_at_startup(cluster: Playground) -> None:
+    """Two processes would corrupt the directory, so the second one exits and the first is unaffected."""
     node = cluster.node("n1")
     port = free_base_port(1)
     config = node.config_path.read_text().replace(node.address, f"127.0.0.1:{port}")
     second = node.config_path.with_name("second.toml")
     second.write_text(config)
     try:
-        code, said = _run(second)
+        code, output = _run(second)
     finally:
         second.unlink()
-    assert code == exit_codes.FAILED, said
-    assert str(node.data_path) in said
+    assert code == exit_codes.FAILED, output
+    assert str(node.data_path) in output
     assert cluster.node("n1").state == "running"
     with harness.connect_sync(cluster) as kv:
         kv.put("in/use", "1")
     harness.await_agreement(cluster)
 
 
-# Lost and damaged disks.
+# Lost and corrupt disks.
 
 
-async def test_node_with_a_lost_disk_counts_for_nothing_until_it_is_replaced(cluster: Playground) -> None:
-    """A write is on n1 and n3. n3's disk is lost and n1 is down: n2, which lacks the write, and the empty n3 must not make a
-    majority, or the acknowledged write would be gone (invariant 22). n3 says what has happened, and which command helps; when
-    n1 is back, the write is there."""
+async def test_node_with_lost_disk_does_not_count_toward_quorum(cluster: Playground) -> None:
+    """An acknowledged write is only on n1 and n3. Then n1 goes down, and n3 loses its disk.
+
+    n2 and the empty n3 must not form a majority, or the write would be lost (invariant 22). n3 reports which
+    command replaces it, and the write is readable once n1 is back.
+    """
     key = b"lost{disk}"
     n3 = cluster.node("n3")
     async with harness.connect(cluster) as client:
@@ -214,12 +215,12 @@ async def test_node_with_a_lost_disk_counts_for_nothing_until_it_is_replaced(clu
         await asyncio.to_thread(cluster.kill, "n2")
         await harness.until_async(lambda: client.put(key, "after", timeout=5), what="a write without n2")
     await asyncio.to_thread(cluster.kill_all, ["n1", "n3"])
-    with _put_aside(n3.data_path):
+    with _moved_away(n3.data_path):
         try:
             await asyncio.to_thread(cluster.start, "n2")
             with pytest.raises(PlaygroundError, match="n3 is running but not ready"):
                 await asyncio.to_thread(cluster.start, "n3")
-            # n3 gives another reason for waiting until n2 has answered it.
+            # n3 reports a different reason until n2 has responded to it.
             reason = re.compile("has been a member with another data directory.*kvctl node replace n3")
             with ClusterProbe({"n3": n3.address}) as probe:
                 harness.until(
@@ -246,8 +247,8 @@ async def test_node_with_a_lost_disk_counts_for_nothing_until_it_is_replaced(clu
     await asyncio.to_thread(harness.heal, cluster)
 
 
-def _damage(path: Path) -> tuple[Path, int]:
-    """Flip a byte in the middle of what was written to the newest log segment: the file, and the byte."""
+def _corrupt_wal(path: Path) -> tuple[Path, int]:
+    """Flip a byte in the middle of the newest WAL segment's data, and return the file and the offset."""
     segment = max(path.glob("log-0*"))
     data = segment.read_bytes()
     offset = len(data.rstrip(b"\0")) // 2
@@ -257,40 +258,43 @@ def _damage(path: Path) -> tuple[Path, int]:
     return segment, offset
 
 
-async def test_damaged_log_is_refused_with_file_and_offset_while_the_others_go_on(
+async def test_corrupt_wal_is_rejected_with_file_and_offset(
     cluster: Playground,
 ) -> None:
-    """A flipped byte in the middle of a segment is corruption and no torn tail: the node does not start, names the file and
-    the place, changes nothing, and says what to do; the others serve; with the right bytes it starts again."""
+    """A flipped byte in the middle of a segment is corruption, not a torn tail.
+
+    The node exits without changing the file, the other nodes keep serving, and it starts once the byte is
+    restored.
+    """
     node = cluster.node("n2")
     async with harness.connect(cluster) as client:
         written = await _write(client, "damage", 60)
         await asyncio.to_thread(cluster.kill, "n2")
-        segment, offset = _damage(node.data_path)
-        damaged = segment.read_bytes()
+        segment, offset = _corrupt_wal(node.data_path)
+        corrupt = segment.read_bytes()
         try:
-            code, said = await asyncio.to_thread(_run, node.config_path)
-            assert code == exit_codes.UNUSABLE_DATA, said
-            event = next(line for line in map(json.loads, said.splitlines()) if line["level"] == "critical")
+            code, output = await asyncio.to_thread(_run, node.config_path)
+            assert code == exit_codes.UNUSABLE_DATA, output
+            event = next(line for line in map(json.loads, output.splitlines()) if line["level"] == "critical")
             assert segment.name in event["error"]
-            place = int(event["error"].split("corrupt at byte ")[1].split(":")[0])
-            assert place <= offset
+            reported_offset = int(event["error"].split("corrupt at byte ")[1].split(":")[0])
+            assert reported_offset <= offset
             assert "Nothing was changed" in event["error"]
-            assert segment.read_bytes() == damaged
+            assert segment.read_bytes() == corrupt
             await client.put("damage/meanwhile", "1", timeout=10)
             written[b"damage/meanwhile"] = b"1"
             await _check(client, written, "damage")
         finally:
             with segment.open("r+b") as file:
                 file.seek(offset)
-                file.write(bytes([damaged[offset] ^ 0xFF]))
+                file.write(bytes([corrupt[offset] ^ 0xFF]))
         await asyncio.to_thread(cluster.start, "n2")
         await asyncio.to_thread(cluster.wait_caught_up, "n2")
     await asyncio.to_thread(harness.await_agreement, cluster)
 
 
-async def test_torn_tail_of_a_log_is_cut_and_the_node_starts(cluster: Playground) -> None:
-    """Bytes behind the last whole frame that never became one are what a power cut leaves: the node starts and catches up."""
+async def test_torn_wal_tail_is_truncated_at_startup(cluster: Playground) -> None:
+    """A power failure can leave an incomplete frame after the last complete one."""
     node = cluster.node("n3")
     async with harness.connect(cluster) as client:
         written = await _write(client, "torn", 60)
@@ -311,7 +315,7 @@ async def test_torn_tail_of_a_log_is_cut_and_the_node_starts(cluster: Playground
 
 
 def _fill(path: Path, quota_bytes: int) -> Path:
-    """Something else takes nearly all of a quota."""
+    """Create a file that uses up nearly all of the quota, and return its path."""
     used = sum(entry.stat().st_blocks * 512 for entry in path.rglob("*") if entry.is_file())
     filler = path / "filler"
     with filler.open("wb") as file:
@@ -319,7 +323,7 @@ def _fill(path: Path, quota_bytes: int) -> Path:
     return filler
 
 
-async def _write_until_refused(
+async def _write_until_rejected(
     client: kvclient.AsyncClient, name: str, **options: Any
 ) -> tuple[dict[bytes, bytes], NoSpace]:
     acked: dict[bytes, bytes] = {}
@@ -341,65 +345,67 @@ async def _write_until_refused(
                 refused = result
         if refused is not None:
             return acked, refused
-    raise AssertionError("writes were never refused with NO_SPACE")
+    raise AssertionError("no write was rejected with NO_SPACE")
 
 
-async def _reads_go_on(client: kvclient.AsyncClient, acked: dict[bytes, bytes], strong: bool = True) -> None:
+async def _assert_reads_succeed(client: kvclient.AsyncClient, acked: dict[bytes, bytes], strong: bool = True) -> None:
     for key in list(acked)[:: max(1, len(acked) // 20)]:
         if strong:
             found = await client.get(key, timeout=10)
             assert found is not None
             assert found.value == acked[key]
-        # A replica whose own disk is full may lack what the two others hold: it answers with what it has.
+        # A replica with a full disk may lag behind the others, and serves what it has.
         eventual = await client.get(key, consistency="eventual", timeout=10)
         assert eventual is None or eventual.value == acked[key]
 
 
-async def _writes_go_on(client: kvclient.AsyncClient) -> None:
+async def _wait_for_writes(client: kvclient.AsyncClient) -> None:
     for number in range(16):
         await harness.until_async(
             lambda n=number: client.put(f"again/{n}", "1", timeout=3), what="a write after there is space"
         )  # type: ignore[misc]
 
 
-async def test_full_quota_refuses_writes_serves_reads_and_recovers_when_space_returns() -> None:
-    """Something else fills every node's quota: writes, strong and eventual, are refused with NO_SPACE, reads of all levels go
-    on, nothing acknowledged is lost; when the space returns the nodes take writes again by themselves. Then the quota is
-    filled by writes alone, and raised: everything is there, and writes go on."""
+async def test_full_quota_rejects_writes_serves_reads_and_recovers() -> None:
+    """First a foreign file fills every node's quota, and writes resume by themselves when it is deleted.
+
+    Then writes alone fill the quota, and they resume when it is raised. No acknowledged write is lost.
+    """
     settings = {**harness.SMALL_STORAGE, "storage.quota_bytes": QUOTA_BYTES}
     with start_cluster(settings=settings) as cluster:
         async with harness.connect(cluster) as client:
             before = await _write(client, "before", 50)
             fillers = [_fill(node.data_path, QUOTA_BYTES) for node in cluster.nodes]
-            acked, refused = await _write_until_refused(client, "full")
+            acked, refused = await _write_until_rejected(client, "full")
             assert refused.definite
             assert refused.code is grpc.StatusCode.RESOURCE_EXHAUSTED
-            await _write_until_refused(client, "full-eventual", consistency="eventual")
-            await _reads_go_on(client, before | acked)
+            await _write_until_rejected(client, "full-eventual", consistency="eventual")
+            await _assert_reads_succeed(client, before | acked)
             assert any(status.store_full for status in harness.statuses(cluster).values())
             for filler in fillers:
                 filler.unlink()
-            await _writes_go_on(client)
+            await _wait_for_writes(client)
             harness.until(
                 lambda: not any(status.store_full for status in harness.statuses(cluster).values()),
                 what="space everywhere",
             )
-            await _reads_go_on(client, before | acked)
+            await _assert_reads_succeed(client, before | acked)
 
-            more, _ = await _write_until_refused(client, "more")
-            # (The first full node hands its shards over; if the others are full by then, strong reads of these have to wait.)
-            await _reads_go_on(client, more, strong=False)
+            more, _ = await _write_until_rejected(client, "more")
+            # The first full node transfers its leaderships. If the others are full by then, strong reads of
+            # those shards have to wait.
+            await _assert_reads_succeed(client, more, strong=False)
             Playground.create(cluster.directory, settings={"storage.quota_bytes": 4 * QUOTA_BYTES})
             await asyncio.to_thread(cluster.down)
             await asyncio.to_thread(cluster.up)
-            await _writes_go_on(client)
+            await _wait_for_writes(client)
             present = {item.key async for item in client.range(prefix="", keys_only=True, timeout=20)}
             assert not set(before | acked | more) - present
         await asyncio.to_thread(harness.await_agreement, cluster)
 
 
-async def test_full_disk_of_one_node_leaves_the_cluster_writing() -> None:
-    """Only one node's quota is full: its shards' leaderships go to the others, and strong writes go on."""
+async def test_cluster_accepts_writes_while_one_disk_is_full() -> None:
+    """The full node transfers its leaderships to the other nodes."""
     settings = {**harness.SMALL_STORAGE, "storage.quota_bytes": QUOTA_BYTES}
     with start_cluster(settings=settings) as cluster:
         async with harness.connect(cluster) as client:
@@ -422,21 +428,20 @@ async def test_full_disk_of_one_node_leaves_the_cluster_writing() -> None:
         await asyncio.to_thread(harness.await_agreement, cluster)
 
 
-async def test_full_file_system_refuses_writes_serves_reads_and_recovers() -> None:
-    """A real small file system (needs root to mount one): ENOSPC from the kernel is not a failure of the disk; the node goes on
-    reading, and writes again when space returns."""
+async def test_full_file_system_rejects_writes_serves_reads_and_recovers() -> None:
+    """The node must not treat ENOSPC as a disk failure. The test needs root to mount a small file system."""
     settings = {**harness.SMALL_STORAGE, "storage.store_size_bytes_max": 256 * MIB}
     with harness.small_file_system(24 * MIB) as directory, start_cluster(1, settings, directory) as cluster:
         async with harness.connect(cluster) as client:
             filler = directory / "filler"
             with filler.open("wb") as file:
                 os.posix_fallocate(file.fileno(), 0, 10 * MIB)
-            acked, _ = await _write_until_refused(client, "full")
-            await _reads_go_on(client, acked)
+            acked, _ = await _write_until_rejected(client, "full")
+            await _assert_reads_succeed(client, acked)
             filler.unlink()
-            await _writes_go_on(client)
-            await _reads_go_on(client, acked)
+            await _wait_for_writes(client)
+            await _assert_reads_succeed(client, acked)
             await asyncio.to_thread(cluster.kill, "n1")
             await asyncio.to_thread(cluster.start, "n1")
-            await _reads_go_on(client, acked)
+            await _assert_reads_succeed(client, acked)
         assert cluster.node("n1").state == "running"

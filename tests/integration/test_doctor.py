@@ -1,4 +1,4 @@
-"""`kvnode doctor` beside real nodes: healthy, stopped, a stranger at a peer's address, a taken port, a newer format."""
+"""Tests `kvnode doctor` against real nodes that are healthy, stopped or misconfigured."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from kvnode import __version__
 from tests.support import harness
 from tests.support.cluster import start_cluster
 
-OF_THE_MACHINE = {"sync latency", "disk space", "clock", "memory", "open files", "file system", "software"}
-"""Checks whose outcome is this host's and not the test's."""
+HOST_CHECKS = {"sync latency", "disk space", "clock", "memory", "open files", "file system", "software"}
+"""The checks whose result depends on the host rather than on the test."""
 
 
 def command(cluster: Playground, name: str, *more: str) -> list[str]:
-    """The doctor for one node of the cluster."""
+    """Return the command line that runs the doctor for one node."""
     return [
         sys.executable,
         "-m",
@@ -33,29 +33,29 @@ def command(cluster: Playground, name: str, *more: str) -> list[str]:
     ]
 
 
-def examine(cluster: Playground, name: str, *more: str) -> dict[str, dict[str, Any]]:
-    """What it finds, by name; the exit code is what it says of problems. Fails if it writes anything but its answer."""
+def run_doctor(cluster: Playground, name: str, *more: str) -> dict[str, dict[str, Any]]:
+    """Run the doctor, check its exit code and that standard error is empty, and return findings by name."""
     directory = cluster.node(name).config_path.parent
     done = subprocess.run(
         command(cluster, name, *more), capture_output=True, text=True, timeout=60, check=False, cwd=directory
     )
     assert done.stderr == ""
-    told = json.loads(done.stdout)
-    assert done.returncode == (1 if told["problems"] else 0)
-    assert told["problems"] == sum(finding["severity"] == "problem" for finding in told["findings"])
-    return {finding["name"]: finding for finding in told["findings"]}
+    result = json.loads(done.stdout)
+    assert done.returncode == (1 if result["problems"] else 0)
+    assert result["problems"] == sum(finding["severity"] == "problem" for finding in result["findings"])
+    return {finding["name"]: finding for finding in result["findings"]}
 
 
 def outcome(found: dict[str, dict[str, Any]]) -> dict[str, str]:
-    """How each check went that the test has a say in."""
-    return {name: finding["severity"] for name, finding in found.items() if name not in OF_THE_MACHINE}
+    """Return the severity of each check that does not depend on the host."""
+    return {name: finding["severity"] for name, finding in found.items() if name not in HOST_CHECKS}
 
 
-def test_doctor_beside_a_healthy_cluster_finds_nothing_wrong(cluster: Playground) -> None:
-    """A node is in use by its own process, has its own port, reaches its peers, whose clocks agree; none is disturbed."""
+def test_doctor_finds_no_problem_in_healthy_cluster(cluster: Playground) -> None:
+    """The doctor recognizes the node's own process and port, reaches its peers, and disturbs no node."""
     pids = {node.name: node.pid for node in cluster.nodes}
     for name in ("n1", "n2"):
-        found = examine(cluster, name)
+        found = run_doctor(cluster, name)
         others = {f"peer {other}" for other in cluster.names if other != name}
         good = {"data directory", "data format", "port", "metrics port", "clocks of peers", *others}
         assert outcome(found) == {
@@ -76,16 +76,16 @@ def test_doctor_beside_a_healthy_cluster_finds_nothing_wrong(cluster: Playground
     harness.await_agreement(cluster)
 
 
-def test_doctor_of_and_beside_a_stopped_node_says_so(cluster: Playground) -> None:
-    """Its peers find nobody at its port; looked at by itself its log and store are whole, and its port is free."""
+def test_doctor_reports_stopped_node(cluster: Playground) -> None:
+    """A peer's doctor warns about the stopped node. The node's own doctor checks its files, read-only."""
     cluster.stop("n3")
-    beside = examine(cluster, "n1")
-    assert outcome(beside)["peer n3"] == "warning"
-    assert "connection refused" in beside["peer n3"]["found"]
-    assert "Start n3" in beside["peer n3"]["advice"]
-    assert outcome(beside)["peer n2"] == "ok"
+    from_peer = run_doctor(cluster, "n1")
+    assert outcome(from_peer)["peer n3"] == "warning"
+    assert "connection refused" in from_peer["peer n3"]["found"]
+    assert "Start n3" in from_peer["peer n3"]["advice"]
+    assert outcome(from_peer)["peer n2"] == "ok"
     before = {path: path.stat().st_mtime_ns for path in cluster.node("n3").data_path.rglob("*")}
-    itself = examine(cluster, "n3")
+    itself = run_doctor(cluster, "n3")
     wanted = ("data directory", "data format", "identity", "log", "store", "port", "peer n1", "peer n2")
     assert {name: outcome(itself)[name] for name in wanted} == dict.fromkeys(wanted, "ok"), itself
     assert "not in use" in itself["data directory"]["found"]
@@ -95,11 +95,11 @@ def test_doctor_of_and_beside_a_stopped_node_says_so(cluster: Playground) -> Non
     } == {path: time for path, time in before.items() if path.is_file()}
 
 
-def test_doctor_with_a_foreign_clusters_node_at_a_peers_address_names_it(cluster: Playground) -> None:
-    """Somebody answers there, and of another cluster; its clock does not count."""
+def test_doctor_reports_foreign_node_at_peer_address(cluster: Playground) -> None:
+    """The foreign node's clock is left out of the clock check."""
     with start_cluster(1) as foreign:
         address = foreign.node("n1").address
-        found = examine(cluster, "n1", "--cluster.members.n2", address)
+        found = run_doctor(cluster, "n1", "--cluster.members.n2", address)
     assert found["peer n2"]["severity"] == "problem"
     assert found["peer n2"]["found"].startswith(f"{address}: node n1 of cluster ")
     assert "nodes of different clusters reject each other" in found["peer n2"]["advice"]
@@ -110,40 +110,39 @@ def test_doctor_with_a_foreign_clusters_node_at_a_peers_address_names_it(cluster
     )
 
 
-def test_doctor_of_a_node_whose_port_is_taken_names_the_process(cluster: Playground) -> None:
-    """As a start would fail, and with who has the port."""
+def test_doctor_names_process_that_uses_the_port(cluster: Playground) -> None:
     cluster.stop("n3")
     host, _, port = cluster.node("n3").address.rpartition(":")
     with socket.create_server((host, int(port))):
-        found = examine(cluster, "n3")
+        found = run_doctor(cluster, "n3")
     assert found["port"]["severity"] == "problem"
     assert f"is in use by process {os.getpid()} (" in found["port"]["found"]
     assert "change its port" in found["port"]["advice"]
 
 
-def test_doctor_of_a_node_with_a_newer_format_says_which_release_reads_it(cluster: Playground) -> None:
-    """And reads nothing else of the directory."""
+def test_doctor_names_release_that_reads_newer_data_format(cluster: Playground) -> None:
+    """The doctor skips the other checks of the directory's contents."""
     cluster.stop("n3")
-    mark = cluster.node("n3").data_path / "FORMAT"
-    ours = mark.read_text()
-    mark.write_text("kvnode data format 9\nwritten by kvnode 9.1.0\n")
+    format_file = cluster.node("n3").data_path / "FORMAT"
+    original = format_file.read_text()
+    format_file.write_text("kvnode data format 9\nwritten by kvnode 9.1.0\n")
     try:
-        found = examine(cluster, "n3")
+        found = run_doctor(cluster, "n3")
     finally:
-        mark.write_text(ours)
+        format_file.write_text(original)
     assert found["data format"]["severity"] == "problem"
     assert "has data format 9" in found["data format"]["found"]
     assert "Install kvnode 9.1.0" in found["data format"]["advice"]
     assert not {"identity", "log", "store"} & set(found)
 
 
-def test_doctor_of_a_node_that_starts_meanwhile_does_not_keep_it_from_starting(cluster: Playground) -> None:
-    """Neither the directory's lock nor the port is ever taken by the doctor."""
+def test_doctor_does_not_prevent_concurrent_node_start(cluster: Playground) -> None:
+    """The doctor never takes the data directory's lock or the node's port."""
     cluster.stop("n2")
     doctors = [subprocess.Popen(command(cluster, "n2"), stdout=subprocess.PIPE) for _ in range(2)]
     try:
         cluster.start("n2")
     finally:
-        said = [json.loads(doctor.communicate(timeout=60)[0]) for doctor in doctors]
+        results = [json.loads(doctor.communicate(timeout=60)[0]) for doctor in doctors]
     cluster.wait_caught_up("n2")
-    assert [told["node"] for told in said] == ["n2", "n2"]
+    assert [result["node"] for result in results] == ["n2", "n2"]

@@ -1,4 +1,4 @@
-"""kvctl and both clients name the real cause when a running node denies access or rejects a certificate."""
+"""Tests that kvctl and both clients report the real cause when a node denies access or rejects TLS."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ AUTHORITY = Issued("authority")
 
 @contextmanager
 def one_node(directory: Path, transport: str, key_type: str) -> Iterator[Playground]:
-    """Run a node. The credentials of admin are beside its playground, and are the default of this process."""
+    """Run a node with TLS, and make the admin's credentials the default of this process."""
     cluster = create_cluster(directory / "cluster", 1, 1, SETTINGS, transport)
     Issued("n1", AUTHORITY, key_type).write(cluster.nodes[0].config_path.with_name("credentials"))
     with pytest.MonkeyPatch.context() as patch:
@@ -40,10 +40,10 @@ def one_node(directory: Path, transport: str, key_type: str) -> Iterator[Playgro
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Playground]:
-    """A node with the users idle, who has no permissions, and operator."""
+    """Run a node with two users: `idle`, who has no permissions, and `operator`."""
     with one_node(tmp_path_factory.mktemp("causes"), "kvwire", "ECDSA P-256") as running:
-        for name, rights in (("idle", []), ("operator", ["--operator"])):
-            kvctl(running, "role", "set", name, *rights)
+        for name, options in (("idle", []), ("operator", ["--operator"])):
+            kvctl(running, "role", "set", name, *options)
             kvctl(running, "user", "set", name, name)
         yield running
 
@@ -56,23 +56,25 @@ def act_as(user: Issued, directory: Path, monkeypatch: pytest.MonkeyPatch) -> No
 @pytest.mark.parametrize(
     "command",
     [
-        *(
-            "status",
-            "status --watch",
-            "health",
-            "health --wait 60",
-            "events",
-            "stats",
-            "latency",
-            "availability",
-        ),
-        *("trace list", "txn list", "node list", "report", "cluster status"),
+        "status",
+        "status --watch",
+        "health",
+        "health --wait 60",
+        "events",
+        "stats",
+        "latency",
+        "availability",
+        "trace list",
+        "txn list",
+        "node list",
+        "report",
+        "cluster status",
     ],
 )
-def test_command_without_the_permission_says_so_and_exits_with_6(
+def test_command_without_permission_reports_denial_and_exits_with_6(
     command: str, cluster: Playground, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The node is healthy, so no command may say that it does not answer."""
+    """The node is healthy, so no command may report it as unreachable."""
     monkeypatch.chdir(tmp_path)
     act_as(Issued("idle", AUTHORITY), tmp_path, monkeypatch)
     result = run(*command.split(), "--dir", str(cluster.directory))
@@ -92,7 +94,7 @@ def test_report_names_the_part_that_the_user_may_not_see(
     assert "Access was denied, so this report lacks traces" in page.read_text()
 
 
-def test_cluster_up_without_credentials_says_so_instead_of_waiting(
+def test_cluster_up_without_credentials_reports_denial_instead_of_waiting(
     cluster: Playground, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node keeps running."""
@@ -102,7 +104,7 @@ def test_cluster_up_without_credentials_says_so_instead_of_waiting(
 
 
 @pytest.mark.parametrize("command", ["get key", "status", "health", "cluster status"])
-def test_command_with_an_expired_certificate_says_so(
+def test_command_reports_expired_certificate(
     command: str, cluster: Playground, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """These commands reach the node in different ways."""
@@ -135,10 +137,10 @@ async def test_both_clients_name_a_foreign_certificate(cluster: Playground, tran
 def test_node_keeps_its_certificate_until_the_new_one_is_valid(run: Run, tmp_path: Path) -> None:
     """The node and its clients have Ed25519 keys first, and the renewal has a P-521 key."""
     with one_node(tmp_path, "kvwire", "Ed25519") as running:
-        place = running.nodes[0].config_path.with_name("credentials")
-        Issued("n1", AUTHORITY, begins=DAY).write(place)
+        directory = running.nodes[0].config_path.with_name("credentials")
+        Issued("n1", AUTHORITY, begins=DAY).write(directory)
         harness.until(lambda: "is not yet valid" in running.log_tail("n1", 100))
         assert run("put", "key", "1", "--dir", str(running.directory)).code == 0
-        Issued("n1", AUTHORITY, "ECDSA P-521", begins=timedelta(seconds=3)).write(place)
+        Issued("n1", AUTHORITY, "ECDSA P-521", begins=timedelta(seconds=3)).write(directory)
         harness.until(lambda: "certificates reloaded" in running.log_tail("n1", 100))
         assert run("put", "key", "2", "--dir", str(running.directory)).code == 0

@@ -1,4 +1,4 @@
-"""Expiry and locks on real processes: threads, forks, and kvctl with the commands that it runs."""
+"""Tests TTLs, leases and locks on real nodes, from threads, forked processes and kvctl."""
 
 from __future__ import annotations
 
@@ -17,23 +17,23 @@ from tests.support import harness
 from tests.support.harness import running, until
 from tests.support.values import bytes_of
 
-STUBBORN = ("--", "sh", "-c", "trap '' TERM; sleep 100 & echo $KVCTL_LOCK_TOKEN; wait")
-"""Its child holds standard output open for as long as it lives."""
+IGNORES_SIGTERM = ("--", "sh", "-c", "trap '' TERM; sleep 100 & echo $KVCTL_LOCK_TOKEN; wait")
+"""A command that ignores SIGTERM. Its child keeps standard output open for as long as it lives."""
 
 
 def kvctl(cluster: Playground, *words: object) -> list[str]:
-    """A command line."""
+    """Return a kvctl command line for the cluster."""
     return [sys.executable, "-m", "kvctl", "-e", ",".join(cluster.endpoints), *map(str, words)]
 
 
 def run(cluster: Playground, *words: object, text: str = "") -> subprocess.CompletedProcess[str]:
-    """To its end."""
+    """Run kvctl to completion with `text` as its input."""
     return subprocess.run(kvctl(cluster, *words), input=text, capture_output=True, text=True, timeout=60)
 
 
 @pytest.mark.smoke
 def test_threads_under_a_lock_lose_no_update(cluster: Playground) -> None:
-    """They begin together, at a barrier; no thread of the client is left."""
+    """The threads start together at a barrier. Closing the client stops all of its own threads."""
     before = set(threading.enumerate())
     with harness.connect_sync(cluster) as kv, ThreadPoolExecutor(4) as pool:
         kv.put("under-lock", "0")
@@ -54,14 +54,15 @@ def test_threads_under_a_lock_lose_no_update(cluster: Playground) -> None:
         assert not thread.is_alive()
 
 
-def test_fork_of_a_holder_holds_nothing_and_releases_nothing(cluster: Playground) -> None:
-    """The child leaves the block as its parent does. The client uses kvwire, because grpcio may crash after a fork."""
+def test_forked_child_neither_holds_nor_releases_parent_lock(cluster: Playground) -> None:
+    """The child exits the `with` block too. The client uses kvwire, because grpcio may crash after a fork."""
     program = """if True:
         import os, sys, kvclient
         try:
             with kvclient.connect_sync(sys.argv[1]) as kv, kv.lock("fork") as lock:
                 if child := os.fork():
-                    print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), bool(lock.lost), len(kv.lock_queue("fork")))
+                    code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+                    print(code, bool(lock.lost), len(kv.lock_queue("fork")))
         except kvclient.LockLost:
             os._exit(7)
     """
@@ -69,8 +70,7 @@ def test_fork_of_a_holder_holds_nothing_and_releases_nothing(cluster: Playground
         assert process.communicate(timeout=30)[0] == "7 False 1\n"
 
 
-def test_kvctl_gives_keys_a_time_and_shows_it(cluster: Playground, sync_client: kvclient.Client) -> None:
-    """An export does not make them stay."""
+def test_kvctl_sets_shows_and_exports_ttls(cluster: Playground, sync_client: kvclient.Client) -> None:
     run(
         cluster,
         "txn",
@@ -97,29 +97,29 @@ def test_kvctl_gives_keys_a_time_and_shows_it(cluster: Playground, sync_client: 
         assert sorted(watch.next(wait_timeout=10).cause for _ in range(3)) == ["expired", "write", "write"]
 
 
-def test_export_and_import_leave_leases_locks_and_barriers_alone(
+def test_export_and_import_skip_lease_lock_and_barrier_keys(
     cluster: Playground, sync_client: kvclient.Client
 ) -> None:
-    """An import of an older file, which has a lock's ticket, does not take the ticket from its lease either."""
+    """Importing an older file that contains a lock key does not detach that key from its lease."""
     kv = sync_client
     kv.barrier("exported", 1)
     with kv.lease() as lease, kv.lock("exported"):
         kv.put("exported/worker", "alive", lease=lease)
         kv.put("exported/plain", "1")
-        (ticket,) = kv.range(prefix="lock/{exported}/")
+        (lock_key,) = kv.range(prefix="lock/{exported}/")
         exported = run(cluster, "export")
         assert [
             key for line in exported.stdout.splitlines() if "exported" in (key := json.loads(line)["key"])
         ] == ["exported/plain"]
         assert "keys of leases, locks or barriers" in exported.stderr
-        older = json.dumps({"key": ticket.key.decode(), "value": "", "ttl": 0.1})
+        older = json.dumps({"key": lock_key.key.decode(), "value": "", "ttl": 0.1})
         assert "skipped 1 key of locks or barriers" in run(cluster, "import", "-", text=older).stdout
-        assert kv.get(ticket.key).lease == ticket.lease
+        assert kv.get(lock_key.key).lease == lock_key.lease
 
 
 @pytest.mark.smoke
 def test_blocking_client_keeps_ttls_and_orders_the_writes_of_a_key(sync_client: kvclient.Client) -> None:
-    """The puts take the fast path of real nodes, strong and eventual."""
+    """Both the strong and the eventual puts take the nodes' fast path."""
     kv = sync_client
     kv.put_many([("kept/k", "old"), ("kept/k", "1")], ttl=600)
     kv.compare_and_set("kept/k", "2", kv.get("kept/k").revision)
@@ -168,10 +168,10 @@ def test_kvctl_keeps_or_removes_ttls_as_asked(cluster: Playground, sync_client: 
     sync_client.delete_prefix("keep/")
 
 
-def test_kvctl_lock_answers_the_exit_code_of_its_command(
+def test_kvctl_lock_returns_exit_code_of_its_command(
     cluster: Playground, sync_client: kvclient.Client
 ) -> None:
-    """Which has its input and output; or that the lock is held."""
+    """The command inherits standard input and output. If the lock is busy, kvctl exits with 75."""
     done = run(cluster, "lock", "code", "--", "sh", "-c", "cat; exit 42", text="through")
     assert (done.returncode, done.stdout, done.stderr) == (42, "through", "")
     with sync_client.lock("code", wait_timeout=0):
@@ -179,11 +179,11 @@ def test_kvctl_lock_answers_the_exit_code_of_its_command(
     assert (busy.returncode, busy.stdout, "lock/{code} is held" in busy.stderr) == (75, "", True)
 
 
-def test_kvctl_lock_that_is_lost_ends_its_command_and_the_children(
+def test_kvctl_lock_kills_command_and_children_when_lock_is_lost(
     cluster: Playground, sync_client: kvclient.Client
 ) -> None:
-    """Also those that do not want to. The lease is found, and revoked, with kvctl."""
-    with running(*kvctl(cluster, "lock", "lost", "--ttl", 5, *STUBBORN)) as process:
+    """The processes ignore SIGTERM. The test finds and revokes the lease with kvctl."""
+    with running(*kvctl(cluster, "lock", "lost", "--ttl", 5, *IGNORES_SIGTERM)) as process:
         token = int(process.stdout.readline())
         (holder,) = sync_client.lock_queue("lost")
         (row,) = (
@@ -196,10 +196,10 @@ def test_kvctl_lock_that_is_lost_ends_its_command_and_the_children(
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGKILL, -9), (signal.SIGTERM, 143)])
-def test_kvctl_lock_that_is_ended_takes_its_command_along(
+def test_signalled_kvctl_lock_terminates_its_command(
     cluster: Playground, sync_client: kvclient.Client, number: int, code: int
 ) -> None:
-    """And releases the lock, if it can."""
+    """kvctl releases the lock after SIGTERM, but cannot after SIGKILL."""
     with running(
         *kvctl(cluster, "lock", f"ended{number}", "--", "sh", "-c", "sleep 100 & echo; wait")
     ) as process:
@@ -207,7 +207,7 @@ def test_kvctl_lock_that_is_ended_takes_its_command_along(
         process.send_signal(number)
         process.communicate(timeout=20)
         left = sync_client.lock_queue(f"ended{number}")
-        assert (process.returncode, [sync_client.revoke_lease(one.lease) for one in left]) == (
+        assert (process.returncode, [sync_client.revoke_lease(entry.lease) for entry in left]) == (
             code,
             [True] * (code < 0),
         )

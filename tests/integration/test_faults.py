@@ -1,4 +1,4 @@
-"""Injected faults under real processes: what they break, and that it is whole again when they end."""
+"""Tests the effects of injected faults on real nodes, and the recovery after the faults end."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ KEY = b"game{day}"
 
 @pytest.fixture
 def faults() -> Iterator[FaultClient]:
-    """What the tests inject with."""
+    """Provide a client of the fault injection service."""
     with FaultClient() as client:
         yield client
 
 
 def _kvctl(cluster: Playground, *arguments: str) -> str:
-    """Run kvctl as a program of its own; what it printed."""
+    """Run kvctl as a subprocess and return its output."""
     command = [sys.executable, "-m", "kvctl", *arguments, "-e", ",".join(cluster.endpoints)]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=30)
     assert ended.returncode == 0, ended.stderr
@@ -40,7 +40,7 @@ def _kvctl(cluster: Playground, *arguments: str) -> str:
 
 
 async def _leads_nothing(cluster: Playground, name: str) -> bool:
-    """Whether a node says so; one that does not answer in time says nothing."""
+    """Return True if the node responds and leads no shard."""
     status = (await asyncio.to_thread(harness.statuses, cluster)).get(name)
     return status is not None and all(shard.role != kv_pb2.ROLE_LEADER for shard in status.shards)
 
@@ -48,7 +48,7 @@ async def _leads_nothing(cluster: Playground, name: str) -> bool:
 async def _put_at(
     cluster: Playground, name: str, value: bytes, timeout: float = 30.0, **more: Any
 ) -> kv_pb2.PutResponse:
-    """A write through one node."""
+    """Write `KEY` through the named node."""
     async with harness.connect_node(cluster.node(name).address) as node:
         answer: kv_pb2.PutResponse = await node.kv.Put(
             kv_pb2.PutRequest(key=KEY, value=value, **more), timeout=timeout
@@ -62,62 +62,59 @@ async def _get_at(cluster: Playground, name: str, timeout: float = 30.0, **more:
         return bytes(answer.value)
 
 
-async def test_leader_partitioned_away_is_replaced_and_follows_again_when_healed(cluster: Playground) -> None:
-    """kvctl fault partition: the others elect and write, the old leader serves no strong request, its clients' eventual writes
-    are kept; after kvctl fault heal it follows, and everything agrees."""
-    lone = await asyncio.to_thread(harness.leader_name, cluster, KEY)
-    others = [name for name in cluster.names if name != lone]
-    await _put_at(cluster, lone, b"before")
-    said = await asyncio.to_thread(_kvctl, cluster, "fault", "partition", lone)
-    assert said.count(": all dropped") == 4, said
+async def test_partitioned_leader_is_replaced_and_rejoins_after_heal(cluster: Playground) -> None:
+    """The isolated leader serves no strong requests, but its eventual writes survive the partition."""
+    isolated = await asyncio.to_thread(harness.leader_name, cluster, KEY)
+    others = [name for name in cluster.names if name != isolated]
+    await _put_at(cluster, isolated, b"before")
+    output = await asyncio.to_thread(_kvctl, cluster, "fault", "partition", isolated)
+    assert output.count(": all dropped") == 4, output
     await harness.until_async(
         lambda: _put_at(cluster, others[0], b"during", timeout=2), what="a write without the old leader"
     )
-    await harness.until_async(lambda: _leads_nothing(cluster, lone), what="the end of its leaderships")
-    for call in (_get_at(cluster, lone, timeout=1), _put_at(cluster, lone, b"lost", timeout=1)):
+    await harness.until_async(lambda: _leads_nothing(cluster, isolated), what="the node to step down")
+    for call in (_get_at(cluster, isolated, timeout=1), _put_at(cluster, isolated, b"lost", timeout=1)):
         with pytest.raises(grpc.RpcError):
             await call
     assert await _get_at(cluster, others[1]) == b"during"
-    async with harness.connect_node(cluster.node(lone).address) as node:
+    async with harness.connect_node(cluster.node(isolated).address) as node:
         alone = kv_pb2.PutRequest(key=b"alone", value=b"1", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
         await node.kv.Put(alone, timeout=30)
     healed = await asyncio.to_thread(_kvctl, cluster, "fault", "heal")
     assert healed.count("healed") == 4, healed
-    await harness.until_async(lambda: _get_at(cluster, lone), what="a strong read at the healed node")
-    assert await _get_at(cluster, lone) in (b"during", b"lost")  # (its own attempt may have been under way)
-    await asyncio.to_thread(cluster.wait_caught_up, lone)
+    await harness.until_async(lambda: _get_at(cluster, isolated), what="a strong read at the healed node")
+    assert await _get_at(cluster, isolated) in (b"during", b"lost")  # The failed put may have been applied.
+    await asyncio.to_thread(cluster.wait_caught_up, isolated)
     await asyncio.to_thread(harness.await_agreement, cluster)
     async with harness.connect(cluster) as client:
-        await harness.until_async(lambda: client.get("alone"), what="the eventual write that it took alone")
+        await harness.until_async(lambda: client.get("alone"), what="the isolated node's eventual write")
 
 
-async def test_node_that_hears_nobody_steps_down_while_its_requests_arrive(
+async def test_leader_steps_down_when_inbound_traffic_is_dropped(
     cluster: Playground, faults: FaultClient
 ) -> None:
-    """One way only, injected at one node: what comes to it is lost, answers too. It cannot lead."""
-    lone = await asyncio.to_thread(harness.leader_name, cluster, KEY)
-    address = cluster.node(lone).address
-    other = next(name for name in cluster.names if name != lone)
+    """The partition is one-way: the node's requests arrive, but it receives no requests or responses."""
+    isolated = await asyncio.to_thread(harness.leader_name, cluster, KEY)
+    address = cluster.node(isolated).address
+    other = next(name for name in cluster.names if name != isolated)
     faults.inject(address, cut(direction="in"), for_s=600)
-    await harness.until_async(lambda: _leads_nothing(cluster, lone), what="the end of its leaderships")
+    await harness.until_async(lambda: _leads_nothing(cluster, isolated), what="the node to step down")
     await harness.until_async(
         lambda: _put_at(cluster, other, b"one way", timeout=2), what="a write without it"
     )
     faults.heal(address)
-    await asyncio.to_thread(cluster.wait_caught_up, lone)
+    await asyncio.to_thread(cluster.wait_caught_up, isolated)
     await asyncio.to_thread(harness.await_agreement, cluster)
 
 
-def test_fault_with_a_duration_ends_by_itself(cluster: Playground, faults: FaultClient) -> None:
-    """A forgotten fault does not stay."""
+def test_fault_expires_after_its_duration(cluster: Playground, faults: FaultClient) -> None:
     address = cluster.node("n1").address
     assert faults.inject(address, link_fault("n2", delay_ms=1), for_s=0.2).duration_ms == 200
     harness.until(lambda: not faults.active(address), what="the end of the fault")
 
 
-async def test_slow_links_make_writes_slow_and_lose_none(cluster: Playground, faults: FaultClient) -> None:
-    """Every link delayed, with jitter, and a fifth of what leaves one node lost: a write takes as long, and what is
-    acknowledged stays."""
+async def test_slow_and_lossy_links_delay_writes_but_lose_none(cluster: Playground, faults: FaultClient) -> None:
+    """Every link has delay and jitter, and the leader loses a fifth of its outgoing messages."""
     await _put_at(cluster, "n1", b"fast")
     for node in cluster.nodes:
         faults.inject(node.address, link_fault(delay_ms=100, jitter_ms=50, direction="out"))
@@ -138,10 +135,10 @@ async def test_slow_links_make_writes_slow_and_lose_none(cluster: Playground, fa
     await asyncio.to_thread(harness.await_agreement, cluster)
 
 
-async def test_full_disks_refuse_writes_serve_reads_and_take_writes_when_healed(
+async def test_full_disks_reject_writes_and_serve_reads_until_healed(
     cluster: Playground, faults: FaultClient
 ) -> None:
-    """NO_SPACE at once, for strong and eventual writes; status says so."""
+    """Strong and eventual writes fail with NO_SPACE, and the status reports the condition."""
     async with harness.connect(cluster) as client:
         await client.put(KEY, "before")
         for node in cluster.nodes:
@@ -164,10 +161,10 @@ async def test_full_disks_refuse_writes_serve_reads_and_take_writes_when_healed(
     )
 
 
-async def test_follower_that_its_full_disk_leaves_behind_has_the_leader_read(
+async def test_lagging_follower_with_full_disk_forwards_reads_to_leader(
     cluster: Playground, faults: FaultClient
 ) -> None:
-    """It would wait for entries that it cannot take."""
+    """A local read would wait for entries that the follower cannot store."""
     follower = next(node for node in cluster.nodes if node.name != harness.leader_name(cluster, KEY))
     faults.inject(follower.address, disk_fault(full=True))
     async with harness.connect(cluster) as client, harness.connect_node(follower.address) as node:
@@ -178,14 +175,14 @@ async def test_follower_that_its_full_disk_leaves_behind_has_the_leader_read(
         assert (await node.kv.Txn(kv_pb2.TxnRequest(then=[{"get": get}]), timeout=30)).results[
             0
         ].get.value == b"missed"
-        with pytest.raises(grpc.RpcError, match="no disk space"):  # (Forwarded as often as may be.)
+        with pytest.raises(grpc.RpcError, match="no disk space"):  # The request is at its hop limit.
             await node.kv.Get(get, timeout=30, metadata=[("kvnode-hops", "2")])
 
 
-async def test_slow_disks_make_writes_slow_and_leave_the_event_loop_alone(
+async def test_slow_disks_delay_writes_without_blocking_event_loop(
     cluster: Playground, faults: FaultClient
 ) -> None:
-    """A write waits for the log's write and its sync; meanwhile the nodes answer other calls."""
+    """The nodes respond to other calls while a write waits for the WAL."""
     async with harness.connect(cluster) as client:
         await client.put(KEY, "fast")
         for node in cluster.nodes:
@@ -201,10 +198,10 @@ async def test_slow_disks_make_writes_slow_and_leave_the_event_loop_alone(
         await writing
 
 
-async def test_failed_sync_stops_the_node_and_nothing_is_lost(
+async def test_failed_fsync_stops_node_without_data_loss(
     cluster: Playground, faults: FaultClient
 ) -> None:
-    """As after a real I/O error: the node ends with a message, the others go on, and the node comes back with what it had."""
+    """The node logs a fatal error and exits, the others keep serving, and the node recovers on restart."""
     async with harness.connect(cluster) as client, harness.Writers(client, "fail", strong=4) as writers:
         await writers.progress()
         victim = await asyncio.to_thread(harness.leader_name, cluster, writers.BUSY)
@@ -212,7 +209,7 @@ async def test_failed_sync_stops_the_node_and_nothing_is_lost(
         await asyncio.to_thread(
             harness.until,
             lambda: next(node for node in cluster.nodes if node.name == victim).state == "died",
-            what="its end",
+            what="the node to exit",
         )
         await writers.progress()
     line = await asyncio.to_thread(harness.await_log, cluster, victim, "fatal")
@@ -224,8 +221,8 @@ async def test_failed_sync_stops_the_node_and_nothing_is_lost(
     await asyncio.to_thread(harness.await_agreement, cluster)
 
 
-async def test_wrong_clock_shows_in_the_nodes_stamps(cluster: Playground, faults: FaultClient) -> None:
-    """Five seconds ahead at one node: its hybrid logical clock follows, the others' do not, and it never goes back."""
+async def test_clock_fault_shifts_only_that_nodes_timestamps(cluster: Playground, faults: FaultClient) -> None:
+    """The node's hybrid logical clock jumps five seconds ahead, and does not go back when the fault ends."""
     faults.inject(cluster.node("n2").address, clock_fault(offset_ms=5000))
 
     async def clock_ms(name: str) -> int:
@@ -245,12 +242,12 @@ async def test_wrong_clock_shows_in_the_nodes_stamps(cluster: Playground, faults
     assert latest >= before_healing
     await harness.until_async(lambda: _put_at(cluster, "n2", b"after"), what="a write afterwards")
     await harness.eventually(
-        lambda: time.time() * 1000 > latest, "the time of n2's stamps, which the next test relies on,"
+        lambda: time.time() * 1000 > latest, "real time to catch up with n2's clock before the next test"
     )
 
 
-def test_fault_out_of_bounds_is_refused_with_its_field(cluster: Playground, faults: FaultClient) -> None:
-    """The server's own check, as a client sees it; and each injection is a warning in the node's log."""
+def test_invalid_fault_is_rejected_with_field_name(cluster: Playground, faults: FaultClient) -> None:
+    """The server does the validation. It also logs a warning when a valid fault starts and ends."""
     address = cluster.node("n1").address
     with pytest.raises(CliError) as caught:
         faults.inject(address, cut("n4"))
@@ -262,8 +259,8 @@ def test_fault_out_of_bounds_is_refused_with_its_field(cluster: Playground, faul
     assert warnings.index("fault injected") < len(warnings) - 1 - warnings[::-1].index("fault ended")
 
 
-async def test_node_that_was_not_told_to_serves_no_faults() -> None:
-    """By default the service does not exist: UNIMPLEMENTED, and reflection does not list it."""
+async def test_fault_service_is_disabled_by_default() -> None:
+    """Calls fail with UNIMPLEMENTED, and reflection does not list the service."""
     with start_cluster(nodes=1, shards=1) as cluster:
         address = cluster.node("n1").address
         async with harness.connect_node(address) as node:

@@ -1,4 +1,4 @@
-"""The first minutes of a new user: the README's commands work as written, and a new cluster starts balanced."""
+"""Tests that the README's commands work as written, and that a new cluster starts with balanced leaders."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from kvctl.playground.cluster import free_base_port
 from kvctl.remote.probe import ClusterProbe
-from tests.integration.test_doctor import OF_THE_MACHINE
+from tests.integration.test_doctor import HOST_CHECKS
 from tests.integration.test_pages import run
 from tests.support import harness
 from tests.support.cluster import STABLE_LEADERS, start_cluster
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.any_transport
 
 
 def readme_commands(first_block: str, last_block: str) -> str:
-    """Return the README's shell blocks from the one that contains `first_block` to the one that contains `last_block`.
+    """Return the README's shell blocks, from the one containing `first_block` to the one with `last_block`.
 
     The ports 7401 to 7403 are replaced by free ones.
     """
@@ -37,7 +37,7 @@ def readme_commands(first_block: str, last_block: str) -> str:
 
 
 def test_readme_playground_commands_work_in_their_order(tmp_path: Path, grpcurl: Path) -> None:
-    """The commands for kvctl and grpcurl succeed one after the other. The test's own environment replaces `make setup`."""
+    """The kvctl and grpcurl commands succeed in order. The test's own environment replaces `make setup`."""
     commands = readme_commands("kvctl cluster up", "grpcurl -plaintext").partition(
         "source .venv/bin/activate\n"
     )[2]
@@ -52,14 +52,14 @@ def test_readme_playground_commands_work_in_their_order(tmp_path: Path, grpcurl:
 def test_readme_cluster_with_certificates_runs_from_the_generated_files(tmp_path: Path) -> None:
     """The nodes start from the files that `kvctl cert new` wrote, without root and without copying anything."""
     commands = readme_commands("kvctl cert new", "kvnode run --config orders/n1.toml")
-    # The doctor also exits with 1 for a problem of this machine, such as a slow sync while other tests use the disk.
+    # The doctor also exits with 1 for a problem of the host, such as slow fsyncs caused by other tests.
     commands = re.sub(r"(?m)^kvnode doctor [^#\n]*", r"\g<0> -o json > doctor.json || [ $? = 1 ] ", commands)
     stop_nodes = "trap 'kill $(jobs -p) 2>/dev/null || true; wait' EXIT"
     exit_code, printed = run(f"{stop_nodes}\n{commands}kvctl cert list orders", tmp_path)
     assert exit_code == 0, printed
     findings = json.loads((tmp_path / "doctor.json").read_text())["findings"]
     assert [
-        one for one in findings if one["severity"] == "problem" and one["name"] not in OF_THE_MACHINE
+        finding for finding in findings if finding["severity"] == "problem" and finding["name"] not in HOST_CHECKS
     ] == []
     assert (tmp_path / "orders/data/n1/FORMAT").exists()
 

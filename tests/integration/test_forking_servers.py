@@ -1,4 +1,4 @@
-"""Clients in processes that fork: plain `os.fork`, gunicorn with each kind of worker, and a Celery prefork pool."""
+"""Tests clients in processes that fork: `os.fork`, each kind of gunicorn worker, and a Celery pool."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ APPS = Path(__file__).with_name("apps")
 
 
 def app_uri(node: Playground) -> str:
-    """Return the URI for the applications. They use kvwire, because grpcio may crash after a fork and blocks gevent."""
+    """Return a URI that selects kvwire, because grpcio may crash after a fork and blocks gevent."""
     return harness.uri(node, transport="kvwire")
 
 
@@ -33,7 +33,7 @@ def app_uri(node: Playground) -> str:
 def python(
     *arguments: object, pass_fds: tuple[int, ...] = (), **variables: str
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """Run Python among the applications, and kill it with all its children afterwards."""
+    """Run Python in the directory of the applications, and kill its process group afterwards."""
     command = [sys.executable, "-B", *map(str, arguments)]
     variables["PYTHONSAFEPATH"] = ""  # The applications are imported from the working directory.
     with subprocess.Popen(
@@ -48,7 +48,7 @@ def python(
 
 @pytest.mark.parametrize("program", ["blocking", "busy", "with_asyncio"])
 def test_client_of_the_parent_works_in_forked_children(node: Playground, program: str) -> None:
-    """apps/forks.py says what each program checks."""
+    """The programs and their assertions are in apps/forks.py."""
     with python("forks.py", program, app_uri(node)) as process:
         assert process.wait(90) == 0
 
@@ -86,7 +86,10 @@ GUNICORN = "from gunicorn.app.wsgiapp import run; run()"
 def test_gunicorn_workers_use_the_client_lock_and_mirror_of_the_module(
     node: Playground, patch: str, options: str
 ) -> None:
-    """Requests count under a lock and see a changed flag. With threads or gevent, a waiting request blocks no other."""
+    """Requests count under a lock and see a changed flag.
+
+    With threads or gevent, a waiting request does not block the others.
+    """
     with socket.create_server(("127.0.0.1", 0)) as listener, harness.connect_sync(node) as kv:
         port = listener.getsockname()[1]
         prefix = f"web-{listener.getsockname()[1]}"
@@ -125,7 +128,7 @@ def test_gunicorn_workers_use_the_client_lock_and_mirror_of_the_module(
             )
 
 
-def test_gevent_with_grpcio_is_refused_by_name(node: Playground) -> None:
+def test_gevent_with_grpcio_raises_clear_error(node: Playground) -> None:
     """A blocking call of grpcio would stop every greenlet."""
     program = PATCH_FIRST + "import sys, kvclient; kvclient.connect_sync(sys.argv[1]).get('k')"
     command = [sys.executable, "-c", program, harness.uri(node, transport="grpcio")]
@@ -136,7 +139,7 @@ def test_gevent_with_grpcio_is_refused_by_name(node: Playground) -> None:
 def test_celery_pool_works_after_a_task_was_killed_for_its_time_limit(
     node: Playground, tmp_path: Path
 ) -> None:
-    """The parent has used the client by then. The killed task's lock ends with its TTL, and is not kept alive by the parent."""
+    """The parent has used the client by then, and must not keep the killed task's lock alive."""
     variables = {"APP_URI": app_uri(node), "APP_BROKER": str(tmp_path), "C_FORCE_ROOT": "1"}
     worker = (
         "-m",

@@ -1,4 +1,4 @@
-"""Commands that receive a termination signal clean up as they do after Ctrl-C."""
+"""Tests that commands clean up after a termination signal as they do after Ctrl-C."""
 
 from __future__ import annotations
 
@@ -82,8 +82,8 @@ def test_signalled_backup_leaves_only_the_old_file(
     assert (list(tmp_path.iterdir()), target.read_bytes()) == ([target], b"old")
 
 
-def test_killed_backups_make_room_and_a_stalled_one_survives(filled: Playground, tmp_path: Path) -> None:
-    """The stalled backup has not read for the longest time, so only its heartbeats protect it from eviction."""
+def test_killed_backups_are_evicted_and_stalled_backup_survives(filled: Playground, tmp_path: Path) -> None:
+    """The stalled backup has been idle the longest, so only its heartbeats protect it from eviction."""
     with kvctl(filled, "backup", "-") as stalled:
         stalled.stdout.peek()
         for _ in range(3):
@@ -180,13 +180,13 @@ def test_terminated_demo_leaves_no_daemon_and_no_directory(tmp_path: Path) -> No
 @pytest.mark.any_transport
 def test_terminated_cert_new_writes_all_files(tmp_path: Path) -> None:
     """A partial directory could be neither used nor created again."""
-    place = tmp_path / "orders"
+    directory = tmp_path / "orders"
     nodes = [f"n{number}=127.0.0.1:{7000 + number}" for number in range(40)]
-    with started("kvctl", "cert", "new", place, *nodes) as process:
-        harness.until(place.exists)
+    with started("kvctl", "cert", "new", directory, *nodes) as process:
+        harness.until(directory.exists)
         process.terminate()
         process.wait(TIMEOUT_S)
-    assert len(list(place.glob("*.toml"))) == len(nodes)
+    assert len(list(directory.glob("*.toml"))) == len(nodes)
 
 
 @pytest.mark.parametrize(

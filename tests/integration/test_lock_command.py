@@ -1,4 +1,4 @@
-"""`kvctl lock` behaves like running its command directly, and no process of the command outlives the lock."""
+"""Tests that `kvctl lock` is transparent to its command, and that no child process outlives the lock."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ if not os.fork():
     os._exit(0)
 sys.stdin.read()
 """
-"""Starts a daemon that ignores SIGTERM, in a session of its own, and runs until standard input closes."""
+"""A program that starts a daemon, which ignores SIGTERM in its own session, and runs until stdin closes."""
 ECHOING = """
 import os, signal
 reader, writer = os.pipe()
@@ -47,7 +47,7 @@ print("ready", flush=True)
 while True:
     print(signal.Signals(os.read(reader, 1)[0]).name, flush=True)
 """
-"""Prints the name of each signal that it receives."""
+"""A program that prints the name of each signal that it receives."""
 
 
 class Lock:
@@ -155,7 +155,7 @@ def test_each_signal_reaches_the_command_exactly_once(lock: Lock) -> None:
         for send in (os.killpg, os.kill):
             send(process.pid, signal.Signals[name])
             assert read_line(process.stdout) == name
-            # The kernel would merge the next signal with kvctl's copy of this one for as long as that is pending.
+            # Wait until kvctl's copy is no longer pending, or the kernel would merge the next signal with it.
             harness.until(lambda: f"ShdPnd:\t{0:016}" in Path(f"/proc/{process.pid}/status").read_text())
 
 
@@ -182,7 +182,7 @@ def test_group_signal_reaches_a_command_that_left_the_group(lock: Lock) -> None:
 
 
 def test_signal_to_all_processes_named_kvctl_reaches_the_command(lock: Lock) -> None:
-    """`pkill -f kvctl` must not match the relay, which would then assume that the command has received the signal."""
+    """`pkill -f kvctl` must not match the relay, which would assume that the command got the signal too."""
     process = lock.start(sys.executable, "-c", ECHOING)
     assert read_line(process.stdout) == "ready"
     root = psutil.Process(process.pid)
@@ -202,7 +202,7 @@ def test_command_inherits_exactly_what_kvctl_inherited(lock: Lock, tmp_path: Pat
         assert [line for line in locked if not line.startswith(b"KVCTL_LOCK_TOKEN=")] == direct
 
 
-def test_pipes_that_the_command_closes_reach_their_end(lock: Lock) -> None:
+def test_pipes_closed_by_command_reach_eof(lock: Lock) -> None:
     """Neither kvctl nor its helper processes keep a copy open."""
     process = lock.start("sh", "-c", "echo through >&7; exec 7>&- >&-; read line", shell='exec "$@" 7>&1')
     assert [read_line(process.stdout), read_line(process.stdout), process.poll()] == ["through", "", None]
@@ -217,8 +217,8 @@ def test_script_without_a_shebang_runs_in_the_shell(lock: Lock, tmp_path: Path) 
     assert (process.communicate(timeout=TIMEOUT_S)[0], process.returncode) == (b"two words\n", 3)
 
 
-def test_waiter_that_is_hung_up_leaves_the_queue(lock: Lock, sync_client: kvclient.Client) -> None:
-    """Its entry does not block the queue until its lease expires."""
+def test_waiter_leaves_queue_on_sighup(lock: Lock, sync_client: kvclient.Client) -> None:
+    """Otherwise its entry would block the queue until its lease expires."""
     prefix = f"lock/{{{lock.name}}}/"
     with sync_client.lock(lock.name):
         process = lock.start("true")
@@ -228,12 +228,12 @@ def test_waiter_that_is_hung_up_leaves_the_queue(lock: Lock, sync_client: kvclie
 
 
 def test_command_that_cannot_be_run_has_the_exit_code_of_a_shell(lock: Lock, tmp_path: Path) -> None:
-    """The lock is not taken for it."""
+    """kvctl exits with 127 or 126 without taking the lock."""
     assert [lock.start(command).wait(TIMEOUT_S) for command in (tmp_path / "absent", __file__)] == [127, 126]
 
 
 def test_waiter_outlasts_an_outage_that_began_before_it_started(tmp_path: Path) -> None:
-    """It reports the outage, and runs its command when the cluster is up."""
+    """kvctl reports the outage, and runs its command once the cluster is up."""
     cluster = create_cluster(tmp_path / "cluster", 1, 1, None)
     with contextlib.ExitStack() as stack:
         lock = Lock(cluster, stack)
@@ -245,9 +245,10 @@ def test_waiter_outlasts_an_outage_that_began_before_it_started(tmp_path: Path) 
 
 
 def test_job_control_works_on_a_terminal(lock: Lock) -> None:
-    """The command reads /dev/tty, Ctrl-Z and `fg` stop and resume it, and Ctrl-C also ends the calling script."""
+    """The command reads /dev/tty, Ctrl-Z and `fg` stop and resume it, and Ctrl-C also ends a calling script.
+    """
     master, slave = pty.openpty()
-    # A test run that a script starts in the background ignores SIGINT, and the shell would pass that on to its jobs.
+    # A test run started in the background ignores SIGINT, and the shell would pass that on to its jobs.
     login = "import os, signal; signal.signal(signal.SIGINT, signal.SIG_DFL); os.login_tty(0); "
     login += "os.execvp('bash', ['bash', '--norc', '--noediting', '-i'])"
     shell = subprocess.Popen(

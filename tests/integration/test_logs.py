@@ -1,4 +1,4 @@
-"""What real processes say: logs that machines read, and traces that cross the cluster."""
+"""Tests the structured logs of real nodes, and the propagation of traces between nodes."""
 
 from __future__ import annotations
 
@@ -23,12 +23,11 @@ def _spans(cluster: Playground, name: str) -> list[dict[str, Any]]:
     return spans
 
 
-async def test_log_of_a_node_is_json_lines_with_its_name(cluster: Playground) -> None:
-    """Every line has timestamp, level, node and event, in JSON, from the first one on."""
+async def test_log_is_json_lines_with_standard_fields(cluster: Playground) -> None:
+    """Every line, including the first, has a timestamp, a level, the node's name and an event."""
     for name in cluster.names:
-        harness.await_log(
-            cluster, name, '"event":"serving"'
-        )  # A node answers calls before it logs this line.
+        # A node serves calls before it logs this line.
+        harness.await_log(cluster, name, '"event":"serving"')
         lines = harness.log_lines(cluster, name)
         for line in lines:
             assert line["node"] == name
@@ -42,9 +41,8 @@ async def test_log_of_a_node_is_json_lines_with_its_name(cluster: Playground) ->
         assert all("shard" in line and "term" in line for line in roles)
 
 
-async def test_trace_of_a_client_goes_through_every_node_that_serves_it(cluster: Playground) -> None:
-    """A sampled traceparent from a client is continued by the node that takes the call and by the leader it forwards to; the
-    spans of both have the client's trace id, and the second one's parent is in the first node."""
+async def test_client_trace_propagates_through_forwarding_node_to_leader(cluster: Playground) -> None:
+    """Both nodes use the client's trace id, and the leader's span is a child of a span of the first node."""
     key = b"traced{key}"
     leader = harness.leader_name(cluster, key)
     via = next(name for name in cluster.names if name != leader)
@@ -56,18 +54,18 @@ async def test_trace_of_a_client_goes_through_every_node_that_serves_it(cluster:
         return [span for span in _spans(cluster, name) if span["traceId"] == TRACE_ID]
 
     def continued() -> bool:
-        """A request's own span leaves last. Others come earlier: the node that forwards is a follower of the shard, too."""
+        """Return True once the request's span, which is exported last, and the leader's span exist."""
         first = [span["spanId"] for span in of_trace(via) if span["parentSpanId"] == "00f067aa0ba902b7"]
         return bool(first) and any(
             span["parentSpanId"] in {one["spanId"] for one in of_trace(via)} for span in of_trace(leader)
         )
 
-    harness.until(continued, what="the leader's span below one of the node that the client asked")
+    harness.until(continued, what="a span of the leader whose parent is on the forwarding node")
     assert all(span["name"] for span in of_trace(via) + of_trace(leader))
 
 
 async def test_log_line_of_a_request_carries_its_trace_id(cluster: Playground) -> None:
-    """Where a line belongs to a request it says which: lines of all nodes can be joined by trace id."""
+    """The trace id lets an operator join the log lines of all nodes."""
     trace_id = "0af7651916cd43dd8448eb211c80319c"
     async with harness.connect_node(cluster.endpoints[0]) as node:
         for number in range(5):

@@ -1,4 +1,4 @@
-"""Nodes that come, go, and lose their disks, as an operator meets them: real processes and `kvctl`."""
+"""Tests adding, removing and replacing real nodes with `kvctl`, including after disk loss."""
 
 from __future__ import annotations
 
@@ -23,27 +23,27 @@ TIMEOUT_S = 120
 
 
 def kvctl(cluster: Playground, *arguments: str, exit_code: int = 0) -> str:
-    """What a command says."""
+    """Run kvctl, assert its exit code, and return its standard output and standard error."""
     command = [sys.executable, "-m", "kvctl", *arguments, "--dir", str(cluster.directory)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     assert done.returncode == exit_code, f"{arguments}: {done.returncode} {done.stdout} {done.stderr}"
     return done.stdout + done.stderr
 
 
-def await_rest(cluster: Playground) -> dict[str, Any]:
-    """Waits until no shard moves, and none wants to."""
+def wait_for_rebalance(cluster: Playground) -> dict[str, Any]:
+    """Wait until no shard is moving or waiting to move, and return the output of `kvctl node list`."""
 
     def ask() -> dict[str, Any]:
         now: dict[str, Any] = json.loads(kvctl(cluster, "node", "list", "-o", "json"))
         return {} if now.get("moving") or now.get("waits_for") else now
 
-    return harness.until(ask, TIMEOUT_S, "that no shard moves any more")
+    return harness.until(ask, TIMEOUT_S, "all shard moves to finish")
 
 
 def start_and_await_refusal(cluster: Playground, name: str, reason: str) -> None:
-    """Start a node with an empty data directory. It must not serve, and it must report a reason that matches `reason`.
+    """Start a node with an empty data directory, and wait until it declines to serve because of `reason`.
 
-    Until a member has answered it, the node reports that its peers are silent instead.
+    `reason` is a regular expression. Until a member responds, the node reports unreachable peers instead.
     """
 
     def gives_reason() -> bool:
@@ -55,7 +55,7 @@ def start_and_await_refusal(cluster: Playground, name: str, reason: str) -> None
 
 
 def lose_disk(cluster: Playground, *names: str) -> None:
-    """The nodes die, and their data directories are gone."""
+    """Kill the nodes and delete their data directories."""
     cluster.kill_all(names)
     for name in names:
         shutil.rmtree(cluster.node(name).data_path)
@@ -63,7 +63,7 @@ def lose_disk(cluster: Playground, *names: str) -> None:
 
 @pytest.fixture
 def filled() -> Iterator[Playground]:
-    """Three nodes, with keys in every shard."""
+    """Run three nodes with keys in every shard."""
     with start_cluster() as cluster:
         with harness.connect_sync(cluster) as kv:
             for number in range(40):
@@ -72,8 +72,10 @@ def filled() -> Iterator[Playground]:
 
 
 def test_two_empty_nodes_never_outvote_the_one_that_has_the_data(filled: Playground, tmp_path: Path) -> None:
-    """Two of three lose their disks: nobody says that a key does not exist, nobody takes a write that would be lost, and
-    everybody says which command helps. When the old disks are back, everything is there (invariant 22)."""
+    """Two of three nodes lose their disks, so reads and writes must fail (invariant 22).
+
+    Both nodes report which command replaces them. All data is available once the old disks are back.
+    """
     for name in ("n2", "n3"):
         filled.kill(name)
         filled.node(name).data_path.rename(tmp_path / name)
@@ -82,7 +84,8 @@ def test_two_empty_nodes_never_outvote_the_one_that_has_the_data(filled: Playgro
     with harness.connect_sync(filled) as kv:
         with pytest.raises((Unavailable, DeadlineExceeded)):
             kv.get("order/1", timeout=1)
-        # The outcome is unknown if n1's refusal arrives too late. The last assertion shows that the write had no effect.
+        # The outcome is unknown if n1's rejection arrives too late. The last assertion shows that the write
+        # had no effect.
         with pytest.raises((Unavailable, DeadlineExceeded, OutcomeUnknown)):
             kv.put("order/1", "new", timeout=1)
     for name in ("n2", "n3"):
@@ -99,18 +102,18 @@ def test_two_empty_nodes_never_outvote_the_one_that_has_the_data(filled: Playgro
 
 @pytest.mark.smoke
 def test_lost_disk_is_replaced_by_one_command(filled: Playground) -> None:
-    """The node starts with an empty directory; `kvctl node replace` gives it everything back."""
+    """The node starts with an empty directory, and `kvctl node replace` restores all its replicas."""
     lose_disk(filled, "n3")
     start_and_await_refusal(filled, "n3", "kvctl node replace n3")
     kvctl(filled, "node", "replace", "n3", "--wait")
     filled.wait_serving()
     harness.await_agreement(filled)
-    held = {node["member"]["name"]: len(node.get("shards", ())) for node in await_rest(filled)["nodes"]}
+    held = {node["member"]["name"]: len(node.get("shards", ())) for node in wait_for_rebalance(filled)["nodes"]}
     assert held == {"n1": filled.shards, "n2": filled.shards, "n3~2": filled.shards}
 
 
-def test_copy_of_a_data_directory_ends_and_says_why(filled: Playground, tmp_path: Path) -> None:
-    """n3 has run since the copy was made: what it promised then, a vote or an entry, the copy does not know."""
+def test_node_with_stale_data_directory_exits_with_reason(filled: Playground, tmp_path: Path) -> None:
+    """n3 has run since the copy was made, so the copy may lack votes and entries that n3 acknowledged."""
     n3 = filled.node("n3")
     filled.stop("n3")
     shutil.copytree(n3.data_path, tmp_path / "copy")
@@ -120,32 +123,32 @@ def test_copy_of_a_data_directory_ends_and_says_why(filled: Playground, tmp_path
     shutil.rmtree(n3.data_path)
     shutil.copytree(tmp_path / "copy", n3.data_path)
     with contextlib.suppress(PlaygroundError):
-        filled.start("n3")  # It may serve for a moment, until it has heard of its past.
-    harness.until(lambda: filled.node("n3").state == "died", what="that the copy ends")
+        filled.start("n3")  # The node may serve briefly, until a peer reports its later incarnation.
+    harness.until(lambda: filled.node("n3").state == "died", what="the stale node to exit")
     assert "n3 is using a stale copy of its data directory" in filled.log_tail("n3")
 
 
-def test_removed_node_ends_and_stays_away(filled: Playground) -> None:
-    """By itself, once it holds nothing; started again with its old data it says what to do."""
+def test_removed_node_exits_and_cannot_restart(filled: Playground) -> None:
+    """The node exits once it hosts no replicas. When restarted on its old data, it reports its removal."""
     name = filled.add()
     kvctl(filled, "node", "add", f"{name}={filled.node(name).address}")
     filled.start(name, expect_join=True)
     kvctl(filled, "node", "remove", name, "--wait")
-    harness.until(lambda: filled.node(name).state == "died", what="that the removed node ends")
+    harness.until(lambda: filled.node(name).state == "died", what="the removed node to exit")
     with pytest.raises(PlaygroundError) as refused:
         filled.start(name)
     assert f"{name} is no member of {filled.cluster_id} any more: it was removed" in refused.value.log_tail
 
 
-def test_node_that_died_while_it_took_shards_can_be_removed(filled: Playground) -> None:
-    """Its moves are given up; started again, it learns that it is no member, and ends."""
+def test_node_that_died_while_joining_can_be_removed(filled: Playground) -> None:
+    """Its shard moves are aborted. When restarted, the node learns of its removal and exits."""
     name = filled.add()
     kvctl(filled, "node", "add", f"{name}={filled.node(name).address}")
     filled.start(name, expect_join=True)
     filled.kill(name)
     kvctl(filled, "node", "remove", name, "--wait")
-    assert [node["member"]["name"] for node in await_rest(filled)["nodes"]] == ["n1", "n2", "n3"]
+    assert [node["member"]["name"] for node in wait_for_rebalance(filled)["nodes"]] == ["n1", "n2", "n3"]
     with contextlib.suppress(PlaygroundError):
         filled.start(name)
-    harness.until(lambda: filled.node(name).state == "died", what="that the removed node ends")
+    harness.until(lambda: filled.node(name).state == "died", what="the removed node to exit")
     assert "the cluster has let this node go" in filled.log_tail(name)

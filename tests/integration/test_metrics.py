@@ -1,4 +1,4 @@
-"""Metrics of real nodes, scraped over HTTP while they serve."""
+"""Tests the metrics endpoint of real nodes under load."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ OPENMETRICS = {"Accept": "application/openmetrics-text; version=1.0.0"}
 
 
 def address(cluster: Playground, name: str) -> str:
-    """Where a node serves its metrics, by what it logged at its latest start."""
+    """Return the metrics address that the node logged at its latest start."""
     return str(
         [line for line in harness.log_lines(cluster, name) if line["event"] == "serving"][-1]["metrics"]
     )
 
 
 def scrape(where: str) -> tuple[int, dict[str, Metric]]:
-    """The status, and the metrics by name."""
+    """Scrape a node, and return the HTTP status and the metric families by name."""
     request = urllib.request.Request(f"http://{where}/metrics", headers=OPENMETRICS)
     try:
         with urllib.request.urlopen(request, timeout=15) as answer:
@@ -42,7 +42,7 @@ def scrape(where: str) -> tuple[int, dict[str, Metric]]:
 
 
 def total(metrics: list[dict[str, Metric]], family: str, sample: str, **labels: str) -> float:
-    """Of all nodes."""
+    """Return the sum of the matching samples over all nodes."""
     return sum(
         found.value
         for node in metrics
@@ -52,27 +52,28 @@ def total(metrics: list[dict[str, Metric]], family: str, sample: str, **labels: 
     )
 
 
-def all_of(cluster: Playground) -> list[dict[str, Metric]]:
-    """Every node's metrics."""
+def scrape_all(cluster: Playground) -> list[dict[str, Metric]]:
+    """Return the metrics of every node."""
     return [scrape(address(cluster, name))[1] for name in cluster.names]
 
 
 def served(metrics: list[dict[str, Metric]], operation: str, consistency: str) -> float:
-    """Requests of one kind that were answered."""
+    """Return the number of successful requests with this operation and consistency."""
     wanted = {"operation": operation, "consistency": consistency, "outcome": "OK"}
     return total(metrics, "kvnode_requests", "kvnode_requests_total", **wanted)
 
 
-async def test_metrics_scraped_after_load_count_the_requests_that_were_sent(cluster: Playground) -> None:
-    """Puts and gets by their consistency, as many as the client sent; each of them in the histograms; each put in the log."""
-    async with harness.connect(cluster) as client:  # It knows the leaders: nothing is forwarded.
-        before = all_of(cluster)
+async def test_metrics_count_exactly_the_requests_sent(cluster: Playground) -> None:
+    """Counters and histograms match the requests by operation and consistency, and the WAL metrics advance.
+    """
+    async with harness.connect(cluster) as client:  # The SDK routes to the leaders, so nothing is forwarded.
+        before = scrape_all(cluster)
         await asyncio.gather(*(client.put(f"metrics/{number}", "v") for number in range(200)))
         await asyncio.gather(*(client.get(f"metrics/{number}") for number in range(100)))
         await asyncio.gather(
             *(client.put(f"metrics/{number}", "w", consistency="eventual") for number in range(50))
         )
-    after = all_of(cluster)
+    after = scrape_all(cluster)
     for operation, consistency, sent in (
         ("put", "strong", 200),
         ("get", "strong", 100),
@@ -94,10 +95,10 @@ async def test_metrics_scraped_after_load_count_the_requests_that_were_sent(clus
     assert (calls[1] > calls[0]) == (harness.TRANSPORT == "kvwire")
 
 
-async def test_node_scraped_by_many_at_once_keeps_serving(
+async def test_node_keeps_serving_during_concurrent_scrapes(
     cluster: Playground, client: kvclient.AsyncClient
 ) -> None:
-    """Fifty scrapes at once get their text or 503, and requests meanwhile are answered as before."""
+    """Each of fifty concurrent scrapes returns 200 or 503."""
     key = "metrics/under scrapes"
     where = address(cluster, harness.leader_name(cluster, key.encode()))
     loop = asyncio.get_running_loop()
@@ -121,8 +122,7 @@ async def test_node_scraped_by_many_at_once_keeps_serving(
     assert metrics["kvnode_node_state"]
 
 
-def test_node_that_stands_still_answers_503_or_late(cluster: Playground) -> None:
-    """A frozen process cannot answer; once it goes on, the scrape is answered, and the next one is good."""
+def test_scrape_of_frozen_node_completes_after_resume(cluster: Playground) -> None:
     name = cluster.names[0]
     where = address(cluster, name)
     cluster.pause(name)
@@ -143,8 +143,8 @@ def test_node_that_stands_still_answers_503_or_late(cluster: Playground) -> None
     assert scrape(where)[0] == 200
 
 
-def test_stats_of_all_nodes_are_shown_without_a_port(cluster: Playground) -> None:
-    """`kvctl stats` asks over gRPC."""
+def test_kvctl_stats_shows_all_nodes(cluster: Playground) -> None:
+    """`kvctl stats` uses gRPC, so it does not need the metrics port."""
     done = subprocess.run(
         [sys.executable, "-m", "kvctl", "stats", "-e", ",".join(cluster.endpoints)],
         capture_output=True,
@@ -157,8 +157,8 @@ def test_stats_of_all_nodes_are_shown_without_a_port(cluster: Playground) -> Non
     assert lines[2].split() == ["state", "ACTIVE", "ACTIVE", "ACTIVE"]
 
 
-def test_metrics_port_that_is_taken_keeps_the_node_from_starting(tmp_path: Path) -> None:
-    """With a message that names the setting, as for the port for gRPC."""
+def test_metrics_port_in_use_prevents_startup(tmp_path: Path) -> None:
+    """The error names the setting to change."""
     with start_cluster(
         nodes=1, shards=1, settings={"metrics.listen": "127.0.0.1:0"}, directory=tmp_path / "a"
     ) as first:
@@ -170,8 +170,7 @@ def test_metrics_port_that_is_taken_keeps_the_node_from_starting(tmp_path: Path)
         assert "change metrics.listen" in failed.value.log_tail
 
 
-def test_node_without_metrics_listen_serves_none(tmp_path: Path) -> None:
-    """Off by default: its log names no address."""
+def test_metrics_endpoint_is_disabled_by_default(tmp_path: Path) -> None:
     with start_cluster(nodes=1, shards=1, directory=tmp_path) as cluster:
         line = json.loads(harness.await_log(cluster, "n1", '"event":"serving"'))
         assert "metrics" not in line
@@ -180,7 +179,8 @@ def test_node_without_metrics_listen_serves_none(tmp_path: Path) -> None:
 def test_idle_node_runs_full_garbage_collections(tmp_path: Path) -> None:
     """An idle node allocates too little to trigger them. The launcher shortens their interval."""
     launcher = (
-        "import runpy, kvnode.process.gc_timer as garbage; garbage.INTERVAL_MIN = 0.1; garbage.TIME_SHARE_MAX = 0.5; "
+        "import runpy, kvnode.process.gc_timer as timer; "
+        "timer.INTERVAL_MIN = 0.1; timer.TIME_SHARE_MAX = 0.5; "
         "runpy.run_module('kvnode', run_name='__main__')"
     )
     command = [sys.executable, "-c", launcher, "run", "--config", "{config}"]
@@ -188,4 +188,4 @@ def test_idle_node_runs_full_garbage_collections(tmp_path: Path) -> None:
         tmp_path / "cluster", 1, 1, {"metrics.listen": "127.0.0.1:0"}, command=command
     ) as cluster:
         pauses = ("kvnode_gc_pause_seconds", "kvnode_gc_pause_seconds_count")
-        harness.until(lambda: total(all_of(cluster), *pauses) >= 3, what="a third full collection")
+        harness.until(lambda: total(scrape_all(cluster), *pauses) >= 3, what="a third full collection")

@@ -1,4 +1,4 @@
-"""Tests of real nodes whose addresses change: the procedure of docs/members.md, and names that get another IP address."""
+"""Tests real nodes whose addresses change, by the procedure in docs/members.md or through DNS."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from tests.support.secured import kvctl, secured
 
 pytestmark = pytest.mark.any_transport
 
-EXIT_CODE_OF_A_COPY = 65
+EXIT_CODE_UNUSABLE_DATA = 65
 DNS_WAIT_S_MAX = 25
-"""Less than the 30 s for which grpcio keeps the addresses of a name by default."""
+"""A limit below the 30 s for which grpcio caches the addresses of a name by default."""
 
 
 def start(processes: ExitStack, config: Path, log: Path, *options: str) -> subprocess.Popen[bytes]:
@@ -34,7 +34,7 @@ def start(processes: ExitStack, config: Path, log: Path, *options: str) -> subpr
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
 def test_a_secure_cluster_moves_but_a_copy_of_a_running_node_does_not(transport: str, tmp_path: Path) -> None:
-    """A copy of n3 is started at another address and ends. Then all nodes are stopped and started at new addresses."""
+    """A copy of n3 starts at another address and exits. Then all nodes restart at new addresses."""
     with secured(tmp_path, {}, transport) as (cluster, _), ExitStack() as processes:
         kvctl(cluster, "put", "greeting", "hello")
         original = cluster.node("n3")
@@ -50,7 +50,7 @@ def test_a_secure_cluster_moves_but_a_copy_of_a_running_node_does_not(transport:
         process = start(
             processes, config, tmp_path / "copy.log", "--node.data_dir", str(copy), "--metrics.listen", ""
         )
-        assert process.wait(60) == EXIT_CODE_OF_A_COPY
+        assert process.wait(60) == EXIT_CODE_UNUSABLE_DATA
         assert f"n3 runs at {original.address}" in (tmp_path / "copy.log").read_text()
         kvctl(cluster, "health", "--wait", 60)
 

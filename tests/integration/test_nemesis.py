@@ -1,4 +1,4 @@
-"""The nemesis in small: real nodes, a few faults, and a judge that accepts what happened and refuses what did not."""
+"""A short nemesis run on real nodes, which also tests that the checker detects a violation."""
 
 from __future__ import annotations
 
@@ -15,9 +15,8 @@ SECONDS = 6.0
 KINDS = (Kill.kind, Pause.kind, Restart.kind, IsolateLeader.kind)
 
 
-async def test_nemesis_short_run_finds_nothing_broken_and_a_falsified_read_is_found(tmp_path: Path) -> None:
-    """Faults hit, every workload gets work done, the judge finds nothing; then one read of the stored history is changed, and
-    the judge of that file finds it."""
+async def test_short_nemesis_run_passes_and_checker_detects_falsified_read(tmp_path: Path) -> None:
+    """Faults are injected and every workload makes progress. The history fails once one read is altered."""
     plan = Plan(SECONDS, "smoke", tmp_path, faults=KINDS)
     history, failures = await run(plan)
     assert not failures, "\n".join([*map(str, failures), summary(history)])
@@ -31,7 +30,7 @@ async def test_nemesis_short_run_finds_nothing_broken_and_a_falsified_read_is_fo
 
 
 def _falsified(path: Path) -> Path:
-    """The same history, but one strong read shows what an acknowledged write had replaced before the read began."""
+    """Write a copy of the history in which one strong read returns a stale value, and return its path."""
     rows = [json.loads(line) for line in path.read_text().splitlines()]
     ops = [row for row in rows if row.get("workload") == "register" and row["outcome"] == "ok"]
     old, read = next(

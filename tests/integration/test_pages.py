@@ -1,4 +1,4 @@
-"""Pages of docs/, done: every command is executed, in a playground, and prints what the page shows."""
+"""Runs the commands of the pages in docs/ in a playground, and compares their output with the pages."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ PAGES = pytest.mark.parametrize(
     ids=lambda page: page.stem,
 )
 PLAYGROUNDS = {"demo": 8, "again": 4}
-"""Their directories, and shards."""
+"""The shard count of each playground, by directory name."""
 NODES = 3
 NODES_MAX = 6
 TIMEOUT_S = 120.0
@@ -37,7 +37,7 @@ TIMEOUT_S = 120.0
 
 @pytest.fixture
 def place(tmp_path: Path) -> Iterator[Path]:
-    """Where a page's commands run. Playgrounds are laid out already, only to be on free ports; nothing is left of them."""
+    """Provide the working directory for a page's commands, with playgrounds preconfigured on free ports."""
     clusters = [
         create_cluster(tmp_path / name, NODES, shards, None, nodes_max=NODES_MAX)
         for name, shards in PLAYGROUNDS.items()
@@ -52,7 +52,7 @@ def place(tmp_path: Path) -> Iterator[Path]:
 
 
 def run(commands: str, place: Path) -> tuple[int, str]:
-    """In a shell of its own, which ends at the first command that fails; answers the exit code, and all that was printed."""
+    """Run commands in a shell that exits at the first failure, and return the exit code and all output."""
     own = {
         "HOME": str(place),
         "LC_ALL": "C.UTF-8",
@@ -78,7 +78,7 @@ def run(commands: str, place: Path) -> tuple[int, str]:
 
 
 def execute(block: Block, place: Path) -> None:
-    """Run a block of a page, and compare."""
+    """Run a block, and fail the test if its exit code or output differs from the page."""
     began = time.monotonic()
     exit_code, printed = run(block.commands, place)
     wrong = f"exit code {exit_code}, not {block.exit_code}" if exit_code != block.exit_code else ""
@@ -88,10 +88,9 @@ def execute(block: Block, place: Path) -> None:
 
 
 @PAGES
-def test_page_followed_to_the_letter_does_what_it_says(page: Path, place: Path) -> None:
-    """Each block of commands, in order: its exit code, and every line of output that is shown."""
+def test_page_commands_produce_documented_output(page: Path, place: Path) -> None:
     for block in blocks(page.read_text()):
-        assert not block.is_repeatable, "nothing here is to be looked at twice: `--wait` waits"
+        assert not block.is_repeatable, "these pages must use `--wait` instead of `soon`"
         if block.place not in OTHER_STORES:
             assert block.place == "playground"
             execute(block, place)
@@ -102,20 +101,22 @@ OTHER_STORES = {
         "etcd --data-dir {place}/etcd --logger zap --log-level error --listen-peer-urls http://127.0.0.1:0 "
         "--listen-client-urls http://127.0.0.1:{port} --advertise-client-urls http://127.0.0.1:{port}",
         "export ETCDCTL_ENDPOINTS=127.0.0.1:{port}",
-        "etcdctl put a 1; etcdctl put b ''; etcdctl put c 3 --lease $(etcdctl lease grant 500 | cut -d' ' -f2)",
+        "etcdctl put a 1; etcdctl put b ''; "
+        "etcdctl put c 3 --lease $(etcdctl lease grant 500 | cut -d' ' -f2)",
     ),
     "redis": (
         "redis-server --bind 127.0.0.1 --port {port} --dir {place}",
         "export REDIS_URL=redis://127.0.0.1:{port}",
-        'for words in "set a 1 ex 500" "set b \'\'" "lpush c 3"; do eval redis-cli -u $REDIS_URL $words; done',
+        'for words in "set a 1 ex 500" "set b \'\'" "lpush c 3"; '
+        "do eval redis-cli -u $REDIS_URL $words; done",
     ),
 }
-"""How each is started, found, and filled."""
+"""For each store, the commands that start it, export its address, and fill it with keys."""
 
 
 @pytest.mark.parametrize("store", OTHER_STORES)
-def test_recipe_for_another_store_brings_its_keys_over(store: str, tmp_path: Path) -> None:
-    """Where that is installed."""
+def test_migration_recipe_imports_keys_from_other_store(store: str, tmp_path: Path) -> None:
+    """The test is skipped if the other store is not installed."""
     (block,) = (block for block in blocks((ROOT / "docs/backup.md").read_text()) if block.place == store)
     program(OTHER_STORES[store][0].split()[0])
     with start_cluster(1) as cluster, harness.connect_sync(cluster) as kv:
@@ -127,21 +128,20 @@ def test_recipe_for_another_store_brings_its_keys_over(store: str, tmp_path: Pat
                 replace(block, commands=f"{find} KVCTL_ENDPOINTS={cluster.endpoints[0]}\n{block.commands}"),
                 tmp_path,
             )
-        found = [(one.key, one.value, one.ttl_remaining is not None) for one in kv.range(prefix="")]
+        found = [(item.key, item.value, item.ttl_remaining is not None) for item in kv.range(prefix="")]
     assert found == [(b"a", b"1", store == "redis"), (b"b", b"", False)]
 
 
 @PAGES
-def test_commands_of_ours_in_a_page_s_text_are_executed_somewhere_in_it(page: Path) -> None:
-    """Whoever types what stands in a sentence, or in the table at the top, gets what a test has seen."""
+def test_inline_commands_also_appear_in_executed_blocks(page: Path) -> None:
+    """This ensures that commands mentioned in sentences and tables are tested too."""
     executed = " ".join(" ".join(block.commands.split()) for block in blocks(page.read_text()))
     for line, command in inline_commands(page.read_text(), ("kvctl", "kvnode")):
-        assert command in executed, f"{page}:{line}: {command} is in the text, and in no block"
+        assert command in executed, f"{page}:{line}: {command} is in the text but not in any executed block"
 
 
 @PAGES
-def test_links_of_a_page_lead_somewhere(page: Path) -> None:
-    """Files that are there, and headings of this page and of others."""
+def test_page_links_point_to_existing_files_and_headings(page: Path) -> None:
     for target in re.findall(r"\]\(([^)\s]+)\)", page.read_text()):
         path, _, anchor = target.partition("#")
         file = (page.parent / path) if path else page

@@ -1,4 +1,4 @@
-"""Most disks are lost for good: `kvnode force-new-cluster`, and the way back to three nodes, as the messages say it."""
+"""Tests `kvnode force-new-cluster` after the permanent loss of a majority of the disks."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from tests.support import harness
 from tests.support.cluster import start_cluster
 
 KEYS = {f"order/{number}".encode(): str(number).encode() for number in range(40)}
-"""Some in every shard."""
+"""Enough keys to cover every shard."""
 TIMEOUT_S = 60
 
 
 def run(program: str, *arguments: str) -> str:
-    """What a command says that succeeds."""
+    """Run a program, assert that it succeeds, and return its standard output and standard error."""
     done = subprocess.run(
         [sys.executable, "-m", program, *arguments],
         capture_output=True,
@@ -31,29 +31,31 @@ def run(program: str, *arguments: str) -> str:
     return done.stdout + done.stderr
 
 
-def log_of(data: Path) -> dict[str, bytes]:
-    """The files of a node's log."""
+def read_wal(data: Path) -> dict[str, bytes]:
+    """Return the contents of a node's WAL segments by file name."""
     return {path.name: path.read_bytes() for path in data.glob("log-*")}
 
 
 def stored(cluster: Playground) -> dict[bytes, bytes]:
-    """All keys, by strong reads."""
+    """Return all keys and values, using strong reads."""
     with harness.connect_sync(cluster) as kv:
         return {item.key: item.value for item in kv.range(prefix="order/")}
 
 
 def comparable_hashes(cluster: Playground) -> list[dict[int, int]]:
-    """Return the state hashes of n1 and of n2 by shard, or nothing unless both answer with the same applied indexes."""
+    """Return the state hashes of n1 and n2 by shard, or an empty list if their applied indexes differ."""
     nodes = [answer.shards for answer in harness.statuses(cluster).values()]
-    applied = [{one.shard: one.applied_index for one in shards} for shards in nodes]
+    applied = [{shard.shard: shard.applied_index for shard in shards} for shards in nodes]
     if len(nodes) < 2 or applied[0] != applied[1]:
         return []
-    return [{one.shard: one.state_hash for one in shards} for shards in nodes]
+    return [{shard.shard: shard.state_hash for shard in shards} for shards in nodes]
 
 
-def test_survivor_of_three_goes_on_alone_and_takes_the_others_in_again() -> None:
-    """The command explains first, and changes nothing before the cluster's id is typed. Then all that the survivor had is
-    served, and a node that lost its disk gets everything back."""
+def test_force_new_cluster_recovers_survivor_and_accepts_new_members() -> None:
+    """Without the cluster id, the command is a dry run.
+
+    After the real run, the survivor serves all its data and replicates it to a node that lost its disk.
+    """
     with start_cluster() as cluster:
         with harness.connect_sync(cluster) as kv:
             for key, value in KEYS.items():
@@ -67,7 +69,7 @@ def test_survivor_of_three_goes_on_alone_and_takes_the_others_in_again() -> None
         n1 = cluster.node("n1")
         n2 = cluster.node("n2")
 
-        before = log_of(n1.data_path)
+        before = read_wal(n1.data_path)
         command = ("force-new-cluster", "--config", str(n1.config_path))
         explained = run("kvnode", *command)
         assert "n1 would become a one-node cluster. It has 8 of 8 shards" in explained
@@ -75,7 +77,7 @@ def test_survivor_of_three_goes_on_alone_and_takes_the_others_in_again() -> None
             f"Nothing was changed. To proceed: kvnode force-new-cluster … --yes {cluster.cluster_id}"
             in explained
         )
-        assert log_of(n1.data_path) == before
+        assert read_wal(n1.data_path) == before
         assert "Done. Start n1 as usual" in run("kvnode", *command, "--yes", cluster.cluster_id)
 
         cluster.start("n1")

@@ -1,4 +1,4 @@
-"""The page that `kvctl report` makes of a real cluster, in a real browser: what is in it, and what a person does with it."""
+"""Tests the content and the interactions of the `kvctl report` page of a real cluster in Chromium."""
 
 from __future__ import annotations
 
@@ -42,18 +42,18 @@ PUT = ("put", kv_pb2.CONSISTENCY_STRONG, "")
 PUTS = 60
 GETS = 40
 TXNS = 8
-EVIL = "<img src=x onerror=document.title=1>\"'</script><script>document.title=2</script>"
+XSS_PAYLOAD = "<img src=x onerror=document.title=1>\"'</script><script>document.title=2</script>"
 
 
 @dataclass(frozen=True)
-class Made:
-    """A page, and what the cluster said that it was made of."""
+class GeneratedReport:
+    """A generated report, and the cluster's data that it should show."""
 
     path: Path
     killed: str
-    """The node that crashed."""
+    """The name of the node that crashed."""
     puts: Histogram
-    """Strong ones, on all nodes."""
+    """The latency of strong puts, merged over all nodes."""
     availability: Availability
 
 
@@ -68,8 +68,9 @@ def browser_path() -> str:
 
 
 @pytest.fixture(scope="module")
-def chromium(browser_path: str, made: Made) -> Iterator[Browser]:
-    """Launch Chromium. `made` must come first, because Playwright occupies this thread's event loop."""
+def chromium(browser_path: str, generated: GeneratedReport) -> Iterator[Browser]:
+    """Launch Chromium. The report is generated first, because Playwright occupies this thread's event loop.
+    """
     # `make test` collects this module without Playwright installed, so the import cannot be at the top.
     from playwright.sync_api import sync_playwright
 
@@ -85,9 +86,9 @@ def page(chromium: Browser) -> Iterator[Page]:
 
 
 @pytest.fixture
-def loaded(page: Page, made: Made) -> None:
+def loaded(page: Page, generated: GeneratedReport) -> None:
     """Load the cluster's report into `page`."""
-    page.goto(made.path.as_uri())
+    page.goto(generated.path.as_uri())
 
 
 def errors_of(page: Page) -> list[object]:
@@ -109,8 +110,8 @@ def click(page: Page, selector: str) -> None:
 
 
 @pytest.fixture(scope="module")
-def made(tmp_path_factory: pytest.TempPathFactory, browser_path: str) -> Made:
-    """A page of a cluster that served some load, lost a node to a crash and got it back."""
+def generated(tmp_path_factory: pytest.TempPathFactory, browser_path: str) -> GeneratedReport:
+    """Generate the report of a cluster that served some load while one node crashed and recovered."""
     directory = tmp_path_factory.mktemp("report")
     clients = directory / "clients.jsonl"
     with start_cluster(
@@ -119,36 +120,36 @@ def made(tmp_path_factory: pytest.TempPathFactory, browser_path: str) -> Made:
         killed = asyncio.run(_load(cluster, clients))
         with Admin(cluster.endpoints, 10) as admin:
             snapshot = read_latency(admin)
-            told = harness.until(
-                lambda: _settled(admin, killed), what="the same word of all nodes about the outage, twice"
+            records = harness.until(
+                lambda: _settled(admin, killed), what="the nodes' records of the outage to stabilize"
             )
         puts = merged(node.series[PUT] for node in snapshot.nodes.values() if PUT in node.series)
         path = directory / "report.html"
         report(str(clients), "-e", ",".join(cluster.endpoints), "-o", str(path))
-    return Made(path, killed, puts, availability(told.answers, told.missing, told.replicas))
+    return GeneratedReport(path, killed, puts, availability(records.answers, records.missing, records.replicas))
 
 
 def _settled(admin: Admin, killed: str) -> Collected | None:
-    """What nodes tell, once it does not change any more: they hear of a restart, and record it, one after the other."""
+    """Return the availability records if they are stable. The nodes record a restart at different times."""
     first = collect(admin)
     second = collect(admin)
     outages = [
         next(
             node
-            for node in availability(told.answers, told.missing, told.replicas).nodes
+            for node in availability(records.answers, records.missing, records.replicas).nodes
             if node.name == killed
         )
-        for told in (first, second)
+        for records in (first, second)
     ]
-    is_over = not any(outage.ongoing for outage in outages[1].outages)
+    has_ended = not any(outage.ongoing for outage in outages[1].outages)
     same = [outage.interval for outage in outages[0].outages] == [
         outage.interval for outage in outages[1].outages
     ]
-    return second if is_over and same and len(first.answers) == len(second.answers) == 3 else None
+    return second if has_ended and same and len(first.answers) == len(second.answers) == 3 else None
 
 
 async def _load(cluster: Playground, clients: Path) -> str:
-    """Some of everything; then a leader is killed, is missed, and comes back: its name."""
+    """Run a mixed load, kill a leader, restart it once its failure is recorded, and return its name."""
     provider = TracerProvider(resource=Resource.create({"service.name": "shop"}))
     provider.add_span_processor(
         BatchSpanProcessor(JsonLinesExporter(clients, size_bytes_max=1 << 24, kept=1))
@@ -167,7 +168,7 @@ async def _load(cluster: Playground, clients: Path) -> str:
         cluster.kill(leader)
         await client.put("report/0", "again", timeout=harness.CONVERGENCE_TIMEOUT_S)
         await harness.until_async(
-            lambda: asyncio.to_thread(_is_missed, cluster, leader), what=f"the record that {leader} failed"
+            lambda: asyncio.to_thread(_has_recorded_failure, cluster, leader), what=f"the record that {leader} failed"
         )
         cluster.start(leader)
         await asyncio.to_thread(cluster.wait_caught_up, leader, harness.CONVERGENCE_TIMEOUT_S)
@@ -175,7 +176,7 @@ async def _load(cluster: Playground, clients: Path) -> str:
     return leader
 
 
-def _is_missed(cluster: Playground, name: str) -> bool:
+def _has_recorded_failure(cluster: Playground, name: str) -> bool:
     with Admin(cluster.endpoints, 5) as admin:
         answers = admin.each(
             [node.address for node in cluster.nodes if node.state == "running"],
@@ -183,12 +184,12 @@ def _is_missed(cluster: Playground, name: str) -> bool:
                 cluster_pb2.EventsRequest(node=name), timeout=timeout_s
             ),
         )
-    told = (answer.events for answer in answers.values() if isinstance(answer, cluster_pb2.EventsResponse))
-    return any(event.to == message_pb2.NODE_STATE_FAILED for events in told for event in events)
+    records = (answer.events for answer in answers.values() if isinstance(answer, cluster_pb2.EventsResponse))
+    return any(event.to == message_pb2.NODE_STATE_FAILED for events in records for event in events)
 
 
 def report(*arguments: str) -> None:
-    """`kvctl report`, as a process."""
+    """Run `kvctl report` as a subprocess."""
     subprocess.run(
         [sys.executable, "-m", "kvctl", "report", *arguments],
         check=True,
@@ -198,22 +199,22 @@ def report(*arguments: str) -> None:
 
 
 @pytest.mark.usefixtures("loaded")
-def test_page_offline_runs_and_asks_for_nothing(page: Page, made: Made) -> None:
-    """Without a network it loads, its script has run, it says nothing on the console and asks for nothing but itself."""
+def test_page_works_offline_without_requests_or_errors(page: Page, generated: GeneratedReport) -> None:
     assert page.evaluate("document.documentElement.dataset.ready") == "1"
     assert page.evaluate("document.body.classList.contains('ready')") is True
-    assert [request.url for request in page.requests()] == [made.path.as_uri()]
+    assert [request.url for request in page.requests()] == [generated.path.as_uri()]
     assert errors_of(page) == []
 
 
 @pytest.mark.usefixtures("loaded")
-def test_page_shows_what_the_cluster_counted(page: Page, made: Made) -> None:
-    """Latency of all puts, merged over nodes: count and percentiles; the client's view of them; stages with their shares."""
+def test_page_shows_cluster_latencies(page: Page, generated: GeneratedReport) -> None:
+    """The page shows the merged server latencies, the client's counts, and stage shares near 100 % in total.
+    """
     rows = {tuple(cells[:2]): cells for cells in cells_of(page, "#latency table")}
     put = rows["put", "strong"]
-    assert put[2] == f"{made.puts.count:,}"
-    assert put[4] == duration_words(made.puts.percentile(50) * 1000)
-    assert put[8] == duration_words(made.puts.max_us * 1000)
+    assert put[2] == f"{generated.puts.count:,}"
+    assert put[4] == duration_words(generated.puts.percentile(50) * 1000)
+    assert put[8] == duration_words(generated.puts.max_us * 1000)
     assert int(rows["put", "strong in the client"][2]) == PUTS + 1
     assert int(rows["get", "strong in the client"][2]) == GETS
     assert int(rows["txn", "strong in the client"][2]) == TXNS
@@ -225,23 +226,23 @@ def test_page_shows_what_the_cluster_counted(page: Page, made: Made) -> None:
 
 
 def cells_of(page: Page, selector: str) -> list[list[str]]:
-    """The texts of a table's cells, row by row."""
+    """Return the text of a table's cells, row by row."""
     script = "[...document.querySelectorAll(%r)].map(r => [...r.cells].map(c => c.textContent))"
     return page.evaluate(script % f"{selector} tbody tr")  # type: ignore[no-any-return]
 
 
 @pytest.mark.usefixtures("loaded")
-def test_page_shows_the_crash_as_the_nodes_recorded_it(page: Page, made: Made) -> None:
-    """One failure of one node, as long as its record says, at its place in the line; elections are marked."""
-    node = next(node for node in made.availability.nodes if node.name == made.killed)
+def test_page_shows_recorded_crash_in_timeline(page: Page, generated: GeneratedReport) -> None:
+    """The outage has the recorded position and duration, and the elections are marked."""
+    node = next(node for node in generated.availability.nodes if node.name == generated.killed)
     assert node.figures.failures == 1
     assert node.figures.longest is not None
     lines = {cells[0]: cells for cells in cells_of(page, "#availability table.lines")}
     assert {name: lines[name][3] for name in ("n1", "n2", "n3")} == {"n1": "0", "n2": "0", "n3": "0"} | {
-        made.killed: "1"
+        generated.killed: "1"
     }
     assert {name for name in ("n1", "n2", "n3") if lines[name][2] == "100 %"} == {"n1", "n2", "n3"} - {
-        made.killed
+        generated.killed
     }
     box = page.evaluate(
         f"""(() => {{ const rows = [...document.querySelectorAll("table.lines tr")];
@@ -250,19 +251,19 @@ def test_page_shows_the_crash_as_the_nodes_recorded_it(page: Page, made: Made) -
         const out = row.querySelector(".failed").getBoundingClientRect();
         return [(out.left - line.left) / line.width, out.width / line.width]; }})()"""
     )
-    # (The page was made a little later: its window ends later. What is before and within the outage is as it was.)
-    window = made.availability.window
+    # The page's window ends slightly later, so compare a ratio that does not depend on the window's end.
+    window = generated.availability.window
     outage = node.figures.longest.interval
     assert box[0] / box[1] == pytest.approx((outage.from_ms - window.from_ms) / outage.ms, rel=0.05)
     assert 0 < box[0] < box[0] + box[1] < 1
     failed_over = [
-        one for shard in made.availability.shards for one in shard.elections if one.cause == "NODE_FAILED"
+        item for shard in generated.availability.shards for item in shard.elections if item.cause == "NODE_FAILED"
     ]
     assert failed_over
     assert page.evaluate("document.querySelectorAll('table.lines .mark.election.bad').length") >= len(
         failed_over
     )
-    assert f"{made.killed} failed at" in page.locator("header .findings li").all_text_contents()[0]
+    assert f"{generated.killed} failed at" in page.locator("header .findings li").all_text_contents()[0]
     assert any(
         "NODE_FAILED" in text or "leader failed" in text
         for text in page.locator("#availability details td").all_text_contents()
@@ -270,8 +271,8 @@ def test_page_shows_the_crash_as_the_nodes_recorded_it(page: Page, made: Made) -
 
 
 @pytest.mark.usefixtures("loaded")
-def test_page_shows_how_requests_ended(page: Page, made: Made) -> None:
-    """All that clients asked for was answered, in the end; what nodes refused meanwhile is told by its reason."""
+def test_page_shows_request_outcomes(page: Page, generated: GeneratedReport) -> None:
+    """All client operations succeeded in the end, and the nodes' counts match their records."""
     clients = [
         cells
         for cells in cells_of(page, "#outcomes .scroll:last-of-type table")
@@ -279,7 +280,7 @@ def test_page_shows_how_requests_ended(page: Page, made: Made) -> None:
     ]
     assert [cells[2:5] for cells in clients][-1] == ["100 %", str(PUTS + 1), "0"]
     nodes = next(
-        one for one in made.availability.outcomes if (one.operation, one.consistency) == ("put", "STRONG")
+        item for item in generated.availability.outcomes if (item.operation, item.consistency) == ("put", "STRONG")
     )
     (shown,) = [cells for cells in cells_of(page, "#outcomes table") if cells[:2] == ["put", "strong"]][:1]
     assert shown[3] == f"{nodes.answered:,}"
@@ -288,8 +289,11 @@ def test_page_shows_how_requests_ended(page: Page, made: Made) -> None:
 
 @pytest.mark.usefixtures("loaded")
 def test_click_on_a_slow_request_opens_its_waterfall(page: Page) -> None:
-    """The explanation is there before; a click shows the bars, another one hides them; a key does the same."""
-    script = "(() => { const c = document.querySelector('.slow'); return [c.open, c.querySelector('.waterfall').offsetHeight]; })()"
+    """The explanation is always present. A click or the Enter key toggles the waterfall."""
+    script = (
+        "(() => { const c = document.querySelector('.slow'); "
+        "return [c.open, c.querySelector('.waterfall').offsetHeight]; })()"
+    )
     why = page.locator(".slow .why").all_text_contents()
     assert all(re.match(r"[A-Z]\w* (took|failed)", text) for text in why)
     assert page.evaluate(script)[0] is False
@@ -309,7 +313,7 @@ def test_click_on_a_slow_request_opens_its_waterfall(page: Page) -> None:
 
 @pytest.mark.usefixtures("loaded")
 def test_tabs_show_one_kind_of_request_at_a_time(page: Page) -> None:
-    """By pointer and by arrow keys."""
+    """Both clicks and arrow keys switch tabs."""
     shown = "[...document.querySelectorAll('[role=tabpanel]')].filter(p => p.offsetHeight).map(p => p.id)"
     assert page.evaluate(shown) == ["panel-0"]
     click(page, "#tab-1")
@@ -320,8 +324,9 @@ def test_tabs_show_one_kind_of_request_at_a_time(page: Page) -> None:
 
 
 @pytest.mark.usefixtures("loaded")
-def test_hints_tell_what_is_at_the_pointer(page: Page) -> None:
-    """A chart's figures at the pointer, and with arrow keys where it has the focus; elsewhere none."""
+def test_tooltip_shows_chart_values(page: Page) -> None:
+    """The tooltip follows the pointer, or the arrow keys if a chart has the focus, and is hidden otherwise.
+    """
     assert page.evaluate("document.getElementById('tip').hidden") is True
     click(page, "#latency .hit:nth-of-type(2)")
     assert page.evaluate("document.getElementById('tip').hidden") is False
@@ -336,29 +341,30 @@ def test_hints_tell_what_is_at_the_pointer(page: Page) -> None:
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
-def test_narrow_window_holds_all_of_the_page(page: Page, made: Made, scheme: str) -> None:
-    """At 400 pixels nothing is beyond the edge, expanded or not; wide tables scroll by themselves. Light and dark differ."""
+def test_page_fits_narrow_window(page: Page, generated: GeneratedReport, scheme: str) -> None:
+    """At 400 pixels, only wide tables scroll sideways. The background follows the color scheme."""
     page.set_viewport_size({"width": 400, "height": 900})
     page.emulate_media(color_scheme=scheme)
-    page.goto(made.path.as_uri())
-    beyond = """[...document.querySelectorAll("main *, nav")].filter(e => e.getBoundingClientRect().right > 401
-        && !e.closest(".scroll, .opened, nav, .unseen")).map(e => e.outerHTML.slice(0, 80))"""
+    page.goto(generated.path.as_uri())
+    beyond = """[...document.querySelectorAll("main *, nav")]
+        .filter(e => e.getBoundingClientRect().right > 401 && !e.closest(".scroll, .opened, nav, .unseen"))
+        .map(e => e.outerHTML.slice(0, 80))"""
     assert page.evaluate("document.documentElement.scrollWidth") == 400
     assert page.evaluate(beyond) == []
     page.evaluate("document.querySelectorAll('details').forEach(card => { card.open = true; })")
     assert page.evaluate("document.documentElement.scrollWidth") == 400
     assert page.evaluate(beyond) == []
-    ground = [
+    background = [
         int(part)
         for part in re.findall(r"\d+", page.evaluate("getComputedStyle(document.body).backgroundColor"))
     ]
-    assert (sum(ground) > 384) == (scheme == "light")
+    assert (sum(background) > 384) == (scheme == "light")
     assert errors_of(page) == []
 
 
 @pytest.mark.usefixtures("loaded")
-def test_paper_shows_every_kind_and_is_light(page: Page) -> None:
-    """Printed, nothing waits for a click: all panels are there, the navigation is not, the ground is white."""
+def test_printed_page_shows_all_panels_on_white(page: Page) -> None:
+    """The navigation is hidden, and the dark color scheme does not apply."""
     page.emulate_media(color_scheme="dark", media="print")
     assert (
         page.evaluate("[...document.querySelectorAll('[role=tabpanel]')].every(p => p.offsetHeight > 0)")
@@ -368,22 +374,22 @@ def test_paper_shows_every_kind_and_is_light(page: Page) -> None:
     assert page.evaluate("getComputedStyle(document.body).backgroundColor") == "rgb(255, 255, 255)"
 
 
-def test_hostile_names_do_nothing_in_a_browser(page: Page, tmp_path: Path) -> None:
-    """They are read as text, run nothing, load nothing, and are shown in a hint as they are."""
+def test_html_in_span_names_is_escaped(page: Page, tmp_path: Path) -> None:
+    """The names appear as text, run no script and load no resource."""
     scene = Scene(trace_id_of(1))
-    root = scene.client(EVIL, 0, 100, error__type=EVIL, failed=True, kvnode__consistency=EVIL)
-    server = scene.server(EVIL, 2, 90, root, EVIL, kvnode__sampled_by=EVIL)
-    scene.stages(server, EVIL, 2, {EVIL: 40, "wal_write": 48})
+    root = scene.client(XSS_PAYLOAD, 0, 100, error__type=XSS_PAYLOAD, failed=True, kvnode__consistency=XSS_PAYLOAD)
+    server = scene.server(XSS_PAYLOAD, 2, 90, root, XSS_PAYLOAD, kvnode__sampled_by=XSS_PAYLOAD)
+    scene.stages(server, XSS_PAYLOAD, 2, {XSS_PAYLOAD: 40, "wal_write": 48})
     target = tmp_path / "report.html"
     report(str(write(tmp_path / "traces.jsonl", scene.spans)), "-o", str(target))
     page.goto(target.as_uri())
     page.evaluate("document.querySelectorAll('details').forEach(card => { card.open = true; })")
     click(page, ".composition rect:last-of-type")
-    assert EVIL in page.evaluate(
+    assert XSS_PAYLOAD in page.evaluate(
         "document.getElementById('tip').textContent"
     ) or "wal_write" in page.evaluate("document.getElementById('tip').textContent")
     assert page.evaluate("document.title") == "kvnode report"
     assert page.evaluate("document.querySelectorAll('img, iframe, object, main script').length") == 0
-    assert EVIL in page.evaluate("document.body.innerText")
+    assert XSS_PAYLOAD in page.evaluate("document.body.innerText")
     assert [request.url for request in page.requests()] == [target.as_uri()]
     assert errors_of(page) == []

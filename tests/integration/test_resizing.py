@@ -1,4 +1,4 @@
-"""A cluster that grows and shrinks under load: no operation fails."""
+"""Tests that no operation fails while a cluster grows and shrinks under load."""
 
 from __future__ import annotations
 
@@ -7,29 +7,29 @@ import os
 
 from kvapi.v1 import kv_pb2
 from kvctl.playground.cluster import Playground
-from tests.integration.test_members import await_rest, kvctl
+from tests.integration.test_members import wait_for_rebalance, kvctl
 from tests.support import downtime, harness
 from tests.support.cluster import start_cluster
 
 SIZES = [int(size) for size in os.environ.get("KVNODE_TEST_SIZES", "3,5,1").split(",")]
-"""Numbers of nodes, one after the other. `3,5,9,3,1` takes more than a minute on two cores."""
+"""The successive cluster sizes. `3,5,9,3,1` takes more than a minute on two cores."""
 CALLERS = {"put": 4, "eventual": 2, "batch": 1, "txn": 1, "get": 1, "session": 1, "increment": 1}
-"""A put for each shard. One counter, which one caller increments, shows whether a transaction was executed twice."""
+"""The callers by operation, with one put per shard. The counter reveals a transaction that ran twice."""
 
 
 def resize(cluster: Playground, size: int) -> None:
-    """Adds or removes nodes, one after the other, and waits until all shards are where they belong."""
+    """Add or remove nodes one at a time, and wait until the shards are rebalanced."""
     while len(cluster.names) < size:
         kvctl(cluster, "cluster", "add")
     if size < 3:
         kvctl(cluster, "node", "replication-factor", str(size), "--wait")
     while len(cluster.names) > size:
         kvctl(cluster, "cluster", "remove", cluster.names[-1])
-    await_rest(cluster)
+    wait_for_rebalance(cluster)
 
 
 async def watch_through_each_node(cluster: Playground) -> None:
-    """Check that every node serves a watch of all shards. A node relays the shards that it does not hold."""
+    """Check that every node serves a watch of all shards. A node proxies the shards that it does not host."""
     prefix = f"relayed/{len(cluster.names)}/"
     keys = [f"{prefix}{number}".encode() for number in range(20)]
     request = kv_pb2.WatchRequest(
@@ -48,8 +48,8 @@ async def watch_through_each_node(cluster: Playground) -> None:
             assert not missing, address
 
 
-async def test_cluster_grows_and_shrinks_under_load_and_nobody_notices() -> None:
-    """Every operation of the SDK is acknowledged, nothing is lost or done twice, and in the end all replicas agree."""
+async def test_cluster_grows_and_shrinks_under_load_without_errors() -> None:
+    """Every operation is acknowledged and applied exactly once, and all replicas converge."""
     with start_cluster(nodes=1, shards=4, nodes_max=max(SIZES)) as cluster:
         async with harness.connect(cluster) as client:
             async with downtime.Load(client, cluster.shards, CALLERS, pause_s=0.03) as load:
@@ -57,7 +57,7 @@ async def test_cluster_grows_and_shrinks_under_load_and_nobody_notices() -> None
                 for size in SIZES:
                     await asyncio.to_thread(resize, cluster, size)
                     await load.progress()
-                    if size > 3:  # With three copies, some nodes now lack some shards.
+                    if size > 3:  # With a replication factor of 3, some nodes now lack some shards.
                         await watch_through_each_node(cluster)
             record = load.record
             assert record.failed == []

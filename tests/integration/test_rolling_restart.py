@@ -1,6 +1,6 @@
-"""All nodes restarted, one right after the other, under load: no operation fails.
+"""Tests that no operation fails during a rolling restart under load.
 
-Nobody waits between two nodes until the first has caught up: who restarts units with a service manager does not, either.
+Like a service manager, the test does not wait for a node to catch up before it stops the next one.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ from tests.support import downtime, harness
 from tests.support.cluster import STABLE_LEADERS, start_cluster
 
 CALLERS = {"put": 16, "eventual": 2, "batch": 2, "txn": 2, "get": 2, "increment": 1}
-"""Two puts a shard. One counter, which one caller increments, shows whether a transaction was executed twice."""
+"""The callers by operation, with two puts per shard. The counter reveals a transaction that ran twice."""
 
 
 def extend_stop_limits(cluster: Playground) -> None:
-    """Give the nodes time to stop. With the shipped limits, a descheduled node skips its handover or aborts its stop."""
+    """Extend the shutdown limits, so that a descheduled node still transfers its leaderships and stops."""
     Playground.create(
         cluster.directory, command=node_command("daemon.STOP_MAX = 3600.0", "handover.LEAVE_MAX = 20.0")
     )
 
 
 async def test_rolling_restart_under_load_fails_nothing_and_transfers_leaderships() -> None:
-    """Every operation is acknowledged, each node hands shards over and stops in order, and in the end all replicas agree.
+    """Every operation is acknowledged, each node stops gracefully, and all replicas converge.
 
     The load uses both clients, and a third client that is connected only to the leader of its one shard.
     """
@@ -58,5 +58,5 @@ async def test_rolling_restart_under_load_fails_nothing_and_transfers_leadership
         shards = availability(collected.answers, collected.missing, collected.replicas).shards
         # Rebalancing is off, so only a node that stops transfers a leadership.
         assert {
-            one.previous for shard in shards for one in shard.elections if one.cause == "TRANSFER"
+            election.previous for shard in shards for election in shard.elections if election.cause == "TRANSFER"
         } == set(cluster.names)

@@ -1,4 +1,4 @@
-"""From plain to TLS, and from one authority to the next, while strong writes go on and no node restarts."""
+"""Tests enabling TLS and rotating the CA under load, without restarting any node."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.any_transport
 
 
 async def await_line(cluster: Playground, names: list[str], text: str, cause: Callable[[], object]) -> None:
-    """Does something, and waits until each of the nodes has logged the text once more."""
+    """Call `cause`, and wait until each of the named nodes has logged `text` again."""
 
     def count(name: str) -> int:
         return cluster.node(name).log_path.read_text().count(text)
@@ -40,7 +40,7 @@ async def await_line(cluster: Playground, names: list[str], text: str, cause: Ca
 
 
 async def reload(cluster: Playground, tls_mode: str, writers: harness.Writers) -> None:
-    """One node after the other, with writes in between."""
+    """Switch the nodes to `tls_mode` one at a time, and wait for successful writes after each."""
     await asyncio.to_thread(
         Playground.create, cluster.directory, settings=SETTINGS | {"security.tls_mode": tls_mode}
     )
@@ -55,10 +55,10 @@ async def reload(cluster: Playground, tls_mode: str, writers: harness.Writers) -
 
 
 @pytest.mark.parametrize("transport", ["kvwire", "grpcio"])
-async def test_cluster_under_load_gets_tls_and_another_authority_without_a_failed_write(
+async def test_enabling_tls_and_rotating_ca_fails_no_write(
     tmp_path: Path, transport: str
 ) -> None:
-    """Clients of either transport follow their files; who keeps the old ones is out, with the connection that he has."""
+    """Clients reload their credential files. A client with old credentials loses its open connection."""
     with start_cluster(directory=tmp_path, shards=4, transport="kvwire") as cluster:
         authority = certify(cluster)
         admin = Credentials.read(authority.directory / "admin")
@@ -91,8 +91,8 @@ async def test_cluster_under_load_gets_tls_and_another_authority_without_a_faile
                 await harness.verify(kv, writers.ledger, name)
 
 
-def test_node_that_was_removed_gets_nothing_for_its_certificate(tmp_path: Path) -> None:
-    """Neither keys, nor a say in who is a member."""
+def test_certificate_of_removed_node_is_rejected(tmp_path: Path) -> None:
+    """The removed node can neither read keys nor change the membership."""
     with secured(tmp_path, {}, "kvwire") as (cluster, authority):
         kvctl(cluster, "node", "remove", "n3", "--replication-factor", 1, "-t", 30)
         cluster.wait_removed("n3", 60)

@@ -1,4 +1,7 @@
-"""Invariant 27 on real nodes with real certificates, under both transports: every method, every kind of caller, every place."""
+"""Tests access control (invariant 27) on real nodes with real certificates, on both transports.
+
+The tests cover every method, every kind of caller, and every field in which a request can name a key.
+"""
 
 from __future__ import annotations
 
@@ -61,11 +64,12 @@ ROLES = {
     "auditor": {"read": [b""]},
     "operator": {"operate": True},
 }
-"""Each has a user of its name."""
+"""The roles of the test cluster. Each role has a user with the same name."""
 KNOWN = {*ROLES, "admin", "n2"}
-STRANGERS = {"plain", "anonymous", "unknown", "foreign", "expired", "wrong token"}
+UNAUTHENTICATED_CALLERS = {"plain", "anonymous", "unknown", "foreign", "expired", "wrong token"}
 MAY_CALL = {
-    "Cluster.Locate Cluster.Topology Cluster.Members Access.WhoAmI Health.Check Health.Watch KV.Batch KV.Txn KV.Renew": KNOWN,
+    "Cluster.Locate Cluster.Topology Cluster.Members Access.WhoAmI Health.Check Health.Watch": KNOWN,
+    "KV.Batch KV.Txn KV.Renew": KNOWN,
     "ServerReflection.ServerReflectionInfo Health.List": KNOWN,
     "KV.Put KV.Delete KV.Increment KV.Grant KV.Revoke": {"admin", "n2"},
     "KV.Operation": {"writer", "rival", "admin", "n2"},
@@ -88,13 +92,13 @@ MAY_CALL = {
     "Cluster.Compact": {"operator", "admin", "n2"},
     "Cluster.ChangeMembers Access.ListAccess Access.ChangeAccess Fault.InjectFault Fault.Heal": {"admin"},
 }
-"""With a request that names no key of its own. All other methods are for nodes."""
+"""The callers that may call each method with a request that names no key. Other methods are for nodes."""
 DENIED = "PERMISSION_DENIED"
-REFUSALS = ("PERMISSION_DENIED", "UNAUTHENTICATED", "NO_CONNECTION")
+REJECTIONS = ("PERMISSION_DENIED", "UNAUTHENTICATED", "NO_CONNECTION")
 
 
-class House:
-    """A cluster with a caller of each kind."""
+class SecureCluster:
+    """A cluster with TLS, and credentials for each kind of caller."""
 
     def __init__(self, cluster: Playground, authority: CertificateAuthority, transport: str) -> None:
         self.cluster = cluster
@@ -117,21 +121,23 @@ class House:
         for name, role in ROLES.items():
             self.change(set_role={"name": name, **role})
             self.change(set_user={"name": name, "roles": [name]})
-        right = self.token("admin")
-        self.who["wrong token"] = replace(right, token=right.token[:-64] + "c" * 64)
+        valid = self.token("admin")
+        self.who["wrong token"] = replace(valid, token=valid.token[:-64] + "c" * 64)
         self.who["reader"] = self.token("reader")
 
     def token(self, user: str) -> Credentials:
-        """A new one; for grpcio with a certificate that is worth nothing."""
+        """Create a token for the user. With grpcio, add the required client certificate, of an unknown user.
+        """
         token = f"kvt_{secrets.token_hex(6)}_{secrets.token_hex(32)}"
         known = {"id": token[4:16], "user": user, "sha256": hashlib.sha256(token.encode()).digest()}
         self.change(add_token=known | {"expires_ms": int(time.time() + 3600) * 1000})
         return replace(self.who["unknown" if self.transport == "grpcio" else "anonymous"], token=token)
 
     def change(self, **change: Any) -> None:
-        """Change the rules, and return once every node has confirmed them.
+        """Change the access rules, and return once every node has confirmed them.
 
-        The answer lists a node as untold if it takes more than a second. The change is idempotent, so it is then repeated.
+        The response lists the nodes that did not confirm within a second. The change is idempotent, so it is
+        repeated until there are none.
         """
         harness.until(
             lambda: not self.call("admin", "Access.ChangeAccess", change).untold,
@@ -139,7 +145,7 @@ class House:
         )
 
     def call(self, who: str, name: str, request: Any, node: str = "n1", metadata: Any = ()) -> Any:
-        """The first response; `request` as fields, or as bytes."""
+        """Call a method as `who` and return the first response. `request` is a dict of fields, or bytes."""
         method = METHODS[name]
         credentials = self.who[who]
         if (who, node) not in self.channels:
@@ -151,9 +157,9 @@ class House:
             if isinstance(request, bytes)
             else GetMessageClass(method.input_type)(**request).SerializeToString()
         )
-        shown = [("authorization", f"Bearer {credentials.token}")] if credentials.token else []
+        presented = [("authorization", f"Bearer {credentials.token}")] if credentials.token else []
         call = self.channels[who, node].unary_stream(path_of(method))(
-            data, timeout=20, metadata=[*shown, *metadata]
+            data, timeout=20, metadata=[*presented, *metadata]
         )
         try:
             return GetMessageClass(method.output_type).FromString(next(call, b""))
@@ -161,7 +167,10 @@ class House:
             call.cancel()
 
     def outcome(self, *call: Any, **options: Any) -> str:
-        """The same: "OK", or the reason of the error, be it that of a batch's last operation or of a watch."""
+        """Make a call like `call`, and return "OK" or the error's reason.
+
+        The error of a watch, or of the last operation of a batch, counts as the call's error.
+        """
         try:
             response = self.call(*call, **options)
         except grpc.RpcError as error:
@@ -182,18 +191,21 @@ class House:
         self.channels.clear()
 
     def connect(self, credentials: Credentials, transport: str = "kvwire") -> kvclient.AsyncClient:
-        """The SDK."""
+        """Return an asyncio client with these credentials."""
         return kvclient.connect(harness.uri(self.cluster, transport=transport), credentials=credentials)
 
 
 def path_of(method: Any) -> str:
-    """As gRPC calls it."""
+    """Return the gRPC path of a method."""
     return f"/{method.containing_service.full_name}/{method.name}"
 
 
 @pytest.fixture(scope="module", params=TRANSPORTS)
-def house(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[House]:
-    """All is logged and traced. Writes are audited only with grpcio, since they would not take the short way."""
+def secure(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecureCluster]:
+    """Run a cluster that logs and traces everything.
+
+    Writes are audited only with grpcio, because audited writes would not take kvwire's fast path.
+    """
     settings: dict[str, Any] = {
         **STABLE_LEADERS,
         "faults.enabled": True,
@@ -203,14 +215,14 @@ def house(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
     }
     settings["security.audit_writes"] = request.param == "grpcio"
     with secured(tmp_path_factory.mktemp("house"), settings, request.param) as (cluster, authority):
-        made = House(cluster, authority, request.param)
-        yield made
-        made.disconnect()
+        secure_cluster = SecureCluster(cluster, authority, request.param)
+        yield secure_cluster
+        secure_cluster.disconnect()
 
 
 @pytest.mark.smoke
-def test_every_method_and_nested_operation_of_the_descriptors_has_a_rule() -> None:
-    """And no rule is left over."""
+def test_every_method_and_batch_operation_has_a_policy() -> None:
+    """There is also no policy for a method that does not exist."""
     assert {*policy.POLICIES, policy.UNAUTHENTICATED_METHOD} == {
         *map(path_of, METHODS.values()),
         "/grpc.health.v1.Health/List",
@@ -221,8 +233,8 @@ def test_every_method_and_nested_operation_of_the_descriptors_has_a_rule() -> No
 
 
 @pytest.mark.smoke
-def test_each_method_lets_in_exactly_those_whom_it_is_for(house: House) -> None:
-    """Whoever calls a peers' service claims to be n2."""
+def test_each_method_admits_exactly_its_allowed_callers(secure: SecureCluster) -> None:
+    """Every caller of a peer service claims to be n2."""
     expected = {name: who for names, who in MAY_CALL.items() for name in names.split()}
     harmless = {
         "Cluster.TransferLeadership": {"shard": 99},
@@ -231,16 +243,17 @@ def test_each_method_lets_in_exactly_those_whom_it_is_for(house: House) -> None:
     }
     for name in METHODS:
         request = harmless.get(name, {}) if name in expected else {"message": {"from_node": "n2"}}
-        callers = KNOWN if name == "Health.Check" else KNOWN | STRANGERS
-        let_in = {who for who in callers if house.outcome(who, name, request) not in REFUSALS}
-        assert let_in == expected.get(name, {"n2"}), name
+        callers = KNOWN if name == "Health.Check" else KNOWN | UNAUTHENTICATED_CALLERS
+        admitted = {who for who in callers if secure.outcome(who, name, request) not in REJECTIONS}
+        assert admitted == expected.get(name, {"n2"}), name
         if name not in expected:
-            assert house.outcome("n2", name, {"message": {"from_node": "n3"}}) == DENIED, name
-    assert house.outcome("plain" if house.transport == "kvwire" else "unknown", "Health.Check", {}) == "OK"
+            assert secure.outcome("n2", name, {"message": {"from_node": "n3"}}) == DENIED, name
+    assert secure.outcome("plain" if secure.transport == "kvwire" else "unknown", "Health.Check", {}) == "OK"
 
 
-def places(key: bytes) -> Iterator[tuple[bool, str, dict[str, Any]]]:
-    """Wherever a request can name the key, as bytes and as text: whether it writes there, the method, the request."""
+def requests_naming(key: bytes) -> Iterator[tuple[bool, str, dict[str, Any]]]:
+    """Yield (is_write, method, request) for each field in which a request can name `key`, as bytes or text.
+    """
     own = {"get": {"key": b"shop/own"}}
     for form, given_key in (("", key), ("_text", key.decode())):
         one = {f"key{form}": given_key}
@@ -264,45 +277,43 @@ def places(key: bytes) -> Iterator[tuple[bool, str, dict[str, Any]]]:
 
 
 @pytest.mark.parametrize("key", [b"shop/a", b"other/a", b"shop", b"shop0", b"shopping/a"])
-def test_key_in_any_place_is_for_those_whose_prefix_it_has(house: House, key: bytes) -> None:
-    """At each node: one leads its shard, the others forward."""
+def test_key_in_any_field_requires_permission_for_its_prefix(secure: SecureCluster, key: bytes) -> None:
+    """The requests go to every node, so both the leader and the forwarding nodes are covered."""
     is_own = key == b"shop/a"
-    for writes, name, request in places(key):
+    for writes, name, request in requests_naming(key):
         may = {"idle": False, "reader": is_own and not writes, "writer": is_own, "auditor": not writes}
-        for node in house.addresses:
-            assert {who: house.outcome(who, name, request, node) != DENIED for who in may} == may, (
+        for node in secure.addresses:
+            assert {who: secure.outcome(who, name, request, node) != DENIED for who in may} == may, (
                 name,
                 request,
                 node,
             )
-    assert is_own or not house.call("admin", "KV.Get", {"key": key}).found
+    assert is_own or not secure.call("admin", "KV.Get", {"key": key}).found
 
 
-def test_what_begins_in_an_own_prefix_does_not_reach_beyond_it(house: House) -> None:
-    """Open ends, a second key as text, a node's header, and the fate of another's write."""
+def test_prefix_permission_cannot_be_bypassed(secure: SecureCluster) -> None:
+    """The attempts use open ranges, a second key as text, a peer header, and another user's operation id."""
     for name in ("KV.Range", "KV.Watch"):
         for bounds in ({"start": b"shop/"}, {"start": b"shop/", "end": b"shop1"}, {"end": b"shop/z"}):
-            assert house.outcome("writer", name, bounds) == DENIED
-    assert house.outcome("writer", "KV.Put", {"key": b"shop/a", "key_text": "other/a"}) == "INVALID_ARGUMENT"
-    assert house.outcome("writer", "KV.Get", {"key": b"shop/a"}, metadata=[("kvnode-hops", "1")]) == DENIED
-    for name, parts in (
-        ("KV.Txn", "then"),
-        ("KV.Batch", "operations"),
-    ):  # They are counted before each is looked at.
-        assert house.outcome("idle", name, {parts: [{"get": {"key": b"k"}}] * 5_000}) == "INVALID_ARGUMENT"
+            assert secure.outcome("writer", name, bounds) == DENIED
+    assert secure.outcome("writer", "KV.Put", {"key": b"shop/a", "key_text": "other/a"}) == "INVALID_ARGUMENT"
+    assert secure.outcome("writer", "KV.Get", {"key": b"shop/a"}, metadata=[("kvnode-hops", "1")]) == DENIED
+    # The size limit is checked before the individual operations are authorized.
+    for name, parts in (("KV.Txn", "then"), ("KV.Batch", "operations")):
+        assert secure.outcome("idle", name, {parts: [{"get": {"key": b"k"}}] * 5_000}) == "INVALID_ARGUMENT"
     stale = [("kvnode-hops", "1"), ("kvnode-access", "1")]
-    assert house.outcome("n2", "KV.Get", {"key": b"shop/a"}, metadata=stale) == "UNAVAILABLE"
+    assert secure.outcome("n2", "KV.Get", {"key": b"shop/a"}, metadata=stale) == "UNAVAILABLE"
     asked = {
-        "operation_id": house.call("rival", "KV.Put", {"key": b"other/e", "consistency": 1}).operation_id
+        "operation_id": secure.call("rival", "KV.Put", {"key": b"other/e", "consistency": 1}).operation_id
     }
-    harness.until(lambda: house.call("rival", "KV.Operation", asked).key)
-    assert house.outcome("writer", "KV.Operation", asked) == DENIED
+    harness.until(lambda: secure.call("rival", "KV.Operation", asked).key)
+    assert secure.outcome("writer", "KV.Operation", asked) == DENIED
 
 
-def test_lease_is_for_its_owner_alone_through_whichever_node(house: House) -> None:
-    """Whatever owner a request claims."""
-    for node in house.addresses:
-        lease = house.call("writer", "KV.Grant", {"key": b"shop/{l}", "owner": 4}, node).lease
+def test_only_owner_can_use_lease_through_any_node(secure: SecureCluster) -> None:
+    """The node ignores the owner that a request claims."""
+    for node in secure.addresses:
+        lease = secure.call("writer", "KV.Grant", {"key": b"shop/{l}", "owner": 4}, node).lease
         for who, key, outcome in (("rival", b"other/{l}", DENIED), ("writer", b"shop/{l}", "OK")):
             put = {"key": key, "lease": lease}
             uses = {
@@ -311,29 +322,29 @@ def test_lease_is_for_its_owner_alone_through_whichever_node(house: House) -> No
                 "KV.Renew": {"leases": [lease]},
                 "KV.Revoke": {"lease": lease},
             }
-            assert {house.outcome(who, name, request, node) for name, request in uses.items()} == {outcome}
+            assert {secure.outcome(who, name, request, node) for name, request in uses.items()} == {outcome}
 
 
-def test_writer_of_a_key_may_keep_the_lease_of_another_user_on_it(house: House) -> None:
+def test_writer_of_a_key_may_keep_the_lease_of_another_user_on_it(secure: SecureCluster) -> None:
     """The lease still belongs to its owner."""
     key = {"key": b"shop/{kept}"}
-    lease = house.call("admin", "KV.Grant", key).lease
-    house.call("admin", "KV.Put", key | {"lease": lease})
-    house.call("writer", "KV.Put", key | {"keep_ttl": True})
-    assert house.call("writer", "KV.Get", key).lease == lease
+    lease = secure.call("admin", "KV.Grant", key).lease
+    secure.call("admin", "KV.Put", key | {"lease": lease})
+    secure.call("writer", "KV.Put", key | {"keep_ttl": True})
+    assert secure.call("writer", "KV.Get", key).lease == lease
     assert (
-        house.outcome("writer", "KV.Put", {"key": b"shop/{kept}2", "lease": lease, "keep_ttl": True})
+        secure.outcome("writer", "KV.Put", {"key": b"shop/{kept}2", "lease": lease, "keep_ttl": True})
         == DENIED
     )
-    house.call("admin", "KV.Revoke", {"lease": lease})
-    assert not house.call("writer", "KV.Get", key).found
+    secure.call("admin", "KV.Revoke", {"lease": lease})
+    assert not secure.call("writer", "KV.Get", key).found
 
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("transport", TRANSPORTS)
-async def test_sdk_with_a_token_has_all_features_within_its_prefixes(house: House, transport: str) -> None:
-    """A refused operation fails alone in its batch, a refused watch alone in its stream."""
-    async with house.connect(house.token("writer"), transport) as kv, kv.watch(prefix="shop/sdk/") as changes:
+async def test_sdk_with_token_supports_all_features_within_its_prefixes(secure: SecureCluster, transport: str) -> None:
+    """A denied operation does not fail its batch, and a denied watch does not fail its stream."""
+    async with secure.connect(secure.token("writer"), transport) as kv, kv.watch(prefix="shop/sdk/") as changes:
         with pytest.raises(errors.PermissionDenied):
             async with kv.watch(prefix="other/"):
                 pass
@@ -354,99 +365,99 @@ async def test_sdk_with_a_token_has_all_features_within_its_prefixes(house: Hous
 
 
 @pytest.mark.parametrize("how", ["token", "user", "role"])
-async def test_right_that_is_taken_away_is_gone_at_once_also_for_a_running_watch(
-    house: House, how: str
+async def test_revocation_takes_effect_immediately_including_open_watches(
+    secure: SecureCluster, how: str
 ) -> None:
-    """It is told nothing that is written afterwards."""
-    house.change(set_user={"name": "temp", "roles": ["reader"]})
-    shown = house.who[f"temp {how}"] = house.token("temp")
+    """The watch receives no change that is written after the revocation."""
+    secure.change(set_user={"name": "temp", "roles": ["reader"]})
+    presented = secure.who[f"temp {how}"] = secure.token("temp")
     change = {
-        "token": {"revoke_token": shown.token[4:16]},
+        "token": {"revoke_token": presented.token[4:16]},
         "user": {"delete_user": "temp"},
         "role": {"set_user": {"name": "temp"}},
     }
-    async with house.connect(shown) as kv, kv.watch(prefix="shop/taken") as changes:
-        house.change(**change[how])
+    async with secure.connect(presented) as kv, kv.watch(prefix="shop/taken") as changes:
+        secure.change(**change[how])
         assert all(
-            house.outcome(f"temp {how}", "KV.Get", {"key": b"shop/a"}, node) in REFUSALS
-            for node in house.addresses
+            secure.outcome(f"temp {how}", "KV.Get", {"key": b"shop/a"}, node) in REJECTIONS
+            for node in secure.addresses
         )
-        house.call("admin", "KV.Put", {"key": b"shop/taken"})
+        secure.call("admin", "KV.Put", {"key": b"shop/taken"})
         with pytest.raises(errors.PermissionDenied):
             await changes.next(20)
 
 
-async def test_calls_that_wait_end_when_their_token_is_revoked(house: House) -> None:
+async def test_waiting_calls_fail_when_token_is_revoked(secure: SecureCluster) -> None:
     """A get and a batch wait for a session, and a watch is idle. With kvwire the batch is on the fast path."""
-    house.change(set_user={"name": "waiter", "roles": ["writer"]})
-    shown = house.token("waiter")
-    seen = house.call("admin", "KV.Put", {"key": b"shop/waited"}).served
+    secure.change(set_user={"name": "waiter", "roles": ["writer"]})
+    presented = secure.token("waiter")
+    seen = secure.call("admin", "KV.Put", {"key": b"shop/waited"}).served
     get = kv_pb2.GetRequest(
         key=b"shop/waited", consistency=SESSION, session=session_ahead(seen.session, 1_000_000)
     )
     batch = kv_pb2.BatchRequest(operations=[{"get": get}, {"put": {"key": b"shop/waited"}}])
-    async with async_channel("grpcio", house.addresses[seen.node], (), replace(shown, token="")) as channel:
+    async with async_channel("grpcio", secure.addresses[seen.node], (), replace(presented, token="")) as channel:
         stub: Any = kv_pb2_grpc.KVStub(channel)
-        options = {"metadata": [("authorization", f"Bearer {shown.token}")], "timeout": 600}
+        options = {"metadata": [("authorization", f"Bearer {presented.token}")], "timeout": 600}
         watch = stub.Watch(**options)
         await watch.write(kv_pb2.WatchRequest(watch=1, key=b"shop/idle"))
         await watch.read()
         calls = [stub.Get(get, **options), stub.Batch(batch, **options)]
         while (await stub.Get(kv_pb2.GetRequest(key=b"shop/waited"), **options)).revision == seen.revision:
             await asyncio.sleep(0.05)
-        await asyncio.to_thread(house.change, revoke_token=shown.token[4:16])
+        await asyncio.to_thread(secure.change, revoke_token=presented.token[4:16])
         async with asyncio.timeout(20):
             errors_seen = await asyncio.gather(*calls, watch.read(), return_exceptions=True)
     reasons = [harness.error_info(error)[1].reason for error in errors_seen]  # type: ignore[arg-type]
     assert reasons == ["UNAUTHENTICATED", "OUTCOME_UNKNOWN", "UNAVAILABLE"]
 
 
-async def test_watch_goes_on_when_its_token_is_replaced_and_then_revoked(
-    house: House, tmp_path: Path
+async def test_watch_continues_when_token_is_replaced_and_old_one_revoked(
+    secure: SecureCluster, tmp_path: Path
 ) -> None:
-    """The SDK follows its files."""
-    old = house.token("reader")
-    new = house.token("reader")
-    shutil.copytree(house.authority.directory / "unknown", tmp_path, dirs_exist_ok=True)
+    """The SDK reloads its token file."""
+    old = secure.token("reader")
+    new = secure.token("reader")
+    shutil.copytree(secure.authority.directory / "unknown", tmp_path, dirs_exist_ok=True)
     (tmp_path / "token").write_text(old.token)
-    async with house.connect(Credentials.read(tmp_path)) as kv, kv.watch(prefix="shop/renewed") as changes:
+    async with secure.connect(Credentials.read(tmp_path)) as kv, kv.watch(prefix="shop/renewed") as changes:
         (tmp_path / "token").write_text(new.token)
-        house.change(revoke_token=old.token[4:16])
-        house.call("admin", "KV.Put", {"key": b"shop/renewed"})
+        secure.change(revoke_token=old.token[4:16])
+        secure.call("admin", "KV.Put", {"key": b"shop/renewed"})
         assert (await changes.next(20)).key == b"shop/renewed"
 
 
-async def test_caller_takes_no_node_for_another_one(house: House) -> None:
-    """As nodes call each other."""
-    async with async_channel(house.transport, house.addresses["n1"], (), house.who["n2"], "n3") as channel:
+async def test_peer_rejects_certificate_of_wrong_node(secure: SecureCluster) -> None:
+    """The caller has n2's credentials and expects n3, but connects to n1."""
+    async with async_channel(secure.transport, secure.addresses["n1"], (), secure.who["n2"], "n3") as channel:
         with pytest.raises(grpc.RpcError, match="failed to connect"):
             await channel.unary_unary(policy.UNAUTHENTICATED_METHOD)(b"", timeout=10)
 
 
-async def test_grpcurl_with_a_certificate_or_a_token_finds_its_way_by_reflection(house: House) -> None:
-    """By the node's address."""
-    place = house.authority.directory / "writer"
-    files = ["-cacert", place / "ca.crt", "-cert", place / "tls.crt", "-key", place / "tls.key"]
-    put = ["-d", '{"key_text": "shop/curl"}', house.addresses["n1"], "kvapi.v1.KV/Put"]
+async def test_grpcurl_uses_reflection_with_certificate_or_token(secure: SecureCluster) -> None:
+    """grpcurl verifies the node's certificate against the node's address."""
+    directory = secure.authority.directory / "writer"
+    files = ["-cacert", directory / "ca.crt", "-cert", directory / "tls.crt", "-key", directory / "tls.key"]
+    put = ["-d", '{"key_text": "shop/curl"}', secure.addresses["n1"], "kvapi.v1.KV/Put"]
     assert '"revision"' in (await run("grpcurl", *files, *put)).out
-    refused = await run("grpcurl", *files, "-H", f"authorization: Bearer {house.who['reader'].token}", *put)
+    refused = await run("grpcurl", *files, "-H", f"authorization: Bearer {secure.who['reader'].token}", *put)
     assert "user reader may not write" in refused.errors
 
 
-async def test_h2load_with_a_token_is_served_over_tls(house: House, tmp_path: Path) -> None:
-    """It cannot show a certificate, so that grpcio lets it do nothing."""
+async def test_h2load_with_a_token_is_served_over_tls(secure: SecureCluster, tmp_path: Path) -> None:
+    """h2load cannot present a client certificate, so a node that uses grpcio rejects it."""
     (tmp_path / "body").write_bytes(message(kv_pb2.IncrementRequest(key=b"shop/h2load").SerializeToString()))
     fields = (
         "content-type: application/grpc",
         "te: trailers",
-        f"authorization: Bearer {house.token('writer').token}",
+        f"authorization: Bearer {secure.token('writer').token}",
     )
-    target = f"https://{house.addresses['n1']}/kvapi.v1.KV/Increment"
+    target = f"https://{secure.addresses['n1']}/kvapi.v1.KV/Increment"
     await run(
         "h2load", "-n", 40, "-c", 4, "-d", tmp_path / "body", *(f"-H{field}" for field in fields), target
     )
-    assert house.call("admin", "KV.Get", {"key": b"shop/h2load"}).value == (
-        b"40" if house.transport == "kvwire" else b""
+    assert secure.call("admin", "KV.Get", {"key": b"shop/h2load"}).value == (
+        b"40" if secure.transport == "kvwire" else b""
     )
 
 
@@ -466,110 +477,112 @@ _values = (
     st.lists(st.tuples(_headers, _values), max_size=3),
     st.data(),
 )
-def test_stranger_gets_nothing_whatever_he_sends(
-    house: House, name: str, who: str, metadata: Any, data: Any
+def test_unauthenticated_client_is_rejected_whatever_it_sends(
+    secure: SecureCluster, name: str, who: str, metadata: Any, data: Any
 ) -> None:
-    """Messages of the method's type, or any bytes."""
+    """The requests are arbitrary messages of the method's type, or arbitrary bytes."""
     kind = GetMessageClass(METHODS[name].input_type)
     request = data.draw(st.binary(max_size=40) | messages(kind).map(kind.SerializeToString))
     open_to_all = ("OK", "NOT_FOUND", "INVALID_ARGUMENT") if name == "Health.Check" else ()
-    assert house.outcome(who, name, request, metadata=metadata) in (
+    assert secure.outcome(who, name, request, metadata=metadata) in (
         "UNAUTHENTICATED",
         "NO_CONNECTION",
         *open_to_all,
     )
 
 
-def test_kvctl_says_what_is_wrong_with_credentials_that_tls_refuses(house: House) -> None:
-    """gRPC only says that there is no connection."""
-    foreign = house.authority.directory.with_name("foreign") / "admin"
-    expired = house.authority.issue("user", "old", days=-0.01)
+def test_kvctl_explains_failed_tls_handshake(secure: SecureCluster) -> None:
+    """gRPC itself only reports that the connection failed."""
+    foreign = secure.authority.directory.with_name("foreign") / "admin"
+    expired = secure.authority.issue("user", "old", days=-0.01)
     assert (
         "not trusted"
-        in kvctl(house.cluster, "whoami", "--credentials", foreign, exit_code=4)["error"]["message"]
+        in kvctl(secure.cluster, "whoami", "--credentials", foreign, exit_code=4)["error"]["message"]
     )
     assert (
         "has expired at"
-        in kvctl(house.cluster, "get", "k", "--credentials", expired, exit_code=4)["error"]["message"]
+        in kvctl(secure.cluster, "get", "k", "--credentials", expired, exit_code=4)["error"]["message"]
     )
 
 
-def test_user_who_may_take_no_backup_exports_its_own_prefix(house: House, tmp_path: Path) -> None:
-    """And no other."""
-    house.call("writer", "KV.Put", {"key": b"shop/exported", "value": b"v"})
-    where = (tmp_path / "lines", "--credentials", house.authority.directory / "reader")
-    kvctl(house.cluster, "export", "shop/exp", *where)
-    kvctl(house.cluster, "export", "sho", *where, exit_code=6)
+def test_user_without_backup_permission_can_export_only_its_prefix(secure: SecureCluster, tmp_path: Path) -> None:
+    secure.call("writer", "KV.Put", {"key": b"shop/exported", "value": b"v"})
+    where = (tmp_path / "lines", "--credentials", secure.authority.directory / "reader")
+    kvctl(secure.cluster, "export", "shop/exp", *where)
+    kvctl(secure.cluster, "export", "sho", *where, exit_code=6)
     assert (tmp_path / "lines").read_text() == '{"key": "shop/exported", "value": "v"}\n'
 
 
-def test_planted_secrets_are_in_no_log_trace_metric_or_error(house: House) -> None:
-    """Tokens that are right, wrong or out of place, their hashes, private keys and values. The audit log has all else."""
-    shown = house.who["planted"] = house.token("writer")
-    secret = shown.token[-64:]
-    said = []
+def test_planted_secrets_are_in_no_log_trace_metric_or_error(secure: SecureCluster) -> None:
+    """Valid, invalid and misplaced tokens, their hashes, private keys and values must not leak.
+
+    The audit log must still record the user, the token id, the key and the outcome.
+    """
+    presented = secure.who["planted"] = secure.token("writer")
+    secret = presented.token[-64:]
+    outputs = []
     put = {"key": b"shop/planted", "value": b"a planted value"}
-    house.call("planted", "KV.Put", put, "n3")
-    house.call("admin", "Access.ChangeAccess", {"revoke_token": shown.token}, "n3")
+    secure.call("planted", "KV.Put", put, "n3")
+    secure.call("admin", "Access.ChangeAccess", {"revoke_token": presented.token}, "n3")
     for header in (
-        f"Bearer {shown.token}",
-        shown.token,
-        f"Basic {shown.token}",
+        f"Bearer {presented.token}",
+        presented.token,
+        f"Basic {presented.token}",
         f"Bearer kvt_{'0' * 12}_{secret}",
     ):
         with pytest.raises(grpc.RpcError) as refused:
-            house.call(
+            secure.call(
                 "unknown", "KV.Put", put | {"key": b"other/planted"}, "n3", [("authorization", header)]
             )
-        said.append(repr(refused.value))
+        outputs.append(repr(refused.value))
     assert "user writer" in harness.await_log(
-        house.cluster, "n3", f'"credential":"token {shown.token[4:16]}"'
+        secure.cluster, "n3", f'"credential":"token {presented.token[4:16]}"'
     )
-    assert '"outcome":"OK"' in harness.await_log(house.cluster, "n3", f"kvt_{shown.token[4:16]}")
-    assert house.transport == "kvwire" or '"event":"write"' in harness.await_log(
-        house.cluster, "n3", "'shop/planted'"
+    assert '"outcome":"OK"' in harness.await_log(secure.cluster, "n3", f"kvt_{presented.token[4:16]}")
+    assert secure.transport == "kvwire" or '"event":"write"' in harness.await_log(
+        secure.cluster, "n3", "'shop/planted'"
     )
-    for node in house.cluster.nodes:
-        said += [
-            str(house.call("admin", name, {}, node.name))
+    for node in secure.cluster.nodes:
+        outputs += [
+            str(secure.call("admin", name, {}, node.name))
             for name in ("Cluster.Stats", "Cluster.Traces", "Access.ListAccess")
         ]
-        house.cluster.stop(node.name)  # (Which writes all that waits.)
-        said += [node.log_path.read_text(), node.log_path.with_name("spans.jsonl").read_text()]
-    house.cluster.up()
-    house.disconnect()
-    everything = "".join(said)
-    assert "may not write key b'other/planted'" in house.cluster.node("n3").log_path.read_text()
+        secure.cluster.stop(node.name)  # Stopping flushes the buffered logs and spans.
+        outputs += [node.log_path.read_text(), node.log_path.with_name("spans.jsonl").read_text()]
+    secure.cluster.up()
+    secure.disconnect()
+    everything = "".join(outputs)
+    assert "may not write key b'other/planted'" in secure.cluster.node("n3").log_path.read_text()
     assert "kvnode_certificate_expires_seconds" in everything
     for planted in (
         secret,
         "sha256",
         "a planted value",
-        house.who["n2"].private_key.split()[3].decode(),
+        secure.who["n2"].private_key.split()[3].decode(),
         "Traceback",
     ):
         assert planted not in everything, everything[max(0, everything.find(planted) - 300) :][:3000]
 
 
-def test_node_that_was_down_or_is_full_lets_nobody_in_who_may_not(house: House) -> None:
-    """A revocation names it; and it does not go by its disk when it is back."""
-    shown = house.who["missed"] = house.token("writer")
-    house.cluster.stop("n3")
-    assert kvctl(house.cluster, "token", "revoke", shown.token[4:16], "-t", 30)["unconfirmed"] == ["n3"]
-    house.cluster.start("n3")
-    house.disconnect()
-    assert house.outcome("missed", "KV.Get", {"key": b"shop/a", "consistency": 1}, "n3") in (
+def test_restarted_or_full_node_still_enforces_access_rules(secure: SecureCluster) -> None:
+    """The revocation lists the stopped node as unconfirmed, and the node does not trust its stored rules."""
+    presented = secure.who["missed"] = secure.token("writer")
+    secure.cluster.stop("n3")
+    assert kvctl(secure.cluster, "token", "revoke", presented.token[4:16], "-t", 30)["unconfirmed"] == ["n3"]
+    secure.cluster.start("n3")
+    secure.disconnect()
+    assert secure.outcome("missed", "KV.Get", {"key": b"shop/a", "consistency": 1}, "n3") in (
         "UNAUTHENTICATED",
         "UNAVAILABLE",
     )
-    house.call("admin", "Fault.InjectFault", {"fault": {"disk": {"full": True}, "duration_ms": 60_000}}, "n3")
+    secure.call("admin", "Fault.InjectFault", {"fault": {"disk": {"full": True}, "duration_ms": 60_000}}, "n3")
     harness.until(
-        lambda: house.outcome("writer", "KV.Put", {"key": b"shop/a", "consistency": 1}, "n3") == "NO_SPACE"
+        lambda: secure.outcome("writer", "KV.Put", {"key": b"shop/a", "consistency": 1}, "n3") == "NO_SPACE"
     )
-    assert {house.outcome("writer", name, request, "n3") for _, name, request in places(b"other/a")} == {
+    assert {secure.outcome("writer", name, request, "n3") for _, name, request in requests_naming(b"other/a")} == {
         DENIED
     }
-    assert house.outcome("writer", "Fault.Heal", {}, "n3") == DENIED
-    house.call("admin", "Fault.Heal", {}, "n3")
-    harness.heal(house.cluster)
-    harness.restore_preferred_leaders(house.cluster)
+    assert secure.outcome("writer", "Fault.Heal", {}, "n3") == DENIED
+    secure.call("admin", "Fault.Heal", {}, "n3")
+    harness.heal(secure.cluster)
+    harness.restore_preferred_leaders(secure.cluster)

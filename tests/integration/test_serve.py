@@ -1,4 +1,4 @@
-"""Everything a healthy cluster of real processes serves: through the SDK, by any node, and from a terminal."""
+"""Tests the API of a healthy cluster of real nodes through the SDK, raw gRPC and grpcurl."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.smoke
 
 
 async def test_strong_operations_on_one_key_see_each_other(client: kvclient.AsyncClient) -> None:
-    """Put, get, compare-and-set and delete follow each other as on a single machine."""
+    """Put, get, compare-and-set and delete behave as they would on a single machine."""
     written = await client.put("strong/a", "1")
     found = await client.get("strong/a")
     assert found is not None
@@ -41,8 +41,8 @@ async def test_strong_operations_on_one_key_see_each_other(client: kvclient.Asyn
     assert not (await client.delete("strong/a")).found
 
 
-async def test_range_over_all_shards_comes_in_pages_and_in_order(client: kvclient.AsyncClient) -> None:
-    """Keys of eight shards come merged in byte order, whatever the size of the pages; they can be counted and bounded."""
+async def test_range_over_all_shards_is_paginated_and_ordered(client: kvclient.AsyncClient) -> None:
+    """The keys of eight shards are merged in byte order for any page size, and can be counted and bounded."""
     keys = [f"range/{number:03}".encode() for number in range(120)]
     results = await _put_all(client, keys)
     assert not [result for result in results if isinstance(result, kvclient.KvError)]
@@ -57,10 +57,9 @@ async def test_range_over_all_shards_comes_in_pages_and_in_order(client: kvclien
 
 
 @pytest.mark.parametrize("level", ["strong", "session", "bounded", "eventual"])
-async def test_range_backwards_over_all_shards_at_every_level(
+async def test_reverse_range_over_all_shards_at_every_consistency(
     client: kvclient.AsyncClient, level: str
 ) -> None:
-    """The pages from the end are those from the beginning, turned round; also where other nodes have parts of it."""
     prefix = f"back/{level}/"
     session = client.session()
     keys = [f"{prefix}{number:03}" for number in range(90)]
@@ -96,10 +95,9 @@ async def _put_all(client: kvclient.AsyncClient, keys: list[bytes]) -> list[obje
     return list(await batch.run())
 
 
-async def test_batch_with_a_failing_operation_gives_each_its_own_outcome(
+async def test_failed_batch_operation_does_not_affect_the_others(
     client: kvclient.AsyncClient,
 ) -> None:
-    """Operations of a batch are independent: one that fails does not touch the others."""
     await client.put("batch/a", "old")
     batch = (
         client.batch()
@@ -117,8 +115,8 @@ async def test_batch_with_a_failing_operation_gives_each_its_own_outcome(
     assert not deleted.found
 
 
-async def test_eventual_operations_converge_into_the_one_history(client: kvclient.AsyncClient) -> None:
-    """An eventual write is seen by a strong read once it has its place in the log, and its fate can be asked for."""
+async def test_eventual_writes_become_visible_to_strong_reads(client: kvclient.AsyncClient) -> None:
+    """A strong read sees an eventual write once `write_status` reports it as applied."""
     written = await client.put("eventual/a", "1", consistency="eventual")
     assert written.revision == 0
     assert written.operation_id
@@ -127,10 +125,10 @@ async def test_eventual_operations_converge_into_the_one_history(client: kvclien
         return (await client.write_status(written.operation_id)).state is WriteState.APPLIED
 
     await harness.until_async(applied)
-    fate = await client.write_status(written.operation_id)
+    outcome = await client.write_status(written.operation_id)
     found = await client.get("eventual/a")
     assert found is not None
-    assert (found.value, found.revision, fate.key) == (b"1", fate.revision, b"eventual/a")
+    assert (found.value, found.revision, outcome.key) == (b"1", outcome.revision, b"eventual/a")
     await client.delete("eventual/a", consistency="eventual")
 
     async def gone() -> bool:
@@ -139,20 +137,19 @@ async def test_eventual_operations_converge_into_the_one_history(client: kvclien
     await harness.until_async(gone)
 
 
-async def test_eventual_put_with_acks_returns_when_so_many_disks_hold_it(
+async def test_eventual_put_waits_for_requested_acks(
     client: kvclient.AsyncClient,
 ) -> None:
-    """With acks=3 every replica has the write when it returns: an eventual read on each node shows it at once."""
     result = await client.put("acks/a", "1", consistency="eventual", acks=3)
     assert result.acks == 3
     many = await asyncio.gather(
         *(client.put(f"acks/{i}", "1", consistency="eventual", acks=2) for i in range(50))
     )
-    assert all(one.acks >= 2 for one in many)
+    assert all(result.acks >= 2 for result in many)
 
 
-async def test_any_node_takes_any_request(cluster: Playground) -> None:
-    """A node that does not lead a key's shard forwards, so that clients need to know one address only."""
+async def test_any_node_serves_any_request(cluster: Playground) -> None:
+    """A node forwards requests for shards that it does not lead, so a client needs only one address."""
     keys = [f"anywhere/{number}".encode() for number in range(16)]
     for address in cluster.endpoints:
         async with harness.connect_node(address) as node:
@@ -171,7 +168,7 @@ async def test_any_node_takes_any_request(cluster: Playground) -> None:
 
 
 async def test_session_over_different_nodes_reads_its_own_writes(cluster: Playground) -> None:
-    """A session token from one node makes any other node wait until it has what the session wrote."""
+    """A session token from one node makes any other node wait until it has the session's writes."""
     async with (
         harness.connect_node(cluster.endpoints[0]) as first,
         harness.connect_node(cluster.endpoints[1]) as second,
@@ -191,7 +188,7 @@ async def test_session_over_different_nodes_reads_its_own_writes(cluster: Playgr
 
 
 async def test_session_of_the_sdk_reads_its_own_writes(client: kvclient.AsyncClient) -> None:
-    """The SDK keeps the token by itself, and another process can go on with it."""
+    """The SDK tracks the session token, and a second session can continue from that token."""
     session = client.session()
     for number in range(20):
         await session.put("session/sdk", str(number), consistency="eventual")
@@ -203,9 +200,12 @@ async def test_session_of_the_sdk_reads_its_own_writes(client: kvclient.AsyncCli
     assert later.text == "19"
 
 
-async def test_session_of_a_cluster_made_anew_is_refused_at_once(tmp_path: Path) -> None:
-    """Same name, same ports, nothing of what the session saw: each of its operations says so, also after the new cluster has
-    become longer than the old one; its client and new sessions go on."""
+async def test_session_from_recreated_cluster_is_rejected_immediately(tmp_path: Path) -> None:
+    """The new cluster has the same name and ports, but none of the data that the session saw.
+
+    Every operation of the old session fails, even after the new log has grown past the old one. The client
+    and new sessions keep working.
+    """
     with start_cluster(1, shards=1, directory=tmp_path) as cluster:
         # An operation that waited for its timeout would make the test hang.
         async with harness.connect(cluster, timeout_s=3600) as kv:
@@ -253,10 +253,10 @@ def _kvctl_get(key: str, endpoint: str, session: Path) -> subprocess.CompletedPr
     return subprocess.run(command, capture_output=True, text=True, timeout=20, check=False)
 
 
-async def test_bounded_read_on_a_follower_says_how_stale_it_may_be(
+async def test_bounded_read_reports_staleness_within_bound(
     cluster: Playground, client: kvclient.AsyncClient
 ) -> None:
-    """A bounded read is served by any replica that knows its staleness; the answer never exceeds what was asked."""
+    """Any replica that knows its staleness can serve a bounded read."""
     await client.put("bounded/a", "1")
     for address in cluster.endpoints:
         async with harness.connect_node(address) as node:
@@ -266,14 +266,13 @@ async def test_bounded_read_on_a_follower_says_how_stale_it_may_be(
             answer = await node.kv.Get(request, timeout=30)
             assert answer.served.HasField("staleness_ms")
             assert answer.served.staleness_ms <= 2001
-    await asyncio.sleep(1.0)  # longer than the bound below: what was written before must be there
+    await asyncio.sleep(1.0)  # The earlier write is now older than the bound below, so it must be visible.
     found = await client.get("bounded/a", max_staleness=1.0)
     assert found is not None
     assert found.value == b"1"
 
 
-def test_sync_client_does_what_the_async_one_does(sync_client: kvclient.Client) -> None:
-    """The synchronous twin: strong, eventual, range, compare-and-set, batch and session."""
+def test_blocking_client_supports_basic_operations(sync_client: kvclient.Client) -> None:
     kv = sync_client
     written = kv.put("sync/a", "1")
     with pytest.raises(kvclient.CompareFailed):
@@ -303,7 +302,7 @@ def test_sync_client_does_what_the_async_one_does(sync_client: kvclient.Client) 
 
 
 async def test_concurrent_compare_and_sets_lose_no_increment(client: kvclient.AsyncClient) -> None:
-    """Eight callers that increment one counter by compare-and-set, ten times each, end at eighty."""
+    """Eight callers each increment one counter ten times by compare-and-set."""
     await client.put("counter", "0")
 
     async def increment() -> None:
@@ -334,10 +333,10 @@ def _grpcurl(grpcurl: Path, *arguments: str) -> str:
     return done.stdout
 
 
-def test_grpcurl_with_nothing_but_an_address_lists_describes_puts_and_gets(
+def test_grpcurl_lists_describes_puts_and_gets_by_reflection(
     cluster: Playground, grpcurl: Path
 ) -> None:
-    """Reflection tells a person at a terminal everything, and text fields spare them base64."""
+    """Reflection makes .proto files unnecessary, and the text fields avoid base64."""
     address = cluster.endpoints[1]
     listed = _grpcurl(grpcurl, address, "list").split()
     assert {"kvapi.v1.KV", "kvapi.v1.Cluster", "grpc.health.v1.Health", "kvapi.v1.Replication"} <= set(listed)
@@ -358,8 +357,8 @@ def test_grpcurl_with_nothing_but_an_address_lists_describes_puts_and_gets(
     assert health == {"status": "SERVING"}
 
 
-def test_grpcurl_with_a_mistake_gets_the_field_and_the_reason(cluster: Playground, grpcurl: Path) -> None:
-    """An error at the terminal is a sentence, with its details decoded."""
+def test_grpcurl_shows_field_and_reason_of_invalid_request(cluster: Playground, grpcurl: Path) -> None:
+    """grpcurl prints a readable message and can decode the error details."""
     arguments = [grpcurl, "-plaintext", "-d", '{"value_text": "x"}', cluster.endpoints[0], "kvapi.v1.KV/Put"]
     done = subprocess.run(arguments, capture_output=True, text=True, timeout=20, check=False)
     assert done.returncode != 0
@@ -368,11 +367,12 @@ def test_grpcurl_with_a_mistake_gets_the_field_and_the_reason(cluster: Playgroun
     assert "BadRequest" in done.stderr
 
 
-async def test_health_names_the_services_and_who_leads(cluster: Playground) -> None:
-    """KV is SERVING everywhere, KV.leader on the nodes that lead a shard and only there, an unknown name is NOT_FOUND."""
+async def test_health_service_reports_serving_and_leadership(cluster: Playground) -> None:
+    """KV is SERVING on all nodes, and KV.leader only on those that lead a shard. Other names are NOT_FOUND.
+    """
     serving = health_pb2.HealthCheckResponse.SERVING
 
-    async def leaders_say_so() -> bool:
+    async def health_matches_leadership() -> bool:
         for node in cluster.nodes:
             async with harness.connect_node(node.address) as stubs:
                 health = health_pb2_grpc.HealthStub(stubs.channel)
@@ -380,16 +380,16 @@ async def test_health_names_the_services_and_who_leads(cluster: Playground) -> N
                     assert (
                         await health.Check(health_pb2.HealthCheckRequest(service=name), timeout=30)
                     ).status == serving
-                says = await health.Check(
+                leader_health = await health.Check(
                     health_pb2.HealthCheckRequest(service="kvapi.v1.KV.leader"), timeout=30
                 )
                 status = await stubs.cluster.Status(cluster_pb2.StatusRequest(), timeout=30)
                 leads = any(shard.role == kv_pb2.ROLE_LEADER for shard in status.shards)
-                if (says.status == serving) != leads:
+                if (leader_health.status == serving) != leads:
                     return False
         return True
 
-    await harness.until_async(leaders_say_so, what="health that agrees with who leads")
+    await harness.until_async(health_matches_leadership, what="the health status to match the leaderships")
     async with harness.connect_node(cluster.endpoints[0]) as stubs:
         health = health_pb2_grpc.HealthStub(stubs.channel)
         with pytest.raises(grpc.RpcError) as unknown:
@@ -397,10 +397,9 @@ async def test_health_names_the_services_and_who_leads(cluster: Playground) -> N
         assert unknown.value.code() is grpc.StatusCode.NOT_FOUND  # type: ignore[attr-defined]
 
 
-async def test_transfer_of_leadership_on_request_moves_it_and_loses_nothing(
+async def test_requested_leadership_transfer_loses_no_write(
     cluster: Playground, client: kvclient.AsyncClient
 ) -> None:
-    """An operator hands a shard over; writes go on and every acknowledged one is there."""
     await client.put("handed{over}", "0")
     shard = (await client.locate("handed{over}")).shard
     before = harness.leader_name(cluster, b"{over}")
@@ -416,6 +415,6 @@ async def test_transfer_of_leadership_on_request_moves_it_and_loses_nothing(
     assert not writers.ledger.unknown
 
 
-async def test_replicas_after_all_of_this_agree_on_their_state(cluster: Playground) -> None:
+async def test_replicas_converge_after_preceding_tests(cluster: Playground) -> None:
     """All replicas of every shard have the same state hash at the same index."""
     await asyncio.to_thread(harness.await_agreement, cluster)

@@ -1,4 +1,4 @@
-"""One real node, and a socket in the place of the service manager: what is told when, from start to stop."""
+"""Tests a real node's sd_notify messages from start to stop, with a socket in place of systemd."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ WATCHDOG_S = 1.0
 
 
 class Service:
-    """A node with one shard replica of itself, and what it has told so far."""
+    """A single-node cluster, and the socket that receives its notifications."""
 
     def __init__(self, directory: Path) -> None:
         self.listener = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -41,42 +41,43 @@ class Service:
         )
 
     def write_config(self, more: str, directory: str = "data") -> None:
-        """The configuration, with `more` behind it."""
+        """Write the configuration file, with `more` appended."""
         self.config.write_text(
-            f'[node]\nname = "n1"\nlisten = "127.0.0.1:{self.port}"\ndata_dir = "{self.config.with_name(directory)}"\n'
-            f'transport = "{harness.TRANSPORT}"\n'
-            f'[cluster]\nid = "alone"\nshards = 2\nreplication_factor = 1\n[storage]\nballast_size_bytes = 0\n{more}'
+            f'[node]\nname = "n1"\nlisten = "127.0.0.1:{self.port}"\n'
+            f'data_dir = "{self.config.with_name(directory)}"\ntransport = "{harness.TRANSPORT}"\n'
+            '[cluster]\nid = "alone"\nshards = 2\nreplication_factor = 1\n'
+            f"[storage]\nballast_size_bytes = 0\n{more}"
         )
 
-    def hear(self, wanted: str, within_s: float = 60.0) -> list[str]:
-        """All words up to the first that begins with `wanted`."""
-        until = time.monotonic() + within_s
-        heard = []
-        while not (heard and heard[-1].startswith(wanted)):
-            self.listener.settimeout(max(0.001, until - time.monotonic()))
+    def receive_until(self, wanted: str, within_s: float = 60.0) -> list[str]:
+        """Return the notifications up to and including the first that starts with `wanted`."""
+        deadline = time.monotonic() + within_s
+        received = []
+        while not (received and received[-1].startswith(wanted)):
+            self.listener.settimeout(max(0.001, deadline - time.monotonic()))
             try:
-                heard.append(self.listener.recv(4096).decode())
+                received.append(self.listener.recv(4096).decode())
             except TimeoutError:
                 raise AssertionError(
-                    f"{wanted} was not told within {within_s} s, but {heard}\n{self.said()}"
+                    f"{wanted} did not arrive within {within_s} s; received {received}\n{self.log_text()}"
                 ) from None
-        return heard
+        return received
 
-    def left(self) -> list[str]:
-        """What was told and not heard yet."""
+    def drain(self) -> list[str]:
+        """Return the notifications that have arrived but have not been read yet."""
         self.listener.setblocking(False)
-        words = []
+        messages = []
         with suppress(BlockingIOError):
             while True:
-                words.append(self.listener.recv(4096).decode())
-        return words
+                messages.append(self.listener.recv(4096).decode())
+        return messages
 
-    def said(self) -> str:
-        """The node's log."""
+    def log_text(self) -> str:
+        """Return the node's log."""
         return Path(self.log.name).read_text()
 
-    def end(self) -> None:
-        """Whatever is left of it."""
+    def close(self) -> None:
+        """Kill the node if it is still running, and close the log and the socket."""
         if self.process.poll() is None:
             self.process.kill()
         self.process.wait()
@@ -86,73 +87,74 @@ class Service:
 
 @pytest.fixture
 def service(tmp_path: Path) -> Iterator[Service]:
-    """A node that is starting."""
+    """Start a node, without waiting until it is ready."""
     service = Service(tmp_path)
     yield service
-    service.end()
+    service.close()
 
 
-def test_service_is_ready_when_it_can_be_reached_and_says_how_it_is(service: Service) -> None:
-    """READY comes once, with the status before it; whoever connects then is answered."""
-    before_ready = service.hear("READY=1")
+def test_node_sends_ready_once_it_accepts_connections(service: Service) -> None:
+    """READY is sent once, directly after a status."""
+    before_ready = service.receive_until("READY=1")
     socket.create_connection(("127.0.0.1", service.port), 30).close()
     assert before_ready[0].startswith("EXTEND_TIMEOUT_USEC=")
     assert before_ready[1] == "STATUS=RECOVERING: the log is being replayed"
     assert before_ready[-2].startswith("STATUS=")
-    status = service.hear("STATUS=ACTIVE: leads 2 of 2 shards, term 1, lag 0 entries")
+    status = service.receive_until("STATUS=ACTIVE: leads 2 of 2 shards, term 1, lag 0 entries")
     assert "READY=1" not in status
 
 
-def test_service_that_is_frozen_gives_no_sign_of_life_until_it_goes_on(service: Service) -> None:
-    """Signs come repeatedly, and none from a process that does not run."""
-    service.hear("READY=1")
+def test_frozen_node_sends_no_watchdog_pings(service: Service) -> None:
+    """The pings resume when the process does."""
+    service.receive_until("READY=1")
     for _ in range(4):
-        service.hear("WATCHDOG=1")
+        service.receive_until("WATCHDOG=1")
     service.process.send_signal(signal.SIGSTOP)
     os.waitpid(service.process.pid, os.WUNTRACED)
-    service.left()  # what it had said before
+    service.drain()  # Discard the notifications from before the freeze.
     service.listener.settimeout(WATCHDOG_S)
     with pytest.raises(TimeoutError):
         service.listener.recv(4096)
     service.process.send_signal(signal.SIGCONT)
-    service.hear("WATCHDOG=1")
+    service.receive_until("WATCHDOG=1")
 
 
-def test_service_that_is_told_to_reload_applies_what_it_can_and_says_what_it_cannot(service: Service) -> None:
-    """In the log and in the status; a file that cannot be used changes nothing, and the node goes on."""
-    service.hear("READY=1")
-    service.hear("STATUS=ACTIVE")
+def test_sighup_applies_reloadable_settings_and_reports_the_rest(service: Service) -> None:
+    """The log and the status report the result. An invalid file changes nothing, and the node keeps running.
+    """
+    service.receive_until("READY=1")
+    service.receive_until("STATUS=ACTIVE")
     service.write_config('[log]\nlevel = "debug"\n[election]\nrebalance_after_ms = 1234\n')
     service.process.send_signal(signal.SIGHUP)
-    reloading = service.hear("READY=1")
-    assert any(word.startswith("RELOADING=1\nMONOTONIC_USEC=") for word in reloading)
-    assert any(word.endswith("; a restart is needed for election.rebalance_after_ms") for word in reloading)
-    assert "\"applied\":[\"log.level = 'debug' (was 'info')\"]" in service.said()
-    assert '"event":"these settings take a restart"' in service.said()
+    reloading = service.receive_until("READY=1")
+    assert any(message.startswith("RELOADING=1\nMONOTONIC_USEC=") for message in reloading)
+    assert any(message.endswith("; a restart is needed for election.rebalance_after_ms") for message in reloading)
+    assert "\"applied\":[\"log.level = 'debug' (was 'info')\"]" in service.log_text()
+    assert '"event":"these settings take a restart"' in service.log_text()
 
     service.write_config('[log]\nlevel = "loud"\n')
     service.process.send_signal(signal.SIGHUP)
-    refused = service.hear("READY=1")
-    assert any("the configuration was not reloaded: it cannot be used" in word for word in refused)
-    assert "not reloaded" in service.said()
+    refused = service.receive_until("READY=1")
+    assert any("the configuration was not reloaded: it cannot be used" in message for message in refused)
+    assert "not reloaded" in service.log_text()
     assert service.process.poll() is None
 
 
-def test_service_that_is_told_to_reload_while_it_starts_starts_all_the_same(service: Service) -> None:
-    """A replay may take minutes, and what rotates logs or renews secrets does not ask how far it is."""
-    service.hear("STATUS=RECOVERING")
+def test_sighup_during_startup_does_not_stop_node(service: Service) -> None:
+    """WAL replay may take minutes, and log rotation or secret renewal may send SIGHUP at any time."""
+    service.receive_until("STATUS=RECOVERING")
     service.process.send_signal(signal.SIGHUP)
-    service.hear("READY=1")
+    service.receive_until("READY=1")
 
 
-def test_service_that_is_told_to_stop_says_so_first_and_ends_with_0(service: Service) -> None:
-    """STOPPING comes before anything is done about it, and no sign of life after it."""
-    service.hear("READY=1")
+def test_sigterm_sends_stopping_and_exits_with_0(service: Service) -> None:
+    """STOPPING is sent before the shutdown begins, and no watchdog ping follows it."""
+    service.receive_until("READY=1")
     service.process.send_signal(signal.SIGTERM)
-    service.hear("STOPPING=1")
+    service.receive_until("STOPPING=1")
     assert service.process.wait(60) == 0
-    assert service.left() == ["STATUS=stopping"]
-    assert [event for event in ("stopping", "stopped") if f'"event":"{event}"' in service.said()] == [
+    assert service.drain() == ["STATUS=stopping"]
+    assert [event for event in ("stopping", "stopped") if f'"event":"{event}"' in service.log_text()] == [
         "stopping",
         "stopped",
     ]

@@ -1,4 +1,4 @@
-"""Real nodes with LMDB on a small file system or quota: a full store is emptied, and its file is compacted (invariant 31)."""
+"""Tests that a full store can be emptied and compacted on a small file system or quota (invariant 31)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def kvctl(cluster: Playground, *arguments: str) -> subprocess.CompletedProcess[s
 
 
 def status(cluster: Playground) -> Any:
-    """Return the status of n1. A probe omits a node that takes more than a second, so this waits for an answer."""
+    """Return the status of n1, retrying because a probe omits a node that takes more than a second."""
     return harness.until(lambda: harness.statuses(cluster).get("n1"), what="the status of n1")
 
 
@@ -50,7 +50,7 @@ def fill(cluster: Playground, kv: kvclient.Client, value_size_bytes: int) -> Non
 @pytest.mark.any_transport
 @pytest.mark.parametrize("transport", ["kvwire", "grpcio"])
 def test_full_file_system_is_emptied_and_compacted(transport: str) -> None:
-    """A compaction is rejected while its copy does not fit. After deletes, writes resume and the space can be returned."""
+    """Compaction is rejected while its copy does not fit. After deletes, writes and compaction succeed."""
     with (
         harness.small_file_system(16 * MIB) as directory,
         start_cluster(1, SETTINGS, directory, shards=1, transport=transport) as cluster,
@@ -74,7 +74,7 @@ def test_full_file_system_is_emptied_and_compacted(transport: str) -> None:
 
 
 def test_store_above_a_lowered_quota_is_emptied_after_a_restart() -> None:
-    """The log keeps its two segments although the directory exceeds the quota."""
+    """The WAL keeps its two segments although the directory exceeds the quota."""
     with start_cluster(1, {**SETTINGS, "storage.quota_bytes": 16 * MIB}) as cluster:
         with harness.connect_sync(cluster) as kv:
             fill(cluster, kv, 50_000)
@@ -88,7 +88,7 @@ def test_store_above_a_lowered_quota_is_emptied_after_a_restart() -> None:
             assert invited.returncode == 0, invited.stderr
             assert kvctl(cluster, "del", "--prefix", "fill/", "--yes").returncode == 0
             harness.until(lambda: not status(cluster).store_full, what="room")
-            for _ in range(60):  # More than the log's two segments hold.
+            for _ in range(60):  # This writes more than the WAL's two segments hold.
                 harness.until(
                     lambda: not isinstance(kv.batch().put("new", bytes(50_000)).run()[0], Exception),
                     what="a write",
@@ -112,7 +112,7 @@ def test_kill_during_a_compaction_loses_nothing() -> None:
         ]
 
         def is_frozen_during_a_compaction() -> bool:
-            # The compaction may finish before this process gets to look. In that case the test starts another one.
+            # The compaction may finish before the node is frozen. In that case the test starts another one.
             running = commands.enter_context(harness.running(*command))
             while running.poll() is None and not any(store.glob("copy-*")):
                 time.sleep(0.001)
@@ -164,9 +164,8 @@ def test_writes_resume_after_scattered_deletes() -> None:
                 kv.batch().put(f"new/{os.urandom(8).hex()}", bytes(3900)).run()[0], Exception
             )
 
-        for _ in range(
-            status(cluster).store_limit_bytes // 5 // 4096
-        ):  # A fifth of the limit, at one page for each value.
+        # Write a fifth of the limit, at one page for each value.
+        for _ in range(status(cluster).store_limit_bytes // 5 // 4096):
             harness.until(is_written, what="a write")
         assert kv.count(prefix="fill/") == remaining
 

@@ -1,7 +1,8 @@
-"""SIGTERM ends a node with exit code 0, whatever its clients and peers do, and every call is answered.
+"""Tests that SIGTERM stops a node with exit code 0 and completes every call, whatever clients and peers do.
 
-Each phase of a stop has its own timeout. The node under test has no limit on their sum, which a busy machine could exceed, so a
-phase that waits forever fails the test. test_daemon_stop.py tests that limit, and benchmarks/pauses.py measures stops.
+Each phase of a shutdown has its own timeout. The node under test has no limit on their sum, which a busy
+machine could exceed, so a phase that waits forever fails the test. test_daemon_stop.py tests that limit, and
+benchmarks/pauses.py measures shutdowns.
 """
 
 from __future__ import annotations
@@ -35,7 +36,8 @@ NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 
 @asynccontextmanager
 async def victim(cluster: Playground) -> AsyncIterator[subprocess.Popen[bytes]]:
-    """A node of the cluster as a child of this process, whose exit code can be seen; it leads a part of the shards again."""
+    """Restart `VICTIM` as a child process, so that its exit code is visible, and wait until it leads a shard.
+    """
     await asyncio.to_thread(cluster.stop, VICTIM)
     node = cluster.node(VICTIM)
     command = node_command("daemon.STOP_MAX = 3600.0", config=str(node.config_path))
@@ -57,14 +59,14 @@ async def victim(cluster: Playground) -> AsyncIterator[subprocess.Popen[bytes]]:
         daemon.wait()
 
 
-async def watch(channel: grpc.aio.Channel, told: list[int]) -> tuple[list[int], str]:
-    """Watch the node's health, and append each status to `told`. Return the statuses and the reason why the stream ended."""
+async def watch(channel: grpc.aio.Channel, received: list[int]) -> tuple[list[int], str]:
+    """Append each health status of the node to `received`. Return that list and why the stream ended."""
     try:
         async for response in health_pb2_grpc.HealthStub(channel).Watch(health_pb2.HealthCheckRequest()):
-            told.append(response.status)
+            received.append(response.status)
     except grpc.aio.AioRpcError as error:
-        return told, error.details() or ""
-    return told, "the end"
+        return received, error.details() or ""
+    return received, "the end"
 
 
 async def open_reflection(channel: grpc.aio.Channel) -> Any:
@@ -75,8 +77,8 @@ async def open_reflection(channel: grpc.aio.Channel) -> Any:
     return call
 
 
-def never_reads(address: str) -> Iterator[socket.socket]:
-    """Connections of a caller who asks for much and takes no byte: of health, before a word of it could be sent, too."""
+def stalled_connections(address: str) -> Iterator[socket.socket]:
+    """Yield connections that start a health watch and large range reads, with a flow-control window of 0."""
     host, _, port = address.rpartition(":")
     asked = h2.message(kv_pb2.RangeRequest(prefix=b"gaps/", limit=1000).SerializeToString())
     for _ in range(3):
@@ -92,18 +94,19 @@ def never_reads(address: str) -> Iterator[socket.socket]:
         yield stuck
 
 
-def last_events(cluster: Playground) -> dict[str, Any]:
-    """The last line of the victim's log."""
+def last_log_line(cluster: Playground) -> dict[str, Any]:
+    """Return the last line of the victim's log."""
     line: dict[str, Any] = json.loads(cluster.node(VICTIM).log_path.read_text().splitlines()[-1])
     return line
 
 
-@pytest.mark.parametrize("peers", ["well", "frozen"])
-async def test_node_stops_under_heavy_load_with_open_streams_and_callers_that_never_read(peers: str) -> None:
-    """64 writers; watchers hear NOT_SERVING before their streams end; nobody's write fails, also where a peer has just frozen,
-    so that there is no majority without the node that stops: what it could not answer is asked again of others.
+@pytest.mark.parametrize("peers", ["healthy", "frozen"])
+async def test_node_stops_under_load_with_open_streams_and_stalled_clients(peers: str) -> None:
+    """Health watchers receive NOT_SERVING before their streams end, and no write of 64 writers fails.
 
-    An eventual write that the frozen peer had taken is another matter: nobody can say whether it was done.
+    That also holds if a peer has just frozen, so that there is no majority without the stopping node: the SDK
+    retries on other nodes. That case has no eventual writes, because the outcome of one that the frozen peer
+    accepted would be unknown.
     """
     writers = {"put": 64} if peers == "frozen" else {"put": 64, "eventual": 2}
     with start_cluster(settings={"election.rebalance_after_ms": 500}) as cluster:
@@ -119,13 +122,13 @@ async def test_node_stops_under_heavy_load_with_open_streams_and_callers_that_ne
             stubs = [await stack.enter_async_context(harness.connect_node(address)) for _ in range(WATCHERS)]
             statuses: list[list[int]] = [[] for _ in stubs]
             watching = [
-                asyncio.create_task(watch(one.channel, told))
-                for one, told in zip(stubs, statuses, strict=True)
+                asyncio.create_task(watch(one.channel, received))
+                for one, received in zip(stubs, statuses, strict=True)
             ]
             reflecting = asyncio.ensure_future((await open_reflection(stubs[0].channel)).read())
             await harness.eventually(lambda: all(statuses), "the first status of every watcher")
             await load.progress(8)
-            for stuck in never_reads(address):
+            for stuck in stalled_connections(address):
                 stack.enter_context(closing(stuck))
             await load.progress(2)
             if peers == "frozen":
@@ -139,5 +142,5 @@ async def test_node_stops_under_heavy_load_with_open_streams_and_callers_that_ne
                 ([SERVING, NOT_SERVING], "the node is stopping")
             ] * WATCHERS
         assert code == 0
-        assert last_events(cluster)["event"] == "stopped"
+        assert last_log_line(cluster)["event"] == "stopped"
         assert load.record.failed == []

@@ -1,4 +1,4 @@
-"""Traces of real processes, read by `kvctl trace` and `kvctl latency`: complete, explained, alike from files and live."""
+"""Tests `kvctl trace` and `kvctl latency` on the traces of real nodes, from files and from live nodes."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ from tests.support.cluster import STABLE_LEADERS, start_cluster
 from tests.support.stage_coverage import coverage
 
 COVERED_MIN = 0.95
-"""Of the time of each operation, by its stages: what the project promises."""
+"""The minimum share of each operation's duration that its stages must account for."""
 ROUNDS = 30
 
 
 @pytest.fixture(scope="module")
 def shared_cluster() -> Iterator[Playground]:
-    """Three nodes that trace every request into a playground's files."""
+    """Run three nodes that trace every request to the playground's files."""
     with start_cluster(
         settings={**STABLE_LEADERS, "tracing.sample_ratio": 1.0, "faults.enabled": True}
     ) as made:
@@ -46,7 +46,7 @@ def shared_cluster() -> Iterator[Playground]:
 
 @asynccontextmanager
 async def traced_client(cluster: Playground, file: Path) -> AsyncIterator[kvclient.AsyncClient]:
-    """A client whose spans are in a file afterwards."""
+    """Connect a client whose spans are flushed to `file` when the block ends."""
     provider = TracerProvider(resource=Resource({"service.name": "shop", "service.instance.id": "shop-1"}))
     provider.add_span_processor(BatchSpanProcessor(JsonLinesExporter(file)))
     try:
@@ -57,7 +57,7 @@ async def traced_client(cluster: Playground, file: Path) -> AsyncIterator[kvclie
 
 
 def kvctl(cluster: Playground, *arguments: str) -> Any:
-    """What the program prints with -o json, in a process of its own."""
+    """Run kvctl as a subprocess with `-o json`, and return the parsed output."""
     command = [
         sys.executable,
         "-m",
@@ -75,8 +75,8 @@ def kvctl(cluster: Playground, *arguments: str) -> Any:
     return json.loads(done.stdout)
 
 
-def complete(cluster: Playground, client_file: Path) -> TraceStore:
-    """All spans, once the nodes have written those of every trace that the client has; they do so a second later."""
+def wait_for_spans(cluster: Playground, client_file: Path) -> TraceStore:
+    """Wait until the nodes have exported their spans for all of the client's traces, and return all spans."""
 
     def read() -> TraceStore | None:
         store = TraceStore()
@@ -92,10 +92,11 @@ def complete(cluster: Playground, client_file: Path) -> TraceStore:
     return found
 
 
-async def test_traces_of_all_operations_are_explained_by_their_stages(
+async def test_stages_account_for_duration_of_all_operations(
     cluster: Playground, tmp_path: Path
 ) -> None:
-    """At least 95 % of the time of each operation, in the client and on every node; critical paths sum to the whole."""
+    """Stages cover 95 % of each operation on the client and the nodes, and critical paths sum to the total.
+    """
     file = tmp_path / "client.jsonl"
     async with traced_client(cluster, file) as client:
         for number in range(ROUNDS):
@@ -116,19 +117,19 @@ async def test_traces_of_all_operations_are_explained_by_their_stages(
             batch.put(f"traces/b{number}", "y")
         await batch.run()
         assert len([item async for item in client.range(prefix="traces/b")]) == ROUNDS
-    with complete(cluster, file) as store:
-        covered = [one for trace in store.traces() for one in coverage(trace)]
-        kinds = {(one.node.span.operation, one.node.stage) for one in covered}
+    with wait_for_spans(cluster, file) as store:
+        covered = [item for trace in store.traces() for item in coverage(trace)]
+        kinds = {(item.node.span.operation, item.node.stage) for item in covered}
         operations = ("put", "get", "delete", "txn", "batch", "range")
         assert {(operation, view) for operation in operations for view in ("client", "server")} <= kinds
-        worst = min(covered, key=lambda one: one.share)
+        worst = min(covered, key=lambda item: item.share)
         assert worst.share >= COVERED_MIN, (
             f"{worst.share:.1%} of {worst.node.span.operation}, trace {worst.node.span.trace_id}"
         )
         for trace in store.traces():
             for request in trace.requests():
                 assert sum(step.self_ns for step in critical_path(request)) == request.duration_ns
-        for stage in ("network", "fsync", "batch"):  # what tools derive is there, too
+        for stage in ("network", "fsync", "batch"):  # The stages that the tools derive must be present too.
             assert (
                 store.query("select count(*) as number from steps where stage = ? and ns > 0", [stage])[0][
                     "number"
@@ -140,44 +141,44 @@ async def test_traces_of_all_operations_are_explained_by_their_stages(
 async def test_traces_and_latency_of_live_nodes_agree_with_their_files(
     cluster: Playground, tmp_path: Path
 ) -> None:
-    """What nodes tell, and what they have written, are the same requests; histograms count each of them."""
+    """Live nodes and trace files report the same requests, and the histograms count all of them."""
     before = _count(kvctl(cluster, "latency", "--operation", "put"))
     async with traced_client(cluster, tmp_path / "client.jsonl") as client:
         for number in range(ROUNDS):
             await client.put(f"live/{number}", "x")
-    complete(cluster, tmp_path / "client.jsonl").__exit__(None, None, None)
+    wait_for_spans(cluster, tmp_path / "client.jsonl").__exit__(None, None, None)
     assert _count(kvctl(cluster, "latency", "--operation", "put")) - before >= ROUNDS
-    live = {one["trace_id"] for one in kvctl(cluster, "trace", "list", "--limit", "100000")["requests"]}
+    live = {item["trace_id"] for item in kvctl(cluster, "trace", "list", "--limit", "100000")["requests"]}
     everything = kvctl(cluster, "trace", "list", str(cluster.directory), "--limit", "100000")["requests"]
     mine = kvctl(cluster, "trace", "list", str(tmp_path), "--limit", "100000")["requests"]
     assert len(mine) == ROUNDS
-    assert {one["trace_id"] for one in mine} <= live
-    assert live <= {one["trace_id"] for one in everything}
+    assert {item["trace_id"] for item in mine} <= live
+    assert live <= {item["trace_id"] for item in everything}
     drawn = kvctl(cluster, "trace", "show", mine[0]["trace_id"][:16], str(cluster.directory), str(tmp_path))
     assert {"Put", "client.call", "wal_write", "fsync", "network"} <= {
         span["name"] for span in drawn["spans"]
     }
     exact = kvctl(cluster, "latency", str(tmp_path), "--no-stages")["series"]
-    assert [(one["stage"], one["count"]) for one in exact] == [("client", ROUNDS)]
+    assert [(item["stage"], item["count"]) for item in exact] == [("client", ROUNDS)]
 
 
 def _count(answer: Any) -> int:
-    """Of whole strong puts."""
+    """Return the number of strong puts, ignoring the series of individual stages."""
     return sum(
-        one["count"] for one in answer["series"] if one["stage"] == "" and one["consistency"] == "strong"
+        item["count"] for item in answer["series"] if item["stage"] == "" and item["consistency"] == "strong"
     )
 
 
-async def test_trace_of_a_write_that_waited_for_a_slow_follower_names_it_and_why(
+async def test_trace_explain_names_slow_follower_and_cause(
     cluster: Playground, tmp_path: Path
 ) -> None:
-    """One follower is FAILED, the other's disk is slow: the explanation says both, from the nodes' own records."""
+    """One follower is FAILED and the other has a slow disk. The explanation reports both."""
     keys = (f"slow/{number}".encode() for number in range(1000))
     key = next(key for key in keys if harness.leader_name(cluster, key) == "n1")
     file = tmp_path / "client.jsonl"
     try:
         cluster.kill("n3")
-        harness.until(lambda: _sees_failed(cluster, "n1", "n3"), what="n3 FAILED in the eyes of n1")
+        harness.until(lambda: _sees_failed(cluster, "n1", "n3"), what="n1 to see n3 as FAILED")
         async with traced_client(cluster, file) as client:
             await client.put(key, "before")
             with FaultClient() as faults:
@@ -185,7 +186,7 @@ async def test_trace_of_a_write_that_waited_for_a_slow_follower_names_it_and_why
                 for number in range(5):
                     await client.put(key, f"{number}")
                 faults.heal(cluster.node("n2").address)
-        complete(cluster, file).__exit__(None, None, None)
+        wait_for_spans(cluster, file).__exit__(None, None, None)
         sources = (str(cluster.directory), str(file))
         answer = kvctl(cluster, "trace", "explain", *sources, "--slowest", "6", "--where", "by_client")
     finally:

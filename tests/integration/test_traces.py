@@ -1,4 +1,4 @@
-"""Traces of real processes: one write is one trace from the SDK to the followers' disks, and its stages explain its time."""
+"""Tests that real nodes trace a request from the SDK to the followers' disks, and account for its time."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ COVERED_MIN = 0.95
 
 
 def spans_of(cluster: Playground, *files: Path) -> list[Span]:
-    """Everything that nodes, and a client, have written into their files."""
+    """Return the spans in the nodes' trace files and in `files`."""
     paths = [cluster.node(name).data_path.parent / "spans.jsonl" for name in cluster.names]
     return list(read_files([path for path in (*paths, *files) if path.exists()], Reading()))
 
 
 def traces_of(spans: list[Span]) -> Iterator[Trace]:
-    """One after the other."""
+    """Group the spans by trace id, and yield each trace."""
     by_id: dict[str, list[Span]] = {}
     for span in spans:
         by_id.setdefault(span.trace_id, []).append(span)
@@ -48,7 +48,8 @@ def traces_of(spans: list[Span]) -> Iterator[Trace]:
 
 
 async def load(cluster: Playground, path: Path) -> None:
-    """Every kind of operation, alone and many at once, each traced by its client into a file."""
+    """Run each kind of operation, sequentially and concurrently, with the client's spans written to `path`.
+    """
     provider = TracerProvider(shutdown_on_exit=False)
     provider.add_span_processor(SimpleSpanProcessor(JsonLinesExporter(path)))
     async with kvclient.connect(harness.uri(cluster), tracer_provider=provider) as kv:
@@ -72,7 +73,7 @@ async def load(cluster: Playground, path: Path) -> None:
 async def test_stages_of_real_requests_explain_95_percent_of_their_time(
     cluster: Playground, tmp_path: Path
 ) -> None:
-    """Of every operation, in the client from call to return and in each node from arrival to answer."""
+    """This applies to every operation, both in the client and on each node."""
     path = tmp_path / "client.jsonl"
     await load(cluster, path)
 
@@ -86,52 +87,52 @@ async def test_stages_of_real_requests_explain_95_percent_of_their_time(
         return whole if len(whole) >= 160 else []
 
     traces = await asyncio.to_thread(harness.until, all_there, what="the nodes' spans of 160 operations")
-    found = [one for trace in traces for one in coverage(trace)]
-    in_clients = [one for one in found if one.node.span.kind == "client"]
-    on_nodes = [one for one in found if one.node.span.kind != "client"]
+    found = [item for trace in traces for item in coverage(trace)]
+    in_clients = [item for item in found if item.node.span.kind == "client"]
+    on_nodes = [item for item in found if item.node.span.kind != "client"]
     assert len(in_clients) >= 160
     assert len(on_nodes) >= 160
     poor = [
-        f"{one.node.span.name} {one.share:.3f} of {one.node.duration_ns} ns"
-        for one in found
-        if one.share < COVERED_MIN
+        f"{item.node.span.name} {item.share:.3f} of {item.node.duration_ns} ns"
+        for item in found
+        if item.share < COVERED_MIN
     ]
     assert not poor, "\n".join(poor)
 
 
 def spans_in(trace: Trace) -> list[Span]:
-    """All of a trace."""
+    """Return all spans of a trace."""
     return [node.span for node in trace.walk()]
 
 
-def below(node: Node) -> dict[str, Node]:
-    """By name of span: the last of each."""
+def descendants(node: Node) -> dict[str, Node]:
+    """Return the descendants of a span by name. If a name repeats, the last span wins."""
     return {child.span.name: child for child in node.walk() if child is not node}
 
 
 async def test_strong_write_is_one_trace_from_the_sdk_to_the_followers_disks(
     cluster: Playground, tmp_path: Path
 ) -> None:
-    """SDK call, queue, call, the node's stages, each follower's append with its fsync: parents without a gap."""
+    """The client's call, the leader's stages and the followers' appends with their fsyncs form one tree."""
     path = tmp_path / "client.jsonl"
     await load(cluster, path)
 
     def found() -> Node | None:
         for trace in traces_of(spans_of(cluster, path)):
             for root in trace.roots:
-                names = below(root).keys()
+                names = descendants(root).keys()
                 if (
                     root.span.name == "Put"
                     and {"client.call", "kvapi.v1.KV/Put", "wal_write", "quorum"} <= names
                 ):
-                    # (Where the leader's own disk came last, no follower's answer decided.)
+                    # If the leader's own disk was the slowest, no follower completed the quorum.
                     if any(node.span.attributes.get("kvnode.quorum") for node in root.walk()):
                         return root
         return None
 
     root = await asyncio.to_thread(harness.until, found, what="a whole trace of a put")
     assert (root.span.kind, root.span.parent_id) == ("client", "")
-    server = below(root)["kvapi.v1.KV/Put"]
+    server = descendants(root)["kvapi.v1.KV/Put"]
     assert server.span.instance in cluster.names
     appends = [child.span for child in server.walk() if child.span.name == "append"]
     assert appends
@@ -140,11 +141,11 @@ async def test_strong_write_is_one_trace_from_the_sdk_to_the_followers_disks(
 
 
 async def test_eventual_write_is_linked_to_its_later_convergence_on_every_node(cluster: Playground) -> None:
-    """A foreign client's traceparent is enough: replication, its place in the log and each apply are linked to it."""
+    """Given only a traceparent header, the replicate, sequence and apply spans link to the client's trace."""
     trace_id = "11112f3577b34da6a3ce929d0e0e4736"
     key = b"converges"
     leader = harness.leader_name(cluster, key)
-    # (What the leader itself accepts may be in the log before it would be passed on.)
+    # Use a follower, because the leader may put the write in its log without replicating it separately.
     follower = next(name for name in cluster.names if name != leader)
     async with harness.connect_node(cluster.node(follower).address) as node:
         put = kv_pb2.PutRequest(key=key, value=b"1", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
@@ -158,11 +159,11 @@ async def test_eventual_write_is_linked_to_its_later_convergence_on_every_node(c
             "kvnode.eventual.sequence",
         } <= {s.name for s in later}
 
-    await asyncio.to_thread(harness.until, linked, what="what became of the write, on every node")
+    await asyncio.to_thread(harness.until, linked, what="the linked spans of every node")
 
 
-async def test_superseded_write_leaves_a_trace_though_nobody_samples(cluster: Playground) -> None:
-    """At a sampling ratio of 0: its caller was told that it was taken."""
+async def test_superseded_write_is_traced_without_sampling(cluster: Playground) -> None:
+    """The client received an acknowledgement, so the write is traced even at a sample ratio of 0."""
     key = b"overtaken"
     leader = harness.leader_name(cluster, key)
     follower = next(name for name in cluster.names if name != leader)
@@ -181,7 +182,7 @@ async def test_superseded_write_leaves_a_trace_though_nobody_samples(cluster: Pl
             if "superseded" in names:
                 break
         else:
-            pytest.fail("none of 200 eventual writes beside strong ones was superseded")
+            pytest.fail("none of 200 eventual writes was superseded by a concurrent strong write")
     (span, *_) = [
         s for s in decode(answer.lines, Reading()) if s.attributes.get("kvnode.outcome") == "superseded"
     ]
@@ -190,7 +191,7 @@ async def test_superseded_write_leaves_a_trace_though_nobody_samples(cluster: Pl
 
 
 def test_grpcurl_with_a_traceparent_is_traced_and_sees_the_stages(cluster: Playground, grpcurl: Path) -> None:
-    """Headers are all that a foreign client needs, also for the stages in the trailing metadata."""
+    """A client without the SDK needs only headers to be traced and to get stage timings in the trailers."""
     headers = ["-H", f"traceparent: 00-{TRACE_ID}-{PARENT}-01", "-H", "x-kvnode-timing: 1"]
     request = [
         "-d",
@@ -227,13 +228,13 @@ class Collector(trace_service_pb2_grpc.TraceServiceServicer):
         self.resources: list[Any] = []
 
     def Export(self, request: Any, context: Any) -> Any:
-        """Keeps what comes."""
+        """Store the exported spans."""
         self.resources += request.resource_spans
         return trace_service_pb2.ExportTraceServiceResponse()
 
 
 def test_spans_reach_a_collector_over_otlp(tmp_path: Path) -> None:
-    """Where an endpoint is configured; with the node's identity, also what was kept just before a graceful stop."""
+    """The spans carry the node's identity, and a graceful stop flushes the last ones."""
     collector = Collector()
     server = grpc.server(ThreadPoolExecutor(2))
     trace_service_pb2_grpc.add_TraceServiceServicer_to_server(collector, server)
@@ -241,7 +242,7 @@ def test_spans_reach_a_collector_over_otlp(tmp_path: Path) -> None:
     server.start()
     try:
         settings = {"tracing.otlp_endpoint": f"http://127.0.0.1:{port}", "tracing.sample_ratio": 1.0}
-        # A node that stops waits 0.3 s for its last export, which on a busy machine may not even suffice to connect.
+        # A stopping node waits 0.3 s for its last export, which may be too short on a busy machine.
         command = node_command("daemon.SPANS_MAX = 30.0")
         with create_cluster(tmp_path / "cluster", 1, 1, settings, command=command) as cluster:
             with harness.connect_sync(cluster) as kv:
@@ -256,5 +257,5 @@ def test_spans_reach_a_collector_over_otlp(tmp_path: Path) -> None:
         if attribute.key == "service.instance.id"
     }
     assert identities == {"n1"}
-    names = {span.name for one in collector.resources for scope in one.scope_spans for span in scope.spans}
+    names = {span.name for item in collector.resources for scope in item.scope_spans for span in scope.spans}
     assert {"kvapi.v1.KV/Put", "wal_write", "apply", "reply"} <= names

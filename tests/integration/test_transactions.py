@@ -1,4 +1,4 @@
-"""Transactions over shards, and writes that execute once, with real processes that are killed while they run."""
+"""Tests cross-shard transactions and exactly-once writes on real nodes, including while nodes are killed."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ from tests.support.values import bytes_of
 
 ACCOUNTS = 12
 INITIAL = 100
-GIVEN_UP = (kvclient.Conflict, kvclient.errors.DeadlineExceeded, kvclient.errors.Unavailable)
+TIMEOUT_ERRORS = (kvclient.Conflict, kvclient.errors.DeadlineExceeded, kvclient.errors.Unavailable)
 """The definite errors of a transaction that runs out of time. The SDK raises the error of its last attempt."""
 
 
 @pytest.mark.smoke
-async def test_txn_over_shards_takes_the_branch_that_its_comparisons_say(
+async def test_cross_shard_txn_takes_branch_selected_by_comparisons(
     client: kvclient.AsyncClient,
 ) -> None:
-    """Comparisons, reads and writes of several shards in one transaction; all reads see the state before the writes."""
+    """One transaction compares, reads and writes on several shards. Reads see the state before the writes."""
     await client.put("t/stock", "3")
     sale = client.txn().if_(Key("t/stock").value == "3", Key("t/order").absent())
     sale.then(Put("t/stock", "2"), Put("t/order", "paid"), Get("t/stock"), Range(prefix="t/")).else_(
@@ -61,11 +61,11 @@ async def test_txn_over_shards_takes_the_branch_that_its_comparisons_say(
 async def test_session_read_after_a_transaction_sees_it_on_every_node(
     cluster: Playground, client: kvclient.AsyncClient
 ) -> None:
-    """Read your writes holds for transactions, from the first moment and wherever the read is served."""
+    """Read-your-writes holds immediately after the commit, whichever node serves the read."""
     keys = [f"mine/{number}" for number in range(8)]
-    for turn in range(20):
+    for iteration in range(20):
         session = client.session()
-        await session.txn().then(*(Put(key, str(turn)) for key in keys)).commit()
+        await session.txn().then(*(Put(key, str(iteration)) for key in keys)).commit()
         for node in cluster.nodes:
             async with harness.connect_node(node.address) as stubs:
                 key = random.choice(keys).encode()
@@ -73,11 +73,11 @@ async def test_session_read_after_a_transaction_sees_it_on_every_node(
                     key=key, consistency=kv_pb2.CONSISTENCY_SESSION, session=session.token
                 )
                 answer = await stubs.kv.Get(request, timeout=30)
-                assert answer.value == str(turn).encode()
+                assert answer.value == str(iteration).encode()
 
 
 def test_grpcurl_runs_a_transaction_in_text(cluster: Playground, grpcurl: Path) -> None:
-    """A person writes `compare`, `then` and `else` as text, and reads the answer as text."""
+    """The request and the response use the text fields instead of base64."""
     request = {
         "compare": [{"key_text": "g/a", "exists": False}],
         "then": [
@@ -107,19 +107,19 @@ def test_grpcurl_runs_a_transaction_in_text(cluster: Playground, grpcurl: Path) 
     assert second["results"][0]["get"]["value_text"] == "1"
 
 
-# ---- the bank --------------------------------------------------------------------------------------------------------
+# The bank workload.
 
 
 @dataclass
 class Bank:
-    """Transfers between accounts on all shards, and audits beside them."""
+    """The results of concurrent transfers between accounts on all shards, and of audits of their total."""
 
     transfers: int = 0
     audits: int = 0
     wrong: list[str] = field(default_factory=list)
     unknown: int = 0
     markers: list[str] = field(default_factory=list)
-    """Of transfers that were acknowledged."""
+    """The marker keys of the acknowledged transfers."""
 
 
 def _accounts() -> list[str]:
@@ -131,12 +131,12 @@ async def _transfer(client: kvclient.AsyncClient, bank: Bank, name: str, rng: ra
     amount = rng.randint(1, 9)
 
     async def move(t: kvclient.AsyncOptimisticTransaction) -> None:
-        have = bytes_of(await t.get(source))
-        there = bytes_of(await t.get(target))
-        assert have is not None
-        assert there is not None
-        t.put(source, str(int(have) - amount))
-        t.put(target, str(int(there) + amount))
+        source_balance = bytes_of(await t.get(source))
+        target_balance = bytes_of(await t.get(target))
+        assert source_balance is not None
+        assert target_balance is not None
+        t.put(source, str(int(source_balance) - amount))
+        t.put(target, str(int(target_balance) + amount))
         t.put(f"marker/{name}", "done")
 
     try:
@@ -158,23 +158,23 @@ async def _audit(client: kvclient.AsyncClient, bank: Bank) -> None:
 
 @asynccontextmanager
 async def _banking(client: kvclient.AsyncClient, bank: Bank) -> AsyncIterator[None]:
-    over = False
+    stopping = False
 
     async def teller(number: int) -> None:
         rng = random.Random(number)
         count = 0
-        while not over:
+        while not stopping:
             count += 1
             try:
                 await _transfer(client, bank, f"{number}.{count}", rng)
-            except GIVEN_UP:
+            except TIMEOUT_ERRORS:
                 pass
 
     async def auditor() -> None:
-        while not over:
+        while not stopping:
             try:
                 await _audit(client, bank)
-            except GIVEN_UP:
+            except TIMEOUT_ERRORS:
                 pass
 
     tasks = [asyncio.create_task(teller(number)) for number in range(6)]
@@ -182,7 +182,7 @@ async def _banking(client: kvclient.AsyncClient, bank: Bank) -> AsyncIterator[No
     try:
         yield
     finally:
-        over = True
+        stopping = True
         await asyncio.gather(*tasks)
 
 
@@ -191,9 +191,12 @@ async def _more_transfers(bank: Bank, count: int) -> None:
     await harness.eventually(lambda: bank.transfers >= target, f"transfer number {target}")
 
 
-async def test_bank_under_kill_of_random_nodes_keeps_its_sum(cluster: Playground) -> None:
-    """Six tellers and two auditors while random nodes are killed with SIGKILL, one after the other: every audit sees the same
-    sum, every acknowledged transfer is there once, no lock is left, and all replicas agree."""
+async def test_bank_total_is_preserved_while_random_nodes_are_killed(cluster: Playground) -> None:
+    """Six tellers and two auditors run while random nodes are killed one at a time.
+
+    Every audit sees the same total, every acknowledged transfer is applied once, no lock remains, and all
+    replicas converge.
+    """
     rng = random.Random(7)
     async with harness.connect(cluster) as client:
         await client.txn().then(*(Put(account, str(INITIAL)) for account in _accounts())).commit()
@@ -207,7 +210,7 @@ async def test_bank_under_kill_of_random_nodes_keeps_its_sum(cluster: Playground
                 await asyncio.to_thread(cluster.start, victim)
                 await asyncio.to_thread(cluster.wait_caught_up, victim)
             await asyncio.to_thread(
-                harness.until, lambda: min(bank.transfers, bank.audits) > 20, what="enough of business"
+                harness.until, lambda: min(bank.transfers, bank.audits) > 20, what="21 transfers and audits"
             )
         assert not bank.wrong, bank.wrong[0]
         await _audit(client, bank)
@@ -224,23 +227,23 @@ async def _no_locks(cluster: Playground, *names: str) -> bool:
     for name in names or cluster.names:
         async with harness.connect_node(cluster.node(name).address) as stubs:
             known = await stubs.cluster.Transactions(cluster_pb2.TransactionsRequest(), timeout=30)
-            if any(one.state == prepared for one in known.transactions):
+            if any(txn.state == prepared for txn in known.transactions):
                 return False
     return True
 
 
-# ---- a transaction whose coordinator is gone -------------------------------------------------------------------------
+# A transaction whose coordinator has died.
 
 
 def _two_keys() -> tuple[bytes, bytes]:
-    """Keys of two different shards."""
+    """Return two keys in different shards."""
     first = b"orphan/0"
     second = next(key for n in range(99) if shard_of(key := b"orphan/%d" % n, 8) != shard_of(first, 8))
     return first, second
 
 
 async def _vote_without_coordinator(cluster: Playground, start: int) -> None:
-    """Has one shard vote for a transaction that nobody will ever decide, as a peer that dies right after asking would."""
+    """Prepare a transaction on one shard and never decide it, like a coordinator that dies after Prepare."""
     first, second = _two_keys()
     name = await asyncio.to_thread(harness.leader_name, cluster, first)
     sender = next(other for other in cluster.names if other != name)
@@ -260,11 +263,19 @@ async def _vote_without_coordinator(cluster: Playground, start: int) -> None:
         peer = next(member for member in members if member.name == sender)
         cluster_id = (await stubs.cluster.Topology(cluster_pb2.TopologyRequest())).cluster_id
         known = await harness.cluster_map(stubs, cluster_id)
-        envelope = message_pb2.Message(
-            id=1, from_node=sender, to_node=name, type=message_pb2.MESSAGE_TYPE_DATA, cluster_id=cluster_id, sent_at=start,
-            from_incarnation=peer.incarnation, from_uid=peer.uid, protocol_version=known.level, history=known.history,
-        )  # fmt: skip
-        request.message.CopyFrom(envelope)
+        header = message_pb2.Message(
+            id=1,
+            from_node=sender,
+            to_node=name,
+            type=message_pb2.MESSAGE_TYPE_DATA,
+            cluster_id=cluster_id,
+            sent_at=start,
+            from_incarnation=peer.incarnation,
+            from_uid=peer.uid,
+            protocol_version=known.level,
+            history=known.history,
+        )
+        request.message.CopyFrom(header)
         prepare = stubs.channel.unary_unary(
             "/kvapi.v1.TwoPhaseCommit/Prepare",
             request_serializer=two_phase_commit_pb2.PrepareRequest.SerializeToString,
@@ -274,11 +285,13 @@ async def _vote_without_coordinator(cluster: Playground, start: int) -> None:
         assert vote.state == two_phase_commit_pb2.TRANSACTION_STATE_PREPARED
 
 
-async def test_vote_of_a_dead_coordinator_blocks_until_the_push_ends_it(
+async def test_orphaned_prepare_blocks_until_push_aborts_it(
     cluster: Playground, client: kvclient.AsyncClient
 ) -> None:
-    """A shard has voted, and no coordinator will decide. A strong write and a strong read of the key succeed once the push has
-    aborted the transaction. test_transaction_router.py checks in virtual time how long that takes."""
+    """A strong write and a strong read of the locked key succeed once a push has aborted the transaction.
+
+    test_transaction_router.py checks in virtual time how long that takes.
+    """
     first, _ = _two_keys()
     await client.put(first, "before")
     clock = (await client.get(first)).served.hlc
@@ -290,27 +303,30 @@ async def test_vote_of_a_dead_coordinator_blocks_until_the_push_ends_it(
     await harness.until_async(lambda: _no_locks(cluster), what="the end of the transaction")
 
 
-# ---- exactly once ----------------------------------------------------------------------------------------------------
+# Exactly-once writes.
 
 
 async def test_strong_writes_while_leaders_are_killed_execute_exactly_once(cluster: Playground) -> None:
-    """Each writer writes its own key again and again while the nodes are killed one after the other: in the end the key's
-    version, which counts executions, is the number of acknowledged writes; none was reported unknown."""
+    """Each writer repeatedly writes its own key while the nodes are killed one at a time.
+
+    A key's version counts executions, so it must equal the number of acknowledged writes. No write may have
+    an unknown outcome.
+    """
     counts: dict[str, int] = {}
-    over = False
+    stopping = False
     async with harness.connect(cluster) as client:
 
         async def writer(number: int) -> None:
             key = f"once/{number}"
-            while not over:
+            while not stopping:
                 await client.put(key, str(counts.get(key, 0)))
                 counts[key] = counts.get(key, 0) + 1
 
         async def comparer(number: int) -> None:
             key = f"once/cas/{number}"
             revision = 0
-            while not over:
-                # Its own last revision is what is there: a retry that executed must not be told that it compared in vain.
+            while not stopping:
+                # This is the only writer, so a retry of an applied write must not fail its comparison.
                 revision = (await client.compare_and_set(key, "x", revision)).revision
                 counts[key] = counts.get(key, 0) + 1
 
@@ -330,7 +346,7 @@ async def test_strong_writes_while_leaders_are_killed_execute_exactly_once(clust
             await all_write_again()
             await asyncio.to_thread(cluster.start, victim)
             await asyncio.to_thread(cluster.wait_caught_up, victim)
-        over = True
+        stopping = True
         await asyncio.gather(*tasks)
         versions = {item.key.decode(): item.version async for item in client.range(prefix="once/")}
     assert versions == counts
@@ -339,7 +355,7 @@ async def test_strong_writes_while_leaders_are_killed_execute_exactly_once(clust
 @pytest.mark.smoke
 @pytest.mark.parametrize("key", ["again/1"])
 async def test_same_request_sent_to_every_node_executes_once(cluster: Playground, key: str) -> None:
-    """One put under one name, sent through all nodes at once and again later: one execution, one answer."""
+    """A put with one request id is sent to all nodes, concurrently and again later, and gets one revision."""
     async with harness.connect_node(cluster.nodes[0].address) as stubs:
         clock = (await stubs.cluster.Topology(cluster_pb2.TopologyRequest())).hlc
     name = kv_pb2.RequestId(session=random.randbytes(16), sequence=1, started=clock)

@@ -1,4 +1,4 @@
-"""Nodes and clients that are carried by different implementations of gRPC are one cluster."""
+"""Tests that nodes and clients interoperate when some use kvwire and others use grpcio."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ MIXED = {"n1": "kvwire", "n2": "grpcio", "n3": "kvwire"}
 OTHER = {"kvwire": "grpcio", "grpcio": "kvwire"}
 
 
-def use(cluster: Playground, name: str, transport: str) -> None:
-    """What carries a node from its next start on."""
+def set_transport(cluster: Playground, name: str, transport: str) -> None:
+    """Set the transport that a node uses from its next start."""
     path = cluster.node(name).config_path
     path.write_text(re.sub(r'(?m)^transport = ".*"$', f'transport = "{transport}"', path.read_text()))
 
@@ -41,19 +41,18 @@ def transports(cluster: Playground) -> dict[str, str]:
 
 @pytest.fixture(scope="module")
 def shared_cluster() -> Iterator[Playground]:
-    """Two nodes of one kind, and one of the other."""
+    """Run two nodes with kvwire and one with grpcio."""
 
     def mix(cluster: Playground) -> None:
         for name, transport in MIXED.items():
-            use(cluster, name, transport)
+            set_transport(cluster, name, transport)
 
     with start_cluster(transport="kvwire", settings=STABLE_LEADERS, prepare=mix) as cluster:
         yield cluster
 
 
-async def test_cluster_of_mixed_transports_takes_every_request_at_every_node(cluster: Playground) -> None:
-    """Whoever asks, whoever is asked, and whoever leads: requests of a few bytes and of a megabyte are forwarded and
-    replicated, and all replicas agree."""
+async def test_mixed_transport_cluster_serves_requests_at_every_node(cluster: Playground) -> None:
+    """Small and 1 MiB requests are forwarded and replicated between all combinations of transports."""
     assert set(transports(cluster).values()) == set(TRANSPORTS)
     for transport, address in itertools.product(TRANSPORTS, cluster.endpoints):
         async with harness.connect_node(address, transport) as node:
@@ -70,8 +69,9 @@ async def test_cluster_of_mixed_transports_takes_every_request_at_every_node(clu
     harness.await_agreement(cluster)
 
 
-async def test_nodes_that_change_their_transport_one_by_one_lose_nothing(cluster: Playground) -> None:
-    """Switching is a rolling restart, under load from clients of both kinds: what was acknowledged is there."""
+async def test_rolling_transport_change_loses_no_write(cluster: Playground) -> None:
+    """The nodes restart one at a time with the other transport, under load from clients of both transports.
+    """
     before = transports(cluster)
     async with (
         harness.connect(cluster, transport="kvwire") as first,
@@ -81,7 +81,7 @@ async def test_nodes_that_change_their_transport_one_by_one_lose_nothing(cluster
     ):
         for name in cluster.names:
             await asyncio.to_thread(cluster.stop, name)
-            use(cluster, name, OTHER[before[name]])
+            set_transport(cluster, name, OTHER[before[name]])
             await asyncio.to_thread(cluster.start, name)
             await asyncio.to_thread(cluster.wait_caught_up, name, harness.CONVERGENCE_TIMEOUT_S)
             await asyncio.gather(writes.progress(10), more.progress(10))

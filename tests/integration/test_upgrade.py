@@ -1,4 +1,4 @@
-"""From one release to the next on a running cluster, with the release of `tests.support.next_release`."""
+"""Tests a rolling upgrade of a running cluster to the simulated release in `tests.support.next_release`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.next_release import COMMAND, VARIABLE
 
 @contextmanager
 def next_release() -> Iterator[None]:
-    """Nodes that are started within it are of the next release."""
+    """Make the nodes that start within the block run the next release."""
     os.environ[VARIABLE] = "1"
     try:
         yield
@@ -32,15 +32,16 @@ def next_release() -> Iterator[None]:
 async def _finish(cluster: Playground) -> str:
     """Ask the cluster to finish the upgrade, and return its decision.
 
-    The leader waits one second for each member and decides nothing if one is slower, so the request is then repeated.
+    The leader waits one second for each member and decides nothing if one is slower, so the request is
+    repeated in that case.
     """
-    wish = cluster_pb2.ChangeMembersRequest(finish_upgrade=cluster_pb2.FinishUpgrade())
+    request = cluster_pb2.ChangeMembersRequest(finish_upgrade=cluster_pb2.FinishUpgrade())
     async with harness.connect_node(cluster.endpoints[0]) as node:
 
         async def decision() -> str:
             try:
                 return str(
-                    (await node.cluster.ChangeMembers(wish, timeout=harness.REQUEST_TIMEOUT_S)).decided
+                    (await node.cluster.ChangeMembers(request, timeout=harness.REQUEST_TIMEOUT_S)).decided
                 )
             except grpc.RpcError as error:
                 if "does not answer" in (refusal := str(harness.error_info(error)[0].message)):
@@ -56,17 +57,20 @@ async def _restart(cluster: Playground, name: str) -> None:
     await asyncio.to_thread(cluster.wait_serving)
 
 
-async def test_upgrade_rolls_forth_and_back_until_it_is_finished_and_then_never_back() -> None:
-    """Node by node under load, with a step back from the middle; no write fails. Before all nodes have the next release it
-    cannot be finished. Afterwards the nodes restart with the new version, and the old release refuses the data directory in the right
-    words."""
+async def test_rolling_upgrade_can_be_rolled_back_until_finished() -> None:
+    """The nodes are upgraded one at a time under load, with a partial rollback, and no write fails.
+
+    The upgrade cannot be finished until all nodes run the new release. Afterwards, the old release rejects
+    the data directory with a clear message.
+    """
     with start_cluster(settings=STABLE_LEADERS, command=COMMAND) as cluster:
         await _roll(cluster)
 
 
 async def _roll(cluster: Playground) -> None:
     async with harness.connect(cluster) as client:
-        written, stop = 0, asyncio.Event()
+        written = 0
+        stop = asyncio.Event()
 
         async def write() -> None:
             nonlocal written
@@ -82,14 +86,11 @@ async def _roll(cluster: Playground) -> None:
         with next_release():
             await _restart(cluster, "n1")
             await _restart(cluster, "n3")
-        await asyncio.to_thread(
-            harness.restore_preferred_leaders, cluster
-        )  # n3 leads shard 0, so it decides.
+        # This makes n3 the leader of shard 0, so n3 decides.
+        await asyncio.to_thread(harness.restore_preferred_leaders, cluster)
         assert "n2 does not run the new release yet" in await _finish(cluster)
-        for name in (
-            "n2",
-            "n1",
-        ):  # After the refusal, the previous release still accepts their data directories.
+        # After the rejection, the previous release still accepts the data directories.
+        for name in ("n2", "n1"):
             await _restart(cluster, name)
         with next_release():
             for name in ("n1", "n2"):

@@ -1,4 +1,4 @@
-"""Watches on real processes: both SDKs and transports, grpcurl, kvctl, and what operators see of them."""
+"""Tests watches on real nodes through both clients and transports, grpcurl and kvctl."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ TRACE = "4bf92f3577b34da6a3ce929d0e0e47"
 
 
 def metric(cluster: Playground, name: str) -> float:
-    """Its sum over all nodes."""
+    """Return the sum of a metric over all nodes."""
     total = 0.0
     for address in cluster.endpoints:
         with grpc.insecure_channel(address) as channel:
@@ -36,8 +36,8 @@ def metric(cluster: Playground, name: str) -> float:
 
 
 @pytest.mark.parametrize("transport", ["kvwire", "grpcio"])
-async def test_loop_left_by_break_ends_its_watch_at_the_nodes(cluster: Playground, transport: str) -> None:
-    """While the client stays open; and its streams end with the client."""
+async def test_break_from_watch_loop_cancels_watch_on_nodes(cluster: Playground, transport: str) -> None:
+    """The watch ends while the client is still open, and the streams end when the client closes."""
     async with harness.connect(cluster, transport=transport) as kv:
         await kv.put("break/1", "v")
         async for change in kv.watch(prefix="break/", snapshot=True):
@@ -50,8 +50,8 @@ async def test_loop_left_by_break_ends_its_watch_at_the_nodes(cluster: Playgroun
     await asyncio.to_thread(harness.until, lambda: not metric(cluster, "kvnode_watch_streams"))
 
 
-def test_watch_and_mirror_on_threads_follow_and_leave_nothing_behind(cluster: Playground) -> None:
-    """The largest value too, with its predecessor."""
+def test_blocking_watch_and_mirror_receive_changes_and_clean_up(cluster: Playground) -> None:
+    """The change carries a value and a previous value of the maximum size."""
     large = bytes(1024 * 1024)
     before = set(threading.enumerate())
     with harness.connect_sync(cluster) as kv:
@@ -70,33 +70,33 @@ def test_watch_and_mirror_on_threads_follow_and_leave_nothing_behind(cluster: Pl
 
 
 @pytest.mark.smoke
-async def test_watch_through_a_kill_and_a_stop_tells_each_write_once(cluster: Playground) -> None:
-    """Of each key the numbers come one after the other."""
+async def test_watch_delivers_each_write_once_across_node_restarts(cluster: Playground) -> None:
+    """One node is killed and another is stopped. The values of each counter must arrive without gaps."""
     async with harness.connect(cluster, timeout_s=30) as kv, kv.watch(prefix="count/") as watch:
 
-        def upset() -> None:
+        def restart_nodes() -> None:
             for end, name in ((cluster.kill, "n1"), (cluster.stop, "n2")):
                 end(name)
                 harness.heal(cluster)
 
-        upsetting = asyncio.create_task(asyncio.to_thread(upset))
+        restarting = asyncio.create_task(asyncio.to_thread(restart_nodes))
         keys = [b"count/%d" % n for n in range(16)]
         rounds = 0
-        while not upsetting.done():
+        while not restarting.done():
             await asyncio.gather(*map(kv.increment, keys), asyncio.sleep(0.02))
             rounds += 1
-        await upsetting
-        told: dict[bytes, list[int]] = {key: [] for key in keys}
+        await restarting
+        received: dict[bytes, list[int]] = {key: [] for key in keys}
         for _ in range(rounds * len(keys)):
             change = await watch.next(wait_timeout=20)
-            told[change.key].append(int(change.value))
-    assert told == dict.fromkeys(keys, list(range(1, rounds + 1)))  # noqa: RUF024
+            received[change.key].append(int(change.value))
+    assert received == dict.fromkeys(keys, list(range(1, rounds + 1)))  # noqa: RUF024
 
 
-async def test_change_has_its_writers_trace_and_the_parts_of_its_delay(
+async def test_change_carries_writer_trace_and_delivery_latency(
     cluster: Playground, client: kvclient.AsyncClient
 ) -> None:
-    """Sampled or not, whichever way the write took; the delivery of a sampled one is a span."""
+    """This holds for strong, eventual and transactional writes. A sampled write also gets a delivery span."""
     puts = [kv_pb2.PutRequest(key=b"traced/%d" % number) for number in range(6)]
     async with client.watch(prefix="traced/") as watch, harness.connect_node(cluster.endpoints[0]) as node:
         for flags in ("00", "01"):
@@ -115,10 +115,10 @@ async def test_change_has_its_writers_trace_and_the_parts_of_its_delay(
     assert metric(cluster, "kvnode_watch_events_total") >= 16
 
 
-def test_grpcurl_with_one_line_follows_a_prefix_as_text(
+def test_grpcurl_watches_prefix_as_text(
     cluster: Playground, sync_client: kvclient.Client, grpcurl: Path
 ) -> None:
-    """It half-closes at once."""
+    """grpcurl half-closes the stream right after its one request."""
     request = '{"prefix_text":"{curl}","text":true}'
     with running(grpcurl, "-plaintext", "-d", request, cluster.endpoints[0], "kvapi.v1.KV/Watch") as process:
         assert any("WATCH_STATE_MARK" in line for line in process.stdout)
@@ -126,10 +126,10 @@ def test_grpcurl_with_one_line_follows_a_prefix_as_text(
         assert any('": "hello"' in line for line in process.stdout)
 
 
-def test_kvctl_watch_prints_a_line_a_change_until_ctrl_c(
+def test_kvctl_watch_prints_one_line_per_change_until_ctrl_c(
     cluster: Playground, sync_client: kvclient.Client
 ) -> None:
-    """At once, also into a pipe; and goes on behind a line of JSON."""
+    """Each line is flushed at once, even to a pipe. The token in a JSON line resumes the watch."""
     watch = [sys.executable, "-m", "kvctl", "watch", "cli/", "-e", ",".join(cluster.endpoints)]
     sync_client.put("cli/a", "two\nlines")
     with (
@@ -149,8 +149,8 @@ def test_kvctl_watch_prints_a_line_a_change_until_ctrl_c(
         assert next(line for line in resumed.stdout if not line.startswith("resync")) == "delete\tcli/a\n"
 
 
-def test_loop_that_is_collected_within_the_sdk_ends_its_watch(cluster: Playground) -> None:
-    """The collector may run on the thread that has the mutex."""
+def test_watch_iterator_collected_under_sdk_mutex_cancels_watch(cluster: Playground) -> None:
+    """The garbage collector may run on the thread that holds the mutex."""
     with harness.connect_sync(cluster) as kv:
         kv.put("collected", "")
         changes = iter(kv.watch("collected", snapshot=True))

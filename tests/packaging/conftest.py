@@ -1,4 +1,4 @@
-"""An installation, a node that runs from it, and room beside it."""
+"""Fixtures of the packaging tests: a staged installation, a node that runs from it, and scratch space."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.cluster import create_cluster
 
 @pytest.fixture(scope="session")
 def stage() -> Path:
-    """What `make install` left below DESTDIR. Not to be changed."""
+    """Return the DESTDIR of a `make install`. Tests must not modify it."""
     if reason := why_not():
         pytest.skip(f"kvnode cannot be installed here: {reason}")
     return staged()
@@ -24,7 +24,7 @@ def stage() -> Path:
 
 @pytest.fixture(scope="module")
 def node(stage: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Playground]:
-    """A cluster of one node, which knows nothing but the installation."""
+    """Run a single node from the staged installation, isolated from the checkout."""
     command = [str(python_of(stage)), "-I", "-m", "kvnode", "run", "--config", "{config}"]
     directory = tmp_path_factory.mktemp("node") / "cluster"
     with create_cluster(directory, 1, 2, None, command=command) as running:
@@ -32,8 +32,8 @@ def node(stage: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Play
 
 
 @pytest.fixture
-def room() -> Iterator[Path]:
-    """A directory on the same file system as the installation, so that copies of it are hard links."""
+def scratch_dir() -> Iterator[Path]:
+    """Provide a directory on the same file system as the installation, so that copies can be hard links."""
     BUILD.mkdir(exist_ok=True)
     directory = Path(tempfile.mkdtemp(prefix="packaging-", dir=BUILD))
     yield directory

@@ -1,11 +1,11 @@
-"""Builds what users get, once for each content of the checkout: the wheels, an environment with them, and an installation.
+"""Builds and caches the wheels, a virtual environment that contains them, and a staged installation.
 
-    python -m tests.packaging.stage wheels    # only compile
-    python -m tests.packaging.stage venv      # install the wheels into .venv-wheel, in which the tests with real processes run
+    python -m tests.packaging.stage wheels    # Only compile the wheels.
+    python -m tests.packaging.stage venv      # Also install them into .venv-wheel.
 
-Tests must not change the results, which are kept in `build/`. The programs of a stage name the interpreter in
-/opt/kvnode-VERSION-TIME in their first lines, so they run where the stage's /opt is mounted at /opt; elsewhere
-`python_of(stage) -m kvnode` runs the same.
+The results are cached in `build/` by a hash of their inputs, and tests must not modify them. The scripts of a
+staged installation have a shebang under /opt/kvnode-VERSION-TIME, so they run only where the stage's /opt is
+mounted at /opt. Elsewhere, use `python_of(stage) -m kvnode`.
 """
 
 from __future__ import annotations
@@ -33,39 +33,43 @@ WHEEL_INPUTS = (*wheels.COPIED, "constraints.txt", "tools/wheels.py")
 STAGE_INPUTS = (*WHEEL_INPUTS, "Makefile", "systemd", "tools/install.py")
 UNUSED_S_MAX = 3600.0
 _BUILD_SETTINGS = (os.environ.get(OPT_LEVEL), os.environ.get(OFF))
-"""Read at import, because tests run without the KVNODE_ variables."""
+"""These variables are read at import time, because tests run without the KVNODE_ variables."""
 _PROBE = "import sys, ensurepip, venv; sys.exit(sys.version_info < (3, 11))"
 
 
 @functools.cache
 def why_not() -> str:
-    """Why nothing can be installed on this machine; empty if it can."""
+    """Return the reason why kvnode cannot be installed on this machine, or "" if it can."""
     if not os.access(SYSTEM_PYTHON, os.X_OK):
         return f"there is no {SYSTEM_PYTHON}"
     if subprocess.run([SYSTEM_PYTHON, "-c", _PROBE], capture_output=True).returncode:
-        return f"{SYSTEM_PYTHON} is older than 3.11, or has no venv module (on Debian: apt-get install python3-venv)"
+        return (
+            f"{SYSTEM_PYTHON} is older than 3.11, or has no venv module "
+            "(on Debian: apt-get install python3-venv)"
+        )
     return ""
 
 
 @functools.cache
 def staged() -> Path:
-    """The directory that was DESTDIR. Blocks while this or another process makes it; fails with what `make` said."""
+    """Return the DESTDIR of a cached `make install`. Block while this or another process builds it."""
     version = subprocess.check_output(
         [SYSTEM_PYTHON, "-c", "import sys; print(sys.implementation.cache_tag)"], text=True
     )
     variables = [f"WHEELS={compiled_wheels()}"] if version.strip() == sys.implementation.cache_tag else []
-    return _made_once("stage", STAGE_INPUTS, lambda target: make("install", target, *variables))
+    return _cached_build("stage", STAGE_INPUTS, lambda target: make("install", target, *variables))
 
 
 def compiled_wheels() -> Path:
-    """Return the directory with both wheels for this interpreter, compiled as `make install` compiles them."""
-    return _made_once(
+    """Return the directory with both wheels for this interpreter, compiled as `make install` does it."""
+    return _cached_build(
         "compiled-wheels", WHEEL_INPUTS, lambda target: wheels.build(Path(sys.executable), target)
     )
 
 
 def make_venv() -> None:
-    """Install the compiled wheels into `VENV`, which takes all other packages from the environment that runs this function."""
+    """Install the compiled wheels into `VENV`, which takes all other packages from the current environment.
+    """
     built_in = compiled_wheels()
     stamp = VENV / ".wheels"
     if stamp.exists() and stamp.read_text() == str(built_in):
@@ -77,7 +81,8 @@ def make_venv() -> None:
         env=wheels.ENVIRONMENT,
         check=True,
     )
-    # Both directories come after the wheels in sys.path. Python ignores the editable installs in a directory that a .pth names.
+    # Both directories come after the wheels in sys.path. Python ignores the editable installs in a directory
+    # that a .pth file names.
     next(VENV.glob("lib/*/site-packages")).joinpath("tests.pth").write_text(
         f"{sysconfig.get_path('purelib')}\n{ROOT}\n"
     )
@@ -86,14 +91,17 @@ def make_venv() -> None:
 
 @functools.cache
 def built() -> dict[str, Path]:
-    """Both wheels, as "kvnode" and "kvnode_client", as a machine without a compiler makes them, and with the lowest setuptools;
-    `make install` takes a tested one, and compiles."""
+    """Return the pure Python wheels under the keys "kvnode" and "kvnode_client".
+
+    They are built with the lowest supported setuptools, whereas `make install` uses the pinned version and
+    compiles.
+    """
     backend = [
         requirement.replace(">=", "==")
         for requirement in wheels.build_requirements()
         if not requirement.startswith("mypy")
     ]
-    directory = _made_once(
+    directory = _cached_build(
         "wheels",
         WHEEL_INPUTS,
         lambda target: wheels.build(Path(sys.executable), target, backend, compiled=False),
@@ -102,17 +110,18 @@ def built() -> dict[str, Path]:
 
 
 def python_of(stage: Path) -> Path:
-    """The installed environment's interpreter."""
+    """Return the interpreter of a staged installation."""
     return stage / "opt/kvnode/bin/python"
 
 
 def copy_of(stage: Path, target: Path) -> None:
-    """Another stage, whose files are the same ones: they may be removed and replaced there, and not written to."""
+    """Copy a stage with hard links. The copy's files may be removed or replaced, but not modified in place.
+    """
     shutil.copytree(stage, target, symlinks=True, copy_function=os.link, dirs_exist_ok=True)
 
 
 def make(target: str, destdir: Path, *variables: str, checkout: Path = ROOT) -> str:
-    """Run `make install` or `make uninstall` there, and return what it said; fails if make does."""
+    """Run a make target with `destdir` as DESTDIR, assert that it succeeds, and return its output."""
     command = [
         "make",
         "--no-print-directory",
@@ -126,26 +135,26 @@ def make(target: str, destdir: Path, *variables: str, checkout: Path = ROOT) -> 
     return done.stdout
 
 
-def _made_once(kind: str, inputs: tuple[str, ...], make_in: Callable[[Path], object]) -> Path:
-    """A directory that is made when the checkout's content is new, by one process, and kept."""
-    made = BUILD / f"{kind}-{_fingerprint(inputs)}"
+def _cached_build(kind: str, inputs: tuple[str, ...], make_in: Callable[[Path], object]) -> Path:
+    """Return the cached directory for the current contents of `inputs`, building it under a lock if needed.
+    """
+    cached = BUILD / f"{kind}-{_fingerprint(inputs)}"
     BUILD.mkdir(exist_ok=True)
     with (BUILD / f"{kind}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if not made.exists():
+        if not cached.exists():
             _remove_unused(kind)
-            unfinished = (
-                BUILD / f"{kind}-unfinished-{os.getpid()}"
-            )  # of no other's, not even of one that was interrupted
+            # The pid keeps this directory apart from the remains of an interrupted build.
+            unfinished = BUILD / f"{kind}-unfinished-{os.getpid()}"
             make_in(unfinished)
-            unfinished.rename(made)
-        os.utime(made)
-    return made
+            unfinished.rename(cached)
+        os.utime(cached)
+    return cached
 
 
 @functools.cache
 def _fingerprint(inputs: tuple[str, ...]) -> str:
-    # A build without a compiler yields plain wheels, which must not be reused once a compiler is installed.
+    # A build without a compiler yields pure Python wheels, which must not be reused once there is one.
     toolchain = (
         os.path.realpath(SYSTEM_PYTHON),
         sys.implementation.cache_tag,
@@ -170,10 +179,10 @@ def _files(inputs: tuple[str, ...]) -> Iterator[Path]:
 
 
 def _remove_unused(kind: str) -> None:
-    """Those of earlier contents, unless a test may still use them."""
-    for made in BUILD.glob(f"{kind}-*/"):
-        if time.time() - made.stat().st_mtime > UNUSED_S_MAX:
-            shutil.rmtree(made)
+    """Remove the cached directories that have been unused for so long that no test can still need them."""
+    for cached in BUILD.glob(f"{kind}-*/"):
+        if time.time() - cached.stat().st_mtime > UNUSED_S_MAX:
+            shutil.rmtree(cached)
 
 
 if __name__ == "__main__":

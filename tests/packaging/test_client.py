@@ -1,4 +1,4 @@
-"""The client's wheel, alone in an environment of its own, as those have it who only use a cluster."""
+"""Tests the client wheel in a virtual environment that does not contain the server."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ABSENT = (
     "structlog",
     "uvloop",
 )
-"""What only the server and the command line need."""
+"""The distributions that only the server and kvctl need."""
 
 ASYNCIO = """
 import asyncio, sys
@@ -36,7 +36,8 @@ import kvclient
 async def main():
     async with kvclient.connect(sys.argv[1]) as kv:
         await kv.put("greeting", "hello")
-        sold = await kv.txn().if_(kvclient.Key("greeting").value == "hello").then(kvclient.Put("sold", "yes")).commit()
+        txn = kv.txn().if_(kvclient.Key("greeting").value == "hello")
+        sold = await txn.then(kvclient.Put("sold", "yes")).commit()
         await kv.put("clicks", "1", consistency="eventual")
         found = [item.key async for item in kv.range(prefix="", consistency="strong")]
         print((await kv.get("greeting")).text, sold.succeeded, b"sold" in found)
@@ -69,7 +70,7 @@ print(json.dumps(failed))
 
 @pytest.fixture(scope="module")
 def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The interpreter of an environment in which nothing but the client's wheel was asked for."""
+    """Return the interpreter of a new environment with only the client wheel and its dependencies."""
     directory = tmp_path_factory.mktemp("client")
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", directory / "venv"], check=True)
     python = directory / "venv" / "bin" / "python"
@@ -83,8 +84,11 @@ def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_client_environment_lacks_the_server_and_its_dependencies(python: Path) -> None:
-    """Who asks for the client gets little more than grpcio and protobuf."""
-    script = "import importlib.metadata as m, json; print(json.dumps([d.metadata['Name'] for d in m.distributions()]))"
+    """The client needs little more than grpcio and protobuf."""
+    script = (
+        "import importlib.metadata as m, json; "
+        "print(json.dumps([d.metadata['Name'] for d in m.distributions()]))"
+    )
     found = {name.lower().replace("_", "-") for name in json.loads(_run(python, script))}
     assert "kvnode-client" in found
     assert not found.intersection(ABSENT)
@@ -92,8 +96,7 @@ def test_client_environment_lacks_the_server_and_its_dependencies(python: Path) 
 
 
 def test_client_modules_without_extras_can_all_be_imported(python: Path) -> None:
-    """No module needs what was not declared; but for the one that extends OpenTelemetry's SDK, and the one that only kvctl
-    and nodes use."""
+    """The exceptions are the exporter for OpenTelemetry's SDK, and a module that only kvctl and nodes use."""
     assert json.loads(_run(python, ALL_MODULES)) == {
         "kvcommon.otlp_json": "opentelemetry.sdk",
         "kvcommon.certificates": "cryptography",
@@ -102,18 +105,18 @@ def test_client_modules_without_extras_can_all_be_imported(python: Path) -> None
 
 @pytest.mark.parametrize("transport", ["kvwire", "grpcio"])
 def test_client_with_asyncio_reads_what_it_wrote(python: Path, node: Playground, transport: str) -> None:
-    """Put, get, a transaction, an eventual write and a range, over both transports."""
+    """The script runs a put, a get, a transaction, an eventual write and a range."""
     assert _run(python, ASYNCIO, harness.uri(node, transport=transport)) == "hello True True\n"
 
 
 def test_client_with_threads_reads_what_they_wrote(python: Path, node: Playground) -> None:
-    """Threads share a client."""
+    """The threads share one client."""
     assert _run(python, THREADS, harness.uri(node)) == f"{sum(range(20))}\n"
 
 
 @pytest.mark.parametrize("arguments", [(), ("get", "greeting"), ("--help",)])
-def test_kvctl_without_its_extra_says_what_to_install(python: Path, arguments: tuple[str, ...]) -> None:
-    """The program comes with the wheel, most of what it needs does not: one sentence, and no traceback."""
+def test_kvctl_without_cli_extra_prints_install_command(python: Path, arguments: tuple[str, ...]) -> None:
+    """The wheel includes kvctl but not its dependencies, so kvctl prints one line instead of a traceback."""
     done = subprocess.run(
         [python.with_name("kvctl"), *arguments], env=_environment(), capture_output=True, text=True
     )
@@ -124,7 +127,7 @@ def test_kvctl_without_its_extra_says_what_to_install(python: Path, arguments: t
 
 
 def _environment() -> dict[str, str]:
-    """Without a PYTHONPATH, which would show the checkout."""
+    """Return the environment without PYTHON variables, since PYTHONPATH would expose the checkout."""
     return {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
 
 

@@ -1,4 +1,4 @@
-"""The tests with real processes run on the compiled wheels, and compiled nodes behave like interpreted ones."""
+"""Tests that real nodes run the compiled wheels, and that compiled nodes behave like interpreted ones."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ def test_listed_modules_are_compiled_and_keep_their_sources() -> None:
 
 @pytest.mark.smoke
 def test_nodes_of_test_clusters_run_the_compiled_wheels() -> None:
-    """`python -m kvnode` would run the sources instead if the working directory, the checkout, came first in sys.path."""
+    """`python -m kvnode` would run the sources instead if the checkout came first in sys.path."""
     with start_cluster(nodes=1) as cluster:
-        libraries = [Path(one.path) for one in psutil.Process(cluster.node("n1").pid).memory_maps()]
+        libraries = [Path(mapping.path) for mapping in psutil.Process(cluster.node("n1").pid).memory_maps()]
     compiled = [path for path in libraries if path.is_relative_to(VENV) and path.suffix == ".so"]
     assert {path.relative_to(VENV).parts[3] for path in compiled} >= {"kvnode", "kvwire"}
 

@@ -1,4 +1,4 @@
-"""The versions that everything is tested with: all of them are written down, and nothing about the machine that found them."""
+"""Tests that constraints.txt pins every dependency and contains nothing specific to one machine."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tools import wheels
 
 
 def _needed(*names: str) -> dict[str, str]:
-    """What is installed here because these need it, directly or not, and its versions."""
+    """Return the installed versions of the direct and transitive dependencies of `names`."""
     found: dict[str, str] = {}
     waiting = [Requirement(name) for name in names]
     seen = set()
@@ -32,17 +32,17 @@ def _needed(*names: str) -> dict[str, str]:
     return {name: version for name, version in found.items() if name not in wheels.PROJECTS}
 
 
-def test_setup_installs_every_package_in_the_version_that_is_written_down() -> None:
-    """Nothing that kvnode or its development needs, however indirectly, is free to be another one tomorrow."""
-    written = dict(re.findall(r"^([\w-]+)==(\S+)", wheels.CONSTRAINTS.read_text(), re.MULTILINE))
+def test_every_installed_dependency_matches_its_pinned_version() -> None:
+    """This includes the transitive and the development dependencies."""
+    pinned = dict(re.findall(r"^([\w-]+)==(\S+)", wheels.CONSTRAINTS.read_text(), re.MULTILINE))
     installed = _needed("kvnode[dev]", "kvnode-client[cli]", "setuptools")
     assert {"grpcio", "cryptography", "cffi"} <= installed.keys()
-    assert {name: written.get(name) for name in installed} == installed
+    assert {name: pinned.get(name) for name in installed} == installed
 
 
-def test_constraints_hold_versions_and_conditions_alone() -> None:
-    """No registry's address, no hash of one platform's files, no path."""
+def test_constraints_contain_only_versions_and_markers() -> None:
+    """The file must not contain index URLs, platform-specific hashes or paths."""
     lines = [line for line in wheels.CONSTRAINTS.read_text().splitlines() if not line.startswith("#")]
     assert len(lines) > 20
-    strange = [line for line in lines if not re.fullmatch(r"[a-z0-9-]+==[\w.]+( ; [\w .'<>=!()]+)?", line)]
-    assert strange == []
+    invalid = [line for line in lines if not re.fullmatch(r"[a-z0-9-]+==[\w.]+( ; [\w .'<>=!()]+)?", line)]
+    assert invalid == []

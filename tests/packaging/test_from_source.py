@@ -1,4 +1,4 @@
-"""The install commands that kvnode documents work in a clone, and both source distributions build and install."""
+"""Tests the documented install commands in a clone, and building from both source distributions."""
 
 from __future__ import annotations
 
@@ -26,11 +26,10 @@ COMMANDS = {
 
 
 def shell(command: str, directory: Path, venv: Path, variables: dict[str, str]) -> None:
-    """Run a shell command in `directory`, with the programs of `venv` first on the path. Fail with its output if it fails."""
+    """Run a shell command in `directory` with `venv` first on the path, and assert that it succeeds."""
     environment = wheels.ENVIRONMENT | variables | {"PIP_CONSTRAINT": str(wheels.CONSTRAINTS)}
-    environment["PIP_COMPILE"] = (
-        "0"  # Compiling the dependencies to bytecode would take longer than installing them.
-    )
+    # Compiling the dependencies to bytecode would take longer than installing them.
+    environment["PIP_COMPILE"] = "0"
     environment["PATH"] = f"{venv / 'bin'}:/usr/bin:/bin"
     done = subprocess.run(command, shell=True, cwd=directory, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, f"{command}\n{done.stdout[-5000:]}\n{done.stderr[-5000:]}"
@@ -51,7 +50,7 @@ def venv(tmp_path: Path) -> Path:
 
 
 def test_documents_and_messages_name_only_tested_install_commands() -> None:
-    """kvnode is not on PyPI, so `pip install kvnode-client` would install nothing, or an unrelated package."""
+    """kvnode is not on PyPI, so `pip install kvnode-client` would fail or install an unrelated package."""
     pages = [
         ROOT / "README.md",
         ROOT / "client/README.md",

@@ -1,4 +1,4 @@
-"""What `make install` leaves behind, what an upgrade does to nodes that run, and what `make uninstall` takes away."""
+"""Tests `make install`, upgrades under running nodes, and `make uninstall`."""
 
 from __future__ import annotations
 
@@ -19,11 +19,12 @@ from tests.support.cluster import create_cluster
 from tools import install
 from tools.install import Layout
 
-# What is in the tree.
+# The staged installation.
 
 
-def test_installed_files_wherever_made_name_no_path_of_their_making(stage: Path) -> None:
-    """Programs, pyvenv.cfg, bytecode: as if made in /opt/kvnode-VERSION-TIME. DESTDIR and the checkout are nowhere in them."""
+def test_installed_files_contain_no_build_paths(stage: Path) -> None:
+    """Scripts, pyvenv.cfg and bytecode refer to /opt/kvnode-VERSION-TIME, never to DESTDIR or the checkout.
+    """
     places = (
         argument
         for place in (stage.parent / "stage-unfinished", stage, ROOT, "kvnode-install-")
@@ -40,11 +41,11 @@ def test_installed_files_wherever_made_name_no_path_of_their_making(stage: Path)
         assert (stage / f"opt/kvnode/bin/{program}").read_text().startswith(f"#!{environment}/bin/python\n")
         assert os.readlink(stage / f"usr/local/bin/{program}") == f"/opt/kvnode/bin/{program}"
     assert f"-m venv --without-pip {environment}\n" in (stage / "opt/kvnode/pyvenv.cfg").read_text()
-    assert not Path(environment).exists(), "the machine's own /opt has nothing of it"
+    assert not Path(environment).exists(), "the installation wrote to the host's /opt"
 
 
-def test_installed_files_may_be_read_by_all_and_written_by_their_owner(stage: Path) -> None:
-    """The service's user reads and runs them; only who installed them changes them."""
+def test_installed_files_are_world_readable_and_writable_only_by_owner(stage: Path) -> None:
+    """The service user must be able to read and run the files, but not to change them."""
     for path in stage.rglob("*"):
         status = path.lstat()
         assert status.st_uid == os.geteuid()
@@ -55,7 +56,7 @@ def test_installed_files_may_be_read_by_all_and_written_by_their_owner(stage: Pa
 
 
 def test_installed_bytecode_of_every_module_is_fresh(stage: Path) -> None:
-    """Services cannot write it: a module without it would be compiled at each start."""
+    """The service cannot write bytecode, so a module without it would be compiled at every start."""
     packages = next((stage / "opt/kvnode/lib").iterdir()) / "site-packages"
     sources = [source for source in packages.rglob("*.py") if source.read_bytes().strip()]
     assert len(sources) > 1000
@@ -66,7 +67,7 @@ def test_installed_bytecode_of_every_module_is_fresh(stage: Path) -> None:
 
 
 def test_installed_environment_has_both_wheels_and_no_installer(stage: Path) -> None:
-    """Server and command line, not linked to the checkout; no pip, with which the next installation would lose what it adds."""
+    """The environment has no pip, because the next installation would discard any package added with it."""
     script = "import importlib.metadata as m; print(*(found.metadata['Name'] for found in m.distributions()))"
     done = subprocess.run([python_of(stage), "-I", "-c", script], capture_output=True, text=True, check=True)
     found = set(done.stdout.split())
@@ -76,7 +77,6 @@ def test_installed_environment_has_both_wheels_and_no_installer(stage: Path) -> 
 
 
 def test_installed_node_serves_and_installed_kvctl_sees_it(stage: Path, node: Playground) -> None:
-    """The whole way with nothing but the installation: a node, and the command line."""
     kvctl = [python_of(stage), "-I", "-m", "kvctl", "--endpoints", node.endpoints[0]]
     for command in (["put", "greeting", "hello"], ["get", "greeting"], ["status"], ["latency"]):
         done = subprocess.run([*kvctl, *command], capture_output=True, text=True, timeout=60)
@@ -87,18 +87,18 @@ def test_installed_node_serves_and_installed_kvctl_sees_it(stage: Path, node: Pl
     )
 
 
-def test_stage_packed_and_unpacked_elsewhere_still_runs(stage: Path, room: Path) -> None:
-    """A tarball of it is what other hosts get."""
+def test_stage_packed_and_unpacked_elsewhere_still_runs(stage: Path, scratch_dir: Path) -> None:
+    """Other hosts are installed from a tarball of the stage."""
     packed = subprocess.Popen(["tar", "-C", stage, "-cf", "-", "."], stdout=subprocess.PIPE)
-    subprocess.run(["tar", "-C", room, "-xf", "-"], stdin=packed.stdout, check=True)
+    subprocess.run(["tar", "-C", scratch_dir, "-xf", "-"], stdin=packed.stdout, check=True)
     assert packed.wait() == 0
-    done = subprocess.run([python_of(room), "-I", "-m", "kvnode", "version"], capture_output=True, text=True)
+    done = subprocess.run([python_of(scratch_dir), "-I", "-m", "kvnode", "version"], capture_output=True, text=True)
     assert (done.returncode, done.stdout) == (0, f"kvnode {install.wheels.version()}\n"), done.stderr
 
 
-def test_uninstall_of_a_stage_leaves_only_what_others_put_there(stage: Path, room: Path) -> None:
-    """Configuration, data and an administrator's own files stay, and nothing else does, not even a directory."""
-    copy_of(stage, room / "stage")
+def test_uninstall_leaves_only_files_it_did_not_install(stage: Path, scratch_dir: Path) -> None:
+    """Configuration, data and the administrator's files remain. No empty directory does."""
+    copy_of(stage, scratch_dir / "stage")
     others = {
         "etc/kvnode/n1.toml",
         "var/lib/kvnode/n1/identity",
@@ -106,46 +106,49 @@ def test_uninstall_of_a_stage_leaves_only_what_others_put_there(stage: Path, roo
         "etc/systemd/system/kvnode@.service.d/my.conf",
     }
     for name in others:
-        (room / "stage" / name).parent.mkdir(parents=True, exist_ok=True)
-        (room / "stage" / name).write_text("mine")
-    said = make("uninstall", room / "stage")
-    assert "kvnode was removed" in said
+        (scratch_dir / "stage" / name).parent.mkdir(parents=True, exist_ok=True)
+        (scratch_dir / "stage" / name).write_text("mine")
+    output = make("uninstall", scratch_dir / "stage")
+    assert "kvnode was removed" in output
     left = {
-        str(path.relative_to(room / "stage"))
-        for path in (room / "stage").rglob("*")
+        str(path.relative_to(scratch_dir / "stage"))
+        for path in (scratch_dir / "stage").rglob("*")
         if not path.is_dir() or path.is_symlink()
     }
     assert left == others
-    assert not [path for path in (room / "stage").rglob("*") if path.is_dir() and not any(path.iterdir())]
+    assert not [path for path in (scratch_dir / "stage").rglob("*") if path.is_dir() and not any(path.iterdir())]
 
 
-# An installation in a directory that plays the part of the whole machine: no DESTDIR, real paths.
+# Installations without DESTDIR, into a scratch directory that stands in for the root file system.
 
 
 @pytest.fixture
-def layout(room: Path, monkeypatch: pytest.MonkeyPatch) -> Layout:
-    """Where it goes. Nothing here needs pip in an environment, so that it may be Debian's Python without python3-venv."""
+def layout(scratch_dir: Path, monkeypatch: pytest.MonkeyPatch) -> Layout:
+    """Return an installation layout in the scratch directory.
+
+    These tests do not need ensurepip, so the fixture pretends that it exists. Debian's Python may lack it.
+    """
     find_spec = importlib.util.find_spec
     monkeypatch.setattr(
         install.importlib.util, "find_spec", lambda name: find_spec("venv" if name == "ensurepip" else name)
     )
-    directories = {name: str(room / name) for name in ("bindir", "unitdir", "sysusersdir", "tmpfilesdir")}
+    directories = {name: str(scratch_dir / name) for name in ("bindir", "unitdir", "sysusersdir", "tmpfilesdir")}
     return Layout(
-        appdir=str(room / "opt/kvnode"), examplesdir=str(room / "share/kvnode/examples"), **directories
+        appdir=str(scratch_dir / "opt/kvnode"), examplesdir=str(scratch_dir / "share/kvnode/examples"), **directories
     )
 
 
 @pytest.fixture
-def moments(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each installation is a second later than the one before."""
+def distinct_timestamps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make each installation's timestamp one second later than the previous one."""
     count = iter(range(1_800_000_000, 1_900_000_000))
     gmtime = install.time.gmtime
     monkeypatch.setattr(install.time, "gmtime", lambda: gmtime(next(count)))
 
 
 @pytest.fixture
-def installs_stage(stage: Path, moments: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Installations take the stage's environment in place of building one."""
+def installs_stage(stage: Path, distinct_timestamps: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make installations copy the staged environment instead of building one."""
 
     def make_environment(tree: Path, environment: str, prebuilt: Path | None) -> None:
         before = f"/opt/{os.readlink(stage / 'opt/kvnode')}"
@@ -154,7 +157,7 @@ def installs_stage(stage: Path, moments: None, monkeypatch: pytest.MonkeyPatch) 
             if not file.is_symlink():
                 text = file.read_text()
                 mode = file.stat().st_mode
-                file.unlink()  # what is written now must not be written into the stage
+                file.unlink()  # Break the hard link, so that the write does not modify the stage.
                 file.write_text(text.replace(before, environment))
                 file.chmod(mode)
 
@@ -162,20 +165,22 @@ def installs_stage(stage: Path, moments: None, monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.fixture
-def installs_nothing(moments: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Installations make an environment in which nothing is installed."""
+def installs_nothing(distinct_timestamps: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make installations create an empty environment."""
     monkeypatch.setattr(install, "_make_environment", lambda *arguments: None)
 
 
-def test_upgrade_under_a_running_node_leaves_it_what_it_was_started_from(
+def test_upgrade_keeps_environment_of_running_node(
     layout: Layout,
     installs_stage: None,
-    room: Path,
+    scratch_dir: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """The new environment here is an empty one. A node that runs notices nothing, not even by what it imports only now; then it
-    stops gracefully. Its environment stays for as long as it runs, and goes with the installation after that."""
+    """A running node is unaffected by an upgrade, even in the modules that it imports afterwards.
+
+    The first installation after the node has stopped removes the old environment.
+    """
     install.install(layout)
     first = layout.link.resolve()
     kvnode = Path(layout.bindir, "kvnode")
@@ -186,7 +191,7 @@ def test_upgrade_under_a_running_node_leaves_it_what_it_was_started_from(
         text=True,
     )
     command = [str(kvnode), "run", "--config", "{config}"]
-    cluster = create_cluster(room / "node", 1, 2, None, command=command)
+    cluster = create_cluster(scratch_dir / "node", 1, 2, None, command=command)
     with cluster, harness.connect_sync(cluster) as kv:
         kv.put("before", "upgrade")
         monkeypatch.setattr(install, "_make_environment", lambda *arguments: None)
@@ -212,14 +217,15 @@ import sys
 input()
 import kvnode.config.settings, lmdb
 assert lmdb.__file__.startswith(sys.prefix)
-print(sys.prefix if kvnode.config.settings.__file__.startswith(sys.prefix) else kvnode.config.settings.__file__)
+path = kvnode.config.settings.__file__
+print(sys.prefix if path.startswith(sys.prefix) else path)
 """
 
 
-def test_upgrade_that_fails_leaves_the_present_installation(
+def test_failed_upgrade_keeps_current_installation(
     layout: Layout, installs_nothing: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """No network, no space: what was installed still is, and nothing is left of the attempt."""
+    """The failed attempt leaves no files behind."""
     install.install(layout)
     before = layout.link.resolve()
 
@@ -236,10 +242,10 @@ def test_upgrade_that_fails_leaves_the_present_installation(
     assert len(list(layout.link.parent.iterdir())) == 2
 
 
-def test_install_into_an_environment_that_is_there_refuses(
+def test_install_does_not_overwrite_existing_environment(
     layout: Layout, installs_nothing: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Two at once, or a clock that went back: nodes may run from it."""
+    """Concurrent installations or a clock step can repeat a name, and nodes may run from that environment."""
     moment = install.time.gmtime()
     monkeypatch.setattr(install.time, "gmtime", lambda: moment)
     install.install(layout)
@@ -250,7 +256,7 @@ def test_install_into_an_environment_that_is_there_refuses(
 
 
 def test_upgrade_removes_files_that_the_new_version_lacks(layout: Layout, installs_nothing: None) -> None:
-    """An example or a unit that is no longer there would mislead."""
+    """An obsolete example or unit file would mislead the administrator."""
     install.install(layout)
     obsolete = Path(layout.examplesdir, "n4.toml")
     obsolete.parent.mkdir(parents=True, exist_ok=True)
@@ -262,8 +268,8 @@ def test_upgrade_removes_files_that_the_new_version_lacks(layout: Layout, instal
     assert Path(layout.examplesdir, "n1.toml").exists()
 
 
-def test_install_elsewhere_writes_that_place_into_units(layout: Layout, installs_nothing: None) -> None:
-    """ExecStart= and ExecPaths= name what is there, wherever that is; systemd's other files are where they belong."""
+def test_custom_appdir_is_written_into_units(layout: Layout, installs_nothing: None) -> None:
+    """ExecStart= and ExecPaths= use the custom directory, and the other systemd files are installed too."""
     install.install(layout)
     unit = Path(layout.unitdir, "kvnode@.service").read_text()
     assert f"ExecStart={layout.appdir}/bin/kvnode run" in unit
@@ -277,25 +283,26 @@ def test_install_elsewhere_writes_that_place_into_units(layout: Layout, installs
     )
 
 
-def test_install_says_what_comes_next_and_does_nothing_of_it(
+def test_install_prints_next_steps_without_running_them(
     layout: Layout,
     installs_nothing: None,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Users, directories and services are for who installs to make: it is told how. Uninstalling says what it leaves."""
+    """The administrator creates users and directories and starts services. Uninstalling lists what it keeps.
+    """
     monkeypatch.setattr(install.subprocess, "run", lambda *command, **_: pytest.fail(f"it ran {command}"))
     monkeypatch.setattr(install.sys, "executable", SYSTEM_PYTHON)
     install.install(layout)
-    said = capsys.readouterr().out
+    output = capsys.readouterr().out
     for command in (
         "systemd-sysusers",
         "systemd-tmpfiles --create",
         "systemctl daemon-reload",
         "systemctl enable --now kvnode@NAME",
     ):
-        assert f"\n  {command}" in said
-    assert "restart" not in said
+        assert f"\n  {command}" in output
+    assert "restart" not in output
     install.install(layout)
     assert "\n  systemctl restart kvnode@NAME" in capsys.readouterr().out
     install.uninstall(layout)
@@ -305,13 +312,13 @@ def test_install_says_what_comes_next_and_does_nothing_of_it(
     )
 
 
-def test_install_with_a_python_that_the_unit_refuses_says_so(
+def test_install_warns_about_python_outside_exec_paths(
     layout: Layout,
     installs_nothing: None,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Services may run what ExecPaths= names, and see no home directory."""
+    """The unit can only run programs that ExecPaths= lists, and cannot see home directories."""
     monkeypatch.setattr(install.sys, "executable", "/elsewhere/bin/python3")
     install.install(layout)
     assert "in ExecPaths=: /elsewhere/bin/python3." in capsys.readouterr().out
@@ -320,8 +327,8 @@ def test_install_with_a_python_that_the_unit_refuses_says_so(
     assert "warning:" not in capsys.readouterr().out
 
 
-def test_install_over_what_others_put_there_refuses(layout: Layout, installs_nothing: None) -> None:
-    """A kvctl that pip installed, a directory of somebody else: they are named, and stay."""
+def test_install_does_not_overwrite_foreign_files(layout: Layout, installs_nothing: None) -> None:
+    """The error names the conflicting path, such as a kvctl that pip installed."""
     foreign = Path(layout.bindir, "kvctl")
     foreign.parent.mkdir(parents=True)
     foreign.write_text("another")
@@ -338,10 +345,9 @@ def test_install_over_what_others_put_there_refuses(layout: Layout, installs_not
     assert list(layout.link.iterdir()) == []
 
 
-def test_uninstall_spares_a_program_that_took_the_place_of_ours(
+def test_uninstall_keeps_program_that_replaced_our_symlink(
     layout: Layout, installs_nothing: None
 ) -> None:
-    """Somebody replaced the link by something of theirs."""
     install.install(layout)
     program = Path(layout.bindir, "kvctl")
     program.unlink()
@@ -351,8 +357,8 @@ def test_uninstall_spares_a_program_that_took_the_place_of_ours(
     assert not layout.link.is_symlink()
 
 
-def test_uninstall_where_nothing_is_installed_says_so(layout: Layout) -> None:
-    """Most likely another DESTDIR or appdir was meant."""
+def test_uninstall_without_installation_fails(layout: Layout) -> None:
+    """The user most likely meant another DESTDIR or appdir."""
     with pytest.raises(SystemExit, match=f"kvnode is not installed in {layout.link}"):
         install.uninstall(layout)
 
@@ -360,7 +366,7 @@ def test_uninstall_where_nothing_is_installed_says_so(layout: Layout) -> None:
 def test_install_without_venv_module_names_debians_package(
     layout: Layout, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Debian's python3 comes without it."""
+    """Debian's python3 package does not include ensurepip."""
     find_spec = importlib.util.find_spec
     monkeypatch.setattr(
         install.importlib.util, "find_spec", lambda name: None if name == "ensurepip" else find_spec(name)
@@ -369,17 +375,17 @@ def test_install_without_venv_module_names_debians_package(
         install.install(layout)
 
 
-def test_install_with_an_old_python_says_which_is_needed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """And how to name another one."""
+def test_install_with_old_python_names_required_version(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The error also explains how to select another interpreter."""
     monkeypatch.setattr(install.sys, "version_info", (3, 9, 2, "final", 0))
     with pytest.raises(SystemExit, match=r"needs Python 3\.11 or newer, but .* is 3\.9\. Set SYSTEM_PYTHON="):
         install.main(["install"])
 
 
-def test_install_where_nothing_may_be_written_says_who_may(
+def test_install_without_write_permission_fails_with_advice(
     layout: Layout, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Found out before minutes of work."""
+    """The check runs before the build, which takes minutes."""
     monkeypatch.setattr(install.os, "access", lambda path, mode: False)
     with pytest.raises(
         SystemExit,
@@ -389,5 +395,5 @@ def test_install_where_nothing_may_be_written_says_who_may(
 
 
 def _interpreter(program: Path) -> str:
-    """What a script's first line names."""
+    """Return the interpreter in a script's shebang line."""
     return program.read_text().partition("\n")[0].removeprefix("#!")

@@ -1,4 +1,4 @@
-"""What is in the two wheels, and what they say about themselves."""
+"""Tests the contents and the metadata of the two wheels."""
 
 from __future__ import annotations
 
@@ -34,13 +34,14 @@ _SHARED = {
         "opentelemetry-api",
     ),
 }
-"""Packages of namespaces that many distributions share."""
+"""The distribution that provides each package of a shared namespace."""
 BOTH = pytest.mark.parametrize("name", PACKAGES)
 
 
 @BOTH
-def test_wheel_of_each_project_holds_its_packages_and_nothing_else(name: str) -> None:
-    """Every file that is beside the modules is there, stubs and style sheets too; no test, no other project's module."""
+def test_wheel_contains_exactly_its_packages(name: str) -> None:
+    """Data files such as stubs and style sheets are included. Tests and the other project's modules are not.
+    """
     inside = set(zipfile.ZipFile(built()[name]).namelist())
     wanted = {
         str(file.relative_to((ROOT / package).parent))
@@ -48,23 +49,22 @@ def test_wheel_of_each_project_holds_its_packages_and_nothing_else(name: str) ->
         for file in (ROOT / package).rglob("*")
         if file.is_file() and "__pycache__" not in file.parts
     }
-    about = {file for file in inside if file.startswith(f"{name}-{wheels.version()}.dist-info/")}
-    assert inside - about == wanted
+    metadata = {file for file in inside if file.startswith(f"{name}-{wheels.version()}.dist-info/")}
+    assert inside - metadata == wanted
 
 
 @BOTH
-def test_wheel_of_each_project_describes_itself_completely(name: str) -> None:
-    """Its README, its version, the Python it needs, and the requirements of pyproject.toml."""
-    about = _metadata(built()[name])
+def test_wheel_metadata_matches_pyproject(name: str) -> None:
+    metadata = _metadata(built()[name])
     project = tomllib.loads(
         (ROOT / ("pyproject.toml" if name == "kvnode" else "client/pyproject.toml")).read_text()
     )["project"]
-    assert about["Version"] == wheels.version()
-    assert about["Requires-Python"] == ">=3.11"
-    assert about["Description-Content-Type"] == "text/markdown"
-    assert str(about.get_payload()).startswith(f"# {project['name']}\n")
+    assert metadata["Version"] == wheels.version()
+    assert metadata["Requires-Python"] == ">=3.11"
+    assert metadata["Description-Content-Type"] == "text/markdown"
+    assert str(metadata.get_payload()).startswith(f"# {project['name']}\n")
     wanted = {Requirement(requirement) for requirement in project["dependencies"]}
-    found = {Requirement(requirement) for requirement in about.get_all("Requires-Dist", [])}
+    found = {Requirement(requirement) for requirement in metadata.get_all("Requires-Dist", [])}
     assert {requirement for requirement in found if "extra" not in str(requirement.marker)} == wanted
     programs = (
         zipfile.ZipFile(built()[name]).read(f"{name}-{wheels.version()}.dist-info/entry_points.txt").decode()
@@ -75,23 +75,23 @@ def test_wheel_of_each_project_describes_itself_completely(name: str) -> None:
 
 
 @BOTH
-def test_wheel_of_each_project_holds_its_license(name: str) -> None:
-    """The whole text, as whoever passes it on must, and its name for programs; both are under the same."""
-    about = _metadata(built()[name])
-    assert (about["License-Expression"], about.get_all("License-File")) == ("Apache-2.0", ["LICENSE"])
+def test_wheel_contains_license(name: str) -> None:
+    """Apache-2.0 requires the full text in every distribution, and tools read the SPDX expression."""
+    metadata = _metadata(built()[name])
+    assert (metadata["License-Expression"], metadata.get_all("License-File")) == ("Apache-2.0", ["LICENSE"])
     text = zipfile.ZipFile(built()[name]).read(f"{name}-{wheels.version()}.dist-info/licenses/LICENSE")
     assert text == (ROOT / "LICENSE").read_bytes()
 
 
 @BOTH
-def test_wheel_of_each_project_leaves_versions_to_those_who_install_it(name: str) -> None:
-    """What kvnode is tested with binds its developers alone: every requirement is a lower bound, at most with an upper one."""
+def test_wheel_does_not_pin_requirements(name: str) -> None:
+    """Pinned versions apply only to development. A requirement may only have lower and upper bounds."""
     found = [
         Requirement(requirement) for requirement in _metadata(built()[name]).get_all("Requires-Dist", [])
     ]
     assert found
     bound = [
-        str(one) for one in found if one.specifier and {part.operator for part in one.specifier} - {">=", "<"}
+        str(requirement) for requirement in found if requirement.specifier and {part.operator for part in requirement.specifier} - {">=", "<"}
     ]
     assert bound == []
 
@@ -107,15 +107,15 @@ def test_wheel_of_each_project_leaves_versions_to_those_who_install_it(name: str
 def test_imports_of_each_package_are_declared_as_requirements(
     packages: tuple[str, ...], distributions: tuple[str, ...]
 ) -> None:
-    """Nothing is there only because something else brings it along: what is imported is required by name."""
+    """No package may rely on a transitive dependency."""
     providers = importlib.metadata.packages_distributions()
     declared = {Requirement(text).name for text in wheels.requirements(*distributions)}.union(wheels.PROJECTS)
     missing = set()
     for file in python_files(*packages):
         if file.name == "otlp_json.py":
-            continue  # for applications that have OpenTelemetry's SDK, says docs/sdk.md
+            continue  # This module is for applications that install OpenTelemetry's SDK. See docs/sdk.md.
         if file == ROOT / "client/kvcommon/certificates.py":
-            continue  # shared by kvctl and the server, which both require `cryptography`; the SDK does not import it
+            continue  # Only kvctl and the server import this module, and both require `cryptography`.
         for module, _ in imports(parse(file)):
             found = _providers(module, providers)
             if found and not found & declared:
@@ -124,13 +124,13 @@ def test_imports_of_each_package_are_declared_as_requirements(
 
 
 def _providers(module: str, providers: dict[str, list[str]]) -> set[str]:
-    """The distributions that a module may come from; none for the standard library's and relative ones."""
+    """Return the distributions that may provide a module. The standard library has none."""
     top = module.partition(".")[0]
     if top in ("google", "opentelemetry"):
         return {name for prefix, name in _SHARED.items() if module.startswith(prefix)} or {
             f"an unknown owner of {module}"
         }
-    if top == "pydantic_core":  # pydantic's other half: it requires exactly one version of it
+    if top == "pydantic_core":  # pydantic pins the exact version of pydantic_core.
         return {"pydantic"}
     return {name.lower().replace("_", "-") for name in providers.get(top, ())}
 

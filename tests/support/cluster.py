@@ -1,7 +1,7 @@
 """Clusters of real node processes: the factory, and the fixtures that are built on it.
 
-Most tests take the `cluster` fixture. A module that needs other settings overrides `shared_cluster`. A test that must own its
-cluster, for example because it changes the members, calls `start_cluster`.
+Most tests take the `cluster` fixture. A module that needs other settings overrides `shared_cluster`. A test
+that must own its cluster, for example because it changes the members, calls `start_cluster`.
 """
 
 from __future__ import annotations
@@ -28,10 +28,11 @@ STABLE_LEADERS = {
     "failure_detection.timeout_ms_min": 3_000,
     "failure_detection.timeout_ms_max": 4_000,
 }
-"""Settings under which leaders move only when a test makes them, even if a process is descheduled for a second.
+"""Settings under which leaders move only when a test moves them, even if a process stalls for a second.
 
-A test needs them if it calls nodes without the SDK's retries, or depends on which node leads. The transport still
-reports a peer that is silent for about two seconds as refusing connections, whatever these settings say.
+A test needs them if it calls nodes without the SDK's retries, or depends on which node leads. The transport
+still reports a peer that is silent for about two seconds as refusing connections, whatever these settings
+say.
 """
 SHARED_SETTINGS = {
     **STABLE_LEADERS,
@@ -56,8 +57,8 @@ def create_cluster(
 ) -> Playground:
     """Write the configuration of a cluster into `directory`, without starting it.
 
-    The nodes listen from `base_port` on. By default that is a free range with room for `nodes_max` nodes. `command` replaces
-    the command line that starts a node.
+    The nodes listen on consecutive ports from `base_port`. By default that is a free range with room for
+    `nodes_max` nodes. `command` replaces the command line that starts a node.
     """
     port = base_port or free_base_port(max(nodes, nodes_max))
     return Playground.create(
@@ -72,31 +73,35 @@ def start_cluster(
     directory: Path | None = None,
     shards: int = 8,
     transport: str | None = harness.TRANSPORT_OF_NODES,
-    prepare: Callable[[Playground], None] = lambda made: None,
+    prepare: Callable[[Playground], None] = lambda playground: None,
     nodes_max: int = 0,
 ) -> Iterator[Playground]:
     """Run a cluster for the duration of a `with` block, and print the end of its logs if the block fails.
 
-    `prepare` may change the configuration before the nodes start. Without `directory`, the files are temporary.
+    `prepare` may change the configuration before the nodes start. Without `directory`, the files are
+    temporary.
     """
-    place = directory or Path(tempfile.mkdtemp(prefix="kvnode-test-"))
-    made = create_cluster(place / "cluster", nodes, shards, settings, transport, nodes_max)
+    root = directory or Path(tempfile.mkdtemp(prefix="kvnode-test-"))
+    playground = create_cluster(root / "cluster", nodes, shards, settings, transport, nodes_max)
     try:
-        prepare(made)
-        made.up()
-        yield made
+        prepare(playground)
+        playground.up()
+        yield playground
     except BaseException:
-        harness.print_logs(made)
+        harness.print_logs(playground)
         raise
     finally:
-        made.down(timeout_s=5)
+        playground.down(timeout_s=5)
         if directory is None:
-            shutil.rmtree(place)
+            shutil.rmtree(root)
 
 
 @pytest.fixture(scope="module")
 def shared_cluster() -> Iterator[Playground]:
-    """Run one cluster per test module: three nodes and eight shards. Each node writes sampled spans to its spans.jsonl."""
+    """Run one cluster of three nodes and eight shards per test module.
+
+    Each node writes sampled spans to its spans.jsonl.
+    """
     with start_cluster(settings=SHARED_SETTINGS) as cluster:
         yield cluster
 

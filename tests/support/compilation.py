@@ -1,4 +1,4 @@
-"""Tells whether the tests run on the compiled wheels or on the sources."""
+"""Detects whether the tests run on the compiled wheels or on the sources."""
 
 from __future__ import annotations
 

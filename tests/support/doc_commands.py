@@ -1,16 +1,19 @@
-"""A page of documentation as a program: its blocks of commands, where each runs, and what it should print.
+"""Parses the shell commands in a documentation page, and compares their output with what the page shows.
 
-    ```sh kv1 exit=3              commands, in a shell of that place; it ends with 3, and without the word with 0
+A `sh` block names the host on which it runs and, optionally, its exit code, which defaults to 0. A `text`
+block directly after it holds the complete expected output. Without one, the commands must print nothing.
+
+    ```sh kv1 exit=3
     systemctl status kvnode@n1
     ```
-    ```text                       all that they print, line by line; without such a block they print nothing
+    ```text
     × kvnode@n1.service - kvnode n1
     …
     ```
 
-In what is printed "…" stands for anything within a line, and alone for any number of lines; how many blanks there are does not
-matter. With the word `soon` commands only look, at what comes a moment later: they may be repeated until it is there. Owns how
-a page is read and outputs are compared. Runs nothing.
+In the expected output, "…" matches any text within a line, and on a line of its own it matches any number of
+lines. Differences in whitespace are ignored. The option `soon` marks read-only commands that may be retried
+until their output matches. This module does not run any commands.
 """
 
 from __future__ import annotations
@@ -23,34 +26,34 @@ from dataclasses import dataclass, replace
 COMMANDS = "sh"
 OUTPUT = "text"
 SHOWN = ("toml", "ini")
-"""Languages of what is only to be read. Any other is a mistake, or commands could hide in it."""
+"""The languages of blocks that are not run. Other languages are rejected, since they could hide commands."""
 ANYTHING = "…"
 _FENCE = re.compile(r"```+(.*)")
 
 
 class PageError(Exception):
-    """The page is not written as it must be; names the line."""
+    """The page is malformed. The message names the line."""
 
 
 @dataclass(frozen=True)
 class Block:
-    """Commands of a page."""
+    """A block of shell commands and its expected result."""
 
     section: str
-    """The heading below which it stands, of the second or third level."""
+    """The second- or third-level heading that the block belongs to."""
     line: int
-    """Of the fence that opens it."""
+    """The line number of the opening fence."""
     place: str
     exit_code: int
     commands: str
     is_repeatable: bool
-    """Whether to look again until what is expected is there."""
+    """Whether the commands may be retried until their output matches."""
     expected: tuple[str, ...] = ()
-    """The lines that they print."""
+    """The expected lines of output."""
 
 
 def blocks(text: str) -> list[Block]:
-    """All blocks of commands, in order. Raises PageError."""
+    """Return the command blocks of a page in order. Raise `PageError` if the page is malformed."""
     found: list[Block] = []
     previous = -1
     for section, line, after, info, content in _fences(text):
@@ -72,7 +75,7 @@ def blocks(text: str) -> list[Block]:
 
 
 def _fences(text: str) -> Iterator[tuple[str, int, int, str, list[str]]]:
-    """Of each fenced block: its section, the line where it begins and the one where it ends, what its fence says, its lines."""
+    """Yield the section, first line number, last line number, info string and lines of each fenced block."""
     section = ""
     begin = 0
     info = ""
@@ -113,7 +116,7 @@ def _block(section: str, line: int, words: Sequence[str], content: Sequence[str]
 
 
 def difference(expected: Sequence[str], printed: str) -> str:
-    """The first line of `expected` that was not printed where it should be; "" if all is as expected."""
+    """Describe the first mismatch between the expected and the actual output, or return "" if they match."""
     lines = [" ".join(line.split()) for line in printed.splitlines()]
     actual = "".join(f"{line}\n" for line in lines)
     patterns = [_pattern(line) for line in expected]
@@ -133,7 +136,7 @@ def _pattern(line: str) -> str:
 
 
 def inline_commands(text: str, programs: Sequence[str]) -> Iterator[tuple[int, str]]:
-    """The line and the first words, program and subcommands, of each command of these programs in the text of a page."""
+    """Yield the line number and the program with its subcommands for each inline command of `programs`."""
     fenced = {number for _, begin, end, _, _ in _fences(text) for number in range(begin, end + 1)}
     for number, line in enumerate(text.splitlines(), 1):
         for program, words in (
@@ -144,7 +147,7 @@ def inline_commands(text: str, programs: Sequence[str]) -> Iterator[tuple[int, s
 
 
 def anchors(text: str) -> dict[str, str]:
-    """The anchors that GitHub gives a page's headings, and what stands below each, up to the next heading."""
+    """Map the GitHub anchor of each heading to the text between that heading and the next one."""
     fenced = {number for _, begin, end, _, _ in _fences(text) for number in range(begin, end + 1)}
     found: dict[str, str] = {}
     anchor = ""

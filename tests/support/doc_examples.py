@@ -1,7 +1,7 @@
-"""The Python examples of a page of documentation, run as they stand.
+"""Extracts and runs the Python examples of a documentation page.
 
-Whole programs run alone; blocks marked `async` run inside `async with kvclient.connect(...) as kv`. Wherever the page says
-kv://127.0.0.1:7401, they talk to the test's cluster.
+A plain block runs as a program. A block marked `async` runs inside `async with kvclient.connect(...) as kv`.
+The address kv://127.0.0.1:7401 is replaced with the URI of the test's cluster.
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ _BLOCK = re.compile(r"^```python( async)?\n(.*?)^```$", re.DOTALL | re.MULTILINE
 
 
 class Example(NamedTuple):
-    """A block of Python."""
+    """A Python code block of a page."""
 
     page: Path
     line: int
-    """Of the page, where its code begins."""
+    """The line of the page on which the code starts."""
     is_inside: bool
-    """Whether it needs a client, `kv`."""
+    """Whether the code expects a connected client named `kv`."""
     code: str
 
     def __str__(self) -> str:
         return self.code.strip().splitlines()[0][:40]
 
     def run(self, uri: str) -> None:
-        """Against the cluster at `uri`. Raises what it raises, with the line of the page."""
+        """Run the example against the cluster at `uri`. Tracebacks show the line numbers of the page."""
         if not self.is_inside:
             exec(self._compiled(ADDRESS.sub(uri, self.code), 0), {"__name__": "__main__"})
             return
@@ -52,7 +52,7 @@ class Example(NamedTuple):
 
 
 def examples(name: str) -> list[Example]:
-    """Those of a page in `docs/`, in order."""
+    """Return the examples of the page `docs/<name>`, in order."""
     page = ROOT / "docs" / name
     text = page.read_text(encoding="utf-8")
     return [

@@ -30,12 +30,12 @@ from kvctl.playground.cluster import Playground
 from kvctl.remote.admin import Admin
 from kvctl.remote.probe import ClusterProbe
 
-Answer = TypeVar("Answer")
+T = TypeVar("Answer")
 
 TRANSPORT_OF_NODES = os.environ.get("KVNODE_TRANSPORT") or None
 """The transport of the nodes in these tests: "kvwire", "grpcio", or None for the default."""
 TRANSPORT = TRANSPORT_OF_NODES or TRANSPORT_DEFAULT
-"""The same for the clients."""
+"""The transport of the clients in these tests."""
 CONVERGENCE_TIMEOUT_S = 60.0
 REQUEST_TIMEOUT_S = 30.0
 """These two timeouts only turn a hang into a failure. No test should come near them."""
@@ -45,7 +45,7 @@ SMALL_STORAGE: Mapping[str, Any] = {
     "storage.memtable_size_bytes": 256 * 1024,
     "storage.ballast_size_bytes": 512 * 1024,
 }
-"""Segments and memory tables so small that a test fills many."""
+"""Settings that make WAL segments and memtables so small that a test fills many of them."""
 
 
 @contextmanager
@@ -64,14 +64,14 @@ def small_file_system(size_bytes: int) -> Iterator[Path]:
 
 
 def print_logs(cluster: Playground, lines_max: int = 25) -> None:
-    """The end of every node's log, for the report of a failure."""
+    """Print the end of every node's log, without debug lines."""
     for name in cluster.names:
         lines = [line for line in cluster.log_tail(name, 1000).splitlines() if '"level":"debug"' not in line]
         print(f"---- {name}", *lines[-lines_max:], sep="\n")
 
 
 def heal(cluster: Playground) -> None:
-    """Whatever the test before did: all nodes run, serve, and have caught up."""
+    """Resume or start all nodes, and wait until they serve and have caught up."""
     for node in cluster.nodes:
         if node.state == "paused":
             cluster.resume(node.name)
@@ -81,17 +81,17 @@ def heal(cluster: Playground) -> None:
 
 
 def log_lines(cluster: Playground, name: str) -> list[dict[str, Any]]:
-    """A node's log; fails for a line that is not JSON."""
+    """Return the parsed lines of a node's log. Fail if a line is not JSON."""
     return json_lines(cluster.node(name).log_path)
 
 
 def json_lines(path: Path) -> list[Any]:
-    """Parse the complete lines of a file. A reader can see the first part of a line that another process is appending."""
+    """Parse the complete lines of a JSON Lines file, skipping a last line that is still being appended."""
     return [json.loads(line) for line in path.read_bytes().split(b"\n")[:-1]]
 
 
 def await_log(cluster: Playground, name: str, text: str, timeout_s: float = CONVERGENCE_TIMEOUT_S) -> str:
-    """The first line of a node's log with `text`, once it is there."""
+    """Wait until a node logs a line that contains `text`, and return the first such line."""
     path = cluster.node(name).log_path
     return until(
         lambda: next((line for line in path.read_text().splitlines() if text in line), ""),
@@ -101,23 +101,23 @@ def await_log(cluster: Playground, name: str, text: str, timeout_s: float = CONV
 
 
 def until(
-    probe: Callable[[], Answer], timeout_s: float = CONVERGENCE_TIMEOUT_S, what: str = "the condition"
-) -> Answer:
-    """The first true answer of `probe`. Blocks."""
+    probe: Callable[[], T], timeout_s: float = CONVERGENCE_TIMEOUT_S, what: str = "the condition"
+) -> T:
+    """Poll `probe` until it returns a true value, and return that value."""
     deadline = time.monotonic() + timeout_s
     while not (answer := probe()):
         if time.monotonic() > deadline:
-            raise AssertionError(f"{what} is not there after {timeout_s:.0f} s")
+            raise AssertionError(f"timed out after {timeout_s:.0f} s waiting for {what}")
         time.sleep(POLL_INTERVAL_S)
     return answer
 
 
 async def until_async(
-    probe: Callable[[], Awaitable[Answer]],
+    probe: Callable[[], Awaitable[T]],
     timeout_s: float = CONVERGENCE_TIMEOUT_S,
     what: str = "the condition",
-) -> Answer:
-    """The first true answer of `probe`; errors of the cluster count as not yet."""
+) -> T:
+    """Poll `probe` until it returns a true value, and return that value. Retry on SDK and gRPC errors."""
     deadline = time.monotonic() + timeout_s
     last: BaseException | None = None
     while time.monotonic() < deadline:
@@ -127,7 +127,7 @@ async def until_async(
         except (kvclient.KvError, grpc.RpcError) as error:
             last = error
         await asyncio.sleep(POLL_INTERVAL_S)
-    raise AssertionError(f"{what} is not there after {timeout_s:.0f} s: {last}")
+    raise AssertionError(f"timed out after {timeout_s:.0f} s waiting for {what}; last error: {last}")
 
 
 async def eventually(condition: Callable[[], object], what: str) -> None:
@@ -140,7 +140,7 @@ async def eventually(condition: Callable[[], object], what: str) -> None:
 
 
 def uri(cluster: Playground, timeout_s: float = REQUEST_TIMEOUT_S, transport: str = TRANSPORT) -> str:
-    """Return the cluster's URI with the timeout and the transport of this test run, instead of the SDK's defaults."""
+    """Return the cluster's URI with the timeout and the transport of this test run."""
     return f"{cluster.uri}?timeout={timeout_s}&transport={transport}"
 
 
@@ -156,12 +156,12 @@ def connect_sync(cluster: Playground, transport: str = TRANSPORT) -> kvclient.Cl
     return kvclient.connect_sync(uri(cluster, transport=transport))
 
 
-# One node at a time.
+# Direct connections to a node.
 
 
 @dataclass(frozen=True)
 class NodeStubs:
-    """A connection to one node, which follows no redirect."""
+    """The gRPC stubs of one node, without the SDK's routing and retries."""
 
     channel: grpc.aio.Channel
     kv: Any
@@ -170,28 +170,28 @@ class NodeStubs:
 
 @asynccontextmanager
 async def connect_node(address: str, transport: str = TRANSPORT) -> AsyncIterator[NodeStubs]:
-    """Stubs for one node, by "host:port"."""
+    """Connect to the node at `address`, given as "host:port"."""
     options = [("grpc.max_send_message_length", -1), ("grpc.max_receive_message_length", -1)]
     async with async_channel(transport, address, options) as channel:
         yield NodeStubs(channel, kv_pb2_grpc.KVStub(channel), cluster_pb2_grpc.ClusterStub(channel))
 
 
 async def cluster_map(node: NodeStubs, cluster_id: str) -> members_pb2.ClusterMap:
-    """The cluster's map, as a node tells it to whoever introduces himself."""
+    """Fetch the cluster map from a node by calling it as a joining node would."""
     introduce = node.channel.unary_unary(
         "/kvapi.v1.Members/Introduce",
         request_serializer=members_pb2.IntroduceRequest.SerializeToString,
         response_deserializer=members_pb2.IntroduceResponse.FromString,
     )
-    stranger = message_pb2.Message(from_node="test", cluster_id=cluster_id, from_uid="test")
+    header = message_pb2.Message(from_node="test", cluster_id=cluster_id, from_uid="test")
     answer: members_pb2.IntroduceResponse = await introduce(
-        members_pb2.IntroduceRequest(message=stranger), timeout=30
+        members_pb2.IntroduceRequest(message=header), timeout=30
     )
     return answer.map
 
 
 def error_info(error: grpc.RpcError) -> tuple[status_pb2.Status, error_details_pb2.ErrorInfo]:
-    """The rich status of a failed call, and its ErrorInfo; fails if there is none."""
+    """Return the `google.rpc.Status` of a failed call and its `ErrorInfo`. Fail if either is missing."""
     raw = next(value for key, value in error.trailing_metadata() if key == "grpc-status-details-bin")  # type: ignore[attr-defined]
     status = status_pb2.Status.FromString(raw)
     info = error_details_pb2.ErrorInfo()
@@ -200,7 +200,7 @@ def error_info(error: grpc.RpcError) -> tuple[status_pb2.Status, error_details_p
 
 
 def leader_name(cluster: Playground, key: bytes) -> str:
-    """The node that leads the key's shard, as most nodes see it; waits for one."""
+    """Wait until the key's shard has a leader, and return the leader that most nodes report."""
 
     def ask() -> str:
         running = {node.name: node.address for node in cluster.nodes if node.state == "running"}
@@ -221,16 +221,16 @@ def restore_preferred_leaders(cluster: Playground) -> None:
         def are_restored() -> bool:
             views = probe.topology(cluster.names).values()
             moves = {
-                place.shard: place
+                placement.shard: placement
                 for view in views
-                for place in view.shards
-                if place.leader != place.replicas[0]
+                for placement in view.shards
+                if placement.leader != placement.replicas[0]
             }
-            for place in moves.values():
-                if place.leader:
-                    request = cluster_pb2.TransferLeadershipRequest(shard=place.shard, to=place.replicas[0])
-                    with suppress(grpc.RpcError):  # The view may be outdated; the next round looks again.
-                        admin.cluster(addresses[place.leader]).TransferLeadership(
+            for placement in moves.values():
+                if placement.leader:
+                    request = cluster_pb2.TransferLeadershipRequest(shard=placement.shard, to=placement.replicas[0])
+                    with suppress(grpc.RpcError):  # The view may be outdated. The next poll retries.
+                        admin.cluster(addresses[placement.leader]).TransferLeadership(
                             request, timeout=REQUEST_TIMEOUT_S
                         )
             return len(views) == len(addresses) and not moves
@@ -239,7 +239,7 @@ def restore_preferred_leaders(cluster: Playground) -> None:
 
 
 def statuses(cluster: Playground) -> dict[str, cluster_pb2.StatusResponse]:
-    """`Cluster.Status` of every node that runs and answers."""
+    """Return the `Cluster.Status` response of every node that responds."""
     return {
         found.node.name: found.answer
         for found in cluster.status(REQUEST_TIMEOUT_S)
@@ -248,8 +248,10 @@ def statuses(cluster: Playground) -> dict[str, cluster_pb2.StatusResponse]:
 
 
 def await_agreement(cluster: Playground, timeout_s: float = CONVERGENCE_TIMEOUT_S) -> None:
-    """Wait until every shard's replicas have applied the same index with the same state hash (invariant 13), and no replica
-    holds an eventual write without a place in the log: one that stays so for ever is a bug."""
+    """Wait until the replicas of every shard have the same applied index and state hash (invariant 13).
+
+    Also wait until no replica has a pending eventual write, since a write that stays pending is a bug.
+    """
 
     def agree() -> bool:
         answers = statuses(cluster)
@@ -268,19 +270,19 @@ def await_agreement(cluster: Playground, timeout_s: float = CONVERGENCE_TIMEOUT_
                 assert len(hashes) == 1, f"shard {shard}: replicas differ at index {index}"
         return pending == 0 and all(len(by_index) == 1 for by_index in states.values())
 
-    until(agree, timeout_s, "agreement of all replicas, with nothing pending,")
+    until(agree, timeout_s, "all replicas to converge with no pending writes")
 
 
-# Writes under way while things break.
+# Background load for tests that inject failures.
 
 
 @dataclass
 class Ledger:
-    """What the cluster promised."""
+    """The outcomes of the writes of `Writers`."""
 
     strong: dict[bytes, bytes] = field(default_factory=dict)
     eventual: dict[bytes, tuple[bytes, str]] = field(default_factory=dict)
-    """Value and operation id."""
+    """The value and the operation id of each acknowledged eventual write."""
     unknown: dict[bytes, bytes] = field(default_factory=dict)
     acked: list[tuple[float, bytes]] = field(default_factory=list)
     """The start time and the key of each acknowledged strong write."""
@@ -288,9 +290,9 @@ class Ledger:
 
 
 class Writers:
-    """A bounded load: so many writers, each writing new keys one after the other with a pause between.
+    """A background load of concurrent writers, each of which writes new keys with a pause between writes.
 
-    Half of the strong writers write to one shard, that of `BUSY`; the others all over the place.
+    Half of the strong writers write to the shard of the hash tag `BUSY`. The other writers use all shards.
     """
 
     BUSY = b"{busy}"
@@ -310,7 +312,7 @@ class Writers:
         self._pause_s = pause_s
         self._kinds = ["strong"] * strong + ["eventual"] * eventual
         self._tasks: list[asyncio.Task[None]] = []
-        self._over = False
+        self._stopping = False
 
     async def __aenter__(self) -> Writers:
         self._tasks = [
@@ -319,7 +321,7 @@ class Writers:
         return self
 
     async def __aexit__(self, *error: object) -> None:
-        self._over = True
+        self._stopping = True
         await asyncio.gather(*self._tasks, return_exceptions=bool(error[0]))
 
     async def _write(self, kind: str, writer: int) -> None:
@@ -327,7 +329,7 @@ class Writers:
         client = self._client
         tag = self.BUSY if kind == "strong" and writer % 2 == 0 else b""
         for count in itertools.count():
-            if self._over:
+            if self._stopping:
                 return
             key = f"{self._name}/{kind}/{writer}/{count}".encode() + tag
             value = f"{kind} {count}".encode()
@@ -348,7 +350,10 @@ class Writers:
             await asyncio.sleep(self._pause_s)
 
     async def progress(self, writes: int = 1, delay_s: float = 0.0) -> None:
-        """Wait until the busy shard has acknowledged `writes` strong writes that began at least `delay_s` after this call."""
+        """Wait until the busy shard has acknowledged `writes` more strong writes.
+
+        Only writes that start at least `delay_s` seconds after this call count.
+        """
         moment = time.monotonic() + delay_s
         await eventually(
             lambda: sum(began >= moment and self.BUSY in key for began, key in self.ledger.acked) >= writes,
@@ -357,17 +362,18 @@ class Writers:
 
 
 async def verify(client: kvclient.AsyncClient, ledger: Ledger, name: str) -> None:
-    """Every acknowledged write is there, or, of the eventual ones, reported superseded."""
+    """Assert that every acknowledged write is present. An eventual write may instead be reported as settled.
+    """
     present = {
         item.key: item.value async for item in client.range(prefix=name, timeout=CONVERGENCE_TIMEOUT_S)
     }
     lost = [key for key, value in ledger.strong.items() if present.get(key) != value]
     assert not lost, (
-        f"{len(lost)} of {len(ledger.strong)} acknowledged strong writes are lost, as {lost[0]!r}"
+        f"{len(lost)} of {len(ledger.strong)} acknowledged strong writes are lost, for example {lost[0]!r}"
     )
     for key, (value, operation_id) in ledger.eventual.items():
         if present.get(key) != value:
-            await until_async(lambda i=operation_id: _settled(client, i), what=f"the fate of {key!r}")  # type: ignore[misc]
+            await until_async(lambda i=operation_id: _settled(client, i), what=f"the outcome of {key!r}")  # type: ignore[misc]
 
 
 async def _settled(client: kvclient.AsyncClient, operation_id: str) -> bool:
@@ -381,7 +387,7 @@ async def _settled(client: kvclient.AsyncClient, operation_id: str) -> bool:
 
 @contextmanager
 def running(*command: object) -> Iterator[subprocess.Popen[str]]:
-    """A program whose output is read."""
+    """Run a program with its output piped, and kill it when the block ends."""
     with subprocess.Popen(
         list(map(str, command)), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     ) as process:

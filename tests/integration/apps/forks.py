@@ -1,4 +1,4 @@
-"""Programs that fork after they have used a client: `python forks.py NAME URI`. Each fails by an assertion."""
+"""Programs that fork after using a client. Run one with `python forks.py NAME URI`."""
 
 import asyncio
 import gc
@@ -37,7 +37,7 @@ def raises(error, operation):
 
 
 def blocking(uri):
-    """Check that children reconnect with ids of their own, and leave the parent's lock, lease and watch alone."""
+    """Check that children reconnect with their own ids and do not affect the parent's lock and lease."""
     kv = kvclient.connect_sync(uri)
     key = f"fork/{os.getpid()}"
     session = kv.session()
@@ -66,7 +66,7 @@ def blocking(uri):
 
 
 def busy(uri):
-    """Check that a child resubscribes its mirror, also if other threads were inside the client at the fork."""
+    """Check that a child resubscribes its mirror, even if other threads were using the client at the fork."""
     kv = kvclient.connect_sync(uri)
     key = f"fork/{os.getpid()}"
     kv.put(key, "0")
@@ -101,7 +101,7 @@ def busy(uri):
 
 
 def with_asyncio(uri):
-    """Check the same for the asyncio client, whose mirror must be opened again."""
+    """Check that children can use the parent's asyncio client, and must reopen its mirror."""
     kv = kvclient.connect(uri)
     key = f"fork/{os.getpid()}"
 

@@ -28,7 +28,7 @@ class RecordedRequest(Request):
 
 @app.task(name="count")
 def count():
-    """Count under a lock."""
+    """Increment a counter under a lock."""
     with kv.lock("celery", ttl=60):
         found = kv.get("celery/count")
         kv.put("celery/count", str(int(found.text) + 1 if found else 1))
@@ -37,8 +37,9 @@ def count():
 @app.task(name="overrun", time_limit=1, Request=RecordedRequest)
 def overrun():
     """Hold the lock until the pool kills this process."""
-    # The pool sends SIGTERM, and SIGKILL 0.1 s later. A child that is exiting at that moment may hold the lock of the pool's
-    # result queue, which then blocks every later child. A sleeping child holds no such lock, and cannot release its own.
+    # The pool sends SIGTERM, and SIGKILL 0.1 s later. A child that is exiting at that moment may hold the
+    # lock of the pool's result queue, which then blocks every later child. A sleeping child does not hold
+    # that lock, and cannot release its kvnode lock.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     with kv.lock("celery", ttl=5):
         time.sleep(60)

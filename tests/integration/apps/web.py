@@ -1,4 +1,4 @@
-"""A WSGI application that uses its client, a mirror and a lock while it is imported, as under `gunicorn --preload`."""
+"""A WSGI application that uses a client, a mirror and a lock at import time, for `gunicorn --preload`."""
 
 import asyncio
 import json
@@ -14,7 +14,10 @@ counter_lock = kv.lock(PREFIX)
 
 
 def application(environ, start_response):
-    """Count the request under the lock, and report the flag. The path /wait/N first waits for N concurrent requests."""
+    """Count the request under the lock, and return the count and the flag.
+
+    The path /wait/N first waits for N concurrent requests.
+    """
     if environ["PATH_INFO"].startswith("/wait/"):
         kv.barrier(PREFIX, int(environ["PATH_INFO"].rpartition("/")[2]), wait_timeout=60)
     with counter_lock:
