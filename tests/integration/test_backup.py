@@ -57,7 +57,7 @@ async def test_backup_under_load_restores_to_different_shard_count_and_replicate
         new.start("n1")
         async with harness.connect(new, 60) as kv, harness.connect_node(new.endpoints[0]) as first:
             assert await everything(kv) == saved
-            with pytest.raises(grpc.RpcError, match="when all copies are there"):
+            with pytest.raises(grpc.RpcError, match="when all replicas are in place"):
                 await first.kv.Put(kv_pb2.PutRequest(key=b"early"), timeout=10)
             for name in ("n2", "n3"):
                 new.start(name, expect_join=True)
@@ -140,7 +140,7 @@ def test_invalid_restore_is_rejected_with_reason(tmp_path: Path) -> None:
         kvctl(old, "put", "k", "v")
         kvctl(old, "backup", file)
         old.stop("n1")
-        assert "as that of the backup" in restore(file, old, exit_code=78)
+        assert "the same as in the backup" in restore(file, old, exit_code=78)
         assert "is not empty" in restore(file, old, "--cluster.id", "other", exit_code=65)
         half.write_bytes(file.read_bytes()[:-10])
         assert "is truncated" in kvctl(old, "backup", "verify", half, exit_code=7)["error"]["message"]
@@ -250,7 +250,7 @@ async def test_corrupt_value_is_repaired_or_reported_by_salvage_but_never_served
     before = {path: path.read_bytes() for path in left.rglob("*") if path.is_file()}
     assert kvnode("salvage", left, exit_code=2).stdout == b""
     done = kvnode("salvage", left, "--yes", old.cluster_id)
-    assert b"damaged keys are lost" in done.stderr
+    assert b"corrupt keys are lost" in done.stderr
     assert before == {path: path.read_bytes() for path in left.rglob("*") if path.is_file()}
     (tmp_path / "salvaged").write_bytes(done.stdout)
     restore(tmp_path / "salvaged", new := create_cluster(tmp_path / "new", 1, 2, None))

@@ -221,7 +221,7 @@ async def test_node_with_lost_disk_does_not_count_toward_quorum(cluster: Playgro
             with pytest.raises(PlaygroundError, match="n3 is running but not ready"):
                 await asyncio.to_thread(cluster.start, "n3")
             # n3 reports a different reason until n2 has responded to it.
-            reason = re.compile("has been a member with another data directory.*kvctl node replace n3")
+            reason = re.compile("is a member with a different data directory.*kvctl node replace n3")
             with ClusterProbe({"n3": n3.address}) as probe:
                 harness.until(
                     lambda: reason.search(probe.waiting(["n3"]).get("n3", "")),

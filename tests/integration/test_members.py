@@ -80,7 +80,9 @@ def test_two_empty_nodes_never_outvote_the_one_that_has_the_data(filled: Playgro
         filled.kill(name)
         filled.node(name).data_path.rename(tmp_path / name)
     for name in ("n2", "n3"):
-        start_and_await_refusal(filled, name, rf"{name} has been a member.*kvctl node replace {name}")
+        start_and_await_refusal(
+            filled, name, rf"{name} is a member with a different.*kvctl node replace {name}"
+        )
     with harness.connect_sync(filled) as kv:
         with pytest.raises((Unavailable, DeadlineExceeded)):
             kv.get("order/1", timeout=1)
@@ -137,7 +139,7 @@ def test_removed_node_exits_and_cannot_restart(filled: Playground) -> None:
     harness.until(lambda: filled.node(name).state == "died", what="the removed node to exit")
     with pytest.raises(PlaygroundError) as refused:
         filled.start(name)
-    assert f"{name} is no member of {filled.cluster_id} any more: it was removed" in refused.value.log_tail
+    assert f"{name} was removed from cluster {filled.cluster_id}" in refused.value.log_tail
 
 
 def test_node_that_died_while_joining_can_be_removed(filled: Playground) -> None:
@@ -151,4 +153,4 @@ def test_node_that_died_while_joining_can_be_removed(filled: Playground) -> None
     with contextlib.suppress(PlaygroundError):
         filled.start(name)
     harness.until(lambda: filled.node(name).state == "died", what="the removed node to exit")
-    assert "the cluster has let this node go" in filled.log_tail(name)
+    assert "this node was removed from the cluster" in filled.log_tail(name)

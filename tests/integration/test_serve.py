@@ -225,7 +225,7 @@ async def test_session_from_recreated_cluster_is_rejected_immediately(tmp_path: 
                         lost.put("again", "x", consistency="eventual"),
                     ):
                         with pytest.raises(
-                            kvclient.errors.SessionInvalid, match="begin a new session"
+                            kvclient.errors.SessionInvalid, match="start a new session"
                         ) as refused:
                             await operation
                         assert refused.value.definite
@@ -363,7 +363,7 @@ def test_grpcurl_shows_field_and_reason_of_invalid_request(cluster: Playground, 
     done = subprocess.run(arguments, capture_output=True, text=True, timeout=20, check=False)
     assert done.returncode != 0
     assert "InvalidArgument" in done.stderr
-    assert "key: empty" in done.stderr
+    assert "key: must not be empty" in done.stderr
     assert "BadRequest" in done.stderr
 
 

@@ -98,7 +98,7 @@ def test_node_sends_ready_once_it_accepts_connections(service: Service) -> None:
     before_ready = service.receive_until("READY=1")
     socket.create_connection(("127.0.0.1", service.port), 30).close()
     assert before_ready[0].startswith("EXTEND_TIMEOUT_USEC=")
-    assert before_ready[1] == "STATUS=RECOVERING: the log is being replayed"
+    assert before_ready[1] == "STATUS=RECOVERING: replaying the WAL"
     assert before_ready[-2].startswith("STATUS=")
     status = service.receive_until("STATUS=ACTIVE: leads 2 of 2 shards, term 1, lag 0 entries")
     assert "READY=1" not in status
@@ -130,12 +130,12 @@ def test_sighup_applies_reloadable_settings_and_reports_the_rest(service: Servic
     assert any(message.startswith("RELOADING=1\nMONOTONIC_USEC=") for message in reloading)
     assert any(message.endswith("; a restart is needed for election.rebalance_after_ms") for message in reloading)
     assert "\"applied\":[\"log.level = 'debug' (was 'info')\"]" in service.log_text()
-    assert '"event":"these settings take a restart"' in service.log_text()
+    assert '"event":"these settings require a restart"' in service.log_text()
 
     service.write_config('[log]\nlevel = "loud"\n')
     service.process.send_signal(signal.SIGHUP)
     refused = service.receive_until("READY=1")
-    assert any("the configuration was not reloaded: it cannot be used" in message for message in refused)
+    assert any("the configuration was not reloaded: it is invalid" in message for message in refused)
     assert "not reloaded" in service.log_text()
     assert service.process.poll() is None
 

@@ -114,7 +114,7 @@ def test_port_in_use_passes_only_if_this_node_responds(
 
 def test_port_of_a_node_waiting_to_join_passes_if_its_data_dir_is_locked(taken: str, tmp_path: Path) -> None:
     """Such a node does not report its name, so only the lock shows that it is this node."""
-    waits = ProbeFailure("this node serves nothing yet", is_new=True)
+    waits = ProbeFailure("this node is not serving yet", is_new=True)
     severities = [check_port(target_at(taken, tmp_path, pid), waits).severity for pid in (17, 0)]
     assert severities == [Severity.OK, Severity.PROBLEM]
 
