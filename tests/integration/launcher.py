@@ -9,8 +9,8 @@ import os, sys
 # kvnode sets this default too late, because the next line imports grpc.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 import kvnode.__main__
+from kvnode.peer import leadership_transfer
 from kvnode.process import daemon
-from kvnode.runtime import handover
 {assignments}
 sys.exit(kvnode.__main__.main())
 """
@@ -18,11 +18,6 @@ sys.exit(kvnode.__main__.main())
 
 def node_command(*assignments: str, config: str = "{config}") -> list[str]:
     """Return a command that runs a node after `assignments` have overridden constants of its modules."""
-    return [
-        sys.executable,
-        "-c",
-        _SCRIPT.format(assignments="\n".join(assignments)),
-        "run",
-        "--config",
-        config,
-    ]
+    # Reading each constant first makes a misspelled name fail instead of silently having no effect.
+    lines = "\n".join(f"{assignment.partition(' =')[0]}; {assignment}" for assignment in assignments)
+    return [sys.executable, "-c", _SCRIPT.format(assignments=lines), "run", "--config", config]

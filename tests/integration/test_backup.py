@@ -72,9 +72,7 @@ async def test_backup_under_load_restores_to_different_shard_count_and_replicate
 
 
 @pytest.mark.parametrize("shards", [2, 5])
-async def test_existing_client_misses_no_changes_after_restore(
-    tmp_path: Path, shards: int
-) -> None:
+async def test_existing_client_misses_no_changes_after_restore(tmp_path: Path, shards: int) -> None:
     """Revisions, timestamps and fencing tokens keep increasing, even if the same file is restored twice.
 
     In etcd, a watcher from before the restore would wait for its old revision.
@@ -108,7 +106,8 @@ async def test_existing_client_misses_no_changes_after_restore(
                             )
                     written = [await kv.put(f"k/{name}/{number}", "new") for number in range(9)]
                     assert all(
-                        result.revision > last.revision and result.served.hlc > last.served.hlc for result in written
+                        result.revision > last.revision and result.served.hlc > last.served.hlc
+                        for result in written
                     )
                     async with kv.lock("job") as lock:
                         assert lock.fencing_token > fence

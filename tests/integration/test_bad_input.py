@@ -218,7 +218,7 @@ INVALID_HEADERS = [
     ({"history": 1}, "another generation of cluster"),
     ({"from_node": "n9"}, "'n9' is not a peer"),
     ({"from_node": "n1"}, "'n1' is not a peer"),
-    ({"to_node": "n3"}, "is for 'n3'"),
+    ({"to_node": "n3"}, "received a message for 'n3'"),
     ({"from_uid": "0" * 32}, "data directory"),
 ]
 

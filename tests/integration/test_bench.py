@@ -65,9 +65,7 @@ def counts_in(path: Path) -> Counter[str]:
     return counts
 
 
-def test_two_process_bench_matches_its_histogram_log_and_cleans_up(
-    node: Playground, tmp_path: Path
-) -> None:
+def test_two_process_bench_matches_its_histogram_log_and_cleans_up(node: Playground, tmp_path: Path) -> None:
     """The JSON result, the timeline and the HdrHistogram log agree on a run with every kind of operation."""
     log = tmp_path / "bench.hlog"
     spans = tmp_path / "spans.jsonl"

@@ -94,7 +94,7 @@ def interrupted(operation: Callable[[], object], number: int) -> bool:
     def profile(frame: FrameType, event: str, _: object) -> None:
         nonlocal left
         if event in ("call", "return") and frame.f_code.co_filename.endswith(
-            ("/lock.py", "/lease.py", "/renewals.py")
+            ("/lock.py", "/lease.py", "/keepalive.py")
         ):
             left -= 1
             if left == 0:

@@ -102,9 +102,7 @@ def test_pid_1_exits_on_sigterm_during_startup(unshare: list[str], tmp_path: Pat
         assert outer.wait(60) == 0, (tmp_path / "log").read_text()
 
 
-def test_pid_1_reaps_orphans_and_stops_gracefully(
-    unshare: list[str], tmp_path: Path
-) -> None:
+def test_pid_1_reaps_orphans_and_stops_gracefully(unshare: list[str], tmp_path: Path) -> None:
     """Processes started by a probe or a shell in the container must not remain as zombies."""
     with container(unshare, tmp_path) as (outer, node):
         until(lambda: "serving" in (tmp_path / "log").read_text(), what="a node that serves")

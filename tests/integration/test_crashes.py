@@ -195,7 +195,10 @@ async def test_eventual_write_on_isolated_node_converges_or_is_superseded(
     isolated, *others = cluster.names
     free = b"island/free"
     contested = b"island/contested"
-    async with harness.connect(cluster) as client, harness.connect_node(cluster.node(isolated).address) as node:
+    async with (
+        harness.connect(cluster) as client,
+        harness.connect_node(cluster.node(isolated).address) as node,
+    ):
         await client.put(contested, "before")
         await asyncio.to_thread(cluster.wait_caught_up, isolated)
         ids: dict[bytes, str] = {}

@@ -124,11 +124,14 @@ async def test_restart_after_flushes_and_wal_truncation_loses_nothing(cluster: P
 # Data directories that the node must not use.
 
 
-@pytest.format_file.parametrize(
+@pytest.mark.parametrize(
     ("flags", "words"),
     [
         (lambda cluster: ("--cluster.id", "another-cluster"), "was created with cluster"),
-        (lambda cluster: ("--node.name", "n2", "--node.listen", cluster.node("n2").address), "was created with node"),
+        (
+            lambda cluster: ("--node.name", "n2", "--node.listen", cluster.node("n2").address),
+            "was created with node",
+        ),
         (lambda cluster: ("--cluster.shards", "16"), "was created with shard count"),
     ],
     ids=["another cluster", "another node", "other shards"],
@@ -348,7 +351,9 @@ async def _write_until_rejected(
     raise AssertionError("no write was rejected with NO_SPACE")
 
 
-async def _assert_reads_succeed(client: kvclient.AsyncClient, acked: dict[bytes, bytes], strong: bool = True) -> None:
+async def _assert_reads_succeed(
+    client: kvclient.AsyncClient, acked: dict[bytes, bytes], strong: bool = True
+) -> None:
     for key in list(acked)[:: max(1, len(acked) // 20)]:
         if strong:
             found = await client.get(key, timeout=10)

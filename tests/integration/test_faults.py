@@ -113,7 +113,9 @@ def test_fault_expires_after_its_duration(cluster: Playground, faults: FaultClie
     harness.until(lambda: not faults.active(address), what="the end of the fault")
 
 
-async def test_slow_and_lossy_links_delay_writes_but_lose_none(cluster: Playground, faults: FaultClient) -> None:
+async def test_slow_and_lossy_links_delay_writes_but_lose_none(
+    cluster: Playground, faults: FaultClient
+) -> None:
     """Every link has delay and jitter, and the leader loses a fifth of its outgoing messages."""
     await _put_at(cluster, "n1", b"fast")
     for node in cluster.nodes:
@@ -198,9 +200,7 @@ async def test_slow_disks_delay_writes_without_blocking_event_loop(
         await writing
 
 
-async def test_failed_fsync_stops_node_without_data_loss(
-    cluster: Playground, faults: FaultClient
-) -> None:
+async def test_failed_fsync_stops_node_without_data_loss(cluster: Playground, faults: FaultClient) -> None:
     """The node logs a fatal error and exits, the others keep serving, and the node recovers on restart."""
     async with harness.connect(cluster) as client, harness.Writers(client, "fail", strong=4) as writers:
         await writers.progress()
@@ -221,7 +221,9 @@ async def test_failed_fsync_stops_node_without_data_loss(
     await asyncio.to_thread(harness.await_agreement, cluster)
 
 
-async def test_clock_fault_shifts_only_that_nodes_timestamps(cluster: Playground, faults: FaultClient) -> None:
+async def test_clock_fault_shifts_only_that_nodes_timestamps(
+    cluster: Playground, faults: FaultClient
+) -> None:
     """The node's hybrid logical clock jumps five seconds ahead, and does not go back when the fault ends."""
     faults.inject(cluster.node("n2").address, clock_fault(offset_ms=5000))
 

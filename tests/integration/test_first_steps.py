@@ -50,7 +50,7 @@ def test_readme_playground_commands_work_in_their_order(tmp_path: Path, grpcurl:
 
 
 def test_readme_cluster_with_certificates_runs_from_the_generated_files(tmp_path: Path) -> None:
-    """The nodes start from the files that `kvctl cert new` wrote, without root and without copying anything."""
+    """The nodes start from the files that `kvctl cert new` wrote, without root or any copying."""
     commands = readme_commands("kvctl cert new", "kvnode run --config orders/n1.toml")
     # The doctor also exits with 1 for a problem of the host, such as slow fsyncs caused by other tests.
     commands = re.sub(r"(?m)^kvnode doctor [^#\n]*", r"\g<0> -o json > doctor.json || [ $? = 1 ] ", commands)
@@ -59,14 +59,16 @@ def test_readme_cluster_with_certificates_runs_from_the_generated_files(tmp_path
     assert exit_code == 0, printed
     findings = json.loads((tmp_path / "doctor.json").read_text())["findings"]
     assert [
-        finding for finding in findings if finding["severity"] == "problem" and finding["name"] not in HOST_CHECKS
+        finding
+        for finding in findings
+        if finding["severity"] == "problem" and finding["name"] not in HOST_CHECKS
     ] == []
     assert (tmp_path / "orders/data/n1/FORMAT").exists()
 
 
 @pytest.mark.smoke
 def test_new_cluster_starts_with_balanced_leaders() -> None:
-    """The first elections spread the leaders. Rebalancing is postponed, so that it cannot repair the result."""
+    """The first elections spread the leaders. Rebalancing is off, so it cannot repair the result."""
     with start_cluster(settings=STABLE_LEADERS) as cluster:
         with ClusterProbe({node.name: node.address for node in cluster.nodes}) as probe:
             shards = probe.topology(["n1"], harness.REQUEST_TIMEOUT_S)["n1"].shards

@@ -245,8 +245,7 @@ def test_waiter_outlasts_an_outage_that_began_before_it_started(tmp_path: Path) 
 
 
 def test_job_control_works_on_a_terminal(lock: Lock) -> None:
-    """The command reads /dev/tty, Ctrl-Z and `fg` stop and resume it, and Ctrl-C also ends a calling script.
-    """
+    """The command reads /dev/tty, Ctrl-Z and `fg` stop and resume it, and Ctrl-C ends a calling script."""
     master, slave = pty.openpty()
     # A test run started in the background ignores SIGINT, and the shell would pass that on to its jobs.
     login = "import os, signal; signal.signal(signal.SIGINT, signal.SIG_DFL); os.login_tty(0); "

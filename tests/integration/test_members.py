@@ -110,7 +110,9 @@ def test_lost_disk_is_replaced_by_one_command(filled: Playground) -> None:
     kvctl(filled, "node", "replace", "n3", "--wait")
     filled.wait_serving()
     harness.await_agreement(filled)
-    held = {node["member"]["name"]: len(node.get("shards", ())) for node in wait_for_rebalance(filled)["nodes"]}
+    held = {
+        node["member"]["name"]: len(node.get("shards", ())) for node in wait_for_rebalance(filled)["nodes"]
+    }
     assert held == {"n1": filled.shards, "n2": filled.shards, "n3~2": filled.shards}
 
 

@@ -64,8 +64,7 @@ def served(metrics: list[dict[str, Metric]], operation: str, consistency: str) -
 
 
 async def test_metrics_count_exactly_the_requests_sent(cluster: Playground) -> None:
-    """Counters and histograms match the requests by operation and consistency, and the WAL metrics advance.
-    """
+    """Counters and histograms match the requests of each kind, and the WAL metrics advance."""
     async with harness.connect(cluster) as client:  # The SDK routes to the leaders, so nothing is forwarded.
         before = scrape_all(cluster)
         await asyncio.gather(*(client.put(f"metrics/{number}", "v") for number in range(200)))

@@ -69,8 +69,7 @@ def browser_path() -> str:
 
 @pytest.fixture(scope="module")
 def chromium(browser_path: str, generated: GeneratedReport) -> Iterator[Browser]:
-    """Launch Chromium. The report is generated first, because Playwright occupies this thread's event loop.
-    """
+    """Launch Chromium. The report must come first, because Playwright occupies this thread's event loop."""
     # `make test` collects this module without Playwright installed, so the import cannot be at the top.
     from playwright.sync_api import sync_playwright
 
@@ -126,7 +125,9 @@ def generated(tmp_path_factory: pytest.TempPathFactory, browser_path: str) -> Ge
         puts = merged(node.series[PUT] for node in snapshot.nodes.values() if PUT in node.series)
         path = directory / "report.html"
         report(str(clients), "-e", ",".join(cluster.endpoints), "-o", str(path))
-    return GeneratedReport(path, killed, puts, availability(records.answers, records.missing, records.replicas))
+    return GeneratedReport(
+        path, killed, puts, availability(records.answers, records.missing, records.replicas)
+    )
 
 
 def _settled(admin: Admin, killed: str) -> Collected | None:
@@ -168,7 +169,8 @@ async def _load(cluster: Playground, clients: Path) -> str:
         cluster.kill(leader)
         await client.put("report/0", "again", timeout=harness.CONVERGENCE_TIMEOUT_S)
         await harness.until_async(
-            lambda: asyncio.to_thread(_has_recorded_failure, cluster, leader), what=f"the record that {leader} failed"
+            lambda: asyncio.to_thread(_has_recorded_failure, cluster, leader),
+            what=f"the record that {leader} failed",
         )
         cluster.start(leader)
         await asyncio.to_thread(cluster.wait_caught_up, leader, harness.CONVERGENCE_TIMEOUT_S)
@@ -208,8 +210,7 @@ def test_page_works_offline_without_requests_or_errors(page: Page, generated: Ge
 
 @pytest.mark.usefixtures("loaded")
 def test_page_shows_cluster_latencies(page: Page, generated: GeneratedReport) -> None:
-    """The page shows the merged server latencies, the client's counts, and stage shares near 100 % in total.
-    """
+    """The page shows merged server latencies, client counts, and stage shares that sum to about 100 %."""
     rows = {tuple(cells[:2]): cells for cells in cells_of(page, "#latency table")}
     put = rows["put", "strong"]
     assert put[2] == f"{generated.puts.count:,}"
@@ -246,7 +247,7 @@ def test_page_shows_recorded_crash_in_timeline(page: Page, generated: GeneratedR
     }
     box = page.evaluate(
         f"""(() => {{ const rows = [...document.querySelectorAll("table.lines tr")];
-        const row = rows.find(r => r.cells[0].textContent == "{made.killed}");
+        const row = rows.find(r => r.cells[0].textContent == "{generated.killed}");
         const line = row.querySelector(".lane").getBoundingClientRect();
         const out = row.querySelector(".failed").getBoundingClientRect();
         return [(out.left - line.left) / line.width, out.width / line.width]; }})()"""
@@ -257,7 +258,10 @@ def test_page_shows_recorded_crash_in_timeline(page: Page, generated: GeneratedR
     assert box[0] / box[1] == pytest.approx((outage.from_ms - window.from_ms) / outage.ms, rel=0.05)
     assert 0 < box[0] < box[0] + box[1] < 1
     failed_over = [
-        item for shard in generated.availability.shards for item in shard.elections if item.cause == "NODE_FAILED"
+        item
+        for shard in generated.availability.shards
+        for item in shard.elections
+        if item.cause == "NODE_FAILED"
     ]
     assert failed_over
     assert page.evaluate("document.querySelectorAll('table.lines .mark.election.bad').length") >= len(
@@ -280,7 +284,9 @@ def test_page_shows_request_outcomes(page: Page, generated: GeneratedReport) -> 
     ]
     assert [cells[2:5] for cells in clients][-1] == ["100 %", str(PUTS + 1), "0"]
     nodes = next(
-        item for item in generated.availability.outcomes if (item.operation, item.consistency) == ("put", "STRONG")
+        item
+        for item in generated.availability.outcomes
+        if (item.operation, item.consistency) == ("put", "STRONG")
     )
     (shown,) = [cells for cells in cells_of(page, "#outcomes table") if cells[:2] == ["put", "strong"]][:1]
     assert shown[3] == f"{nodes.answered:,}"
@@ -325,8 +331,7 @@ def test_tabs_show_one_kind_of_request_at_a_time(page: Page) -> None:
 
 @pytest.mark.usefixtures("loaded")
 def test_tooltip_shows_chart_values(page: Page) -> None:
-    """The tooltip follows the pointer, or the arrow keys if a chart has the focus, and is hidden otherwise.
-    """
+    """The tooltip follows the pointer, or the arrow keys if a chart has the focus."""
     assert page.evaluate("document.getElementById('tip').hidden") is True
     click(page, "#latency .hit:nth-of-type(2)")
     assert page.evaluate("document.getElementById('tip').hidden") is False
@@ -377,7 +382,9 @@ def test_printed_page_shows_all_panels_on_white(page: Page) -> None:
 def test_html_in_span_names_is_escaped(page: Page, tmp_path: Path) -> None:
     """The names appear as text, run no script and load no resource."""
     scene = Scene(trace_id_of(1))
-    root = scene.client(XSS_PAYLOAD, 0, 100, error__type=XSS_PAYLOAD, failed=True, kvnode__consistency=XSS_PAYLOAD)
+    root = scene.client(
+        XSS_PAYLOAD, 0, 100, error__type=XSS_PAYLOAD, failed=True, kvnode__consistency=XSS_PAYLOAD
+    )
     server = scene.server(XSS_PAYLOAD, 2, 90, root, XSS_PAYLOAD, kvnode__sampled_by=XSS_PAYLOAD)
     scene.stages(server, XSS_PAYLOAD, 2, {XSS_PAYLOAD: 40, "wal_write": 48})
     target = tmp_path / "report.html"

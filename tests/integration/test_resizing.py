@@ -7,7 +7,7 @@ import os
 
 from kvapi.v1 import kv_pb2
 from kvctl.playground.cluster import Playground
-from tests.integration.test_members import wait_for_rebalance, kvctl
+from tests.integration.test_members import kvctl, wait_for_rebalance
 from tests.support import downtime, harness
 from tests.support.cluster import start_cluster
 

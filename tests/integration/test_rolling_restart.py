@@ -22,7 +22,8 @@ CALLERS = {"put": 16, "eventual": 2, "batch": 2, "txn": 2, "get": 2, "increment"
 def extend_stop_limits(cluster: Playground) -> None:
     """Extend the shutdown limits, so that a descheduled node still transfers its leaderships and stops."""
     Playground.create(
-        cluster.directory, command=node_command("daemon.STOP_MAX = 3600.0", "handover.LEAVE_MAX = 20.0")
+        cluster.directory,
+        command=node_command("daemon.STOP_MAX = 3600.0", "leadership_transfer.LEAVE_MAX = 20.0"),
     )
 
 
@@ -58,5 +59,8 @@ async def test_rolling_restart_under_load_fails_nothing_and_transfers_leadership
         shards = availability(collected.answers, collected.missing, collected.replicas).shards
         # Rebalancing is off, so only a node that stops transfers a leadership.
         assert {
-            election.previous for shard in shards for election in shard.elections if election.cause == "TRANSFER"
+            election.previous
+            for shard in shards
+            for election in shard.elections
+            if election.cause == "TRANSFER"
         } == set(cluster.names)

@@ -55,9 +55,7 @@ async def reload(cluster: Playground, tls_mode: str, writers: harness.Writers) -
 
 
 @pytest.mark.parametrize("transport", ["kvwire", "grpcio"])
-async def test_enabling_tls_and_rotating_ca_fails_no_write(
-    tmp_path: Path, transport: str
-) -> None:
+async def test_enabling_tls_and_rotating_ca_fails_no_write(tmp_path: Path, transport: str) -> None:
     """Clients reload their credential files. A client with old credentials loses its open connection."""
     with start_cluster(directory=tmp_path, shards=4, transport="kvwire") as cluster:
         authority = certify(cluster)

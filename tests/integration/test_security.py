@@ -126,8 +126,7 @@ class SecureCluster:
         self.who["reader"] = self.token("reader")
 
     def token(self, user: str) -> Credentials:
-        """Create a token for the user. With grpcio, add the required client certificate, of an unknown user.
-        """
+        """Create a token for the user. grpcio also needs a certificate, so add an unknown user's."""
         token = f"kvt_{secrets.token_hex(6)}_{secrets.token_hex(32)}"
         known = {"id": token[4:16], "user": user, "sha256": hashlib.sha256(token.encode()).digest()}
         self.change(add_token=known | {"expires_ms": int(time.time() + 3600) * 1000})
@@ -201,7 +200,9 @@ def path_of(method: Any) -> str:
 
 
 @pytest.fixture(scope="module", params=TRANSPORTS)
-def secure(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecureCluster]:
+def secure(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[SecureCluster]:
     """Run a cluster that logs and traces everything.
 
     Writes are audited only with grpcio, because audited writes would not take kvwire's fast path.
@@ -252,8 +253,7 @@ def test_each_method_admits_exactly_its_allowed_callers(secure: SecureCluster) -
 
 
 def requests_naming(key: bytes) -> Iterator[tuple[bool, str, dict[str, Any]]]:
-    """Yield (is_write, method, request) for each field in which a request can name `key`, as bytes or text.
-    """
+    """Yield (is_write, method, request) for each request field that can name `key`, as bytes or text."""
     own = {"get": {"key": b"shop/own"}}
     for form, given_key in (("", key), ("_text", key.decode())):
         one = {f"key{form}": given_key}
@@ -342,9 +342,14 @@ def test_writer_of_a_key_may_keep_the_lease_of_another_user_on_it(secure: Secure
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("transport", TRANSPORTS)
-async def test_sdk_with_token_supports_all_features_within_its_prefixes(secure: SecureCluster, transport: str) -> None:
+async def test_sdk_with_token_supports_all_features_within_its_prefixes(
+    secure: SecureCluster, transport: str
+) -> None:
     """A denied operation does not fail its batch, and a denied watch does not fail its stream."""
-    async with secure.connect(secure.token("writer"), transport) as kv, kv.watch(prefix="shop/sdk/") as changes:
+    async with (
+        secure.connect(secure.token("writer"), transport) as kv,
+        kv.watch(prefix="shop/sdk/") as changes,
+    ):
         with pytest.raises(errors.PermissionDenied):
             async with kv.watch(prefix="other/"):
                 pass
@@ -388,7 +393,7 @@ async def test_revocation_takes_effect_immediately_including_open_watches(
 
 
 async def test_waiting_calls_fail_when_token_is_revoked(secure: SecureCluster) -> None:
-    """A get and a batch wait for a session, and a watch is idle. With kvwire the batch is on the fast path."""
+    """A get and a batch wait for a session, and a watch is idle. The batch takes kvwire's fast path."""
     secure.change(set_user={"name": "waiter", "roles": ["writer"]})
     presented = secure.token("waiter")
     seen = secure.call("admin", "KV.Put", {"key": b"shop/waited"}).served
@@ -396,7 +401,9 @@ async def test_waiting_calls_fail_when_token_is_revoked(secure: SecureCluster) -
         key=b"shop/waited", consistency=SESSION, session=session_ahead(seen.session, 1_000_000)
     )
     batch = kv_pb2.BatchRequest(operations=[{"get": get}, {"put": {"key": b"shop/waited"}}])
-    async with async_channel("grpcio", secure.addresses[seen.node], (), replace(presented, token="")) as channel:
+    async with async_channel(
+        "grpcio", secure.addresses[seen.node], (), replace(presented, token="")
+    ) as channel:
         stub: Any = kv_pb2_grpc.KVStub(channel)
         options = {"metadata": [("authorization", f"Bearer {presented.token}")], "timeout": 600}
         watch = stub.Watch(**options)
@@ -505,7 +512,9 @@ def test_kvctl_explains_failed_tls_handshake(secure: SecureCluster) -> None:
     )
 
 
-def test_user_without_backup_permission_can_export_only_its_prefix(secure: SecureCluster, tmp_path: Path) -> None:
+def test_user_without_backup_permission_can_export_only_its_prefix(
+    secure: SecureCluster, tmp_path: Path
+) -> None:
     secure.call("writer", "KV.Put", {"key": b"shop/exported", "value": b"v"})
     where = (tmp_path / "lines", "--credentials", secure.authority.directory / "reader")
     kvctl(secure.cluster, "export", "shop/exp", *where)
@@ -575,13 +584,15 @@ def test_restarted_or_full_node_still_enforces_access_rules(secure: SecureCluste
         "UNAUTHENTICATED",
         "UNAVAILABLE",
     )
-    secure.call("admin", "Fault.InjectFault", {"fault": {"disk": {"full": True}, "duration_ms": 60_000}}, "n3")
+    secure.call(
+        "admin", "Fault.InjectFault", {"fault": {"disk": {"full": True}, "duration_ms": 60_000}}, "n3"
+    )
     harness.until(
         lambda: secure.outcome("writer", "KV.Put", {"key": b"shop/a", "consistency": 1}, "n3") == "NO_SPACE"
     )
-    assert {secure.outcome("writer", name, request, "n3") for _, name, request in requests_naming(b"other/a")} == {
-        DENIED
-    }
+    assert {
+        secure.outcome("writer", name, request, "n3") for _, name, request in requests_naming(b"other/a")
+    } == {DENIED}
     assert secure.outcome("writer", "Fault.Heal", {}, "n3") == DENIED
     secure.call("admin", "Fault.Heal", {}, "n3")
     harness.heal(secure.cluster)

@@ -333,9 +333,7 @@ def _grpcurl(grpcurl: Path, *arguments: str) -> str:
     return done.stdout
 
 
-def test_grpcurl_lists_describes_puts_and_gets_by_reflection(
-    cluster: Playground, grpcurl: Path
-) -> None:
+def test_grpcurl_lists_describes_puts_and_gets_by_reflection(cluster: Playground, grpcurl: Path) -> None:
     """Reflection makes .proto files unnecessary, and the text fields avoid base64."""
     address = cluster.endpoints[1]
     listed = _grpcurl(grpcurl, address, "list").split()
@@ -368,8 +366,7 @@ def test_grpcurl_shows_field_and_reason_of_invalid_request(cluster: Playground, 
 
 
 async def test_health_service_reports_serving_and_leadership(cluster: Playground) -> None:
-    """KV is SERVING on all nodes, and KV.leader only on those that lead a shard. Other names are NOT_FOUND.
-    """
+    """KV is SERVING on all nodes, and KV.leader only on shard leaders. Other names are NOT_FOUND."""
     serving = health_pb2.HealthCheckResponse.SERVING
 
     async def health_matches_leadership() -> bool:

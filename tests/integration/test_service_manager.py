@@ -120,15 +120,16 @@ def test_frozen_node_sends_no_watchdog_pings(service: Service) -> None:
 
 
 def test_sighup_applies_reloadable_settings_and_reports_the_rest(service: Service) -> None:
-    """The log and the status report the result. An invalid file changes nothing, and the node keeps running.
-    """
+    """The log and the status report the result. An invalid file is ignored, and the node keeps running."""
     service.receive_until("READY=1")
     service.receive_until("STATUS=ACTIVE")
     service.write_config('[log]\nlevel = "debug"\n[election]\nrebalance_after_ms = 1234\n')
     service.process.send_signal(signal.SIGHUP)
     reloading = service.receive_until("READY=1")
     assert any(message.startswith("RELOADING=1\nMONOTONIC_USEC=") for message in reloading)
-    assert any(message.endswith("; a restart is needed for election.rebalance_after_ms") for message in reloading)
+    assert any(
+        message.endswith("; a restart is needed for election.rebalance_after_ms") for message in reloading
+    )
     assert "\"applied\":[\"log.level = 'debug' (was 'info')\"]" in service.log_text()
     assert '"event":"these settings require a restart"' in service.log_text()
 

@@ -18,8 +18,7 @@ pytestmark = pytest.mark.any_transport
 def test_health_depends_on_remaining_certificate_lifetime(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The health check passes with a third of the lifetime left, warns at a tenth, and fails at a fiftieth.
-    """
+    """`kvctl health` passes with a third of the lifetime left, warns at a tenth, and fails at a fiftieth."""
     authority = Issued("orders", Issued("root"), is_intermediate=True)
     monkeypatch.setenv(DIRECTORY_VARIABLE, str(Issued("admin", authority).write(tmp_path / "admin")))
     cluster = create_cluster(tmp_path / "cluster", 1, 1, SETTINGS, "kvwire")

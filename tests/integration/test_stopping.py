@@ -36,8 +36,7 @@ NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 
 @asynccontextmanager
 async def victim(cluster: Playground) -> AsyncIterator[subprocess.Popen[bytes]]:
-    """Restart `VICTIM` as a child process, so that its exit code is visible, and wait until it leads a shard.
-    """
+    """Restart `VICTIM` as a child process, to see its exit code, and wait until it leads a shard."""
     await asyncio.to_thread(cluster.stop, VICTIM)
     node = cluster.node(VICTIM)
     command = node_command("daemon.STOP_MAX = 3600.0", config=str(node.config_path))

@@ -92,11 +92,8 @@ def wait_for_spans(cluster: Playground, client_file: Path) -> TraceStore:
     return found
 
 
-async def test_stages_account_for_duration_of_all_operations(
-    cluster: Playground, tmp_path: Path
-) -> None:
-    """Stages cover 95 % of each operation on the client and the nodes, and critical paths sum to the total.
-    """
+async def test_stages_account_for_duration_of_all_operations(cluster: Playground, tmp_path: Path) -> None:
+    """Stages cover 95 % of each operation on client and nodes, and critical paths sum to the total."""
     file = tmp_path / "client.jsonl"
     async with traced_client(cluster, file) as client:
         for number in range(ROUNDS):
@@ -169,9 +166,7 @@ def _count(answer: Any) -> int:
     )
 
 
-async def test_trace_explain_names_slow_follower_and_cause(
-    cluster: Playground, tmp_path: Path
-) -> None:
+async def test_trace_explain_names_slow_follower_and_cause(cluster: Playground, tmp_path: Path) -> None:
     """One follower is FAILED and the other has a slow disk. The explanation reports both."""
     keys = (f"slow/{number}".encode() for number in range(1000))
     key = next(key for key in keys if harness.leader_name(cluster, key) == "n1")

@@ -48,8 +48,7 @@ def traces_of(spans: list[Span]) -> Iterator[Trace]:
 
 
 async def load(cluster: Playground, path: Path) -> None:
-    """Run each kind of operation, sequentially and concurrently, with the client's spans written to `path`.
-    """
+    """Run each kind of operation, sequentially and concurrently, and write the client's spans to `path`."""
     provider = TracerProvider(shutdown_on_exit=False)
     provider.add_span_processor(SimpleSpanProcessor(JsonLinesExporter(path)))
     async with kvclient.connect(harness.uri(cluster), tracer_provider=provider) as kv:

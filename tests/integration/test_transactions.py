@@ -24,7 +24,7 @@ from tests.support.values import bytes_of
 ACCOUNTS = 12
 INITIAL = 100
 TIMEOUT_ERRORS = (kvclient.Conflict, kvclient.errors.DeadlineExceeded, kvclient.errors.Unavailable)
-"""The definite errors of a transaction that runs out of time. The SDK raises the error of its last attempt."""
+"""The definite errors of a transaction that runs out of time. The SDK raises its last attempt's error."""
 
 
 @pytest.mark.smoke

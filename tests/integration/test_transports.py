@@ -70,8 +70,7 @@ async def test_mixed_transport_cluster_serves_requests_at_every_node(cluster: Pl
 
 
 async def test_rolling_transport_change_loses_no_write(cluster: Playground) -> None:
-    """The nodes restart one at a time with the other transport, under load from clients of both transports.
-    """
+    """The nodes restart one at a time with the other transport, under load from both kinds of client."""
     before = transports(cluster)
     async with (
         harness.connect(cluster, transport="kvwire") as first,

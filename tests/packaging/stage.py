@@ -68,8 +68,7 @@ def compiled_wheels() -> Path:
 
 
 def make_venv() -> None:
-    """Install the compiled wheels into `VENV`, which takes all other packages from the current environment.
-    """
+    """Install the compiled wheels into `VENV`, which takes other packages from the current environment."""
     built_in = compiled_wheels()
     stamp = VENV / ".wheels"
     if stamp.exists() and stamp.read_text() == str(built_in):
@@ -115,8 +114,7 @@ def python_of(stage: Path) -> Path:
 
 
 def copy_of(stage: Path, target: Path) -> None:
-    """Copy a stage with hard links. The copy's files may be removed or replaced, but not modified in place.
-    """
+    """Copy a stage with hard links. The copy's files may be replaced, but not modified in place."""
     shutil.copytree(stage, target, symlinks=True, copy_function=os.link, dirs_exist_ok=True)
 
 
@@ -136,8 +134,7 @@ def make(target: str, destdir: Path, *variables: str, checkout: Path = ROOT) -> 
 
 
 def _cached_build(kind: str, inputs: tuple[str, ...], make_in: Callable[[Path], object]) -> Path:
-    """Return the cached directory for the current contents of `inputs`, building it under a lock if needed.
-    """
+    """Return the cached directory for the current contents of `inputs`, building it if needed."""
     cached = BUILD / f"{kind}-{_fingerprint(inputs)}"
     BUILD.mkdir(exist_ok=True)
     with (BUILD / f"{kind}.lock").open("w") as lock:

@@ -55,10 +55,10 @@ with kvclient.connect_sync(sys.argv[1]) as kv, ThreadPoolExecutor(4) as threads:
 """
 ALL_MODULES = """
 import importlib, json, pkgutil, sys
-import kvapi, kvclient, kvwire
+import kvapi, kvclient, kvcommon, kvwire
 
 failed = {}
-for package in (kvapi, kvclient, kvwire):
+for package in (kvapi, kvclient, kvcommon, kvwire):
     for module in pkgutil.walk_packages(package.__path__, package.__name__ + "."):
         try:
             importlib.import_module(module.name)

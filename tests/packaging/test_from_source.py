@@ -85,7 +85,7 @@ def test_source_distributions_install_compiled_without_the_clone(
     server = dist / f"kvnode-{wheels.version()}.tar.gz"
     client = dist / f"kvnode_client-{wheels.version()}.tar.gz"
     with tarfile.open(server) as archive:
-        # Without the client's sources the build succeeds too, but mypyc treats every type of the client as Any.
+        # Without the client's sources the build succeeds too, but mypyc treats their types as Any.
         assert f"kvnode-{wheels.version()}/client/kvapi/v1/kv_pb2.pyi" in archive.getnames()
     install = shlex.join(["pip", "install", f"{client}[cli]", str(server)])
     shell(f"{install} && kvctl --version && {SERVER_CHECK}", tmp_path, venv, {OPT_LEVEL: "0"})

@@ -23,8 +23,7 @@ from tools.install import Layout
 
 
 def test_installed_files_contain_no_build_paths(stage: Path) -> None:
-    """Scripts, pyvenv.cfg and bytecode refer to /opt/kvnode-VERSION-TIME, never to DESTDIR or the checkout.
-    """
+    """Scripts, pyvenv.cfg and bytecode refer to /opt/kvnode-VERSION-TIME, not to DESTDIR or the checkout."""
     places = (
         argument
         for place in (stage.parent / "stage-unfinished", stage, ROOT, "kvnode-install-")
@@ -92,7 +91,9 @@ def test_stage_packed_and_unpacked_elsewhere_still_runs(stage: Path, scratch_dir
     packed = subprocess.Popen(["tar", "-C", stage, "-cf", "-", "."], stdout=subprocess.PIPE)
     subprocess.run(["tar", "-C", scratch_dir, "-xf", "-"], stdin=packed.stdout, check=True)
     assert packed.wait() == 0
-    done = subprocess.run([python_of(scratch_dir), "-I", "-m", "kvnode", "version"], capture_output=True, text=True)
+    done = subprocess.run(
+        [python_of(scratch_dir), "-I", "-m", "kvnode", "version"], capture_output=True, text=True
+    )
     assert (done.returncode, done.stdout) == (0, f"kvnode {install.wheels.version()}\n"), done.stderr
 
 
@@ -116,7 +117,9 @@ def test_uninstall_leaves_only_files_it_did_not_install(stage: Path, scratch_dir
         if not path.is_dir() or path.is_symlink()
     }
     assert left == others
-    assert not [path for path in (scratch_dir / "stage").rglob("*") if path.is_dir() and not any(path.iterdir())]
+    assert not [
+        path for path in (scratch_dir / "stage").rglob("*") if path.is_dir() and not any(path.iterdir())
+    ]
 
 
 # Installations without DESTDIR, into a scratch directory that stands in for the root file system.
@@ -132,9 +135,13 @@ def layout(scratch_dir: Path, monkeypatch: pytest.MonkeyPatch) -> Layout:
     monkeypatch.setattr(
         install.importlib.util, "find_spec", lambda name: find_spec("venv" if name == "ensurepip" else name)
     )
-    directories = {name: str(scratch_dir / name) for name in ("bindir", "unitdir", "sysusersdir", "tmpfilesdir")}
+    directories = {
+        name: str(scratch_dir / name) for name in ("bindir", "unitdir", "sysusersdir", "tmpfilesdir")
+    }
     return Layout(
-        appdir=str(scratch_dir / "opt/kvnode"), examplesdir=str(scratch_dir / "share/kvnode/examples"), **directories
+        appdir=str(scratch_dir / "opt/kvnode"),
+        examplesdir=str(scratch_dir / "share/kvnode/examples"),
+        **directories,
     )
 
 
@@ -289,8 +296,7 @@ def test_install_prints_next_steps_without_running_them(
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The administrator creates users and directories and starts services. Uninstalling lists what it keeps.
-    """
+    """The administrator creates users and directories and starts services. Uninstall lists what it keeps."""
     monkeypatch.setattr(install.subprocess, "run", lambda *command, **_: pytest.fail(f"it ran {command}"))
     monkeypatch.setattr(install.sys, "executable", SYSTEM_PYTHON)
     install.install(layout)
@@ -345,9 +351,7 @@ def test_install_does_not_overwrite_foreign_files(layout: Layout, installs_nothi
     assert list(layout.link.iterdir()) == []
 
 
-def test_uninstall_keeps_program_that_replaced_our_symlink(
-    layout: Layout, installs_nothing: None
-) -> None:
+def test_uninstall_keeps_program_that_replaced_our_symlink(layout: Layout, installs_nothing: None) -> None:
     install.install(layout)
     program = Path(layout.bindir, "kvctl")
     program.unlink()

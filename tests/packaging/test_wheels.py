@@ -40,8 +40,7 @@ BOTH = pytest.mark.parametrize("name", PACKAGES)
 
 @BOTH
 def test_wheel_contains_exactly_its_packages(name: str) -> None:
-    """Data files such as stubs and style sheets are included. Tests and the other project's modules are not.
-    """
+    """Data files such as stubs and style sheets are included. Tests and other packages are not."""
     inside = set(zipfile.ZipFile(built()[name]).namelist())
     wanted = {
         str(file.relative_to((ROOT / package).parent))
@@ -91,7 +90,9 @@ def test_wheel_does_not_pin_requirements(name: str) -> None:
     ]
     assert found
     bound = [
-        str(requirement) for requirement in found if requirement.specifier and {part.operator for part in requirement.specifier} - {">=", "<"}
+        str(requirement)
+        for requirement in found
+        if requirement.specifier and {part.operator for part in requirement.specifier} - {">=", "<"}
     ]
     assert bound == []
 

@@ -75,6 +75,7 @@ def start_cluster(
     transport: str | None = harness.TRANSPORT_OF_NODES,
     prepare: Callable[[Playground], None] = lambda playground: None,
     nodes_max: int = 0,
+    command: Sequence[str] | None = None,
 ) -> Iterator[Playground]:
     """Run a cluster for the duration of a `with` block, and print the end of its logs if the block fails.
 
@@ -82,7 +83,9 @@ def start_cluster(
     temporary.
     """
     root = directory or Path(tempfile.mkdtemp(prefix="kvnode-test-"))
-    playground = create_cluster(root / "cluster", nodes, shards, settings, transport, nodes_max)
+    playground = create_cluster(
+        root / "cluster", nodes, shards, settings, transport, nodes_max, command=command
+    )
     try:
         prepare(playground)
         playground.up()

@@ -68,7 +68,8 @@ def blocks(text: str) -> list[Block]:
             found[-1] = replace(found[-1], expected=tuple(content))
         elif language not in SHOWN:
             raise PageError(
-                f"line {line}: {language or 'no language'}: it must be {COMMANDS}, {OUTPUT} or {', '.join(SHOWN)}"
+                f"line {line}: {language or 'no language'}: "
+                f"it must be {COMMANDS}, {OUTPUT} or {', '.join(SHOWN)}"
             )
         previous = after if language == COMMANDS else -1
     return found

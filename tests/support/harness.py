@@ -1,4 +1,4 @@
-"""Helpers for tests with real processes: connecting, waiting, reading logs, and a ledger of acknowledged writes.
+"""Helpers for tests with real processes: connecting, waiting, reading logs and generating load.
 
 The clusters themselves come from tests/support/cluster.py.
 """
@@ -30,7 +30,7 @@ from kvctl.playground.cluster import Playground
 from kvctl.remote.admin import Admin
 from kvctl.remote.probe import ClusterProbe
 
-T = TypeVar("Answer")
+T = TypeVar("T")
 
 TRANSPORT_OF_NODES = os.environ.get("KVNODE_TRANSPORT") or None
 """The transport of the nodes in these tests: "kvwire", "grpcio", or None for the default."""
@@ -100,9 +100,7 @@ def await_log(cluster: Playground, name: str, text: str, timeout_s: float = CONV
     )
 
 
-def until(
-    probe: Callable[[], T], timeout_s: float = CONVERGENCE_TIMEOUT_S, what: str = "the condition"
-) -> T:
+def until(probe: Callable[[], T], timeout_s: float = CONVERGENCE_TIMEOUT_S, what: str = "the condition") -> T:
     """Poll `probe` until it returns a true value, and return that value."""
     deadline = time.monotonic() + timeout_s
     while not (answer := probe()):
@@ -228,7 +226,9 @@ def restore_preferred_leaders(cluster: Playground) -> None:
             }
             for placement in moves.values():
                 if placement.leader:
-                    request = cluster_pb2.TransferLeadershipRequest(shard=placement.shard, to=placement.replicas[0])
+                    request = cluster_pb2.TransferLeadershipRequest(
+                        shard=placement.shard, to=placement.replicas[0]
+                    )
                     with suppress(grpc.RpcError):  # The view may be outdated. The next poll retries.
                         admin.cluster(addresses[placement.leader]).TransferLeadership(
                             request, timeout=REQUEST_TIMEOUT_S
@@ -362,8 +362,7 @@ class Writers:
 
 
 async def verify(client: kvclient.AsyncClient, ledger: Ledger, name: str) -> None:
-    """Assert that every acknowledged write is present. An eventual write may instead be reported as settled.
-    """
+    """Assert that every acknowledged write is present. An eventual write may be settled instead."""
     present = {
         item.key: item.value async for item in client.range(prefix=name, timeout=CONVERGENCE_TIMEOUT_S)
     }
