@@ -33,6 +33,7 @@ CLIENT = (
     "kvcommon/histogram.py",
     "kvwire/client/connection.py",
     "kvwire/client/stream.py",
+    "kvwire/core/callbacks.py",
     "kvwire/core/codes.py",
     "kvwire/core/compression.py",
     "kvwire/core/connection.py",

@@ -16,6 +16,8 @@ from kvapi.v1 import observability_pb2
 
 VALUE_US_MAX: Final = (1 << 36) - 1
 """About 19 hours. Longer durations are recorded as this value."""
+BUCKET_MAX: Final = 1023
+"""The bucket of `VALUE_US_MAX`."""
 
 
 def rank(count: int, percent: float) -> int:
@@ -37,15 +39,26 @@ def rank(count: int, percent: float) -> int:
 class Histogram:
     """A distribution of durations in whole microseconds."""
 
-    __slots__ = ("count", "counts", "max_us", "min_us", "sum_us")
+    __slots__ = ("_counts", "count", "max_us", "min_us", "sum_us")
 
     def __init__(self) -> None:
-        self.counts: dict[int, int] = {}
-        """The number of values in each bucket."""
+        self._counts: list[int] = []
+        """The count of each bucket up to the highest one used. A dict would keep growing for hours."""
         self.count = 0
         self.sum_us = 0
         self.max_us = 0
         self.min_us = VALUE_US_MAX
+
+    @property
+    def counts(self) -> dict[int, int]:
+        """A new dict with the count of each non-empty bucket, in ascending order of the buckets."""
+        return {bucket: count for bucket, count in enumerate(self._counts) if count}
+
+    def _increase(self, bucket: int, count: int) -> None:
+        counts = self._counts
+        if bucket >= len(counts):
+            counts.extend([0] * (bucket + 1 - len(counts)))
+        counts[bucket] += count
 
     def record(self, value_us: int) -> None:
         """Record one duration.
@@ -60,8 +73,7 @@ class Histogram:
                 value_us = VALUE_US_MAX
             shift = value_us.bit_length() - 6
             bucket = (shift << 5) + (value_us >> shift)
-        counts = self.counts
-        counts[bucket] = counts.get(bucket, 0) + 1
+        self._increase(bucket, 1)
         self.count += 1
         self.sum_us += value_us
         if value_us > self.max_us:
@@ -76,7 +88,7 @@ class Histogram:
             other: The histogram whose values are added.
         """
         for bucket, count in other.counts.items():
-            self.counts[bucket] = self.counts.get(bucket, 0) + count
+            self._increase(bucket, count)
         self.count += other.count
         self.sum_us += other.sum_us
         self.max_us = max(self.max_us, other.max_us)
@@ -92,11 +104,12 @@ class Histogram:
             The values that were recorded since. Their minimum and maximum are estimated from the buckets.
         """
         later = Histogram()
+        before = earlier.counts
         for bucket, count in self.counts.items():
-            more = count - earlier.counts.get(bucket, 0)
+            more = count - before.get(bucket, 0)
             if more > 0:
-                later.counts[bucket] = more
-        later.count = sum(later.counts.values())
+                later._increase(bucket, more)
+        later.count = sum(later._counts)
         later.sum_us = max(self.sum_us - earlier.sum_us, 0)
         if later.count:
             later.min_us = max(lower_bound(min(later.counts)), self.min_us)
@@ -110,7 +123,7 @@ class Histogram:
             An independent histogram with the same values.
         """
         copied = Histogram()
-        copied.counts = self.counts.copy()
+        copied._counts = self._counts.copy()
         copied.count = self.count
         copied.sum_us = self.sum_us
         copied.max_us = self.max_us
@@ -136,8 +149,8 @@ class Histogram:
         if wanted >= self.count:
             return self.max_us
         seen = 0
-        for bucket in sorted(self.counts):
-            seen += self.counts[bucket]
+        for bucket, count in enumerate(self._counts):
+            seen += count
             if seen >= wanted:
                 middle = (lower_bound(bucket) + lower_bound(bucket + 1) - 1) / 2
                 return min(max(middle, self.min_us), self.max_us)
@@ -152,12 +165,12 @@ class Histogram:
         Yields:
             The cumulative count for each bound.
         """
-        buckets = sorted(self.counts)
+        counts = self._counts
         seen = 0
         at = 0
         for bound in bounds_us:
-            while at < len(buckets) and lower_bound(buckets[at] + 1) - 1 <= bound:
-                seen += self.counts[buckets[at]]
+            while at < len(counts) and lower_bound(at + 1) - 1 <= bound:
+                seen += counts[at]
                 at += 1
             yield seen
 
@@ -167,14 +180,14 @@ class Histogram:
         Returns:
             The protobuf message.
         """
-        buckets = sorted(self.counts)
+        counts = self.counts
         return observability_pb2.Histogram(
             count=self.count,
             sum_us=self.sum_us,
             min_us=self.min_us if self.count else 0,
             max_us=self.max_us,
-            buckets=buckets,
-            counts=[self.counts[bucket] for bucket in buckets],
+            buckets=list(counts),
+            counts=list(counts.values()),
         )
 
     @classmethod
@@ -188,10 +201,13 @@ class Histogram:
             The histogram.
 
         Raises:
-            ValueError: The lists of buckets and counts differ in length.
+            ValueError: The lists of buckets and counts differ in length, or a bucket is out of range.
         """
         histogram = cls()
-        histogram.counts = dict(zip(message.buckets, message.counts, strict=True))
+        for bucket, count in zip(message.buckets, message.counts, strict=True):
+            if not 0 <= bucket <= BUCKET_MAX:
+                raise ValueError(f"histogram bucket {bucket} is outside the range 0 to {BUCKET_MAX}")
+            histogram._increase(bucket, count)
         histogram.count = message.count
         histogram.sum_us = message.sum_us
         histogram.max_us = message.max_us

@@ -143,16 +143,15 @@ class Spans:
     def _append(
         self, parent: SpanContext, peer: str, append: FollowerAppend, is_decisive: bool
     ) -> ReadableSpan:
-        timing = append.timing
         round_trip_us = int((append.answered - append.sent) * 1e6)
         attributes = {
             "kvnode.node": peer,
             "kvnode.quorum": is_decisive,
-            "kvnode.append.total_us": timing.total_us,
-            "kvnode.append.network_us": max(round_trip_us - timing.total_us, 0),
-            "kvnode.append.wal_queue_us": timing.log_queue_us,
-            "kvnode.append.wal_write_us": timing.log_write_us,
-            "kvnode.append.fsync_us": timing.fsync_us,
+            "kvnode.append.total_us": append.total_us,
+            "kvnode.append.network_us": max(round_trip_us - append.total_us, 0),
+            "kvnode.append.wal_queue_us": append.wal_queue_us,
+            "kvnode.append.wal_write_us": append.wal_write_us,
+            "kvnode.append.fsync_us": append.fsync_us,
         }
         return self._span("append", child_of(parent), parent, append.sent, append.answered, attributes)
 

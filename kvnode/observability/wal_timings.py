@@ -55,7 +55,11 @@ class FollowerAppend:
         self.index = index
         self.sent = sent
         self.answered = answered
-        self.timing = timing
+        # The fields are copied, because a protobuf submessage keeps the whole response in memory.
+        self.total_us = timing.total_us
+        self.wal_queue_us = timing.log_queue_us
+        self.wal_write_us = timing.log_write_us
+        self.fsync_us = timing.fsync_us
 
 
 class _Ring:

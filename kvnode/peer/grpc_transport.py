@@ -374,7 +374,10 @@ class GrpcTransport:
         if PEER_RPCS[kind].shape == "stream_stream":
             future: asyncio.Future[Any] = self._loop.create_future()
             self.post(to, request, timeout, partial(_resolve_future, future))
-            return await future
+            try:
+                return await future
+            finally:
+                del future  # Its error's traceback refers to this frame, which would be a reference cycle.
         peer = self._peer(to)
         if kind is members_pb2.IntroduceRequest and peer.connection(kind).is_backing_off:
             # Skip the reconnect backoff: an operator may have just started the peer and be waiting.

@@ -105,6 +105,7 @@ class PostsByCall:
         except Exception as error:
             outcome = error
         callback(outcome)
+        del outcome  # An error's traceback refers to this frame, which would be a reference cycle.
 
 
 class CheckedTransport:

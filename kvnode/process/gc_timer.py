@@ -1,7 +1,7 @@
 """Runs full garbage collections periodically, because a node's allocations rarely trigger one.
 
-Closed connections, ended watches and removed replicas form reference cycles, and have usually reached an old
-generation. They hold far more memory than their object count suggests, such as TLS buffers and log entries.
+Failed requests and removed replicas form reference cycles, and have often reached an old generation. They
+hold far more memory than their object count suggests, such as a shard's log entries.
 """
 
 from __future__ import annotations

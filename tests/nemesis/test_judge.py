@@ -231,7 +231,7 @@ def test_bank_definitely_failed_transfer_that_took_effect_is_found() -> None:
     script = BankScript()
     script.transfer("t1", 10, outcome=FAILED, executes=True)
     script.audit()
-    assert "definite means definite" in script.rules()
+    assert "a definite failure has no effect" in script.rules()
 
 
 def test_bank_aborted_attempt_that_took_effect_is_found() -> None:
@@ -248,7 +248,7 @@ def test_bank_aborted_attempt_that_took_effect_is_found() -> None:
     script.op("bank", "transfer", "bank/0", 10, found=True, more=more | {"revisions": dict.fromkeys(won, 3)})
     script.state |= {source: ("90 a", 2), target: ("110 a", 2)}
     script.audit()
-    assert "definite means definite" in script.rules()
+    assert "a definite failure has no effect" in script.rules()
 
 
 # ---- eventual writes ----

@@ -1,4 +1,4 @@
-"""Runs the product's verify, restore and export on the bytes of a backup, and checks their results (invariant 26)."""
+"""Runs the product's verify, restore and export on a backup file and checks the results (invariant 26)."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def verifies(data: bytes) -> bool:
 
 
 def damaged(data: bytes, rng: random.Random) -> bytes:
-    """Return the file cut off, with a flipped bit, or without one of its chunks."""
+    """Return the file truncated, with a flipped bit, or without one of its chunks."""
     at = rng.randrange(len(data))
     file = BackupFile(io.BytesIO(data))
     parts = list(encoded(file.header, file))
@@ -101,13 +101,21 @@ def why_not_restored(
     found = {}
     for shard in range(config.cluster.shards):
         state = StateMachine(Table(shard, store))
-        for key, one in state.scan(b"", None):
-            if shard_of(key, config.cluster.shards) != shard or one.revision > state.applied:
-                return f"shard {shard} begins at index {state.applied}, and has {key!r} at revision {one.revision}"
-            lease = state.expiry.leases.living.get(one.lease)
-            ttl_ms = lease.ttl_ms if lease else max(0, one.expires - 1)
+        for key, version in state.scan(b"", None):
+            if shard_of(key, config.cluster.shards) != shard or version.revision > state.applied:
+                return (
+                    f"shard {shard} begins at index {state.applied}, "
+                    f"and has {key!r} at revision {version.revision}"
+                )
+            lease = state.expiry.leases.living.get(version.lease)
+            ttl_ms = lease.ttl_ms if lease else max(0, version.expires - 1)
             found[key] = Row(
-                one.value or b"", one.revision, one.create_revision, one.version, ttl_ms, bool(one.lease)
+                version.value or b"",
+                version.revision,
+                version.create_revision,
+                version.version,
+                ttl_ms,
+                bool(version.lease),
             )
     different = [
         (key, rows.get(key), found.get(key))
@@ -122,7 +130,7 @@ def why_not_restored(
 
 
 def exported(data: bytes) -> bytes:
-    """Return what `kvctl export` writes for the cut of this backup. Its blocking reads of the cut are served from the file."""
+    """Return the output of `kvctl export` for this backup. The file stands in for the backup stream."""
     file = BackupFile(io.BytesIO(data))
     shards = len(file.header.cut)
     chunks = [chunk for chunk in file if chunk.keys]
@@ -138,13 +146,16 @@ def exported(data: bytes) -> bytes:
 
 
 def why_not_exported(lines: bytes, rows: dict[bytes, Row]) -> str:
-    """Return how the lines differ from the rows without leases and locks, in order, or "" if they do not."""
+    """Compare the lines with the sorted rows that have no lease.
+
+    Return the difference, or "" if there is none.
+    """
     found = [jsonl.decoded(line) for line in lines.splitlines()]
-    due = [
+    expected = [
         (key, row.value, row.ttl_ms / 1000 or None) for key, row in sorted(rows.items()) if not row.has_lease
     ]
     return (
         ""
-        if found == due
-        else f"wrong, missing or out of order: {sorted({*found} ^ {*due}, key=str)[:3]}"[:600]
+        if found == expected
+        else f"wrong, missing or out of order: {sorted({*found} ^ {*expected}, key=str)[:3]}"[:600]
     )

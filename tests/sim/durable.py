@@ -1,9 +1,8 @@
-"""What must be on a node's disk, told from what its log and store have answered: the reference for "durable before said".
+"""A reference model of what must be durable on each node's disk.
 
-Owns: for each node, a model of every shard's term, vote, entries and held eventual writes whose `Log.write` has returned, and
-the store's position. Never: looks into the log's files, or at what the node believes.
-
-The model is kept over crashes; each start is compared with it, so that a loss is found where it happens.
+The model holds each shard's term, vote, entries and pending eventual writes for which `Wal.write` has
+returned, and the store's position. It does not read the WAL's files. It survives crashes, and every restart
+is compared with it, so that data loss is detected on the node where it happens.
 """
 
 from __future__ import annotations
@@ -26,32 +25,32 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class DurableShard:
-    """One shard's share of one disk."""
+    """The durable state of one shard on one disk."""
 
     term: Term = 0
     vote: NodeName = ""
     entries: dict[Index, Term] = field(default_factory=dict)
-    """Contiguous; of what the store holds, older entries may be left."""
+    """The term of each entry, without gaps. Entries that the store already covers may remain."""
     last: Index = 0
     eventual: dict[Origin, dict[int, None]] = field(default_factory=dict)
     floor: tuple[Term, Index] = (0, 0)
-    """Where the log ended of former replicas, which had the shard here before it moved away and came back."""
-    is_left: bool = False
-    """The record that voids its log may be on the disk."""
+    """The end of the log of earlier replicas of this shard that were removed from the node."""
+    is_removed: bool = False
+    """True if the record that discards the shard's log may be on the disk."""
 
     @property
     def end(self) -> tuple[Term, Index]:
-        """The last entry's term, 0 if it is not known (a snapshot's), and its index."""
+        """The term and index of the last entry. The term is 0 if the log ends with a snapshot."""
         return self.entries.get(self.last, 0), self.last
 
     def truncate(self, first_removed: Index) -> None:
-        """Removes entries from `first_removed` on."""
+        """Remove the entries from `first_removed` on."""
         while self.last >= first_removed and self.last in self.entries:
             del self.entries[self.last]
             self.last -= 1
 
     def append(self, index: Index, term: Term) -> None:
-        """An entry record was written: it replaces what follows; a gap starts the log anew."""
+        """Record a written entry. It replaces the entries from its index on, and a gap restarts the log."""
         if index <= self.last:
             self.truncate(index)
         if index != self.last + 1:
@@ -60,39 +59,39 @@ class DurableShard:
         self.last = index
 
 
-def shards_left(records: Sequence[Record]) -> list[Shard]:
-    """The shards whose log these records void, since they have moved away."""
+def removed_shards(records: Sequence[Record]) -> list[Shard]:
+    """Return the shards whose log these records discard, because their replica was removed."""
     return [record.shard for record in records if type(record) is EntryRecord and not record.index]
 
 
 class DurableNode:
-    """One node's disk."""
+    """The durable state of all shards on one disk."""
 
     def __init__(self, store: MemoryStore) -> None:
         self._store = store
         self._shards: dict[Shard, DurableShard] = {}
         self._in_flight: Sequence[Record] = ()
-        """What is being written: after a crash it may be there or not."""
+        """The records being written, which may or may not survive a crash."""
 
     def copied(self, store: MemoryStore) -> DurableNode:
-        """The model of a copy of this disk; `store`: the copy's."""
+        """Return the model for a copy of this disk, whose store is `store`."""
         copied = DurableNode(store)
         copied._shards = copy.deepcopy(self._shards)
         copied._in_flight = self._in_flight
         return copied
 
     def shard(self, shard: Shard) -> DurableShard:
-        """The shard's model."""
+        """Return the model of a shard, creating it if necessary."""
         return self._shards.setdefault(shard, DurableShard())
 
     def on_write(self, records: Sequence[Record]) -> None:
-        """`Log.write` begins."""
+        """Record the start of `Wal.write`."""
         self._in_flight = records
-        for shard in shards_left(records):
-            self.shard(shard).is_left = True
+        for shard in removed_shards(records):
+            self.shard(shard).is_removed = True
 
     def on_written(self, records: Sequence[Record]) -> None:
-        """`Log.write` has returned."""
+        """Record that `Wal.write` has returned."""
         self._in_flight = ()
         for record in records:
             if type(record) is EntryRecord:
@@ -108,44 +107,48 @@ class DurableNode:
                 held[write.sequence] = None
 
     def on_replaced(self, shard: Shard) -> None:
-        """A snapshot replaced the store's rows: entries stay only if they continue it."""
+        """Record that a snapshot replaced the store's rows. Entries stay only if they match it."""
         position = StateMachine.position(self._store.get(shard, META))
         model = self.shard(shard)
         if model.entries.get(position.index) != position.term:
             model.entries.clear()
             model.last = position.index
 
-    def on_given_up(self, shard: Shard) -> None:
-        """The shard has moved away, and its rows go: where its log ended stays."""
+    def on_replica_removed(self, shard: Shard) -> None:
+        """Record that a replica was removed. The end of its log must be remembered."""
         model = self.shard(shard)
         model.floor = max(model.floor, model.end)
 
-    def on_taken(self, replica: Replica) -> list[str]:
-        """A replica begins anew: what the shard's former one had here counts no more, but for its term and vote, and where its
-        log ended. Answers what of that is forgotten."""
+    def on_replica_added(self, replica: Replica) -> list[str]:
+        """Reset the model for a newly added replica, and return what the replica has wrongly forgotten.
+
+        It must remember the term, the vote and the log end of the shard's previous replica on this node.
+        """
         former = self.shard(replica.shard)
         raft = replica.raft
-        self._follow(replica)
-        promised = (former.term, former.vote)
+        self._reset_to(replica)
+        persisted = (former.term, former.vote)
         known = (raft.term, raft.vote)
-        forgotten = [] if known == promised else [f"its term and vote were {promised}, and are {known}"]
+        forgotten = [] if known == persisted else [f"its term and vote changed from {persisted} to {known}"]
         if raft.floor < former.floor:
-            forgotten.append(f"its log ended at {former.floor}, and it knows of {raft.floor}")
+            forgotten.append(f"its log ended at {former.floor}, but it remembers {raft.floor}")
         return forgotten
 
     def flushed(self, shard: Shard) -> Index:
-        """The store's position."""
+        """Return the last index that is flushed to the store."""
         return StateMachine.position(self._store.get(shard, META)).index
 
     def holds(self, shard: Shard, index: Index, term: Term | None) -> bool:
-        """Whether the entry, or a state behind it, is on the disk. `term` None: whatever its term."""
+        """Return True if the entry is in the WAL or covered by the store. A `term` of None matches any."""
         if self.flushed(shard) >= index:
             return True
         found = self.shard(shard).entries.get(index)
         return found is not None and term in (None, found)
 
     def check_start(self, replica: Replica) -> list[str]:
-        """What a node that has just recovered lacks; then the model follows what was found."""
+        """Return the durable state that a recovered replica has lost, and reset the model to what it
+        recovered.
+        """
         model = self.shard(replica.shard)
         raft = replica.raft
         machine = replica.machine
@@ -157,26 +160,28 @@ class DurableNode:
         ]
         if (raft.term, raft.vote) not in ((model.term, model.vote), *written) and raft.term <= model.term:
             missing.append(
-                f"term {model.term} with a vote for {model.vote!r} became term {raft.term}, vote {raft.vote!r}"
+                f"term {model.term} with a vote for {model.vote!r} "
+                f"became term {raft.term}, vote {raft.vote!r}"
             )
         if machine.applied < self.flushed(replica.shard):
             missing.append(f"applied is {machine.applied}, the store holds {self.flushed(replica.shard)}")
-        if model.is_left and raft.floor >= model.end:  # It has let the log go, and knows where it ended.
-            self.on_given_up(replica.shard)
+        # The replica has discarded its log and remembers where it ended.
+        if model.is_removed and raft.floor >= model.end:
+            self.on_replica_removed(replica.shard)
         else:
-            missing += self._lost_of_the_log(replica)
-        self._follow(replica)
+            missing += self._lost_records(replica)
+        self._reset_to(replica)
         return missing
 
-    def _lost_of_the_log(self, replica: Replica) -> list[str]:
+    def _lost_records(self, replica: Replica) -> list[str]:
         model = self.shard(replica.shard)
         raft = replica.raft
         machine = replica.machine
         missing: list[str] = []
         for index in range(machine.applied + 1, min(model.last + 1, self._replaced_from(replica))):
-            wanted = model.entries.get(index)
-            if wanted is not None and raft.log.term(index) != wanted:
-                missing.append(f"entry {index} of term {wanted} became term {raft.log.term(index)}")
+            expected = model.entries.get(index)
+            if expected is not None and raft.log.term(index) != expected:
+                missing.append(f"entry {index} of term {expected} became term {raft.log.term(index)}")
         held = {(w.origin.node, w.origin.incarnation, w.sequence) for w in replica.holder.writes()}
         for origin, sequences in model.eventual.items():
             placed = machine.sequenced[origin]
@@ -186,7 +191,9 @@ class DurableNode:
         return missing
 
     def _replaced_from(self, replica: Replica) -> Index:
-        """Where the write that was under way when the node died has replaced entries; behind all, if it is not there."""
+        """Return the first index replaced by the write in flight at the crash, or one beyond the log if it
+        was lost.
+        """
         new = [r for r in self._in_flight if type(r) is EntryRecord and r.shard == replica.shard and r.kind]
         arrived = all(replica.raft.log.term(r.index) == r.term for r in new)
         return (
@@ -195,7 +202,7 @@ class DurableNode:
             else replica.raft.log.last_index + self.shard(replica.shard).last + 1
         )
 
-    def _follow(self, replica: Replica) -> None:
+    def _reset_to(self, replica: Replica) -> None:
         model = DurableShard(floor=self.shard(replica.shard).floor)
         raft = replica.raft
         model.term = raft.term

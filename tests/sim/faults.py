@@ -1,7 +1,8 @@
-"""What goes wrong, and when: a seeded nemesis over a `World`.
+"""The nemesis: injects seeded random faults into a `World`, and heals them.
 
-Owns: the choice, the duration and the repair of faults. Never: looks at what the cluster does, so that a fault comes at any
-moment. Each run enables a random subset of the kinds its scenario permits: a fault that happens all the time hides others.
+Apart from those in `targeted_faults`, the faults ignore the cluster's state, so they can strike at any
+moment. Each run enables a random subset of its scenario's fault kinds (swarm testing), because a fault that
+happens all the time hides others.
 """
 
 from __future__ import annotations
@@ -11,8 +12,17 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from .directories import Directories
 from .loop import SimulatedWorker
 from .machine import SimNode
-from .named_crash_points import COMMON, OF_ACCESS, OF_BACKUPS
+from .named_crash_points import ACCESS_POINTS, BACKUP_POINTS, COMMON
 from .network import LinkQuality
+from .targeted_faults import (
+    BUSY_LEADER_DIES,
+    LEADER_DIVERGES,
+    LEADER_LOSES_ACKS,
+    LEADER_STALLS,
+    MEMBER_MISSES_CHANGES,
+    TARGETED,
+    TargetedFaults,
+)
 from .workloads.membership import Operators
 from .world import World
 
@@ -41,8 +51,8 @@ WRONG_DATE = "clock shows a wrong date"
 WRONG_DATE_MS = (300_000, 3_600_000, 86_400_000, 30 * 86_400_000, 300 * 86_400_000)
 LOST = ("disk lost",)
 DAMAGE = ("bits flip",)
-ALWAYS = (*LOST, *DAMAGE, "node joins", "disk wiped", "old copy", "nodes move", WRONG_DATE)
-"""Where a scenario permits these, every run has them; the first two once, and of one node."""
+ALWAYS = (*LOST, *DAMAGE, "node joins", "disk wiped", "old copy", "nodes move", WRONG_DATE, *TARGETED)
+"""The kinds that every run of a scenario that permits them enables. `LOST` and `DAMAGE` strike only once."""
 
 MEMBERS = ("node joins", "node leaves", "node is drained", "node is replaced", "copies change")
 
@@ -73,18 +83,24 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "restore": (WRONG_DATE, *PROCESS, *NETWORK),
     "import": (*PROCESS, *NETWORK),
     "everything": (WRONG_DATE, "cannot be called", *MEMBERS, *PROCESS, *NETWORK, *DISK, *CLOCK),
+    "failover": (BUSY_LEADER_DIES,),
+    "lost-acks": (LEADER_LOSES_ACKS,),
+    "divergence": (LEADER_DIVERGES,),
+    "contention": (LEADER_STALLS,),
+    "absence": (MEMBER_MISSES_CHANGES,),
+    "paused-holders": (),
 }
-PLACES_BESIDES = {
-    "backup": OF_BACKUPS,
-    "access": OF_ACCESS,
-    "restore": OF_BACKUPS,
-    "everything": OF_BACKUPS + OF_ACCESS,
+EXTRA_CRASH_POINTS = {
+    "backup": BACKUP_POINTS,
+    "access": ACCESS_POINTS,
+    "restore": BACKUP_POINTS,
+    "everything": BACKUP_POINTS + ACCESS_POINTS,
 }
-"""The places that only some scenarios reach."""
+"""The extra crash points that only some scenarios reach."""
 
 
 class Faults:
-    """Breaks things until told to stop; `heal` mends everything that can be mended."""
+    """Injects faults while `running` is set. `heal` repairs everything that can be repaired."""
 
     def __init__(
         self, world: World, scenario: str, *, interval_s_mean: float, without: Collection[str] = ()
@@ -97,10 +113,10 @@ class Faults:
         ]
         self.kinds += 2 * [
             kind for kind in self.kinds if kind in MEMBERS
-        ]  # (They must come about between the others.)
+        ]  # Membership changes get extra weight, so that they happen among the other faults.
         self._interval_s_mean = interval_s_mean
         self._without = without
-        self._places = COMMON + 5 * PLACES_BESIDES.get(scenario, ())
+        self._places = COMMON + 5 * EXTRA_CRASH_POINTS.get(scenario, ())
         self.directories = Directories(world, lambda: self.running)
         self.operators = Operators(world, lambda: self.running)
         self._actions: dict[str, Callable[[SimNode], Awaitable[None]]] = {
@@ -135,10 +151,11 @@ class Faults:
             "bits flip": self._bits_flip,
             **self.operators.actions(),
             **self.directories.actions(),
+            **TargetedFaults(world, self.operators, lambda: self.running).actions(),
         }
 
     async def run(self) -> None:
-        """Breaks things, one after the other; they overlap."""
+        """Inject faults at random intervals. Their effects overlap."""
         while self.running and self.kinds:
             await self.world.sleep(self.rng.expovariate(1 / self._interval_s_mean))
             kind = self.rng.choice(self.kinds)
@@ -149,7 +166,7 @@ class Faults:
                 await self._actions[kind](node)
 
     def heal(self, dead: Sequence[str] = ()) -> None:
-        """Mends everything; nodes named in `dead` stay dead, those whose disk is lost too."""
+        """Stop and repair all faults. The nodes in `dead`, and those that lost their disk, stay down."""
         self.running = False
         world = self.world
         world.places.running = False
@@ -171,15 +188,15 @@ class Faults:
             if node.name in dead or node.lost:
                 node.kill("stays dead")
             elif not node.belongs and not node.life:
-                continue  # Nobody has asked for it.
+                continue  # This spare was never asked to join.
             elif not node.up:
                 node.start()
             elif node.stopping:
-                # (A stop that is under way would end it after the healing.)
-                node.kill("its stop is cut short")
+                # A shutdown in progress would take the node down after the healing.
+                node.kill("shutdown interrupted")
                 node.start()
 
-    # ---- processes --------------------------------------------------------------------------------------------------
+    # ---- Processes ----
 
     def _later(self, low: float, high: float, callback: Callable[..., None], *args: object) -> None:
         self.world.outside(self.rng.uniform(low, high), self._if_running, callback, *args)
@@ -208,7 +225,10 @@ class Faults:
             node.die_at_sync(self.rng.choice((1, 1, 2, 3, 8, 20)), self.rng.random() < 0.5)
 
     async def _die_at_a_place(self, _: SimNode) -> None:
-        """Whoever comes there first; several places, since most are rare."""
+        """Crash the first node that reaches one of several crash points.
+
+        Most single points are rarely reached.
+        """
         names = self.rng.sample(self._places, self.rng.choice((1, 3, 10)))
         if self.rng.random() < 0.5:
             names = [name for name in names if self.world.places.reached[name] < 1000] or names
@@ -234,7 +254,7 @@ class Faults:
         if node.life == life and not node.up and self.running:
             node.start()
 
-    # ---- the network ------------------------------------------------------------------------------------------------
+    # ---- The network ----
 
     async def _partition(self, _: SimNode) -> None:
         names = [name for name, node in self.world.nodes.items() if node.belongs or node.life]
@@ -247,12 +267,12 @@ class Faults:
         self.world.network.partition([node.name], [name for name in self.world.nodes if name != node.name])
         self._later(0.1, 6.0, self.world.network.heal)
 
-    def _two(self) -> tuple[str, str]:
+    def _random_pair(self) -> tuple[str, str]:
         first, second = self.rng.sample(list(self.world.nodes), 2)
         return first, second
 
     async def _cut_one_way(self, _: SimNode) -> None:
-        source, target = self._two()
+        source, target = self._random_pair()
         self.world.network.cut(source, target)
         self._later(0.1, 6.0, self.world.network.heal, source, target)
 
@@ -267,7 +287,7 @@ class Faults:
         self._later(1.0, 12.0, self.world.network.set_callable, node.name, True)
 
     async def _nodes_move(self, _: SimNode) -> None:
-        """Restart some nodes at each other's addresses; one of them may get an unused address."""
+        """Restart some nodes at each other's addresses. One of them may get an unused address."""
         world = self.world
         names = self.rng.sample(list(world.nodes), self.rng.choice((1, 1, 2, len(world.nodes))))
         addresses = [world.network.addresses[name] for name in (*names[1:], names[0])]
@@ -279,12 +299,12 @@ class Faults:
         world.move(dict(zip(names, addresses, strict=True)))
 
     async def _flap(self, _: SimNode) -> None:
-        source, target = self._two()
+        source, target = self._random_pair()
         self.world.network.flap(source, target, self.rng.uniform(0.05, 1.0), self.rng.uniform(0.05, 1.0))
         self._later(1.0, 6.0, self.world.network.heal, source, target)
 
     async def _slow_link(self, _: SimNode) -> None:
-        source, target = self._two()
+        source, target = self._random_pair()
         self.world.network.slow(source, target, self.rng.choice((10.0, 100.0, 500.0)))
         self._later(0.5, 6.0, self.world.network.heal, source, target)
 
@@ -292,7 +312,7 @@ class Faults:
         self.world.network.set_quality(LinkQuality.randomized(self.rng))
         self._later(0.5, 6.0, self.world.network.set_quality, LinkQuality())
 
-    # ---- disks ------------------------------------------------------------------------------------------------------
+    # ---- Disks ----
 
     async def _log_hangs(self, node: SimNode) -> None:
         if node.log_worker is not None and node.group is not None:
@@ -307,7 +327,7 @@ class Faults:
     @staticmethod
     def _recover(node: SimNode, life: int) -> None:
         for worker in (node.log_worker, node.store_worker):
-            # (What the first one does now may be the node's end.)
+            # Recovering the first worker may kill the node.
             if worker is not None and node.life == life and node.group is not None:
                 node.group.run(worker.recover)
 
@@ -316,10 +336,10 @@ class Faults:
         for worker in (node.log_worker, node.store_worker):
             if worker is not None and self.rng.random() < 0.7:
                 worker.slow_s_mean = slow
-                self._later(0.2, 6.0, self._quick_again, worker)
+                self._later(0.2, 6.0, self._restore_speed, worker)
 
     @staticmethod
-    def _quick_again(worker: SimulatedWorker) -> None:
+    def _restore_speed(worker: SimulatedWorker) -> None:
         worker.slow_s_mean = 0.0
 
     async def _write_fails(self, node: SimNode) -> None:
@@ -358,7 +378,7 @@ class Faults:
             node.flip_bits(self.rng.choice((1, 1, 1, 8)))
             self._later(0.01, 3.0, node.start)
 
-    # ---- clocks -----------------------------------------------------------------------------------------------------
+    # ---- Clocks ----
 
     async def _clock_jumps(self, node: SimNode) -> None:
         skew = self.world.config.clock.skew_ms_max
@@ -366,7 +386,7 @@ class Faults:
         node.clock_offset_ms *= self.rng.random()
 
     async def _wrong_date(self, node: SimNode) -> None:
-        """Set the wall clock minutes to months off, for a moment or for seconds. The node may start with that date."""
+        """Set the wall clock off by minutes to months for a while. The node may restart with that date."""
         self._set_clock(
             node, self.rng.choice((1, -1)) * self.rng.choice(WRONG_DATE_MS) * self.rng.uniform(0.5, 1.0)
         )
@@ -382,7 +402,7 @@ class Faults:
         node.dates_around_jumps.append(node.wall_ms())
 
     async def _clock_strobes(self, node: SimNode) -> None:
-        """Forth and back, many times a second."""
+        """Make the wall clock jump back and forth many times a second."""
         period = self.rng.choice((0.005, 0.05, 0.3))
         jump = self.rng.choice((50.0, 500.0, 5000.0)) * self.rng.random()
         self._strobe(node, period, jump, self.rng.randint(5, 60))

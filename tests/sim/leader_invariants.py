@@ -1,7 +1,7 @@
-"""Checks from inside what leaders promise about leases and backups, and that every replica would accept its leader.
+"""Invariants of leader leases and backups, and that every replica would accept its shard's leader.
 
-A client sees these faults only after a rare chain of events, so each check looks at the first wrong step. The checks change
-nothing and draw no random numbers.
+A client would notice a violation only after a rare chain of events, so each check targets the first wrong
+step. The checks change no state and draw no random numbers.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from kvapi.v1 import cuts_pb2, election_pb2, failure_detection_pb2
 from kvnode.protocol.raft import leader, validation
 from kvnode.types import NodeName, Seconds, Shard, Term
 
-from .quorums import heard_by_majority
+from .quorums import quorum_time
 
 if TYPE_CHECKING:
     from kvnode.node import Node
@@ -25,17 +25,17 @@ if TYPE_CHECKING:
 ROUNDING_S = 1e-6
 
 
-class LeaderPromises:
-    """The checks of one run."""
+class LeaderInvariants:
+    """Checks the leader invariants during one run."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._heard_at: dict[tuple[Shard, Term, NodeName], Seconds] = {}
         """The true time at which each follower last received a heartbeat of a term."""
-        self._handed_over: set[tuple[Shard, Term]] = set()
+        self._transferred: set[tuple[Shard, Term]] = set()
 
     def watch_replica(self, sim: SimNode, replica: Replica) -> None:
-        """Check the replica after each of its turns."""
+        """Check the replica on each call of `ready`."""
         raft: Any = replica.raft
         on_lead = raft.on_lead
         ready = replica.ready
@@ -57,38 +57,41 @@ class LeaderPromises:
         """Check the lease by which the leader would serve a strong read that arrived now."""
         raft = replica.raft
         if any(isinstance(send.message, election_pb2.TimeoutNowRequest) for send in raft.out_send):
-            self._handed_over.add((replica.shard, raft.term))
+            self._transferred.add((replica.shard, raft.term))
         if sim.group is None or not leader.holds_lease(raft, now):
             return
         where = f"{sim.name}, shard {replica.shard}, term {raft.term}"
-        if (replica.shard, raft.term) in self._handed_over:
+        if (replica.shard, raft.term) in self._transferred:
             self._world.violate("a lease ends when a transfer's TimeoutNow is sent", where)
         for peer, progress in raft.progress.items():
             heard_at = self._heard_at.get((replica.shard, raft.term, peer), 0.0)
             counted_from = sim.group.true_time(progress.acked_at)
             if progress.acked_round and counted_from > heard_at + ROUNDING_S:
-                message = f"{where}: counted from {counted_from:.6f} s, but {peer} last heard it at {heard_at:.6f} s"
-                self._world.violate("a lease begins no later than its followers' promise", message)
+                message = (
+                    f"{where}: counted from {counted_from:.6f} s, "
+                    f"but {peer} last received a heartbeat at {heard_at:.6f} s"
+                )
+                self._world.violate("a lease begins no later than its followers' last heartbeat", message)
 
     def _check_accepts_leader(self, sim: SimNode, replica: Replica) -> None:
-        """Check that the replica would not reject a message of its shard's leader as invalid, however far behind it is."""
+        """Check that the replica would not reject its leader's messages as invalid, however far it lags."""
         name, term = self._world.witness.leading.get(replica.shard, ("", 0))
-        if term > replica.raft.term and (why := validation.validate_leader(replica.raft, name, term)):
+        if term > replica.raft.term and (reason := validation.validate_leader(replica.raft, name, term)):
             self._world.violate(
-                "a replica accepts the leader of a later term", f"{sim.name}, term {term}: {why}"
+                "a replica accepts the leader of a later term", f"{sim.name}, term {term}: {reason}"
             )
 
     def watch_backups(self, sim: SimNode, node: Node) -> None:
-        """Check the node's answers to the two rounds of a backup (invariant 26)."""
-        cuts = node.serving.backup_participant
-        on_hold = cuts.handlers[cuts_pb2.HoldRequest]
-        on_release = cuts.handlers[cuts_pb2.ReleaseRequest]
+        """Check the node's responses in both rounds of a backup (invariant 26)."""
+        participant = node.serving.backup_participant
+        on_hold = participant.handlers[cuts_pb2.HoldRequest]
+        on_release = participant.handlers[cuts_pb2.ReleaseRequest]
 
         async def hold_and_check(request: cuts_pb2.HoldRequest) -> Any:
             new_leaders = [
                 shard
-                for shard, one in node.replicas.items()
-                if one.is_leader and one.raft.commit < one.raft.term_start_index
+                for shard, replica in node.replicas.items()
+                if replica.is_leader and replica.raft.commit < replica.raft.term_start_index
             ]
             response = await on_hold(request)
             if shards := [shard for shard in response.shards if shard in new_leaders]:
@@ -105,15 +108,15 @@ class LeaderPromises:
                 raft = node.replicas[shard].raft
                 if raft.settings.leader_lease or raft.configuration != before[shard]:
                     continue
-                moments = {raft.me: released_at} | {
+                acked_at = {raft.me: released_at} | {
                     peer: progress.acked_at for peer, progress in raft.progress.items()
                 }
-                if heard_by_majority(raft.configuration, moments) < released_at:
+                if quorum_time(raft.configuration, acked_at) < released_at:
                     self._world.violate(
                         "a majority confirms the leaders of a backup", f"{sim.name}, shard {shard}"
                     )
             return response
 
-        for handlers in (cuts.handlers, node.peer_handler._handlers):
+        for handlers in (participant.handlers, node.peer_handler._handlers):
             handlers[cuts_pb2.HoldRequest] = hold_and_check
             handlers[cuts_pb2.ReleaseRequest] = release_and_check

@@ -1,8 +1,9 @@
-"""Bounded queues and deadlines, looked at from inside: nothing waits beyond a limit of `kvnode.limits`, all of it drains once
-the cluster is well, nothing is proposed, and hardly anything answered, when its caller's time is over.
+"""Invariants of queue limits and deadlines.
 
-Owns: what counts as waiting, and its bound. Never: changes anything, or takes random numbers. The limits are those of the run:
-`bounds.py` makes them small, else no run of seconds would come near them.
+No queue exceeds its limit in `kvnode.limits`, and every queue drains once the cluster is healthy and idle.
+Nothing is proposed after its deadline, and responses are sent by their deadline. `bounds.py` shrinks the
+limits, since a short run would otherwise never reach them. The checks change no state and draw no random
+numbers.
 """
 
 from __future__ import annotations
@@ -24,13 +25,13 @@ if TYPE_CHECKING:
     from .world import World
 
 LATE_MAX: Seconds = 0.02
-"""How long after its deadline an answer may leave: a node's timer rings, and a chain of tasks passes the word on."""
+"""The lateness that a response may have. A timer must fire and a chain of tasks must pass the result on."""
 CLOCK_ERROR = 0.053
-"""Besides, so much of the time that it had: calls to other nodes are timed by true time, not by the node's own clock."""
+"""Further tolerance as a fraction of the timeout, since peer calls use true time and not the node's clock."""
 
 
 Queue = tuple[str, int, int]
-"""What waits, how many, and how many of it may."""
+"""A queue's name, its size and its limit."""
 
 
 def with_reserves(limit: int) -> int:
@@ -38,10 +39,10 @@ def with_reserves(limit: int) -> int:
     return 2 * limit if limit >= 16 else limit
 
 
-def of_replica(node: Node, replica: Replica) -> list[Queue]:
-    """What waits for a shard on one node."""
-    # (What nobody waits for is not a request: the word that decisions may be forgotten. Nor is the one entry of renewals.)
-    asked = len(
+def replica_queues(node: Node, replica: Replica) -> list[Queue]:
+    """Return the request queues of one replica."""
+    # Internal proposals are not requests: they have no waiter, or they are the single lease renewal entry.
+    requests = len(
         [
             1
             for waiting in replica.waiting.by_index.values()
@@ -49,7 +50,7 @@ def of_replica(node: Node, replica: Replica) -> list[Queue]:
         ]
     )
     return [
-        ("proposals", asked, limits.PROPOSALS_PER_SHARD_MAX),
+        ("proposals", requests, limits.PROPOSALS_PER_SHARD_MAX),
         ("strong reads", len(replica.raft.reads), limits.READS_PER_SHARD_MAX),
         (
             "lock waiters",
@@ -59,39 +60,39 @@ def of_replica(node: Node, replica: Replica) -> list[Queue]:
     ]
 
 
-def of_machine(replica: Replica) -> Iterator[Queue]:
-    """What the shard's state remembers in bounds."""
+def state_machine_tables(replica: Replica) -> Iterator[Queue]:
+    """Yield the bounded tables of a replica's state machine."""
     machine = replica.machine
     transactions = replica.machine.transactions
     yield "prepared transactions", len(transactions.prepared), limits.TRANSACTIONS_PREPARED_PER_SHARD_MAX
     yield "ended transactions", len(transactions.ended), limits.TRANSACTIONS_ENDED_PER_SHARD_MAX
     yield "client sessions", len(machine.clients), limits.CLIENT_SESSIONS_PER_SHARD_MAX
-    # (Whoever sequences them looks before each of the entries that may be under way.)
-    under_way = limits.SEQUENCE_ENTRIES_IN_FLIGHT_MAX * limits.SEQUENCE_ENTRY_WRITES_MAX
+    # The leader checks the limit before it proposes an entry, so the entries in flight may exceed it.
+    in_flight = limits.SEQUENCE_ENTRIES_IN_FLIGHT_MAX * limits.SEQUENCE_ENTRY_WRITES_MAX
     yield (
-        "eventual writes behind locks",
+        "blocked eventual writes",
         len(machine.waiting),
-        limits.TRANSACTION_WAITING_EVENTUAL_MAX + under_way,
+        limits.TRANSACTION_WAITING_EVENTUAL_MAX + in_flight,
     )
     yield "superseded writes", len(machine.superseded), limits.SUPERSEDED_KEPT_PER_SHARD
-    yield "places of eventual writes", len(machine.placed), limits.PLACED_KEPT_PER_SHARD
+    yield "sequenced eventual writes", len(machine.placed), limits.PLACED_KEPT_PER_SHARD
 
 
-def of_node(node: Node) -> list[Queue]:
-    """What waits on one node for no shard in particular."""
+def node_queues(node: Node) -> list[Queue]:
+    """Return the queues that all shards of a node share."""
     router = node.serving.router
     coordinators = node.serving.two_phase.coordinators
     shards = node.config.cluster.shards
     size = 0
     for replica in node.replicas.values():
-        for one in replica.waiting.by_index.values():
-            if not isinstance(one.token, RenewalBatch | None):
-                size += one.size_bytes
+        for proposal in replica.waiting.by_index.values():
+            if not isinstance(proposal.token, RenewalBatch | None):
+                size += proposal.size_bytes
     pushed = 2 * shards * pushes.AT_ONCE_PER_ANCHOR_MAX
     return [
         ("bytes of proposals", size, limits.PROPOSED_SIZE_BYTES_MAX),
         ("forwards", router.forwards_in_flight, with_reserves(limits.FORWARDS_IN_FLIGHT_MAX)),
-        ("requests without a leader", router.leader_waits, with_reserves(limits.FORWARDS_IN_FLIGHT_MAX)),
+        ("requests waiting for a leader", router.leader_waits, with_reserves(limits.FORWARDS_IN_FLIGHT_MAX)),
         ("coordinated transactions", coordinators._running, limits.TRANSACTIONS_COORDINATED_MAX),
         ("pushed transactions", len(node.serving.two_phase.pushes._tasks), pushed),
         *[
@@ -101,14 +102,14 @@ def of_node(node: Node) -> list[Queue]:
     ]
 
 
-def left_waiting(node: Node) -> Iterator[str]:
-    """What should not wait any more when nobody asks anything and the cluster is well."""
-    for what, size, _ in of_node(node):
+def nonempty_queues(node: Node) -> Iterator[str]:
+    """Describe each queue of the node that should be empty in a healthy, idle cluster but is not."""
+    for what, size, _ in node_queues(node):
         if size and not what.startswith("appends"):
             yield f"{size} {what}"
     for shard, replica in node.replicas.items():
         waits = replica.waits
-        line = node.serving.local.locks.lines.get(shard)
+        lock_queue = node.serving.local.locks.lines.get(shard)
         where = f"in shard {shard}"
         counts = {
             "proposals": len(replica.waiting),
@@ -118,40 +119,40 @@ def left_waiting(node: Node) -> Iterator[str]:
             "waits for a change": len(waits._for_change),
             "waits for a leader": len(waits._for_leader),
             "lock waiters": node.serving.local.locks.waiting(shard),
-            "claimed locks": line.claims.count if line else 0,
-            "transactions in line": node.serving.local.turns.waiting(shard),
-            "waits for copies": sum(
+            "claimed locks": lock_queue.claims.count if lock_queue else 0,
+            "transactions in the contention queue": node.serving.local.turns.waiting(shard),
+            "waits for acks": sum(
                 not future.done() for _, _, future in node.serving.local._ack_waiters.get(shard, ())
             ),
             "eventual writes": replica.holder.size,
-            "eventual writes behind locks": len(replica.machine.waiting),
+            "blocked eventual writes": len(replica.machine.waiting),
             "prepared transactions": len(replica.machine.transactions.prepared),
-            "decisions that are not known everywhere": len(replica.machine.transactions.spreading),
+            "unresolved commits": len(replica.machine.transactions.spreading),
         }
         yield from (f"{count} {what} {where}" for what, count in counts.items() if count)
     if node.serving.watches.count:
         yield f"{node.serving.watches.count} watches"
     if node.core.replica_set.proposal_bytes.total:
-        yield f"{node.core.replica_set.proposal_bytes.total} bytes of proposals, as they were counted"
+        yield f"{node.core.replica_set.proposal_bytes.total} bytes of proposals in the node's total"
     if node.serving.two_phase.coordinators._tasks:
         yield f"{len(node.serving.two_phase.coordinators._tasks)} requests of coordinators"
 
 
-class BoundsPromises:
-    """Of one run."""
+class LimitInvariants:
+    """Checks the limits and deadlines during one run."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._full: dict[tuple[NodeName, Shard | None, str], None] = {}
         self._deadline: Seconds | None = None
-        """Of the request that is being proposed in this very step."""
+        """The deadline of the request that is being proposed in the current callback."""
 
     def watch_node(self, sim: SimNode, node: Node) -> None:
-        """Looks at what a node proposes for its callers."""
+        """Record the deadline of each request that the node proposes."""
         propose: Callable[..., Awaitable[Any]] = node.serving.local.propose
 
         async def propose_and_note(replica: Replica, command: Any, context: Any) -> Any:
-            # (Up to the proposal nothing else runs.)
+            # No other task runs between here and the proposal.
             self._deadline = context.deadline
             try:
                 return await propose(replica, command, context)
@@ -162,27 +163,27 @@ class BoundsPromises:
         node.serving.local.propose = propose_and_note  # type: ignore[method-assign, assignment]
 
     def watch(self, sim: SimNode, node: Node, replica: Replica) -> None:
-        """Looks at a replica's queues after each of its turns, and at the deadline of each proposal."""
+        """Check the replica's queues on each call of `ready`, and the deadline of each proposal."""
         ready = replica.ready
         propose = replica.propose
-        held_at_first = replica.holder.size
+        recovered_count = replica.holder.size
         applied = -1
 
         def ready_and_check(now: Seconds) -> Any:
             nonlocal applied
             due = ready(now)
-            self.check(sim, replica.shard, of_replica(node, replica))
-            # (What was found on the disk at the start may be more: its places are known when the log has been replayed.)
-            held = (
+            self.check(sim, replica.shard, replica_queues(node, replica))
+            # Recovery may load more writes than the limit, until the replayed log shows which are sequenced.
+            pending = (
                 "eventual writes",
                 replica.holder.size,
-                max(held_at_first, limits.PENDING_EVENTUAL_PER_SHARD_MAX),
+                max(recovered_count, limits.PENDING_EVENTUAL_PER_SHARD_MAX),
             )
-            self.check(sim, replica.shard, (held,))
-            self.check(sim, None, of_node(node))
+            self.check(sim, replica.shard, (pending,))
+            self.check(sim, None, node_queues(node))
             if replica.applied != applied:
                 applied = replica.applied
-                self.check(sim, replica.shard, of_machine(replica))
+                self.check(sim, replica.shard, state_machine_tables(replica))
             return due
 
         def propose_and_check(proposals: Any, now: Seconds) -> None:
@@ -196,49 +197,49 @@ class BoundsPromises:
         replica.propose = propose_and_check  # type: ignore[method-assign]
 
     def check(self, sim: SimNode, shard: Shard | None, queues: Iterable[Queue]) -> None:
-        """Whether something waits beyond its bound."""
-        for what, size, most in queues:
-            if size < most:
+        """Report each queue that exceeds its limit, and count those that reach it."""
+        for what, size, limit in queues:
+            if size < limit:
                 if self._full:
                     self._full.pop((sim.name, shard, what), None)
                 continue
-            if size == most:
+            if size == limit:
                 if (sim.name, shard, what) not in self._full:
                     self._full[sim.name, shard, what] = None
                     self._world.counts[f"full: {what.split(' to ')[0]}"] += 1
                 continue
             where = "" if shard is None else f", shard {shard}"
             self._world.violate(
-                "queues are bounded", f"{sim.name}{where}: {size} {what}, at most {most} may be"
+                "queues are bounded", f"{sim.name}{where}: {size} {what} exceed the limit of {limit}"
             )
 
-    # ---- deadlines --------------------------------------------------------------------------------------------------
+    # ---- Deadlines ----
 
     def check_deadline(self, sim: SimNode, now: Seconds, deadline: Seconds) -> None:
-        """Something is proposed for a caller."""
+        """Check that a request is proposed before its deadline."""
         self._world.counts["proposals with a deadline"] += 1
         if now > deadline:
             self._world.violate(
-                "nothing is proposed after its deadline", f"{sim.name}: {now - deadline:.6f} s after it"
+                "nothing is proposed after its deadline", f"{sim.name}: {now - deadline:.6f} s late"
             )
 
-    def check_answered(
+    def check_response_time(
         self, sim: SimNode, now: Seconds, deadline: Seconds, timeout: Seconds, request: object
     ) -> None:
-        """A request has been answered, or refused; a process that was paused meanwhile could not be in time."""
+        """Check that a response or error was sent in time, unless a pause outlasted the deadline."""
         self._world.counts["answers with a deadline"] += 1
         if sim.group is None or deadline < sim.group.resumed_at:
             return
         if now > deadline + LATE_MAX + CLOCK_ERROR * timeout:
-            message = f"{sim.name}: {now - deadline:.6f} s after it: {type(request).__name__} {request}"
+            message = f"{sim.name}: {now - deadline:.6f} s late: {type(request).__name__} {request}"
             self._world.violate("requests are answered by their deadline", message)
 
-    # ---- the end ----------------------------------------------------------------------------------------------------
+    # ---- Final check ----
 
     def undrained(self) -> str:
-        """What still waits, of all nodes; empty: nothing."""
+        """Describe the non-empty queues of the first node that has any. Return "" if all are empty."""
         for sim in self._world.live():
             assert sim.node is not None
-            if left := list(left_waiting(sim.node)):
+            if left := list(nonempty_queues(sim.node)):
                 return f"{sim.name}: {', '.join(left)}"
         return ""

@@ -1,12 +1,12 @@
-"""No stuck lock (invariant 10): where a transaction's shards are well, it ends within the push time-out and some
-rounds.
+"""Checks that no lock is stuck (invariant 10).
 
-Owns: since when each shard has been well, each replica's vote been there, and how long both may last together. Never: changes
-anything, takes random numbers, or sets a timer: it looks when a replica has a turn, which heartbeats give it all the time.
+While all shards of a prepared transaction are healthy, it must be resolved within the push timeout and a few
+round trips. A shard is healthy while it keeps one leader in one term, and a majority that includes the leader
+is running, is neither paused nor stopping, has responsive disks with free space, and is replicating over
+links that are neither cut nor slow. A degraded network makes all shards unhealthy.
 
-A shard is well while one leader leads it in one term, and a majority with it runs, neither paused nor stopping, with disks that
-answer, over links that are neither cut nor slow, to followers that take entries. (Faults of the network's quality make all
-shards unwell; so do full disks.)
+The check changes no state, draws no random numbers and sets no timer. It runs whenever a replica's `ready` is
+called, which heartbeats cause regularly.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ if TYPE_CHECKING:
     from .machine import SimNode
     from .world import World
 
-LOOK_EVERY: Seconds = 0.05
-BLIND_AFTER: Seconds = 0.5
-"""Who has not looked for so long does not know what was well meanwhile."""
+POLL_INTERVAL: Seconds = 0.05
+POLL_GAP_MAX: Seconds = 0.5
+"""After a gap this long between two polls, the health of the shards during the gap is unknown."""
 SETTLED_AFTER: Seconds = leader_client.ATTEMPT_TIMEOUT + pushes.BACKOFF_MAX + 0.5
-"""An attempt that began while a shard was unwell may be in vain for so long, and then there is a pause."""
+"""The time for an attempt that began on an unhealthy shard, and for the backoff after it."""
 ROUNDS_MAX: Seconds = 1.5
-"""From the push to the end: the step that finds the vote, the anchor's decision, the word to the shard, their entries."""
+"""The time from a push to the resolution: finding the vote, the anchor's decision, and applying it."""
 GOOD = LinkQuality()
 
 
-class _Well(NamedTuple):
-    """One leader in one term, since then."""
+class _Healthy(NamedTuple):
+    """A shard's leader and term, and the time since which the shard has been healthy under them."""
 
     leader: NodeName
     term: Term
@@ -49,60 +49,60 @@ class _Well(NamedTuple):
 
 
 class LockAge:
-    """Of one run."""
+    """Tracks the health of the shards and the age of their locks during one run."""
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._looked: Seconds = -1.0
-        self._well: dict[Shard, _Well] = {}
-        self._parted: dict[tuple[NodeName, NodeName], Seconds] = {}
-        """When two nodes were seen without a good link between them the last time."""
-        self._held: dict[tuple[Shard, Txn], Seconds] = {}
-        """Since when the leader of a shard that is well has had the vote."""
+        self._polled_at: Seconds = -1.0
+        self._healthy: dict[Shard, _Healthy] = {}
+        self._disconnected_at: dict[tuple[NodeName, NodeName], Seconds] = {}
+        """The last time at which each pair of nodes was seen without a good link."""
+        self._prepared_since: dict[tuple[Shard, Txn], Seconds] = {}
+        """The time since which the leader of a healthy shard has had each transaction prepared."""
 
     def watch(self, sim: SimNode, replica: Replica) -> None:
-        """Looks at everything whenever this replica has had a turn."""
+        """Poll all shards on each call of this replica's `ready`."""
         ready = replica.ready
 
-        def ready_and_look(now: Seconds) -> object:
+        def ready_and_poll(now: Seconds) -> object:
             due = ready(now)
-            self.look()
+            self.poll()
             return due
 
-        replica.ready = ready_and_look  # type: ignore[method-assign, assignment]
+        replica.ready = ready_and_poll  # type: ignore[method-assign, assignment]
 
     @property
     def age_max(self) -> Seconds:
-        """How long a vote may stand where all is well."""
+        """The time that a transaction may stay prepared while its shards are healthy."""
         return (self._world.config.transactions.push_after_ms / 1000 + ROUNDS_MAX) / (1 - MONOTONIC_DRIFT_MAX)
 
-    def look(self) -> None:
-        """At all shards and their locks."""
+    def poll(self) -> None:
+        """Update the health of all shards and check their locks."""
         world = self._world
         now = world.loop.now
-        if now - self._looked < LOOK_EVERY:
+        if now - self._polled_at < POLL_INTERVAL:
             return
-        if now - self._looked > BLIND_AFTER:
-            self._well.clear()
-        self._looked = now
+        if now - self._polled_at > POLL_GAP_MAX:
+            self._healthy.clear()
+        self._polled_at = now
         for ends in itertools.permutations(world.nodes, 2):
-            if not self._linked(*ends):
-                self._parted[ends] = now
-        known = self._well
-        self._well = {}
+            if not self._has_good_link(*ends):
+                self._disconnected_at[ends] = now
+        known = self._healthy
+        self._healthy = {}
         for shard in range(world.config.cluster.shards):
             leader = self._leader(shard)
             if leader is not None:
                 before = known.get(shard)
                 same = before is not None and before[:2] == leader
-                self._well[shard] = before if before is not None and same else _Well(*leader, now)
-        held = self._held
-        self._held = {}
-        for shard, well in self._well.items():
-            node = world.nodes[well.leader].node
+                self._healthy[shard] = before if before is not None and same else _Healthy(*leader, now)
+        prepared_since = self._prepared_since
+        self._prepared_since = {}
+        for shard, healthy in self._healthy.items():
+            node = world.nodes[healthy.leader].node
             assert node is not None
             for txn, prepared in node.replicas[shard].machine.transactions.prepared.items():
-                since = self._held[shard, txn] = held.get((shard, txn), now)
+                since = self._prepared_since[shard, txn] = prepared_since.get((shard, txn), now)
                 self._check(
                     shard,
                     txn,
@@ -111,23 +111,26 @@ class LockAge:
                 )
 
     def _check(self, shard: Shard, txn: Txn, since: Seconds, shards: tuple[Shard, ...]) -> None:
-        states = [self._well.get(one) for one in shards]
+        states = [self._healthy.get(one) for one in shards]
         if any(state is None for state in states):
             return
         settled = max(state.since for state in states if state is not None) + SETTLED_AFTER
         leaders = [state.leader for state in states if state is not None]
-        parted = [self._parted.get((a, b), 0.0) for a in leaders for b in leaders if a != b]
-        settled = max(settled, max(parted, default=0.0) + SETTLED_AFTER)
-        if self._looked < settled:
+        disconnected_at = [self._disconnected_at.get((a, b), 0.0) for a in leaders for b in leaders if a != b]
+        settled = max(settled, max(disconnected_at, default=0.0) + SETTLED_AFTER)
+        if self._polled_at < settled:
             return
-        self._world.counts["locks looked at where all is well"] += 1
-        age = self._looked - max(since, settled)
+        self._world.counts["locks checked on healthy shards"] += 1
+        age = self._polled_at - max(since, settled)
         if age > self.age_max:
-            message = f"shard {shard}, led by {self._well[shard].leader}: {txn} holds locks for {age:.3f} s, at most "
-            message += f"{self.age_max:.3f} s while shards {list(shards)} are well"
+            message = (
+                f"shard {shard}, led by {self._healthy[shard].leader}: "
+                f"{txn} holds locks for {age:.3f} s, at most "
+            )
+            message += f"{self.age_max:.3f} s while shards {list(shards)} are healthy"
             self._world.violate("no lock is stuck", message)
 
-    # ---- what is well -----------------------------------------------------------------------------------------------
+    # ---- Shard health ----
 
     def _leader(self, shard: Shard) -> tuple[NodeName, Term] | None:
         world = self._world
@@ -137,21 +140,26 @@ class LockAge:
                 replica is None
                 or replica.raft.role is not Role.LEADER
                 or not replica.takes_proposals
-                or not self._runs(sim)
+                or not self._is_healthy(sim)
             ):
                 continue
             raft = replica.raft
             others = [world.nodes[name] for name in raft.voters if name != sim.name]
-            # (Who needs a snapshot takes no entries, and one whose connection died is given up only after a while.)
-            fed = [other for other in others if raft.progress[other.name].mode is Mode.REPLICATE]
-            reached = [other for other in fed if self._runs(other) and self._linked(sim.name, other.name)]
-            answering = [sim.name, *(other.name for other in reached)]
-            if is_majority(raft.configuration, answering) and world.network.quality == GOOD:
+            # A follower that needs a snapshot takes no entries, and a dead connection is detected only after
+            # a delay.
+            replicating = [other for other in others if raft.progress[other.name].mode is Mode.REPLICATE]
+            reached = [
+                other
+                for other in replicating
+                if self._is_healthy(other) and self._has_good_link(sim.name, other.name)
+            ]
+            responsive = [sim.name, *(other.name for other in reached)]
+            if is_majority(raft.configuration, responsive) and world.network.quality == GOOD:
                 return sim.name, raft.term
         return None
 
     @staticmethod
-    def _runs(sim: SimNode) -> bool:
+    def _is_healthy(sim: SimNode) -> bool:
         if (
             sim.node is None
             or sim.group is None
@@ -164,6 +172,6 @@ class LockAge:
         hung = any(worker is None or worker._hung for worker in (sim.log_worker, sim.store_worker))
         return not hung and not sim.node.storage.driver.out_of_space and sim.disk.capacity_bytes == 2**40
 
-    def _linked(self, one: NodeName, other: NodeName) -> bool:
+    def _has_good_link(self, one: NodeName, other: NodeName) -> bool:
         links = [self._world.network._link(*ends) for ends in ((one, other), (other, one))]
         return all(not link.is_cut and not link.flapping and link.quality == GOOD for link in links)

@@ -1,7 +1,6 @@
-"""A machine: what survives its processes, and the process that runs now.
+"""A simulated machine: its disk, store, clocks and worker threads, and the node process that runs on it.
 
-Owns: the lives of one node (start, kill, power loss, graceful stop), its disk, store, threads and clocks. Never: decides when
-what fails (`faults` does), or looks into the node (`witness` does).
+This module implements start, kill, power loss and graceful stop. `faults` decides when they happen.
 """
 
 from __future__ import annotations
@@ -48,14 +47,15 @@ if TYPE_CHECKING:
 EPOCH_MS = 1_700_000_000_000
 LOCAL_END = bytes([LOCAL[0] + 1])
 STOP_GRACE_S = 1.0
+"""The grace period for calls in flight, as in `kvnode.process.daemon`."""
 STOP_S_MAX = 4.4
-"""For calls under way, and for the whole stop, as `kvnode.process.daemon` has them."""
+"""The time limit for the whole shutdown, as in `kvnode.process.daemon`."""
 STOP_S_ALLOWED = 5.0
-"""A stop that takes longer is a bug, whatever its disk and its peers do."""
+"""A shutdown that takes longer is a bug, regardless of the disk and the peers."""
 
 
 class SimNode:
-    """One machine: what survives its processes, and the process that runs now."""
+    """One machine: the state that survives a restart, and the process that is running now."""
 
     def __init__(self, world: World, name: NodeName) -> None:
         self.world = world
@@ -67,38 +67,41 @@ class SimNode:
         self.log_worker: SimulatedWorker | None = None
         self.store_worker: SimulatedWorker | None = None
         self.starting = False
-        """A process recovers from its disk."""
+        """True while a process recovers from the disk."""
         self.waiting = False
-        """A process runs that belongs to no cluster yet."""
+        """True while a process runs that has not joined a cluster yet."""
         self.lost = False
-        """Its disk was lost or damaged, or is an old copy: its peers refuse it, or it refuses to start, from then on."""
+        """True if the disk was lost, is corrupt or is a stale copy.
+
+        Peers reject the node, or it refuses to start.
+        """
         self.is_copy = False
-        """Its data directory is an older copy of the one that it had."""
+        """True if the data directory is a stale copy."""
         self.has_joined = False
-        """Its data directory belongs to a cluster, and knows its map."""
+        """True if the data directory belongs to a cluster and holds its map."""
         self.belongs = name in world.founders
-        """Whether it is a member of the cluster, or was asked to be one."""
+        """True if the node is a member of the cluster, or has been asked to join."""
         self.damage = ""
-        """What of its disk was damaged."""
+        """A description of the corruption on the disk, or ""."""
         self.former: DurableNode | None = None
-        """What was on the disk that was lost."""
+        """The durability model of the disk that was lost."""
         self.stopping = False
         self.failed = False
-        """A fatal error was reported; the process is about to end."""
+        """True after a fatal error, while the process is about to exit."""
         self.disks = 0
         self.clock_offset_ms = 0.0
         self.clock_rate = 1.0
         self.dates_around_jumps: list[int] = []
-        """The dates that its wall clock showed before and after each time that it was set far off or back."""
+        """The wall-clock times before and after each change to or from a wrong date."""
         self.monotonic_rate, self.monotonic_offset_s = world.monotonic_clock(name)
         self._clock_at = 0.0
         self._clock_ms = 0.0
         self.all_durable: list[DurableNode] = []
-        """Of each disk that it has had."""
+        """The durability model of every disk that the machine has had."""
         self.new_disk()
 
     def new_disk(self, copy: Directory | None = None) -> None:
-        """An empty disk, or one with a copied data directory."""
+        """Install an empty disk, or one with a copied data directory."""
         self.disks += 1
         rng = self.world.loop.random(f"disk {self.name} {self.disks}")
         self.disk = SimulatedDisk(rng, ballast_size_bytes=self.world.config.storage.ballast_size_bytes)
@@ -117,7 +120,7 @@ class SimNode:
         self.world.places.watch_store(self)
 
     def limit_disk(self, capacity_bytes: int) -> None:
-        """Make the log and the store share a disk of this size."""
+        """Make the WAL and the store share a disk of this size."""
         self.disk_size_bytes = capacity_bytes
         self.disk.capacity_bytes = capacity_bytes
         self.disk.store_bytes = lambda: self.store.size_bytes
@@ -128,15 +131,15 @@ class SimNode:
 
         def replace(shard: Shard, keep: bytes, rows: Any) -> None:
             kept = dict(self.store.scan(shard, LOCAL, LOCAL_END))
-            if keep == KEEP_NO_ROWS:  # The shard was given away.
-                self.durable.on_given_up(shard)
+            if keep == KEEP_NO_ROWS:  # The replica was removed.
+                self.durable.on_replica_removed(shard)
             original(shard, keep, rows)
             self.durable.on_replaced(shard)
             if keep == KEEP_NO_ROWS:
                 return
             if kept != dict(self.store.scan(shard, LOCAL, LOCAL_END)):
                 self.world.violate(
-                    "a snapshot keeps the rows of the replica itself",
+                    "a snapshot preserves replica-local rows",
                     f"{self.name}, shard {shard}: {list(kept)}",
                 )
 
@@ -144,13 +147,13 @@ class SimNode:
 
     @property
     def up(self) -> bool:
-        """Whether a process runs (perhaps paused)."""
+        """True if a process exists, even if it is paused."""
         return self.node is not None or self.waiting
 
-    # ---- the wall clock ---------------------------------------------------------------------------------------------
+    # ---- The wall clock ----
 
     def wall_ms(self) -> int:
-        """The machine's wall clock: drifting, and moved by `clock_offset_ms`."""
+        """Return the machine's wall-clock time, including its drift and `clock_offset_ms`."""
         now = self.world.loop.now
         self._clock_ms += (now - self._clock_at) * 1000 * self.clock_rate
         self._clock_at = now
@@ -159,10 +162,10 @@ class SimNode:
     def _wall_s(self) -> float:
         return self.wall_ms() / 1000
 
-    # ---- lives ------------------------------------------------------------------------------------------------------
+    # ---- Process lifecycle ----
 
     def start(self) -> None:
-        """A new process on the same disk."""
+        """Start a new process on the same disk, unless one is running or the disk is known to be corrupt."""
         if self.up or (self.lost and self.damage):
             return
         self.life += 1
@@ -176,7 +179,7 @@ class SimNode:
         world = self.world
         loop = self.world.loop
         self.log_worker, self.store_worker = loop.worker(), loop.worker()
-        ports = Environment(
+        environment = Environment(
             loop=loop,
             disk=self.disk,
             store=self.store,
@@ -189,19 +192,19 @@ class SimNode:
             on_fatal=self._on_fatal,
             on_removed=self._on_removed,
         )
-        is_founder = world.is_founded and self.name in world.founders and self.disks == 1
-        first_map = founded(world.config, world.founders) if is_founder else None
+        is_initial_member = world.is_founded and self.name in world.founders and self.disks == 1
+        first_map = founded(world.config, world.founders) if is_initial_member else None
         if first_map is not None and world.first_rules is not None:
             first_map.access.CopyFrom(world.first_rules)
-        self._run_node(ports, first_map)
+        self._run_node(environment, first_map)
 
-    def _run_node(self, ports: Environment, first_map: ClusterMap | None) -> None:
+    def _run_node(self, environment: Environment, first_map: ClusterMap | None) -> None:
         world = self.world
         self.starting = True
         try:
-            node = Node(world.config_of(self.name), ports, first_map)
+            node = Node(world.config_of(self.name), environment, first_map)
         except NoCluster as new:
-            self._wait(ports, new.uid)
+            self._bootstrap(environment, new.uid)
             return
         except (PowerCut, DiskFailed, OutOfSpace, WrongCluster, Corrupt, InvariantViolated) as error:
             if isinstance(error, OutOfSpace):
@@ -223,63 +226,70 @@ class SimNode:
         world.witness.watch(self, node)
         node.start()
         self.server = SimulatedServer(world.network, self._watch_request, partial(watch_call, self))
-        guard = self._guard_of(node)
+        authenticator = self._create_authenticator(node)
         add_services(
-            AuthInterceptor(self.server, guard),
+            AuthInterceptor(self.server, authenticator),
             node,
             PeerService(node.peer_handler),
-            guard,
+            authenticator,
             build_metrics(node),
         )
         world.network.register(
             self.name, self._handle, node.peer_handler.install_snapshot, self._forward, self.server
         )
-        world.note(self.name, f"started, life {self.life}")
+        world.note(self.name, f"started, process {self.life}")
 
-    def _guard_of(self, node: Node) -> Authenticator:
-        """Return a guard without TLS, so only tokens identify users. It starts from the rules on the disk."""
-        guard = Authenticator(node.config.security, Audit(node.loop, self._wall_s), self._wall_s)
-        node.add_map_listener(guard.follow)
-        guard.is_informed = True
-        return guard
+    def _create_authenticator(self, node: Node) -> Authenticator:
+        """Return an authenticator without TLS, so only tokens identify users.
 
-    def _wait(self, ports: Environment, uid: str) -> None:
-        """Its data directory is empty: it asks until the cluster has taken it in."""
+        It starts with the stored rules.
+        """
+        authenticator = Authenticator(node.config.security, Audit(node.loop, self._wall_s), self._wall_s)
+        node.add_map_listener(authenticator.follow)
+        authenticator.is_informed = True
+        return authenticator
+
+    def _bootstrap(self, environment: Environment, uid: str) -> None:
+        """Bootstrap a node with an empty data directory, and start it once it has joined a cluster."""
         world = self.world
         rng = world.loop.random(f"newcomer {self.name} {self.life}")
-        newcomer = Bootstrapper(
-            world.config_of(self.name), uid, ports.transport, ports.loop, lambda: rng.getrandbits(63) or 1
+        bootstrapper = Bootstrapper(
+            world.config_of(self.name),
+            uid,
+            environment.transport,
+            environment.loop,
+            lambda: rng.getrandbits(63) or 1,
         )
 
-        async def answer(request: Any) -> Any:
-            """As `kvnode.api.bootstrap_server` does."""
+        async def handle(request: Any) -> Any:
+            """Serve only introductions, like `kvnode.api.bootstrap_server`."""
             if isinstance(request, members_pb2.IntroduceRequest):
-                return await newcomer.handle(request)
-            raise NotAMember(f"this node is not serving yet: {newcomer.waits_for}")
+                return await bootstrapper.handle(request)
+            raise NotAMember(f"this node is not serving yet: {bootstrapper.waits_for}")
 
-        world.network.register(self.name, answer)
-        world.note(self.name, "waits to be taken in")
+        world.network.register(self.name, handle)
+        world.note(self.name, "waits to join a cluster")
         self.waiting = True
 
         async def join() -> None:
-            first_map = await newcomer.run()
+            first_map = await bootstrapper.run()
             self.waiting = False
             self.belongs = True
             if any(member.uid == uid for member in first_map.members):
-                # (What it had before was never missed: the cluster has been founded since.)
+                # The cluster was bootstrapped after the old disk was lost, so no data was lost with it.
                 self.lost = False
                 self.former = None
             world.network.unregister(self.name)
-            self._run_node(ports, first_map)
+            self._run_node(environment, first_map)
 
         assert self.group is not None
         self.group.create_task(join(), name=f"join {self.name}")
 
     def _on_removed(self) -> None:
-        """The cluster has let it go: it ends by itself."""
+        """Exit the process, because the node was removed from the cluster."""
         assert self.node is not None
         if any(replica.holder.size for replica in self.node.core.replica_set.stored.values()):
-            self.lost = True  # It was forgotten while it was dead: what only it held is lost.
+            self.lost = True  # It was removed while it was down, so writes that only it had are lost.
         self.belongs = False
         self.world.outside(0.0, self.kill, "removed")
 
@@ -287,7 +297,7 @@ class SimNode:
         assert self.node is not None
         at_arrival = self.world.witness.log_at_arrival(self, request)
         response = await self.node.peer_handler.handle(request)
-        self.world.witness.check_answer(self, request, response, at_arrival)
+        self.world.witness.check_peer_response(self, request, response, at_arrival)
         return response
 
     async def _forward(self, request: Any, timeout: float, hops: int) -> Any:
@@ -302,41 +312,42 @@ class SimNode:
             )
         finally:
             if self.life == life:
-                self.world.witness.bounds.check_answered(self, loop.time(), deadline, timeout, request)
+                self.world.witness.bounds.check_response_time(self, loop.time(), deadline, timeout, request)
         check(response)
         return response
 
     def _watch_request(self, request: Any) -> Callable[[Any], None]:
-        """A client's request arrived; what is returned checks its response."""
+        """Note the arrival of a client request, and return a function that checks the response."""
         node = self.node
         failed_before = self.failed
         assert node is not None
 
         def check(response: Any) -> None:
-            for one in parts_of(response):
-                kind = one.DESCRIPTOR.name
+            for part in parts_of(response):
+                kind = part.DESCRIPTOR.name
                 if self.failed and failed_before and kind in ("PutResponse", "DeleteResponse", "TxnResponse"):
-                    # (It may pass on what another node says. Of a transaction, the anchor's is the last word.)
-                    served = one.served[-1] if kind == "TxnResponse" else one.served
+                    # The node may still relay another node's response. For a transaction, the last entry is
+                    # the anchor's.
+                    served = part.served[-1] if kind == "TxnResponse" else part.served
                     if served.node == self.name:
                         self.world.violate(
-                            "nothing is acknowledged after a fatal error", f"{self.name} answered {one}"
+                            "nothing is acknowledged after a fatal error", f"{self.name} answered {part}"
                         )
-                if getattr(one, "operation_id", ""):
-                    self._check_acknowledged(node, one.operation_id)
-                    if hasattr(one, "acks"):
-                        self.world.witness.promises.check_copies(self, one.operation_id, one.acks)
+                if getattr(part, "operation_id", ""):
+                    self._check_acknowledged(node, part.operation_id)
+                    if hasattr(part, "acks"):
+                        self.world.witness.raft_invariants.check_acks(self, part.operation_id, part.acks)
 
         return check
 
     def _check_acknowledged(self, node: Node, operation: str) -> None:
-        """An eventual write is answered by who accepted it: it must be on this disk, or have its place in the log."""
+        """Check that an eventual write that this node accepted is on its disk or already sequenced."""
         shard, origin, sequence = parse_operation_id(operation)
         if origin != node.me or sequence in self.durable.shard(shard).eventual.get(origin, {}):
             return
         if shard in node.replicas and node.replicas[shard].machine.sequenced[origin] < sequence:
             self.world.violate(
-                "an eventual write is acknowledged behind its record", f"{self.name}: {operation}"
+                "an eventual write is durable before it is acknowledged", f"{self.name}: {operation}"
             )
 
     def _on_fatal(self, error: BaseException) -> None:
@@ -349,18 +360,18 @@ class SimNode:
         by_disk = isinstance(error, (DiskFailed, PowerCut))
         if self.failed or not self.up:
             if not by_disk:
-                self.world.violate("a node does not stop by itself", f"{self.name}, also: {error!r}", error)
+                self.world.violate(
+                    "a node has no unexpected fatal error", f"{self.name}, also: {error!r}", error
+                )
             return
         self.failed = True
         if by_disk:
             self.world.faults["node stopped by its disk"] += 1
             if self.disk._failed is None and self.store._failed is None and isinstance(error, DiskFailed):
-                self.world.violate(
-                    "a node stops only by a disk that failed", f"{self.name}: {error!r}", error
-                )
+                self.world.violate("a disk error has an injected cause", f"{self.name}: {error!r}", error)
         else:
-            self.world.violate("a node does not stop by itself", f"{self.name}: {error!r}", error)
-        # The process ends a moment later; what still runs meanwhile must not acknowledge anything.
+            self.world.violate("a node has no unexpected fatal error", f"{self.name}: {error!r}", error)
+        # The process exits after a short delay, during which it must not acknowledge anything.
         delay = self.world.rng.random() * 0.005
         self.world.outside(delay, self._end_failed, self.life)
 
@@ -368,14 +379,14 @@ class SimNode:
         if self.life == life and self.up:
             self.kill("stopped by a fatal error")
             if self.world.loop.random(f"after failure {self.name} {life}").random() < 0.5:
-                # (What the kernel could not write it need not have kept: the machine is started anew.)
+                # Simulate a reboot, since the kernel may have dropped the pages that it could not write.
                 self.disk.crash()
             self.disk.restart()
             self.store.crash()
             self.world.outside(self.world.rng.uniform(0.05, 1.0), self.start)
 
     def kill(self, why: str = "kill -9") -> None:
-        """SIGKILL: the page cache survives."""
+        """Kill the process, as SIGKILL does. The page cache survives."""
         if not self.up:
             return
         assert self.group is not None
@@ -383,26 +394,26 @@ class SimNode:
         self.group.kill()
         self.world.network.crash(self.name)
         self.world.witness.forget_leader(self.name)
-        self.world.witness.promises.on_end(self)
+        self.world.witness.raft_invariants.on_end(self)
         self.group = self.node = self.log_worker = self.store_worker = None
         self.disk.on_sync = None
         self.waiting = False
 
     def lose_power(self) -> None:
-        """What was not synced is lost, wholly or in parts."""
+        """Cut the power. Unsynced writes are lost, wholly or in part."""
         self.kill("power loss")
         self.disk.crash()
         self.store.crash()
 
     def lose_disk(self, copy: Directory | None = None) -> None:
-        """A new, empty disk under the old name, or one with an old copy: its peers must not let it vote."""
+        """Replace the disk with an empty one or a stale copy. The peers must not let the node vote again."""
         self.kill("its data directory is replaced by an old copy" if copy else "disk lost")
         self.lost = True
         self.former = self.former or self.durable
         self.new_disk(copy)
 
     def flip_bits(self, count: int) -> None:
-        """Bits of its log turn around while it is off. It may find that nothing is missing; it never takes damage for less."""
+        """Kill the node and flip bits in its WAL. Recovery must lose nothing or report the corruption."""
         self.kill("bits flip")
         rng = self.world.rng
         segments = [
@@ -419,7 +430,7 @@ class SimNode:
         self.world.note(self.name, f"bits flipped:{self.damage}")
 
     def die_at_sync(self, count: int, power: bool) -> None:
-        """Dies in the middle of the `count`-th sync from now."""
+        """Crash in the middle of the `count`-th sync from now."""
 
         def on_sync(_: str) -> None:
             nonlocal count
@@ -428,7 +439,7 @@ class SimNode:
                 self.disk.on_sync = None
                 self.kill("died within a sync")
                 if power:
-                    # After the interrupted call has left the disk.
+                    # Deferred, because the interrupted disk call is still on the stack.
                     self.world.outside(0.0, self._crash_disk, self.life)
                 self.world.outside(self.world.rng.uniform(0.01, 2.0), self.start)
                 raise PowerCut
@@ -436,7 +447,7 @@ class SimNode:
         self.disk.on_sync = on_sync
 
     def die(self, place: str, power: bool) -> None:
-        """Dies at a named place, and comes back."""
+        """Crash at a named crash point, and restart later."""
         self.world.faults["died at a place"] += 1
         self.kill(f"dies {place}" + (", power lost" if power else ""))
         if power:
@@ -449,7 +460,7 @@ class SimNode:
             self.store.crash()
 
     async def stop(self) -> None:
-        """SIGTERM."""
+        """Stop the process gracefully, as SIGTERM does, and check that it exits in time."""
         node = self.node
         group = self.group
         life = self.life
@@ -467,7 +478,8 @@ class SimNode:
         if self.life == life and self.up:
             if not self.failed and not paused and waited > STOP_S_ALLOWED:
                 self.world.violate(
-                    "a stop is bounded", f"{self.name}: {waited:.2f} s after SIGTERM it still runs"
+                    "shutdown completes in time",
+                    f"{self.name}: {waited:.2f} s after SIGTERM it is still running",
                 )
             self.kill("ended after SIGTERM" if task.done() else "kill -9 after SIGTERM")
 
@@ -484,7 +496,7 @@ class SimNode:
 
 
 def parts_of(response: Any) -> list[Any]:
-    """The response itself; of a batch, those of its operations."""
+    """Return the results of a batch response, or else a list with the response itself."""
     if not isinstance(response, kv_pb2.BatchResponse):
         return [response]
     return [getattr(result, result.WhichOneof("result")) for result in response.results]

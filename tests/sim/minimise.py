@@ -1,7 +1,6 @@
-"""A failure made smaller: the kinds of faults without which the same seed still breaks the same promise.
+"""Shrinks a failing run by disabling kinds of faults while the same seed still violates the same invariant.
 
-Owns: what is left out, one kind after the other, as long as time permits. Never: changes anything else; leaving a kind out
-gives another schedule, so only what was seen to fail counts.
+Disabling a kind changes the schedule, so a kind is dropped only if the new run is seen to fail too.
 """
 
 from __future__ import annotations
@@ -14,11 +13,11 @@ from .simulation import Result, simulate
 
 SECONDS_MAX = 60.0
 PARTS = ("transactions", "sdk")
-"""Parts of the clients' work that may be left out too."""
+"""The workloads that may be disabled as well."""
 
 
 def minimise(failed: Result, command: Callable[[Result], str]) -> str:
-    """Says what is not needed for the failure, and how to replay it without."""
+    """Shrink a failure for up to `SECONDS_MAX` seconds. Return a summary and the command that replays it."""
     rule = failed.violations[0].rule
     until = time.perf_counter() + SECONDS_MAX
     smallest = failed
@@ -30,7 +29,10 @@ def minimise(failed: Result, command: Callable[[Result], str]) -> str:
         if result.violations and result.violations[0].rule == rule:
             smallest = result
     if smallest is failed:
-        return f"smaller: {failed.scenario} {failed.seed} needs all of it to break {rule!r}"
+        return f"shrunk: {failed.scenario} {failed.seed} needs every fault and workload to violate {rule!r}"
     needed = [kind for kind in candidates if kind not in smallest.without]
-    left = f"no other faults than {', '.join(needed)}" if needed else "none of the scenario's faults"
-    return f"smaller: {failed.scenario} {failed.seed} breaks {rule!r} also with {left}\nreplay: {command(smallest)}"
+    left = f"only the faults {', '.join(needed)}" if needed else "none of the scenario's faults"
+    return (
+        f"shrunk: {failed.scenario} {failed.seed} still violates {rule!r} with {left}\n"
+        f"replay: {command(smallest)}"
+    )

@@ -1,10 +1,8 @@
-"""Named places in a node's life at which it may die: every message, every operation of its disk, every entry, flush and
-installation, and every change of role, just before it and just after it.
+"""Named crash points: the steps at which the simulator can crash a node deliberately.
 
-Owns: the names, how often each was reached and how often somebody died there, and the deaths that are planned. Never: chooses
-when to plan one (`faults` does), or has a place that a run passes without saying so.
-
-A death at a place is one between two instructions: what came before it has happened, what follows never does.
+There is a crash point before and after every message, disk operation, applied entry, flush and snapshot
+installation, and at every change of role. A crash takes effect between two instructions. This module names
+the points, counts how often each is reached, and carries out the crashes that `faults` plans.
 """
 
 from __future__ import annotations
@@ -138,12 +136,12 @@ def _messages(between_nodes: Iterable[str], from_clients: Iterable[str]) -> tupl
     )
 
 
-OF_BACKUPS = _messages(
+BACKUP_POINTS = _messages(
     ("Hold", "Release", "ReadCut", "KeepCut"), ("BeginBackup", "ReadBackup", "KeepBackup", "EndBackup")
 )
-OF_REPAIRS = _messages(("Repair",), ())
-"""Only a store that lacks rows leads there, which no fault brings about, but a mutant can."""
-OF_ACCESS = _messages((), ("ChangeAccess",))
+REPAIR_POINTS = _messages(("Repair",), ())
+"""These need a store with missing rows, which only a mutant can cause."""
+ACCESS_POINTS = _messages((), ("ChangeAccess",))
 COMMON = (
     *_messages(BETWEEN_NODES, FROM_CLIENTS),
     *_both(f"logging of {name}" for name in RECORDS),
@@ -152,69 +150,69 @@ COMMON = (
     *_both(STEPS),
     *ROLES,
 )
-PLACES = (*COMMON, *OF_BACKUPS, *OF_ACCESS, *OF_REPAIRS)
-"""All names. A run that reaches another one fails."""
+CRASH_POINTS = (*COMMON, *BACKUP_POINTS, *ACCESS_POINTS, *REPAIR_POINTS)
+"""All crash points. A run that reaches an unlisted one fails."""
 
 
 def unlisted(reached: Iterable[str]) -> list[str]:
-    """Names of places that were reached and that `PLACES` lacks."""
-    return sorted(set(reached) - set(PLACES))
+    """Return the crash points that were reached but are not listed."""
+    return sorted(set(reached) - set(CRASH_POINTS))
 
 
 class PowerCut(BaseException):
-    """Ends what a node was doing when it died."""
+    """Unwinds the stack of a node that has just crashed."""
 
 
-class Places:
-    """The places of one run."""
+class CrashPoints:
+    """Counts the crash points of one run and triggers the planned crashes."""
 
     def __init__(self, die: Callable[[SimNode, str, bool], None]) -> None:
-        """`die(node, place, power)` ends a node; `power`: with what its disk had not synced."""
+        """`die(node, name, power)` crashes a node. If `power` is true, it also loses its unsynced writes."""
         self.reached: Counter[str] = Counter()
-        self.deaths: Counter[str] = Counter()
+        self.crashes: Counter[str] = Counter()
         self.running = True
         self.on_reached: Callable[[SimNode | None, str], None] = lambda sim, name: None
         self._die = die
         self._planned: dict[str, bool] = {}
 
     def plan(self, names: Sequence[str], power: bool) -> None:
-        """Whoever comes first to one of these places dies there; it replaces the plan before."""
+        """Crash the first node that reaches one of these points. This replaces the previous plan."""
         self._planned = dict.fromkeys(names, power)
 
     def reach(self, sim: SimNode | None, name: str) -> bool:
-        """A node comes to a place; True: it is dead now."""
+        """Record that a node has reached a crash point. Return True if it crashed there."""
         self.reached[name] += 1
         self.on_reached(sim, name)
         if name not in self._planned or sim is None or not (sim.up or sim.starting) or not self.running:
             return False
         power = self._planned[name]
         self._planned = {}
-        self.deaths[name] += 1
+        self.crashes[name] += 1
         self._die(sim, name, power)
         return True
 
     def within(self, sim: SimNode, name: str) -> None:
-        """The same from within the node: what it was doing ends here if it dies."""
+        """Reach a crash point from the node's own code, and raise `PowerCut` if the node crashes."""
         if self.reach(sim, name):
             raise PowerCut
 
-    # ---- where they are -----------------------------------------------------------------------------------------------
+    # ---- Instrumentation ----
 
     def around(self, sim: SimNode, name: str, function: Callable[..., Any]) -> Callable[..., Any]:
-        """The function, between the places before and after it."""
+        """Wrap a function with a crash point before it and one after it."""
         before = f"before {name}"
         after = f"after {name}"
 
-        def passed(*args: Any) -> Any:
+        def instrumented(*args: Any) -> Any:
             self.within(sim, before)
             result = function(*args)
             self.within(sim, after)
             return result
 
-        return passed
+        return instrumented
 
     def watch_disk(self, sim: SimNode) -> None:
-        """Each operation of a node's disk that changes something."""
+        """Add crash points to every disk operation that modifies data."""
         disk: Any = sim.disk
         for operation in ("preallocate", "write", "sync", "rename", "remove"):
             setattr(disk, operation, partial(self._on_disk, sim, operation, getattr(disk, operation)))
@@ -227,17 +225,17 @@ class Places:
         return self.around(sim, f"{operation} {kind}", function)(file, *args)
 
     def watch_store(self, sim: SimNode) -> None:
-        """Its store's transactions."""
+        """Add crash points to the store's transactions."""
         store: Any = sim.store
         store.commit = self.around(sim, "store commit", store.commit)
         store.replace = self.around(sim, "store replacement", store.replace)
 
     def watch_log(self, sim: SimNode, node: Node) -> None:
-        """What a node makes durable."""
+        """Add crash points to the WAL's writes and truncations."""
         log: Any = node.core.wal
         write = log.write
 
-        def passed(records: Sequence[Record]) -> None:
+        def instrumented(records: Sequence[Record]) -> None:
             kinds = dict.fromkeys(map(_kind_of, records))
             for kind in kinds:
                 self.within(sim, f"before logging of {kind}")
@@ -245,10 +243,10 @@ class Places:
             for kind in kinds:
                 self.within(sim, f"after logging of {kind}")
 
-        log.write, log.cut = passed, self.around(sim, "cut of the log", log.cut)
+        log.write, log.cut = instrumented, self.around(sim, "cut of the log", log.cut)
 
     def watch_replica(self, sim: SimNode, replica: Replica) -> None:
-        """Its entries, flushes, installations and roles."""
+        """Add crash points to a replica's applies, flushes, snapshot installations and role changes."""
         machine: Any = replica.machine
         watched: Any = replica
         apply = machine.apply
@@ -293,16 +291,16 @@ def _kind_of(record: Record) -> str:
 
 
 def name_of_message(request: Any, *, forwarded: bool) -> str:
-    """What a request is called in the names of places."""
+    """Return the name of a request as it appears in crash points."""
     name = type(request).__name__.removesuffix("Request")
     if name == "Append" and any(append.entries for append in request.appends):
         return "Append of entries"
     return f"forwarded {name}" if forwarded else name
 
 
-def table(reached: Counter[str], deaths: Counter[str]) -> str:
-    """How often each place was reached, and how often somebody died there."""
-    width = max(map(len, PLACES))
-    lines = [f"{'place':<{width}} {'reached':>9} {'deaths':>7}"]
-    lines += [f"{name:<{width}} {reached[name]:>9} {deaths[name]:>7}" for name in PLACES]
+def table(reached: Counter[str], crashes: Counter[str]) -> str:
+    """Format a table of how often each crash point was reached and how often a node crashed there."""
+    width = max(map(len, CRASH_POINTS))
+    lines = [f"{'crash point':<{width}} {'reached':>9} {'crashes':>7}"]
+    lines += [f"{name:<{width}} {reached[name]:>9} {crashes[name]:>7}" for name in CRASH_POINTS]
     return "\n".join(lines)

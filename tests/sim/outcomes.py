@@ -1,8 +1,4 @@
-"""What `KV.Operation` says of eventual writes, on their way and at the end, held against what the log did with them.
-
-Owns: which writes are asked for, where, and what the answers must be. Never: decides what became of a write; `witness` saw
-that.
-"""
+"""Checks the statuses that `KV.Operation` reports for eventual writes against what the log did with them."""
 
 from __future__ import annotations
 
@@ -19,7 +15,7 @@ if TYPE_CHECKING:
     from .workload import Workload
     from .world import World
 
-ASKED_MAX = 20
+SAMPLE_SIZE_MAX = 20
 ATTEMPTS_MAX = 5
 
 STATES = {
@@ -31,13 +27,16 @@ STATES = {
 
 
 async def check_outcomes(world: World, workload: Workload) -> None:
-    """Asks any live node for some writes. All agree by then, so whoever is asked knows the end."""
+    """Query a sample of writes on random live nodes.
+
+    The cluster has converged, so each must know the outcome.
+    """
     rng = world.loop.random("outcomes")
     lost = [node.name for node in world.nodes.values() if node.lost]
-    named = [w for w in workload.eventual if w.operation_id and w.operation_id.split(".")[1] not in lost]
+    candidates = [w for w in workload.eventual if w.operation_id and w.operation_id.split(".")[1] not in lost]
     endpoint = world.network.endpoint("outcomes")
     nodes = [sim.name for sim in world.live()]
-    for write in rng.sample(named, min(ASKED_MAX, len(named))):
+    for write in rng.sample(candidates, min(SAMPLE_SIZE_MAX, len(candidates))):
         for attempt in range(ATTEMPTS_MAX):
             node = rng.choice(nodes)
             try:
@@ -46,30 +45,31 @@ async def check_outcomes(world: World, workload: Workload) -> None:
                 )
             except (KvnodeError, PeerUnreachable) as error:
                 if attempt + 1 == ATTEMPTS_MAX:
-                    world.violate(
-                        "progress", f"{node} does not say what became of {write.operation_id}: {error}"
-                    )
+                    world.violate("progress", f"{node} reports no status for {write.operation_id}: {error}")
                 await world.sleep(0.1)
                 continue
-            world.counts[f"operations told {STATES.get(answer.state, 'unknown')}"] += 1
-            if wrong := contradiction(answer, _expected(world, workload.outcome_of(write))):
-                world.violate(wrong.rule, f"{node}: {wrong.message}")
+            world.counts[f"statuses reported as {STATES.get(answer.state, 'unknown')}"] += 1
+            if violation := contradiction(answer, _expected(world, workload.outcome_of(write))):
+                world.violate(violation.rule, f"{node}: {violation.message}")
             break
 
 
-def check_fates(world: World, workload: Workload) -> list[Violation]:
-    """The same of what was told while the writes were under way: it may have been nothing yet, but not another end."""
+def check_statuses(world: World, workload: Workload) -> list[Violation]:
+    """Check the statuses that were reported during the run.
+
+    Each must be undecided or match the final outcome.
+    """
     found = []
     lost = [node.name for node in world.nodes.values() if node.lost]
-    for write, told in workload.fates:
+    for write, status in workload.statuses:
         if (
-            STATES.get(told.state) in (None, EventualState.PENDING)
+            STATES.get(status.state) in (None, EventualState.PENDING)
             or write.operation_id.split(".")[1] in lost
         ):
             continue
-        world.counts["fates told"] += 1
-        if wrong := contradiction(told, _expected(world, workload.outcome_of(write))):
-            found.append(wrong)
+        world.counts["statuses checked"] += 1
+        if violation := contradiction(status, _expected(world, workload.outcome_of(write))):
+            found.append(violation)
     return found
 
 
@@ -80,14 +80,17 @@ def _expected(world: World, outcome: EventualWrite) -> EventualWrite:
 
 
 def contradiction(answer: kv_pb2.OperationResponse, known: EventualWrite) -> Violation | None:
-    """What is wrong with the answer; None: nothing."""
+    """Return a violation if the response contradicts the known outcome, and otherwise None."""
     state = STATES.get(answer.state, EventualState.UNKNOWN)
-    said = f"{known.operation_id} is {state} at {answer.revision} by {answer.superseded_by} ({answer.key!r}); it was {known}"
+    message = (
+        f"{known.operation_id} is {state} at {answer.revision} by {answer.superseded_by} "
+        f"({answer.key!r}), but it was {known}"
+    )
     if state is EventualState.SETTLED:
-        right = known.state in (EventualState.APPLIED, EventualState.SUPERSEDED)
+        is_correct = known.state in (EventualState.APPLIED, EventualState.SUPERSEDED)
     elif state in (EventualState.APPLIED, EventualState.SUPERSEDED):
-        right = (state, answer.revision, answer.key) == (known.state, known.revision, known.key)
-        right = right and answer.superseded_by == known.superseded_by
+        is_correct = (state, answer.revision, answer.key) == (known.state, known.revision, known.key)
+        is_correct = is_correct and answer.superseded_by == known.superseded_by
     else:
-        right = not known.acknowledged and known.state is EventualState.UNKNOWN
-    return None if right else Violation("what is said of an eventual write is what became of it", said)
+        is_correct = not known.acknowledged and known.state is EventualState.UNKNOWN
+    return None if is_correct else Violation("a write's reported status matches its outcome", message)

@@ -1,7 +1,7 @@
-"""A client whose every request and answer becomes a record for `serializability`.
+"""A client that records every request and response for the `serializability` checker.
 
-Owns: how transactions and strong operations on one key are asked for, and what their answers mean. What an answer says about
-itself is checked at once: as many results as operations, comparisons that fit what was read, one revision in each shard.
+Each response is also checked at once for internal consistency: it has one result per operation, comparisons
+that agree with its reads, and one revision per shard.
 """
 
 from __future__ import annotations
@@ -30,32 +30,32 @@ LESS = kv_pb2.COMPARE_OPERATOR_LESS
 
 
 def put(key: bytes, value: bytes) -> kv_pb2.BatchOperation:
-    """A put in a transaction."""
+    """Return a put operation for a transaction."""
     return kv_pb2.BatchOperation(put=kv_pb2.PutRequest(key=key, value=value))
 
 
 def get(key: bytes) -> kv_pb2.BatchOperation:
-    """A get in a transaction."""
+    """Return a get operation for a transaction."""
     return kv_pb2.BatchOperation(get=kv_pb2.GetRequest(key=key))
 
 
 def delete(key: bytes) -> kv_pb2.BatchOperation:
-    """A deletion in a transaction."""
+    """Return a delete operation for a transaction."""
     return kv_pb2.BatchOperation(delete=kv_pb2.DeleteRequest(key=key))
 
 
 def all_with(prefix: bytes) -> kv_pb2.BatchOperation:
-    """A range in a transaction."""
+    """Return a prefix range operation for a transaction."""
     return kv_pb2.BatchOperation(range=kv_pb2.RangeRequest(prefix=prefix))
 
 
 def at_revision(key: bytes, revision: int) -> kv_pb2.Compare:
-    """The comparison that fails if the key was written since."""
+    """Return a comparison that holds only if the key is still at `revision`."""
     return kv_pb2.Compare(key=key, revision=revision)
 
 
 class RecordedClient(Client):
-    """Returns records, whatever came of the request."""
+    """A client whose methods return a `Transaction` record for every outcome, including errors."""
 
     def __init__(self, world: World, name: str, rng: random.Random, transactions: Transactions) -> None:
         super().__init__(world, name, rng)
@@ -64,18 +64,18 @@ class RecordedClient(Client):
         self._values = 0
 
     def value(self, number: int) -> bytes:
-        """A value that stands for a number, and that nobody else writes."""
+        """Return a globally unique value that encodes `number`."""
         self._values += 1
         return b"%d#%s.%d" % (number, self.name.encode(), self._values)
 
     async def step(self, invariant: Invariant) -> None:
-        """One thing that a client does for an invariant."""
+        """Run one step of a workload."""
         await invariant.step(self)
 
-    def _patience(self) -> tuple[float, int]:
+    def _timeout_and_attempts(self) -> tuple[float, int]:
         return self.rng.choice((0.1, 0.5, 2.0, 5.0)), self.rng.choice((1, 2, 4, 8))
 
-    # ---- transactions -----------------------------------------------------------------------------------------------
+    # ---- Transactions ----
 
     async def txn(
         self,
@@ -83,7 +83,7 @@ class RecordedClient(Client):
         then: Sequence[kv_pb2.BatchOperation],
         otherwise: Sequence[kv_pb2.BatchOperation] = (),
     ) -> Transaction:
-        """A transaction; afterwards, perhaps, a session read of what it wrote."""
+        """Run a transaction, and sometimes read one of its writes back with session consistency."""
         expected = {
             c.key: c.revision
             for c in compare
@@ -93,28 +93,28 @@ class RecordedClient(Client):
         request = kv_pb2.TxnRequest(compare=compare, then=then, otherwise=otherwise, session=self.token)
         is_write = bool(record.then or record.otherwise)
         try:
-            response = await (self.write if is_write else self.ask)(request, *self._patience())
+            response = await (self.write if is_write else self.ask)(request, *self._timeout_and_attempts())
         except KvnodeError as error:
-            self._refused(record, error, is_write)
+            self._record_error(record, error, is_write)
             return record
         self.token = response.served[-1].session
         self._check_token(record)
-        self._executed(record, compare, then if response.succeeded else otherwise, response)
+        self._record_result(record, compare, then if response.succeeded else otherwise, response)
         if record.writes and self.rng.random() < 0.2:
             await self._read_back(record, self.token)
         return record
 
     def _check_token(self, record: Transaction) -> None:
-        """Servers join what they are told: a token does not grow."""
+        """Check that the server merged the session token's positions, so that the token does not grow."""
         shards = [position.shard for position in kv_pb2.SessionToken.FromString(self.token).positions]
         if len(shards) != len(dict.fromkeys(shards)):
             self.world.violate("a session's token has each shard once", f"{record}: {shards}")
 
     async def look(self, keys: Sequence[bytes]) -> Transaction:
-        """A transaction that only reads."""
+        """Run a read-only transaction."""
         return await self.txn([], [get(key) for key in keys])
 
-    def _executed(
+    def _record_result(
         self,
         record: Transaction,
         compare: Sequence[kv_pb2.Compare],
@@ -123,9 +123,9 @@ class RecordedClient(Client):
     ) -> None:
         reads: dict[bytes, Seen] = {}
         revisions: dict[bytes, int] = {}
-        asked = [operation.WhichOneof("operation") for operation in operations]
-        if asked != [result.WhichOneof("result") for result in response.results]:
-            self.world.violate("every operation has its result", f"{record}: {asked}, {response}")
+        requested = [operation.WhichOneof("operation") for operation in operations]
+        if requested != [result.WhichOneof("result") for result in response.results]:
+            self.world.violate("every operation has its result", f"{record}: {requested}, {response}")
         for operation, result in zip(operations, response.results, strict=False):
             if result.HasField("get"):
                 reads[operation.get.key] = seen_in(result.get)
@@ -140,18 +140,25 @@ class RecordedClient(Client):
                 record.prefixes.append(operation.range.prefix)
         self.transactions.ok(record, reads, revisions, succeeded=response.succeeded)
         self._note(record)
-        places: dict[int, int] = {}
+        shard_revisions: dict[int, int] = {}
         for key, revision in revisions.items():
-            if places.setdefault(shard_of(key, self.world.config.cluster.shards), revision) != revision:
+            if (
+                shard_revisions.setdefault(shard_of(key, self.world.config.cluster.shards), revision)
+                != revision
+            ):
                 self.world.violate("a transaction has one revision in each shard", str(record))
-        held = [holds(one, reads[one.key]) for one in compare if one.key in reads]
-        told_all = len(held) == len(compare)
-        if (response.succeeded and not all(held)) or (told_all and all(held) and not response.succeeded):
-            shown = ", ".join(str(one).replace("\n", " ") for one in compare)
+        matches = [
+            holds(comparison, reads[comparison.key]) for comparison in compare if comparison.key in reads
+        ]
+        all_observed = len(matches) == len(compare)
+        if (response.succeeded and not all(matches)) or (
+            all_observed and all(matches) and not response.succeeded
+        ):
+            shown = ", ".join(str(comparison).replace("\n", " ") for comparison in compare)
             self.world.violate("comparisons and reads see one state", f"{record}: {shown}: {response}")
 
     async def _read_back(self, record: Transaction, token: bytes) -> None:
-        """Read your writes: a session read, wherever, after the transaction has been answered."""
+        """Check that a session read sees a write of the acknowledged transaction."""
         key = self.rng.choice(list(record.writes))
         request = kv_pb2.GetRequest(key=key, consistency=SESSION, session=token)
         try:
@@ -164,15 +171,15 @@ class RecordedClient(Client):
                 "a session reads what its transaction wrote", f"{key!r} in {record}: {response}"
             )
 
-    # ---- one key ----------------------------------------------------------------------------------------------------
+    # ---- Single-key operations ----
 
     async def put(self, key: bytes, value: bytes, expected: int | None = None) -> Transaction:
-        """A strong put; with `expected` a compare-and-set."""
+        """Run a strong put, which is a compare-and-set if `expected` is given."""
         request = kv_pb2.PutRequest(key=key, value=value, consistency=STRONG, if_revision=expected)
         return await self._write(key, value, expected, request)
 
     async def delete(self, key: bytes) -> Transaction:
-        """A strong deletion."""
+        """Run a strong delete."""
         return await self._write(key, None, None, kv_pb2.DeleteRequest(key=key, consistency=STRONG))
 
     async def _write(
@@ -182,27 +189,29 @@ class RecordedClient(Client):
             self.name, {key: value}, {}, {} if expected is None else {key: expected}
         )
         try:
-            response = await self.write(request, *self._patience())
+            response = await self.write(request, *self._timeout_and_attempts())
         except CompareFailed as error:
             revision = int(error.metadata["revision"])
             if revision == expected:
-                self.world.violate("a comparison that failed did not hold", f"{record}: {error}")
+                self.world.violate("a comparison fails only on a mismatch", f"{record}: {error}")
             self.transactions.ok(record, {key: Seen(None, revision)}, succeeded=False)
             self._note(record)
         except KvnodeError as error:
-            self._refused(record, error, True)
+            self._record_error(record, error, True)
         else:
             self.transactions.ok(record, {}, {key: response.revision})
             self._note(record)
         return record
 
     async def get(self, key: bytes) -> Transaction:
-        """A strong read."""
+        """Run a strong get."""
         record = self.transactions.invoke(self.name)
         try:
-            response = await self.ask(kv_pb2.GetRequest(key=key, consistency=STRONG), *self._patience())
+            response = await self.ask(
+                kv_pb2.GetRequest(key=key, consistency=STRONG), *self._timeout_and_attempts()
+            )
         except KvnodeError as error:
-            self._refused(record, error, False)
+            self._record_error(record, error, False)
         else:
             if response.tentative:
                 self.world.violate("a strong read shows nothing tentative", f"{record}: {response}")
@@ -210,7 +219,7 @@ class RecordedClient(Client):
             self._note(record)
         return record
 
-    def _refused(self, record: Transaction, error: KvnodeError, is_write: bool) -> None:
+    def _record_error(self, record: Transaction, error: KvnodeError, is_write: bool) -> None:
         note = f"{type(error).__name__}: {error.message}"
         if error.definite or not is_write:
             self.transactions.fail(record, note)
@@ -220,18 +229,18 @@ class RecordedClient(Client):
 
     def _note(self, record: Transaction) -> None:
         self.world.counts[
-            f"transactions {record.outcome if record.succeeded in (None, True) else 'compared in vain'}"
+            f"transactions {record.outcome if record.succeeded in (None, True) else 'not matched'}"
         ] += 1
         self.world.note("", str(record))
 
 
 def seen_in(response: kv_pb2.GetResponse) -> Seen:
-    """What a get answered."""
+    """Return what a get response observed."""
     return Seen(response.value, response.revision, response.version) if response.found else Seen(None, 0)
 
 
 def holds(compare: kv_pb2.Compare, seen: Seen) -> bool:
-    """Whether a comparison holds of what was read, by kv.proto's words."""
+    """Evaluate a comparison against what was read, as kv.proto specifies it."""
     operand = compare.WhichOneof("operand")
     operator = compare.operator or EQUAL
     if operand == "value" and seen.value is None:

@@ -1,8 +1,8 @@
-"""Clients of a run that ask through the SDK: the real `kvclient`, on simulated connections, with virtual time.
+"""Simulated clients that use the real `kvclient` SDK over simulated connections and virtual time.
 
-Owns: what the SDK gets instead of the world outside (clock, randomness, channels), and the translation of the workloads'
-requests into the SDK's public calls and of its results and errors back, so that every check of a plain client holds for it too.
-Never: retries, or concludes anything from an error; that is the SDK's part, and what is tested.
+This module replaces the SDK's clock, randomness and channels. It translates the workloads' requests into
+public SDK calls and the results back, so that every check of the minimal client also covers the SDK. It never
+retries or interprets an error, because that is the behaviour under test.
 """
 
 from __future__ import annotations
@@ -44,17 +44,17 @@ from .wire import SimulatedChannel
 from .world import World
 
 LATE_S_MAX = 0.011
-"""The SDK's timers for operations ring up to 10 ms late."""
+"""The SDK's operation timers fire up to 10 ms late."""
 SESSIONS_KEPT = 4
 
-# Simulated clients wait through outages all the time. Their warnings would fill the terminal of a simulation.
+# Simulated clients wait through outages all the time, and their warnings would flood the terminal.
 logging.getLogger("kvclient").addHandler(logging.NullHandler())
 
-_asking: contextvars.ContextVar[Endpoint] = contextvars.ContextVar("simulated_sdk_endpoint")
+_current_endpoint: contextvars.ContextVar[Endpoint] = contextvars.ContextVar("simulated_sdk_endpoint")
 
 
 class _Time:
-    """`time`, as far as the SDK uses it."""
+    """The parts of `time` that the SDK uses."""
 
     def __init__(self, world: World) -> None:
         self.monotonic = self.time = world.loop.time
@@ -62,7 +62,7 @@ class _Time:
 
 
 class _Os:
-    """`os`, as far as the SDK uses it."""
+    """The parts of `os` that the SDK uses."""
 
     def __init__(self, world: World) -> None:
         self.urandom = world.loop.random("os.urandom").randbytes
@@ -75,16 +75,17 @@ class _Os:
 
 @contextmanager
 def simulated_sdk(world: World) -> Iterator[None]:
-    """While it lasts the SDK lives in this world: its modules have its clock and randomness, and connect over its network."""
+    """Patch the SDK to use this world's clock, randomness and network for the duration of the block."""
 
     def open_channel(target: str, transport: str, credentials: object) -> Any:
-        channel = SimulatedChannel(world.network, _asking.get(), "", target)
+        channel = SimulatedChannel(world.network, _current_endpoint.get(), "", target)
         return authenticated(lambda _: channel, target, Credentials(token=world.sdk_token))
 
     replaced: list[tuple[Any, str, Any]] = [(backend, "open_channel", backend.open_channel)]
     for name, module in list(sys.modules.items()):
         if name.partition(".")[0] in ("kvclient", "kvcommon"):
-            # The backend needs the real process id: a client that was made earlier would take another one for a fork.
+            # The backend needs the real process id, or an existing client would mistake the change for a
+            # fork.
             outside = (time,) if module is backend else (time, os)
             replaced += [
                 (module, each.__name__, each) for each in outside if vars(module).get(each.__name__) is each
@@ -99,8 +100,8 @@ def simulated_sdk(world: World) -> Iterator[None]:
             setattr(module, name, before)
 
 
-class ToldBySdk(KvnodeError):
-    """An error of the SDK, for those who expect the servers'."""
+class SdkError(KvnodeError):
+    """An SDK error wrapped as the server error that the workloads expect."""
 
     def __init__(self, error: errors.KvError) -> None:
         super().__init__(f"{type(error).__name__}: {error.message}", **error.metadata)
@@ -108,17 +109,17 @@ class ToldBySdk(KvnodeError):
 
 
 class SdkClient(Client):
-    """Asks through the SDK. The others' `attempts` mean nothing here: `timeout` is for all that the SDK does."""
+    """A client that uses the SDK. It ignores `attempts`, since the SDK retries within `timeout`."""
 
     def __init__(self, world: World, name: str, rng: random.Random, *others: Any) -> None:
         super().__init__(world, name, rng, *others)
-        self._made = 0
+        self._connections = 0
         self._sessions: dict[bytes, AsyncSession] = {}
         self.kv = self._connect()
 
     def _connect(self, given: Sequence[str] = ()) -> AsyncClient:
-        self._made += 1
-        rng = self.world.loop.random(f"sdk {self.name} {self._made}")
+        self._connections += 1
+        rng = self.world.loop.random(f"sdk {self.name} {self._connections}")
         members = self.world.config.cluster.members
         addresses = [members[name] for name in self.world.founders]
         endpoints = given or rng.sample(addresses, rng.randint(1, len(addresses)))
@@ -127,18 +128,18 @@ class SdkClient(Client):
         )
 
     async def reconnect(self, given: Sequence[str] = ()) -> None:
-        """Closes the client, whatever it is doing, and makes another: of these addresses, or of some founders'."""
+        """Close the SDK client, even if busy, and create one for `given` or for random initial members."""
         kv = self.kv
         self.kv = self._connect(given)
         self._sessions.clear()
         await kv.close()
 
     def enter(self) -> None:
-        """What the running task does with `kv` from now on comes from this client's place in the network."""
-        _asking.set(self.endpoint)
+        """Make the current task's use of `kv` originate from this client's network endpoint."""
+        _current_endpoint.set(self.endpoint)
 
     def session(self, token: bytes) -> AsyncSession:
-        """The session that has come to this token; or another that goes on from there."""
+        """Return the session that produced this token, or a new one that continues from it."""
         return self._sessions.get(token) or self.kv.session(token)
 
     def _keep(self, session: AsyncSession) -> bytes:
@@ -149,14 +150,14 @@ class SdkClient(Client):
             del self._sessions[next(iter(self._sessions))]
         return token
 
-    # ---- one operation ----------------------------------------------------------------------------------------------
+    # ---- Single operations ----
 
     async def ask(self, request: Any, timeout: float, attempts: int = 1) -> Any:
-        """As `Client.ask`."""
+        """Send a request through the SDK."""
         return await self._through_sdk(request, timeout)
 
     async def write(self, request: Any, timeout: float, attempts: int = 1) -> Any:
-        """As `Client.write`."""
+        """Send a strong write through the SDK."""
         return await self._through_sdk(request, timeout)
 
     async def _through_sdk(self, request: Any, timeout: float) -> Any:
@@ -169,7 +170,7 @@ class SdkClient(Client):
         return await self.told(calls[type(request)](request, timeout), timeout, request)
 
     async def told(self, work: Awaitable[Any], timeout: float, request: object) -> Any:
-        """What the SDK gives, in time. Raises `KvnodeError`."""
+        """Await an SDK call, check that it met its timeout, and translate its error into a `KvnodeError`."""
         world = self.world
         started = self.world.loop.time()
         self.enter()
@@ -182,17 +183,17 @@ class SdkClient(Client):
             late = world.loop.time() - started - timeout
             if late > LATE_S_MAX:
                 world.violate(
-                    "the SDK keeps the deadline", f"{self.name}: {late:.6f} s after {timeout} s: {request}"
+                    "the SDK meets its deadline", f"{self.name}: {late:.6f} s after {timeout} s: {request}"
                 )
 
     def translated(self, error: errors.KvError, request: object) -> KvnodeError:
-        """The error, for those who expect the servers'."""
+        """Convert an SDK error into the server error that the workloads expect."""
         if isinstance(error, errors.CompareFailed):
             return CompareFailed(error.message, revision=error.revision)
-        wrong = error if not isinstance(error, errors.OutcomeUnknown) else error.cause
-        if isinstance(wrong, (errors.InvalidArgument, errors.Unsupported, errors.InternalError)):
-            self.world.violate("what the SDK asks is understood", f"{self.name}: {error!r}: {request}")
-        return ToldBySdk(error)
+        cause = error if not isinstance(error, errors.OutcomeUnknown) else error.cause
+        if isinstance(cause, (errors.InvalidArgument, errors.Unsupported, errors.InternalError)):
+            self.world.violate("SDK requests are valid", f"{self.name}: {error!r}: {request}")
+        return SdkError(error)
 
     async def _get(self, request: kv_pb2.GetRequest, timeout: float) -> kv_pb2.GetResponse:
         level = Consistency(request.consistency)
@@ -237,25 +238,25 @@ class SdkClient(Client):
         result = await txn.commit(timeout=timeout)
         response = kv_pb2.TxnResponse(succeeded=result.succeeded, transaction_id=result.transaction_id)
         operations = request.then if result.succeeded else request.otherwise
-        for operation, one in zip(operations, result.results, strict=True):
-            response.results.append(_result(operation, one))
-        response.served.extend(served(one) for one in result.served)
+        for operation, source in zip(operations, result.results, strict=True):
+            response.results.append(_result(operation, source))
+        response.served.extend(served(source) for source in result.served)
         response.served[-1].session = self._keep(session)
         return response
 
 
-# ---- from the SDK's words to the protocol's ------------------------------------------------------------------------------
+# ---- Conversions between SDK types and protobuf messages ----
 
 
-def served(one: sdk.Served, token: bytes = b"") -> kv_pb2.Served:
-    """What was served."""
-    level = 0 if one.consistency is None else int(one.consistency)
-    fields = {"node": one.node, "role": int(one.role), "consistency": level, "shard": one.shard}
-    return kv_pb2.Served(**fields, revision=one.revision, hlc=one.hlc, session=token)  # type: ignore[arg-type]
+def served(source: sdk.Served, token: bytes = b"") -> kv_pb2.Served:
+    """Convert the SDK's `Served` into its protobuf message."""
+    level = 0 if source.consistency is None else int(source.consistency)
+    fields = {"node": source.node, "role": int(source.role), "consistency": level, "shard": source.shard}
+    return kv_pb2.Served(**fields, revision=source.revision, hlc=source.hlc, session=token)  # type: ignore[arg-type]
 
 
 def get_response(value: sdk.Value | None, by: sdk.Served, token: bytes = b"") -> kv_pb2.GetResponse:
-    """A read's answer."""
+    """Convert the result of a get into its protobuf response."""
     response = kv_pb2.GetResponse(found=value is not None, served=served(by, token))
     if value is not None:
         response.value = value.value
@@ -268,7 +269,7 @@ def get_response(value: sdk.Value | None, by: sdk.Served, token: bytes = b"") ->
 
 
 def put_response(result: sdk.PutResult, token: bytes = b"") -> kv_pb2.PutResponse:
-    """A write's answer."""
+    """Convert the result of a put into its protobuf response."""
     by = served(result.served, token)
     return kv_pb2.PutResponse(
         revision=result.revision, operation_id=result.operation_id, acks=result.acks, served=by
@@ -276,7 +277,7 @@ def put_response(result: sdk.PutResult, token: bytes = b"") -> kv_pb2.PutRespons
 
 
 def delete_response(result: sdk.DeleteResult, token: bytes = b"") -> kv_pb2.DeleteResponse:
-    """A deletion's answer."""
+    """Convert the result of a delete into its protobuf response."""
     response = kv_pb2.DeleteResponse(
         found=result.found, revision=result.revision, operation_id=result.operation_id
     )
@@ -288,7 +289,7 @@ def delete_response(result: sdk.DeleteResult, token: bytes = b"") -> kv_pb2.Dele
 def _result(operation: kv_pb2.BatchOperation, result: Any) -> kv_pb2.BatchResult:
     kind = operation.WhichOneof("operation")
     if kind == "get":
-        nobody = sdk.Served(
+        not_served = sdk.Served(
             node="",
             role=sdk.ReplicaRole.UNSPECIFIED,
             consistency=None,
@@ -297,7 +298,7 @@ def _result(operation: kv_pb2.BatchOperation, result: Any) -> kv_pb2.BatchResult
             hlc=0,
             staleness=None,
         )
-        return kv_pb2.BatchResult(get=get_response(result, nobody if result is None else result.served))
+        return kv_pb2.BatchResult(get=get_response(result, not_served if result is None else result.served))
     if kind == "put":
         return kv_pb2.BatchResult(put=put_response(result))
     if kind == "delete":

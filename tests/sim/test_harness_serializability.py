@@ -1,4 +1,4 @@
-"""The checker of transactions: it passes what a serial store did, and names the cycle in each way of not being serial."""
+"""Tests the serializability checker: it accepts a serial store and explains each known anomaly."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from .history import Outcome
-from .linearizability import check_linearizability
-from .serializability import Seen, Transaction, Transactions, Writes, check_serializability, project
+from tests.sim.history import Outcome
+from tests.sim.linearizability import check_linearizability
+from tests.sim.serializability import Seen, Transaction, Transactions, Writes, check_serializability, project
 
 X = b"x"
 Y = b"y"
@@ -23,7 +23,7 @@ def done(
     writes: dict[bytes, tuple[bytes, int]],
     client: str = "c1",
 ) -> Transaction:
-    """A transaction that is answered at once. Values come with their revisions."""
+    """Record a transaction that completes at once. Each value is paired with its revision."""
     transaction = history.invoke(client, {key: value for key, (value, _) in writes.items()})
     answer(history, transaction, reads, writes)
     return transaction
@@ -35,18 +35,18 @@ def answer(
     reads: dict[bytes, tuple[bytes | None, int]],
     writes: dict[bytes, tuple[bytes, int]],
 ) -> None:
-    """Its answer."""
+    """Record the response of a transaction."""
     seen = {key: Seen(value, revision) for key, (value, revision) in reads.items()}
     history.ok(transaction, seen, {key: revision for key, (_, revision) in writes.items()})
 
 
 def start(history: Transactions) -> None:
-    """Both keys have a value."""
+    """Give both keys an initial value."""
     done(history, {}, {X: (b"x0", 5), Y: (b"y0", 5)})
 
 
 def serial_history(seed: int, count: int, *, unknown: float = 0.15) -> Transactions:
-    """What clients of a serial store see: each transaction takes place at one moment between its call and its answer."""
+    """Return a history of a serial store, where each transaction commits between call and response."""
     rng = random.Random(seed)
     history = Transactions()
     store: dict[bytes, Seen] = {}
@@ -86,8 +86,8 @@ def serial_history(seed: int, count: int, *, unknown: float = 0.15) -> Transacti
 
 @settings(max_examples=80, deadline=None)
 @given(st.integers(0, 2**32), st.integers(1, 80), st.floats(0, 0.5))
-def test_serial_store_any_history_passes(seed: int, count: int, unknown: float) -> None:
-    """What a serial store did passes, whatever answers were lost; and so does each of its keys."""
+def test_any_serial_history_passes(seed: int, count: int, unknown: float) -> None:
+    """This holds however many responses were lost, and each key's projection is linearizable too."""
     history = serial_history(seed, count, unknown=unknown)
     assert check_serializability(history.all) == []
     report = check_linearizability(project(history.all, lambda key: 0))
@@ -96,8 +96,8 @@ def test_serial_store_any_history_passes(seed: int, count: int, unknown: float) 
 
 @settings(max_examples=60, deadline=None)
 @given(st.integers(0, 2**32))
-def test_serial_store_one_stale_snapshot_is_found(seed: int) -> None:
-    """A transaction at the end that sees the first of two states, though the second was acknowledged, is found."""
+def test_stale_snapshot_after_a_serial_history_is_detected(seed: int) -> None:
+    """The last transaction sees the first of two states, although the second was acknowledged."""
     history = serial_history(seed, 60)
     done(history, {}, {X: (b"x0", 1001), Y: (b"y0", 1001)})
     done(history, {}, {X: (b"x1", 1002)})
@@ -187,24 +187,25 @@ def phantom(history: Transactions) -> None:
 
 
 @pytest.mark.parametrize(
-    "happen",
+    "record_anomaly",
     [
-        *(
-            write_skew,
-            lost_update,
-            half_of_a_transaction_is_seen,
-            half_of_an_unknown_transaction_is_seen,
-            long_fork,
-        ),
-        *(stale_read_of_one_key, acknowledged_write_is_not_there, revisions_against_real_time),
-        *(comparison_held_of_what_was_overwritten, phantom),
+        write_skew,
+        lost_update,
+        half_of_a_transaction_is_seen,
+        half_of_an_unknown_transaction_is_seen,
+        long_fork,
+        stale_read_of_one_key,
+        acknowledged_write_is_not_there,
+        revisions_against_real_time,
+        comparison_held_of_what_was_overwritten,
+        phantom,
     ],
-    ids=lambda happen: happen.__name__,
+    ids=lambda anomaly: anomaly.__name__,
 )
-def test_cycle_of_dependencies_is_found_and_explained(happen: Callable[[Transactions], None]) -> None:
-    """Each anomaly makes a cycle, and the words name every transaction in it."""
+def test_dependency_cycle_is_detected_and_explained(record_anomaly: Callable[[Transactions], None]) -> None:
+    """Each anomaly produces a cycle, and the message names every transaction in it."""
     history = Transactions()
-    happen(history)
+    record_anomaly(history)
     (violation,) = check_serializability(history.all)
     assert violation.rule == "strict serializability"
     assert violation.message.count("\n  T") >= 4
@@ -212,13 +213,13 @@ def test_cycle_of_dependencies_is_found_and_explained(happen: Callable[[Transact
 
 def value_from_nowhere(history: Transactions) -> str:
     done(history, {X: (b"x1", 7)}, {})
-    return "a value was written by somebody"
+    return "every value read was written"
 
 
 def failed_transaction_is_seen(history: Transactions) -> str:
     history.fail(history.invoke("c1", {X: b"x1", Y: b"y1"}))
     done(history, {Y: (b"y1", 7)}, {})
-    return "definite means definite"
+    return "a definite failure has no effect"
 
 
 def retry_is_executed_twice(history: Transactions) -> str:
@@ -246,34 +247,34 @@ def other_branch_is_seen(history: Transactions) -> str:
     return "one branch is taken"
 
 
-def two_transactions_share_a_place(history: Transactions) -> str:
+def two_transactions_share_a_revision(history: Transactions) -> str:
     done(history, {}, {X: (b"x1", 7)})
     done(history, {}, {X: (b"x2", 7)})
     return "two writes share a revision"
 
 
 @pytest.mark.parametrize(
-    "happen",
+    "record_anomaly",
     [
-        *(
-            value_from_nowhere,
-            failed_transaction_is_seen,
-            retry_is_executed_twice,
-            unknown_transaction_is_executed_twice,
-        ),
-        *(both_branches_are_seen, other_branch_is_seen, two_transactions_share_a_place),
+        value_from_nowhere,
+        failed_transaction_is_seen,
+        retry_is_executed_twice,
+        unknown_transaction_is_executed_twice,
+        both_branches_are_seen,
+        other_branch_is_seen,
+        two_transactions_share_a_revision,
     ],
-    ids=lambda happen: happen.__name__,
+    ids=lambda anomaly: anomaly.__name__,
 )
-def test_broken_evidence_is_found_without_a_cycle(happen: Callable[[Transactions], str]) -> None:
-    """What one value or revision proves wrong is named as such."""
+def test_anomaly_without_a_cycle_is_detected(record_anomaly: Callable[[Transactions], str]) -> None:
+    """A single value or revision proves each of these anomalies."""
     history = Transactions()
-    rule = happen(history)
+    rule = record_anomaly(history)
     assert [violation.rule for violation in check_serializability(history.all)] == [rule]
 
 
 def test_unknown_transaction_seen_once_counts_as_committed() -> None:
-    """Its branch, its place and its comparisons follow from one value that somebody saw."""
+    """One observed value determines its branch, its revision and what its comparisons read."""
     history = Transactions()
     start(history)
     lost = history.invoke("c1", {X: b"x1"}, {X: b"x2"}, {Y: 5})
@@ -283,8 +284,8 @@ def test_unknown_transaction_seen_once_counts_as_committed() -> None:
     assert (lost.succeeded, lost.revisions, lost.reads) == (True, {X: 7}, {Y: Seen(None, 5)})
 
 
-def test_concurrent_transactions_any_order_passes() -> None:
-    """Without an answer before the other's call there is no order between two transactions that do not touch."""
+def test_concurrent_transactions_may_be_ordered_either_way() -> None:
+    """Real time does not order two transactions that overlap."""
     history = Transactions()
     start(history)
     writer = history.invoke("c1", {X: b"x1", Y: b"y1"})
@@ -294,8 +295,8 @@ def test_concurrent_transactions_any_order_passes() -> None:
     assert check_serializability(history.all) == []
 
 
-def test_projection_deletion_undone_is_found() -> None:
-    """A value that was deleted for certain and is back: the graph cannot place absences, the key's own history can."""
+def test_projection_detects_an_anomaly_that_involves_a_delete() -> None:
+    """The graph cannot order reads of an absent key, but the key's own history can."""
     history = Transactions()
     done(history, {}, {X: (b"x0", 5)})
     deletion = history.invoke("c1", {X: None, Y: b"y1"})
@@ -308,8 +309,7 @@ def test_projection_deletion_undone_is_found() -> None:
     assert not check_linearizability(project(history.all, lambda key: 0)).ok
 
 
-def test_transaction_answered_twice_is_refused() -> None:
-    """A record has one answer."""
+def test_second_response_to_a_transaction_is_rejected() -> None:
     history = Transactions()
     transaction = done(history, {}, {})
     with pytest.raises(ValueError, match="answered twice"):

@@ -1,4 +1,4 @@
-"""The checks of what sessions are promised: each fires, and the one excuse excuses no more than it says."""
+"""Tests the checks of session guarantees, including the exception for clamped timestamps."""
 
 from __future__ import annotations
 
@@ -9,25 +9,33 @@ from typing import Any
 import pytest
 
 from tests.sim.history import EventualState, EventualWrite
-from tests.sim.invariant_checker import InvariantChecker, Stamped
+from tests.sim.invariant_checker import InvariantChecker, Timestamps
 from tests.sim.session_guarantees import check_read_your_writes, check_writes_follow_reads
 
 FIRST = "0.n1.1.1"
 SECOND = "0.n2.1.1"
 
 
-def _world(stamps: dict[str, Stamped], token_cut_down: tuple[str, ...] = ()) -> Any:
+def _world(stamps: dict[str, Timestamps], clamped_tokens: tuple[str, ...] = ()) -> Any:
     applied = [SimpleNamespace(operation_id=name, hlc=stamped.counted) for name, stamped in stamps.items()]
     witness: Any = SimpleNamespace(
-        stamps=stamps, applied={0: {1: applied}}, _token_cut_down=dict.fromkeys(token_cut_down)
+        stamps=stamps, applied={0: {1: applied}}, _clamped_tokens=dict.fromkeys(clamped_tokens)
     )
     witness.was_cut_down = lambda operation: InvariantChecker.was_cut_down(witness, operation)
     return SimpleNamespace(witness=witness, nodes={}, counts=Counter())
 
 
 def _read(**changes: Any) -> Any:
-    told = {"key": b"p", "at": 1.0, "expected": 2, "seen": 1, "tentative": True, "node": "n1", "revision": 0}
-    return SimpleNamespace(**(told | changes))
+    defaults = {
+        "key": b"p",
+        "at": 1.0,
+        "expected": 2,
+        "seen": 1,
+        "tentative": True,
+        "node": "n1",
+        "revision": 0,
+    }
+    return SimpleNamespace(**(defaults | changes))
 
 
 def _workload(read: Any, state: EventualState = EventualState.APPLIED) -> Any:
@@ -42,57 +50,59 @@ def _workload(read: Any, state: EventualState = EventualState.APPLIED) -> Any:
 
 
 @pytest.mark.parametrize(
-    ("first", "second", "cut_down"),
+    ("first", "second", "clamped"),
     [
-        (Stamped(10, 10), Stamped(11, 11), ()),
-        (Stamped(11, 11), Stamped(10, 10), ()),
-        (Stamped(10, 10), Stamped(11, 11), (SECOND,)),
+        (Timestamps(10, 10), Timestamps(11, 11), ()),
+        (Timestamps(11, 11), Timestamps(10, 10), ()),
+        (Timestamps(10, 10), Timestamps(11, 11), (SECOND,)),
     ],
-    ids=["earlier clock", "later clock without a reason", "cut down and later all the same"],
+    ids=["earlier timestamp", "later timestamp without clamping", "clamped but still later"],
 )
-def test_session_that_misses_its_write_is_found(
-    first: Stamped, second: Stamped, cut_down: tuple[str, ...]
+def test_session_that_misses_its_write_is_detected(
+    first: Timestamps, second: Timestamps, clamped: tuple[str, ...]
 ) -> None:
     """A read shows the session's first write although the second was acknowledged."""
-    found = check_read_your_writes(_world({FIRST: first, SECOND: second}, cut_down), _workload(_read()))
+    found = check_read_your_writes(_world({FIRST: first, SECOND: second}, clamped), _workload(_read()))
     assert [violation.rule for violation in found] == ["read your writes"]
 
 
 @pytest.mark.parametrize(
-    ("first", "second", "cut_down"),
-    [(Stamped(11, 11), Stamped(11, 11), (SECOND,)), (Stamped(50, 20), Stamped(60, 20), ())],
-    ids=["the session's clock was cut down", "the write's clock was cut down"],
+    ("first", "second", "clamped"),
+    [(Timestamps(11, 11), Timestamps(11, 11), (SECOND,)), (Timestamps(50, 20), Timestamps(60, 20), ())],
+    ids=["session timestamp clamped", "write timestamp clamped"],
 )
-def test_session_whose_clock_was_too_far_ahead_is_excused(
-    first: Stamped, second: Stamped, cut_down: tuple[str, ...]
+def test_write_with_a_clamped_timestamp_may_lose(
+    first: Timestamps, second: Timestamps, clamped: tuple[str, ...]
 ) -> None:
-    """The second write's clock was cut down to what nodes tolerate, and the first has the later one."""
-    assert not check_read_your_writes(_world({FIRST: first, SECOND: second}, cut_down), _workload(_read()))
+    """The second write's timestamp was clamped, so the first write may have the later one."""
+    assert not check_read_your_writes(_world({FIRST: first, SECOND: second}, clamped), _workload(_read()))
 
 
 @pytest.mark.parametrize(("clock", "is_found"), [(9, True), (11, False)])
-def test_write_whose_answer_was_lost_may_win_by_its_clock_only(clock: int, is_found: bool) -> None:
-    """The token knows nothing of it."""
+def test_unacknowledged_write_may_win_only_with_a_later_timestamp(clock: int, is_found: bool) -> None:
+    """The session token does not cover a write whose response was lost."""
     workload = _workload(_read())
     workload.eventual[0].is_in_token = False
     assert (
         bool(
-            check_read_your_writes(_world({FIRST: Stamped(clock, clock), SECOND: Stamped(10, 10)}), workload)
+            check_read_your_writes(
+                _world({FIRST: Timestamps(clock, clock), SECOND: Timestamps(10, 10)}), workload
+            )
         )
         is is_found
     )
 
 
-def test_session_that_reads_a_state_behind_its_write_passes() -> None:
-    """Somebody's later write may be shown; what was read includes the session's own."""
-    world = _world({FIRST: Stamped(10, 10), SECOND: Stamped(11, 11)})
+def test_session_read_of_a_state_after_its_write_passes() -> None:
+    """The read may show a later write, because that state includes the session's own."""
+    world = _world({FIRST: Timestamps(10, 10), SECOND: Timestamps(11, 11)})
     assert not check_read_your_writes(world, _workload(_read(tentative=False, revision=8)))
 
 
-def test_session_write_with_an_earlier_clock_than_what_it_saw_is_found() -> None:
-    """A session's write comes after what the session has read; unless its clock was cut down."""
+def test_session_write_older_than_its_read_is_detected() -> None:
+    """A session's write must follow what the session has read, unless its timestamp was clamped."""
     workload: Any = SimpleNamespace(following=[(SimpleNamespace(operation_id=SECOND, client="c1"), 12)])
-    found = check_writes_follow_reads(_world({SECOND: Stamped(12, 12)}), workload)
+    found = check_writes_follow_reads(_world({SECOND: Timestamps(12, 12)}), workload)
     assert [violation.rule for violation in found] == ["a session's writes follow its reads"]
-    assert not check_writes_follow_reads(_world({SECOND: Stamped(13, 13)}), workload)
-    assert not check_writes_follow_reads(_world({SECOND: Stamped(12, 12)}, (SECOND,)), workload)
+    assert not check_writes_follow_reads(_world({SECOND: Timestamps(13, 13)}), workload)
+    assert not check_writes_follow_reads(_world({SECOND: Timestamps(12, 12)}, (SECOND,)), workload)

@@ -1,7 +1,5 @@
-"""Transactions under faults: clients that keep invariants, beside everything else that happens in a run.
-
-Owns: which invariants a run has, their setup, their clients, and the checks at the end. Never: says what the keys mean
-(`invariants` does), or what an answer means (`recorded` does).
+"""The transactional workload: sets up the data models of `workloads.txn`, runs their clients, and checks
+them.
 """
 
 from __future__ import annotations
@@ -18,7 +16,17 @@ from .linearizability import check_linearizability
 from .recorded import RecordedClient, put
 from .serializability import Seen, Transactions, check_serializability, project
 from .workload import Workload
-from .workloads.txn import Bank, Counters, Invariant, OnCall, Registers, Ring, Rows, Versions
+from .workloads.txn import (
+    Bank,
+    ContendedRegisters,
+    Counters,
+    Invariant,
+    OnCall,
+    Registers,
+    Ring,
+    Rows,
+    Versions,
+)
 from .world import World
 
 KEYS_READ_AT_ONCE = 100
@@ -26,9 +34,9 @@ LAST_READS_MAX = 50
 
 
 class TransactionWorkload:
-    """All clients of transactions. Those of eventual writes go through `workload`, which checks them."""
+    """All transactional clients of a run. Their eventual writes go through `workload`, which checks them."""
 
-    def __init__(self, world: World, workload: Workload, *, always: bool) -> None:
+    def __init__(self, world: World, workload: Workload, *, always: bool, is_contended: bool = False) -> None:
         rng = world.loop.random("transactions")
         shards = world.config.cluster.shards
         self.world = world
@@ -45,17 +53,19 @@ class TransactionWorkload:
         self.invariants = [kind(rng, shards, world.namespace) for kind in kinds if rng.random() < 0.5]
         if rng.random() < 0.5 or not self.invariants:
             self.invariants.append(Registers(rng, shards, self._put_eventually, world.namespace))
-        more = world.loop.random("rows")
-        if more.random() < 0.5:
-            self.invariants.append(Rows(more, shards, world.namespace))
+        rows_rng = world.loop.random("rows")
+        if rows_rng.random() < 0.5:
+            self.invariants.append(Rows(rows_rng, shards, world.namespace))
+        if is_contended:
+            self.invariants = [ContendedRegisters(rng, shards, self._put_eventually, world.namespace)]
         self._clients = [self._client(f"t{number + 1}") for number in range(rng.choice((1, 2, 4)))]
-        self._at_once = rng.choice((1, 1, 3))
+        self._concurrency = rng.choice((1, 1, 3))
         self._pause_s_mean = (
-            world.think_time_factor * len(self._clients) * self._at_once / rng.choice((10.0, 40.0, 80.0))
+            world.think_time_factor * len(self._clients) * self._concurrency / rng.choice((10.0, 40.0, 80.0))
         )
 
     def leave_out(self) -> None:
-        """Nothing of it happens."""
+        """Disable this workload."""
         self.invariants = []
         self._clients = []
 
@@ -63,19 +73,19 @@ class TransactionWorkload:
         return RecordedClient(self.world, name, self.world.loop.random(f"client {name}"), self.transactions)
 
     def replace_clients(self, make: Callable[[str, random.Random, Transactions], RecordedClient]) -> None:
-        """About every second client is another one, under its old name."""
-        for place in range(0, len(self._clients), 2):
-            name = self._clients[place].name
-            self._clients[place] = make(name, self.world.loop.random(f"client {name}"), self.transactions)
+        """Replace every second client with one from `make`, under the same name."""
+        for index in range(0, len(self._clients), 2):
+            name = self._clients[index].name
+            self._clients[index] = make(name, self.world.loop.random(f"client {name}"), self.transactions)
 
-    # ---- while it runs ----------------------------------------------------------------------------------------------
+    # ---- During the run ----
 
     def start(self) -> None:
-        """Begins: each invariant is set up, and from then on clients take its steps."""
+        """Start the clients. Each data model is used as soon as it has been set up."""
         for invariant in self.invariants:
             self._begin(self._set_up(invariant), f"set up {invariant.prefix.decode()}")
         for client in self._clients:
-            for number in range(self._at_once):
+            for number in range(self._concurrency):
                 self._begin(self._run(client), f"{client.name}.{number + 1}")
 
     def _begin(self, work: Coroutine[Any, Any, None], name: str) -> None:
@@ -87,13 +97,13 @@ class TransactionWorkload:
         self._tasks -= 1
 
     async def stop(self) -> None:
-        """Asks nothing new, and waits for the last answers."""
+        """Stop sending requests, and wait for the outstanding ones."""
         self.running = False
         while self._tasks and not self.world.violations:
             await self.world.sleep(0.1)
 
     async def _set_up(self, invariant: Invariant) -> None:
-        """Writes the initial state, once, whatever the answers were."""
+        """Write the initial state exactly once, retrying until a transaction is acknowledged."""
         client = self._client(f"set up {invariant.prefix.decode()}")
         keys = zip(invariant.keys, invariant.numbers(), strict=True)
         writes = [put(key, client.value(number)) for key, number in keys if number >= 0]
@@ -101,30 +111,34 @@ class TransactionWorkload:
             record = await client.txn([kv_pb2.Compare(key=invariant.keys[0], exists=False)], writes)
             if record.outcome is Outcome.OK:
                 break
-            # Another transaction writes other values.
+            # Values must be unique, so each retry writes new ones.
             for operation in writes:
                 operation.put.value = client.value(int(operation.put.value.split(b"#")[0]))
         self._ready.append(invariant)
 
     async def _run(self, client: RecordedClient) -> None:
         while self.running:
-            invariant = await (self._some_time(client) if client.rng.random() < 0.5 else self._next_beat())
+            invariant = await (
+                self._after_random_pause(client) if client.rng.random() < 0.5 else self._at_next_tick()
+            )
             if client.rng.random() < 0.3:
                 client.move()
             if invariant is not None:
                 await client.step(invariant)
 
-    async def _some_time(self, client: RecordedClient) -> Invariant | None:
-        """Clients do anything at any time…"""
+    async def _after_random_pause(self, client: RecordedClient) -> Invariant | None:
+        """Wait for a random time, and return a random data model."""
         await self.world.sleep(client.rng.expovariate(1 / self._pause_s_mean))
         return client.rng.choice(self._ready) if self._ready else None
 
-    async def _next_beat(self) -> Invariant | None:
-        """… or all the same at once, so that they meet."""
+    async def _at_next_tick(self) -> Invariant | None:
+        """Wait for the next common tick, and return the data model that all clients use then, to force
+        conflicts.
+        """
         now = self.world.loop.time()
-        beat = int(now / self._pause_s_mean) + 1
-        await self.world.sleep(beat * self._pause_s_mean - now)
-        return self._ready[beat % len(self._ready)] if self._ready else None
+        tick = int(now / self._pause_s_mean) + 1
+        await self.world.sleep(tick * self._pause_s_mean - now)
+        return self._ready[tick % len(self._ready)] if self._ready else None
 
     async def _put_eventually(self, client: RecordedClient, key: bytes, value: bytes | None) -> None:
         record = self.transactions.invoke(client.name, {key: value})
@@ -132,14 +146,14 @@ class TransactionWorkload:
         if write.operation.outcome is Outcome.FAILED:
             self.transactions.fail(record, write.operation.note)
 
-    # ---- the end ----------------------------------------------------------------------------------------------------
+    # ---- Final checks ----
 
     def has(self, key: bytes) -> bool:
-        """Whether one of the invariants is about the key."""
+        """Return True if the key belongs to one of the data models."""
         return any(key in invariant.keys for invariant in self.invariants)
 
     async def last_states(self) -> list[dict[bytes, Seen]]:
-        """Reads all keys, in transactions."""
+        """Read the final state of each data model in transactions."""
         return [await self._last_state(invariant) for invariant in self.invariants]
 
     async def _last_state(self, invariant: Invariant) -> dict[bytes, Seen]:
@@ -155,9 +169,9 @@ class TransactionWorkload:
         return dict.fromkeys(keys, Seen(None, 0))
 
     def check(self, last: list[dict[bytes, Seen]]) -> list[Violation]:
-        """All that was told, with the last states."""
+        """Check the final states, and the serializability and linearizability of the recorded history."""
         violations = [
-            Violation(f"{type(invariant).__name__}: in the end", broken)
+            Violation(f"{type(invariant).__name__}: final state", broken)
             for invariant, state in zip(self.invariants, last, strict=True)
             for broken in invariant.check(state)
         ]
@@ -165,8 +179,8 @@ class TransactionWorkload:
         operations = project(
             self.transactions.all, lambda key: shard_of(key, self.world.config.cluster.shards)
         )
-        for shard, places in self.world.witness.applied.items():
-            applied = [write for writes in places.values() for write in writes]
+        for shard, by_index in self.world.witness.applied.items():
+            applied = [write for writes in by_index.values() for write in writes]
             violations += check_acknowledged_applied((o for o in operations if o.shard == shard), applied)
         if not violations:
             report = check_linearizability(operations)

@@ -1,7 +1,7 @@
-"""What transactions and named requests promise, looked at from inside: what a vote rests on stays, one end, one execution.
+"""Invariants of transactions and request ids: locks hold, outcomes agree, and requests execute once.
 
-Owns: the checks at each replica's apply, from the words of the log's commands alone: what a transaction needs locked is derived
-here once more. Never: changes anything, or takes random numbers.
+The checks run whenever a replica applies an entry. They derive each transaction's locks from the log's
+commands, independently of the product. They change no state and draw no random numbers.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 ANYBODYS = b"x"
-"""The only value that is written again and again: see `Simulation._demand_progress`."""
+"""The only value that may be written to a key repeatedly, as `convergence.demand_progress` does."""
 
 
 class Footprint:
@@ -40,31 +40,31 @@ class Footprint:
                 self._keys[getattr(operation, which).key] = None
 
     def has(self, key: bytes) -> bool:
-        """Whether the key is one of them."""
+        """Return True if the key is in the footprint."""
         return key in self._keys or any(key.startswith(prefix) for prefix in self._prefixes)
 
 
-class TransactionPromises:
-    """Of one run."""
+class TxnInvariants:
+    """Checks the transaction invariants during one run."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._footprints: dict[tuple[Shard, Txn], Footprint] = {}
-        self._ends: dict[tuple[int, bytes], tuple[bool, Shard]] = {}
-        """Whether each transaction was committed, and the shard that ended it first."""
+        self._outcomes: dict[tuple[int, bytes], tuple[bool, Shard]] = {}
+        """Whether each transaction committed, and the shard that resolved it first."""
         self._committed: dict[tuple[int, bytes], tuple[tuple[Shard, ...], dict[Shard, None]]] = {}
-        """Of the committed ones the participants, and those that have applied it."""
+        """For each committed transaction, its participants and those that have applied it."""
         self._executed: dict[tuple[Shard, bytes, int], Index] = {}
         self._written: dict[tuple[Shard, bytes, bytes], Index] = {}
         self.values_are_unique = True
-        """Whether all clients keep to it that nobody writes the same value of a key twice (`ANYBODYS` apart)."""
+        """True if no client writes the same value to a key twice, except for `REPEATABLE_VALUE`."""
 
     def watch(self, sim: SimNode, replica: Replica) -> None:
-        """Looks at everything that this replica applies."""
+        """Check everything that this replica applies."""
         machine = replica.machine
         shard = replica.shard
         write = machine._write
-        end_of = machine._end
+        resolve = machine._end
         record = machine._record
 
         def write_and_check(revision: Index, key: bytes, value: bytes | None, *rest: Any) -> None:
@@ -81,18 +81,16 @@ class TransactionPromises:
             prepared: Prepared | None,
         ) -> None:
             if prepared is not None:
-                self._on_end(
+                self._on_resolved(
                     sim, shard, (name.start, name.id), end.committed, tuple(prepared.command.participants)
                 )
-            end_of(index, now, name, end, prepared)
+            resolve(index, now, name, end, prepared)
 
         def record_and_check(index: Index, request: kv_pb2.RequestId, result: Any) -> None:
             first = self._executed.setdefault((shard, request.session, request.sequence), index)
             if first != index:
                 which = f"request {request.sequence} of {request.session.hex()[:8]}"
-                message = (
-                    f"{sim.name}, shard {shard}: {which} is executed by entry {index}, and was by {first}"
-                )
+                message = f"{sim.name}, shard {shard}: {which} was executed by entries {first} and {index}"
                 self._world.violate("a request is executed once", message)
             record(index, request, result)
 
@@ -101,23 +99,27 @@ class TransactionPromises:
         machine._record = record_and_check  # type: ignore[method-assign]
 
     def _check_written_once(self, sim: SimNode, shard: Shard, key: bytes, value: bytes, index: Index) -> None:
-        """Nobody writes the same value twice: what was sent again must not take effect again."""
+        """Check that a value is written only once. Values are unique, so a repeat is an applied retry."""
         first = self._written.setdefault((shard, key, value), index)
         if first != index:
-            message = f"{sim.name}, shard {shard}: {key!r} becomes {value[:20]!r} by entry {index}, and did by {first}"
+            message = (
+                f"{sim.name}, shard {shard}: {key!r} was set to {value[:20]!r} by entries {first} and {index}"
+            )
             self._world.violate("a write takes effect once", message)
 
     def _check_unlocked(self, sim: SimNode, replica: Replica, key: bytes) -> None:
-        """From a transaction's vote to its end nothing that it rests on changes (strict two-phase locking)."""
+        """Check that no key of a prepared transaction changes until it is resolved (strict two-phase
+        locking).
+        """
         for txn, prepared in replica.machine.transactions.prepared.items():
             footprint = self._footprints.get((replica.shard, txn))
             if footprint is None:
                 footprint = self._footprints[replica.shard, txn] = Footprint(prepared.command.part)
             if footprint.has(key):
-                message = f"{sim.name}, shard {replica.shard}: {key!r} is written, and transaction {txn} has voted on it"
-                self._world.violate("what a vote rests on does not change", message)
+                message = f"{sim.name}, shard {replica.shard}: {key!r} was written while locked by {txn}"
+                self._world.violate("a prepared transaction's keys do not change", message)
 
-    def _on_end(
+    def _on_resolved(
         self,
         sim: SimNode,
         shard: Shard,
@@ -125,16 +127,19 @@ class TransactionPromises:
         committed: bool,
         participants: tuple[Shard, ...],
     ) -> None:
-        known, first = self._ends.setdefault(name, (committed, shard))
+        known, first = self._outcomes.setdefault(name, (committed, shard))
         if known != committed:
-            words = {True: "committed", False: "aborted"}
-            message = f"{Txn(*name)} is {words[committed]} in shard {shard} ({sim.name}), and {words[known]} in shard {first}"
-            self._world.violate("a transaction ends alike in all its shards", message)
+            outcome_names = {True: "committed", False: "aborted"}
+            message = (
+                f"{Txn(*name)} is {outcome_names[committed]} in shard {shard} ({sim.name}), "
+                f"but {outcome_names[known]} in shard {first}"
+            )
+            self._world.violate("all shards agree on a transaction's outcome", message)
         if committed:
             self._committed.setdefault(name, (participants, {}))[1][shard] = None
 
     def check(self) -> Iterator[Violation]:
-        """At the end, with everything healed: what was committed has been applied by all its participants."""
+        """Check that every participant has applied each committed transaction, after convergence."""
         for name, (participants, applied) in self._committed.items():
             missing = [shard for shard in participants if shard not in applied]
             if missing:

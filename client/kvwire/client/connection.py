@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from kvwire.core import frames
+from kvwire.core.callbacks import noop
 from kvwire.core.connection import Connection
 from kvwire.core.frames import PREFACE
 from kvwire.core.headers import ResponseHead
@@ -97,3 +98,8 @@ class ClientConnection(Connection["ClientStream"]):
     def lose(self, reason: str) -> None:
         """Close the connection, adding the server's GOAWAY message to the reason."""
         super().lose(f"{reason} ({self.goodbye})" if self.goodbye else reason)
+
+    def release(self) -> None:
+        """Also drop the callback that refers to the subchannel."""
+        super().release()
+        self._on_change = noop

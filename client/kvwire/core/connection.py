@@ -20,6 +20,7 @@ from collections.abc import Callable
 from typing import Any, Final, Generic, TypeVar
 
 from kvwire.core import frames, limits
+from kvwire.core.callbacks import noop
 from kvwire.core.frames import (
     ACK,
     CONTINUATION,
@@ -54,10 +55,6 @@ ZERO_COPY_BYTES_MIN: Final = 4 * limits.KIB
 """Smaller DATA payloads are copied, which is cheaper than writing them as a separate buffer."""
 
 
-def _noop() -> None:
-    return None
-
-
 class Connection(Generic[AnyStream]):
     """The state of an HTTP/2 connection that is common to the client and the server."""
 
@@ -65,9 +62,9 @@ class Connection(Generic[AnyStream]):
         self, memory: MemoryQuota, metadata_size_max: int, role_settings: tuple[tuple[int, int], ...]
     ) -> None:
         """Create a connection. `role_settings` follow the common ones in the first SETTINGS frame."""
-        self.on_output_ready: Callable[[], None] = _noop
+        self.on_output_ready: Callable[[], None] = noop
         """Called when the output buffer stops being empty."""
-        self.on_output_full: Callable[[], None] = _noop
+        self.on_output_full: Callable[[], None] = noop
         """Called when the output buffer is so large that it must be written immediately."""
         self.is_writable = True
         """False while the transport applies backpressure. No DATA frames are sent then."""
@@ -557,3 +554,14 @@ class Connection(Generic[AnyStream]):
         self.hold(-self.held)
         self.quota_released = True
         self.on_output_ready()
+
+    def release(self) -> None:
+        """Break a closed connection's reference cycles, so that it is freed without a garbage collection.
+
+        This is not part of `terminate`, which may be called while a frame is being parsed.
+        """
+        self.on_output_ready = noop
+        self.on_output_full = noop
+        self._handlers.clear()
+        self._decoder.release()
+        self.scheduler.release()

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from kvwire.core import limits
+from kvwire.core.callbacks import noop
 from kvwire.core.connection import Connection
 
 KEEPALIVE_PAYLOAD = b"kvwire/k"
@@ -112,8 +113,13 @@ class H2Protocol(asyncio.Protocol):
         self._drain_input()
         self.connection.lose(f"the connection is lost: {error}" if error else "the connection is closed")
         self._on_lost(self)
-        # The protocol and its connection form a reference cycle that lasts until a garbage collection.
-        # Dropping the transport frees the TLS state now.
+        self.release()
+
+    def release(self) -> None:
+        """Break the reference cycles once the socket is gone, so that no garbage collection is needed."""
+        self.connection.release()
+        self._on_made = noop
+        self._on_lost = noop
         self.transport = None
 
     def pause_writing(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import itertools
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -22,8 +23,9 @@ from kvnode.errors import NotLeader
 from kvnode.grpc_status import abort
 from kvnode.observability.rpc import HOPS
 from kvnode.peer.grpc_transport import GrpcTransport
-from kvnode.peer.transport import PeerUnreachable
+from kvnode.peer.transport import PeerUnreachable, PostsByCall
 from kvnode.runtime.pacer import Pacer
+from kvwire.core.protocol import H2Protocol
 
 SERVERS: dict[str, Any] = {"kvwire": kvwire.server, "grpcio": grpc.aio.server}
 PAIRS = list(itertools.product(TRANSPORTS, SERVERS))
@@ -166,6 +168,37 @@ async def test_closed_port_is_reported_as_refused(pair: tuple[str, str]) -> None
             with pytest.raises(PeerUnreachable) as caught:
                 await transport.call("n2", request, 5)
             assert (caught.value.refused, caught.value.lost) == (True, False)
+
+
+async def test_requests_to_a_dead_peer_leave_no_cyclic_garbage() -> None:
+    """A node sends many requests during an outage, so cyclic garbage from them would enlarge its heap."""
+
+    class Posts(PostsByCall):
+        async def call(self, to: str, request: Any, timeout: float) -> Any:
+            return await transport.call(to, request, timeout)
+
+    def count() -> int:
+        return sum(
+            issubclass(type(obj), (PeerUnreachable, H2Protocol, kvwire.StreamStreamCall))
+            for obj in gc.get_objects()
+        )
+
+    async with running_peer(("kvwire", "kvwire")) as (remote, transport):
+        await remote.server.stop(None)
+        errors: asyncio.Queue[type] = asyncio.Queue()
+        gc.collect()
+        gc.disable()
+        try:
+            for number in range(3):
+                Posts().post(
+                    "n2", fd.HeartbeatRequest(round=number), 5, lambda error: errors.put_nowait(type(error))
+                )
+                assert await errors.get() is PeerUnreachable
+            without_collection = count()
+            gc.collect()
+            assert count() == without_collection
+        finally:
+            gc.enable()
 
 
 async def test_call_is_lost_when_peer_dies_and_transport_reconnects(pair: tuple[str, str]) -> None:

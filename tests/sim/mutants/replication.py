@@ -143,7 +143,7 @@ MUTANTS = (
     Mutant(
         "entries-kept-behind-snapshot",
         "A snapshot that the log contradicts leaves the log's later entries in place (ScyllaDB issue 9965 discusses it).",
-        ("partitions", "crashes", "mixed"),
+        ("divergence", "partitions", "crashes", "mixed"),
         (
             Change(
                 LOG,
@@ -203,7 +203,7 @@ MUTANTS = (
     Mutant(
         "deposed-leader-says-no",
         "A deposed leader calls what is in its log refused, though another replica may bring it back.",
-        ("partitions", "crashes", "mixed"),
+        ("lost-acks", "partitions", "crashes", "mixed"),
         (
             Change(
                 REPLICA,

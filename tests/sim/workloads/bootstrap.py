@@ -177,7 +177,7 @@ class Founding:
                 "an old copy of a data directory ends its node", f"{stale_running} are still running"
             )
         if different:
-            world.violate("agreement once all are healed", different)
+            world.violate("replicas converge after healing", different)
 
     def _check_end(self) -> None:
         world = self.world

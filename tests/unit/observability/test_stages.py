@@ -211,4 +211,4 @@ def test_appends_of_returns_the_followers_that_acknowledged_the_index(clock: Man
     clock.at(3).on_append(SHARD, "n3", 6, 1.0, timing)
     (found,) = clock.times.appends_of(SHARD, INDEX).items()
     assert found[0] == "n2"
-    assert (found[1].sent, found[1].answered, found[1].timing.fsync_us) == (1.0, 2, 700)
+    assert (found[1].sent, found[1].answered, found[1].fsync_us) == (1.0, 2, 700)

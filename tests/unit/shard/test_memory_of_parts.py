@@ -11,11 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from kvapi.v1 import gossip_pb2, replication_pb2
+from kvapi.v1 import cluster_pb2, gossip_pb2, replication_pb2
+from kvnode import limits
+from kvnode.observability.wal_timings import WalTimings
 from kvnode.protocol.eventual.pending import PendingWrites
 from kvnode.protocol.eventual.write import write_of
 from kvnode.protocol.gossip.gossip import Gossip
 from kvnode.protocol.gossip.settings import GossipSettings
+from kvnode.runtime.durable_ring import NUMBER, DurableRing
+from kvnode.runtime.event_log import NODE_EVENTS
 from kvnode.shard.blocked_writes import BlockedWrites
 from kvnode.types import Origin
 
@@ -83,8 +87,23 @@ def members() -> Callable[[int], None]:
     return receive
 
 
+def append_timings() -> Callable[[int], None]:
+    """Return a receiver that keeps only the timing of each large append response."""
+    times = WalTimings(lambda: 0.0)
+    response = replication_pb2.AppendResponse(timing=replication_pb2.AppendTiming(total_us=1))
+    for _ in range(SIZE_BYTES // 64):
+        response.results.add(index=1)
+    data = response.SerializeToString()
+
+    def receive(number: int) -> None:
+        times.on_append(0, "n2", number, 0.0, replication_pb2.AppendResponse.FromString(data).timing)
+        assert times.appends_of(0, number)
+
+    return receive
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("make_receiver", [pending_writes, blocked_writes, members])
+@pytest.mark.parametrize("make_receiver", [pending_writes, blocked_writes, members, append_timings])
 def test_retained_submessage_does_not_pin_parent_message(
     make_receiver: Callable[[], Callable[[int], None]],
 ) -> None:
@@ -94,3 +113,13 @@ def test_retained_submessage_does_not_pin_parent_message(
     for number in range(2, MESSAGES + 1):
         receive(number)
     assert resident_bytes() - before < KEPT_SIZE_BYTES_MAX
+
+
+def test_durable_ring_keeps_its_events_without_a_protobuf_arena_each() -> None:
+    """A ring fills over days, and each arena would keep another page of the C heap in memory."""
+    data = cluster_pb2.NodeEvent(node="n1", at_ms=1).SerializeToString()
+    rows = [(NODE_EVENTS.row + NUMBER.pack(number), data) for number in range(limits.EVENTS_KEPT)]
+    before = resident_bytes()
+    ring: DurableRing[cluster_pb2.NodeEvent] = DurableRing(None, NODE_EVENTS, rows)  # type: ignore[arg-type]
+    assert resident_bytes() - before < 300 * limits.EVENTS_KEPT
+    assert sum(event.at_ms for event in ring) == limits.EVENTS_KEPT
