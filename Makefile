@@ -39,8 +39,8 @@ DEPENDENCY_TESTS := tests/unit tests/component tests/sim/directed tests/golden t
 	$(wildcard tests/wire/test_tls_*.py tests/wire/test_interop_*.py)
 # These tests exercise every direct dependency. `make test-slow` runs them with the lowest allowed versions.
 LOWEST_TESTS := tests/integration/test_serve.py \
-	tests/integration/test_transactions.py::test_txn_over_shards_takes_the_branch_that_its_comparisons_say \
-	tests/integration/test_trace_commands.py::test_traces_of_all_operations_are_explained_by_their_stages \
+	tests/integration/test_transactions.py::test_cross_shard_txn_takes_branch_selected_by_comparisons \
+	tests/integration/test_trace_commands.py::test_stages_account_for_duration_of_all_operations \
 	tests/unit/api \
 	tests/unit/config/test_settings.py \
 	tests/unit/security/test_certificates.py \

@@ -176,7 +176,7 @@ def _files(inputs: tuple[str, ...]) -> Iterator[Path]:
 
 
 def _remove_unused(kind: str) -> None:
-    """Remove the cached directories that have been unused for so long that no test can still need them."""
+    """Remove the cached directories that have not been used for `UNUSED_S_MAX` seconds."""
     for cached in BUILD.glob(f"{kind}-*/"):
         if time.time() - cached.stat().st_mtime > UNUSED_S_MAX:
             shutil.rmtree(cached)
