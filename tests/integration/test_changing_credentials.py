@@ -28,7 +28,10 @@ BOTH_CLIENTS = pytest.mark.parametrize(
 @pytest.fixture(scope="module")
 def secure(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecureCluster]:
     """Start a cluster with TLS and users."""
-    with secured(tmp_path_factory.mktemp("house"), STABLE_LEADERS, harness.TRANSPORT) as (cluster, authority):
+    with secured(tmp_path_factory.mktemp("secure"), STABLE_LEADERS, harness.TRANSPORT) as (
+        cluster,
+        authority,
+    ):
         secure_cluster = SecureCluster(cluster, authority, harness.TRANSPORT)
         yield secure_cluster
         for channel in secure_cluster.channels.values():

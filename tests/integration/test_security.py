@@ -215,7 +215,7 @@ def secure(
         "tracing.file": "spans.jsonl",
     }
     settings["security.audit_writes"] = request.param == "grpcio"
-    with secured(tmp_path_factory.mktemp("house"), settings, request.param) as (cluster, authority):
+    with secured(tmp_path_factory.mktemp("secure"), settings, request.param) as (cluster, authority):
         secure_cluster = SecureCluster(cluster, authority, request.param)
         yield secure_cluster
         secure_cluster.disconnect()
