@@ -216,7 +216,7 @@ async def test_session_from_recreated_cluster_is_rejected_immediately(tmp_path: 
             kept.write_bytes(session.token)
             port = int(cluster.endpoints[0].rpartition(":")[2])
             cluster.down(purge=True)
-            Playground.create(cluster.directory, 1, port, shards=1, transport=harness.TRANSPORT_OF_NODES).up()
+            Playground.create(cluster.directory, 1, port, shards=1, transport=harness.NODE_TRANSPORT).up()
             for number in range(2):
                 for lost in (session, kv.session(kept.read_bytes())):
                     for operation in (

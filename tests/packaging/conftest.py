@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 
 from kvctl.playground.cluster import Playground
-from tests.packaging.stage import BUILD, python_of, staged, why_not
+from tests.packaging.stage import BUILD, build_skip_reason, python_of, staged
 from tests.support.cluster import create_cluster
 
 
 @pytest.fixture(scope="session")
 def stage() -> Path:
     """Return the DESTDIR of a `make install`. Tests must not modify it."""
-    if reason := why_not():
+    if reason := build_skip_reason():
         pytest.skip(f"kvnode cannot be installed here: {reason}")
     return staged()
 

@@ -38,7 +38,7 @@ _PROBE = "import sys, ensurepip, venv; sys.exit(sys.version_info < (3, 11))"
 
 
 @functools.cache
-def why_not() -> str:
+def build_skip_reason() -> str:
     """Return the reason why kvnode cannot be installed on this machine, or "" if it can."""
     if not os.access(SYSTEM_PYTHON, os.X_OK):
         return f"there is no {SYSTEM_PYTHON}"
@@ -113,7 +113,7 @@ def python_of(stage: Path) -> Path:
     return stage / "opt/kvnode/bin/python"
 
 
-def copy_of(stage: Path, target: Path) -> None:
+def hardlink_copy(stage: Path, target: Path) -> None:
     """Copy a stage with hard links. The copy's files may be replaced, but not modified in place."""
     shutil.copytree(stage, target, symlinks=True, copy_function=os.link, dirs_exist_ok=True)
 

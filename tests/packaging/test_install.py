@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from kvctl.playground.cluster import Playground
-from tests.packaging.stage import ROOT, SYSTEM_PYTHON, copy_of, make, python_of
+from tests.packaging.stage import ROOT, SYSTEM_PYTHON, hardlink_copy, make, python_of
 from tests.support import harness
 from tests.support.cluster import create_cluster
 from tools import install
@@ -99,7 +99,7 @@ def test_stage_packed_and_unpacked_elsewhere_still_runs(stage: Path, scratch_dir
 
 def test_uninstall_leaves_only_files_it_did_not_install(stage: Path, scratch_dir: Path) -> None:
     """Configuration, data and the administrator's files remain. No empty directory does."""
-    copy_of(stage, scratch_dir / "stage")
+    hardlink_copy(stage, scratch_dir / "stage")
     others = {
         "etc/kvnode/n1.toml",
         "var/lib/kvnode/n1/identity",
@@ -159,7 +159,7 @@ def installs_stage(stage: Path, distinct_timestamps: None, monkeypatch: pytest.M
 
     def make_environment(tree: Path, environment: str, prebuilt: Path | None) -> None:
         before = f"/opt/{os.readlink(stage / 'opt/kvnode')}"
-        copy_of((stage / "opt/kvnode").resolve(), tree)
+        hardlink_copy((stage / "opt/kvnode").resolve(), tree)
         for file in [tree / "pyvenv.cfg", *(tree / "bin").iterdir(), tree / install.MANIFEST]:
             if not file.is_symlink():
                 text = file.read_text()

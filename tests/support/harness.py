@@ -32,9 +32,9 @@ from kvctl.remote.probe import ClusterProbe
 
 T = TypeVar("T")
 
-TRANSPORT_OF_NODES = os.environ.get("KVNODE_TRANSPORT") or None
+NODE_TRANSPORT = os.environ.get("KVNODE_TRANSPORT") or None
 """The transport of the nodes in these tests: "kvwire", "grpcio", or None for the default."""
-TRANSPORT = TRANSPORT_OF_NODES or TRANSPORT_DEFAULT
+TRANSPORT = NODE_TRANSPORT or TRANSPORT_DEFAULT
 """The transport of the clients in these tests."""
 CONVERGENCE_TIMEOUT_S = 60.0
 REQUEST_TIMEOUT_S = 30.0
