@@ -237,7 +237,8 @@ class Watcher:
             )
         if self._scan is None and not self._may_resync:
             raise Compacted(
-                f"{where}: the watch is at index {last_complete_index(self.position)}, but the event buffer starts at "
+                f"{where}: the watch is at index {last_complete_index(self.position)}, "
+                "but the event buffer starts at "
                 f"index {floor + 1}; resume the watch at another replica, or with resync",
                 shard=replica.shard,
             )

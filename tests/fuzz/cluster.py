@@ -159,7 +159,8 @@ class Cluster:
                 ):
                     return (
                         f"{name}, shard {shard}: {replica.pending_writes.size} eventual writes pending, "
-                        f"{list(machine.transactions.prepared)} prepared, {len(machine.blocked_writes)} waiting"
+                        f"{list(machine.transactions.prepared)} prepared, "
+                        f"{len(machine.blocked_writes)} waiting"
                     )
                 if not raft.log.last_index == raft.commit == replica.applied:
                     return (

@@ -268,7 +268,8 @@ def from_rpc_error(error: grpc.RpcError, address: str, channel: object = None) -
         metadata[TLS_ADVICE] = problem.advice
     elif reason == "UNAVAILABLE":
         refused = "connection refused" in message.lower()
-        message = f"{address}{UNREACHABLE_SEPARATOR}{'connection refused' if refused else _GRPC_PREFIX.sub('', message)}"
+        cause = "connection refused" if refused else _GRPC_PREFIX.sub("", message)
+        message = f"{address}{UNREACHABLE_SEPARATOR}{cause}"
     elif reason == "DEADLINE_EXCEEDED":
         message = f"{address} did not respond before the timeout"
     return error_for_reason(reason, message, metadata)

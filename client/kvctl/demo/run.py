@@ -124,7 +124,8 @@ class Demo:
         self.figures.values["steady_gap_s"] = round(gap, 4)
         self.narrator.fact(
             f"{len(load.ledger.strong):,} strong and {len(load.ledger.eventual):,} eventual puts were "
-            f"acknowledged. The longest gap between writes on the busy shard was [bold]{format_seconds(gap)}[/]."
+            "acknowledged. The longest gap between writes on the busy shard was "
+            f"[bold]{format_seconds(gap)}[/]."
         )
 
     async def crash(self, client: kvclient.AsyncClient, transfers: Transfers) -> None:
@@ -157,7 +158,8 @@ class Demo:
             await asyncio.to_thread(playground.start, victim)
         behind = await asyncio.to_thread(self.checks.entries_behind, victim)
         narrator.fact(
-            f"{victim} responded after [bold]{format_seconds(elapsed())}[/], {behind:,} log entries behind the leaders."
+            f"{victim} responded after [bold]{format_seconds(elapsed())}[/], "
+            f"{behind:,} log entries behind the leaders."
         )
         with narrator.waiting(f"waiting for {victim} to catch up …"):
             caught_up_s = await asyncio.to_thread(self.checks.catch_up, victim)
@@ -167,7 +169,8 @@ class Demo:
         else:
             narrator.claim(
                 True,
-                f"{victim} caught up with the leaders in [bold]{format_seconds(caught_up_s)}[/] while under load",
+                f"{victim} caught up with the leaders in [bold]{format_seconds(caught_up_s)}[/] "
+                "while under load",
             )
         with narrator.waiting("running the load …"):
             await asyncio.sleep(AFTER_S)
@@ -363,7 +366,8 @@ class Demo:
             status is not None
             and state_name(status) == "SUPERSEDED"
             and status.superseded_by == strong.revision,
-            f"[bold]{format_seconds(settled_s)}[/] after {isolated} resumed, its write is {state_name(status).lower()}"
+            f"[bold]{format_seconds(settled_s)}[/] after {isolated} resumed, "
+            f"its write is {state_name(status).lower()}"
             + (
                 f" by revision {status.superseded_by} ({status.reason.name.lower().replace('_', ' ')})"
                 if status

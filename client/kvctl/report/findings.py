@@ -35,7 +35,8 @@ def findings(report: Report) -> list[str]:
 def _missing_sources(report: Report) -> Iterator[str]:
     if report.sources.unreachable:
         names = sorted(report.sources.unreachable)
-        yield f"{join_names(names)} did not respond, so {'its' if len(names) == 1 else 'their'} data is missing."
+        owner = "its" if len(names) == 1 else "their"
+        yield f"{join_names(names)} did not respond, so {owner} data is missing."
     if report.sources.denied:
         yield f"Access was denied, so this report lacks {join_names(sorted(report.sources.denied))}."
 

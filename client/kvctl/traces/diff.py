@@ -160,7 +160,7 @@ class Difference:
 
 
 def _before_and_after(change: Change, figure: str) -> str:
-    return f"{format_duration(getattr(change.before, figure))} → {format_duration(getattr(change.after, figure))}"
+    return " → ".join(format_duration(getattr(side, figure)) for side in (change.before, change.after))
 
 
 @dataclass(slots=True)

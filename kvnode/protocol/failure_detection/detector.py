@@ -229,7 +229,8 @@ class FailureDetector:
             peer.phase = Phase.VOUCHED
             # Keep this short, because a peer that dies in this phase is detected only afterwards.
             peer.vouched_until = now + self._ceiling / 2.0
-            peer.why = f"{peer.why}, but {peer.confirmation.helpers_reporting(alive=True)} reached it: the link from here is bad"
+            reached_by = peer.confirmation.helpers_reporting(alive=True)
+            peer.why = f"{peer.why}, but {reached_by} reached it: the link from here is bad"
             peer.confirmation = None
         elif verdict is Verdict.DEAD:
             self._fail(peer, now, f"confirmed by {peer.confirmation.helpers_reporting(alive=False)}")
