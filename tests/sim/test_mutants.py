@@ -16,8 +16,8 @@ from tests.sim.faults import SCENARIOS
 from tests.sim.mutants import seeds as mutants_seeds
 from tests.sim.mutants import verdict
 from tests.sim.mutants.catalog import MUTANTS, find
-from tests.sim.mutants.mutant import Change, Installed, Mutant, path_of
-from tests.sim.mutants.runner import UNCHANGED, Ask, MutantRun, MutantRunner, process
+from tests.sim.mutants.mutant import Change, ImportHook, Mutant, path_of
+from tests.sim.mutants.runner import UNCHANGED, MutantRun, MutantRunner, RunSeed, worker_process
 from tests.support.source_files import PRODUCT, python_files
 
 CANARIES = ("requests-not-remembered", "reads-pass-locks", "log-not-synced")
@@ -53,7 +53,7 @@ def test_mutant_each_module_compiles_and_differs(mutant: Mutant) -> None:
     """
     assert mutant.changes
     assert mutant.scenarios
-    assert mutant.story
+    assert mutant.description
     assert all(scenario in SCENARIOS for scenario in mutant.scenarios)
     for module in mutant.modules():
         original = path_of(module).read_text()
@@ -74,12 +74,12 @@ def test_mutant_names_are_unique() -> None:
     assert len(dict.fromkeys(names)) == len(names) >= 45
 
 
-@pytest.mark.parametrize("old", ["nowhere in the clock", "self._last"])
+@pytest.mark.parametrize("old", ["absent from the clock module", "self._last"])
 def test_mutant_text_absent_or_repeated_is_an_error(old: str) -> None:
     """A mutant whose text does not occur exactly once would test nothing, or the wrong thing."""
     mutant = Mutant("stale", "", ("calm",), (Change(CLOCK, old, "pass"),))
     with pytest.raises(
-        ValueError, match=r"mutant stale: its text is \d+ times in kvnode\.protocol\.clock, not once"
+        ValueError, match=r"mutant stale: its text occurs \d+ times in kvnode\.protocol\.clock, but must"
     ):
         mutant.code(CLOCK)
 
@@ -87,8 +87,8 @@ def test_mutant_text_absent_or_repeated_is_an_error(old: str) -> None:
 def test_mutant_after_the_import_is_an_error() -> None:
     """A mutant of an already imported module would have no effect, so it is rejected."""
     hooks = list(sys.meta_path)
-    with pytest.raises(RuntimeError, match=r"comes too late: kvnode\.protocol"):
-        Installed(replace(find("vote-twice-in-a-term"), changes=(Change("kvnode.protocol", "", ""),)))
+    with pytest.raises(RuntimeError, match=r"already imported kvnode\.protocol"):
+        ImportHook(replace(find("vote-twice-in-a-term"), changes=(Change("kvnode.protocol", "", ""),)))
     assert sys.meta_path == hooks
 
 
@@ -107,10 +107,10 @@ def test_mutant_after_the_import_is_an_error() -> None:
     ],
 )
 def test_failed_run_kills_a_mutant_only_if_an_invariant_was_violated(
-    violations: list[verdict.Found], rule: str
+    violations: list[verdict.Violation], rule: str
 ) -> None:
     """A run with a programming error in the mutant or the harness is not a kill, whatever else it found."""
-    assert verdict.caught_by(violations) == rule
+    assert verdict.killing_rule(violations) == rule
 
 
 @pytest.mark.slow
@@ -118,8 +118,8 @@ def test_failed_run_kills_a_mutant_only_if_an_invariant_was_violated(
 def test_canary_is_killed_by_a_seed_that_passes_without_it(name: str) -> None:
     runner = MutantRunner([find(name)], mutants_seeds.load(), seeds=SEEDS_MAX, first=1)
     asyncio.run(runner.run(1))
-    (mutant_run,) = runner.quarries
-    assert mutant_run.caught is not None, f"not caught by {mutant_run.tried} seeds: {mutant_run.notes}"
+    (mutant_run,) = runner.runs
+    assert mutant_run.killed_by is not None, f"survived {mutant_run.tried} seeds: {mutant_run.notes}"
 
 
 @pytest.mark.slow
@@ -128,27 +128,27 @@ def test_canary_is_killed_by_a_seed_that_passes_without_it(name: str) -> None:
     INVARIANT_CANARIES,
     ids=[candidate[0] for candidate in INVARIANT_CANARIES],
 )
-async def test_named_invariant_catches_its_canary(
+async def test_named_invariant_kills_its_canary(
     name: str, seed: mutants_seeds.Seed, rule: str, text: str
 ) -> None:
     """Each named invariant's check can fail. The saved seeds show that it accepts the unchanged product."""
     others = [mutants_seeds.Seed(seed.scenario, f"canary.{number}") for number in range(1, SEEDS_MAX)]
     rules = []
-    async with process(name) as ask:
+    async with worker_process(name) as run_seed:
         for candidate in (seed, *others):
-            violations = await ask(candidate) or []
-            rules.append(verdict.caught_by(violations))
+            violations = await run_seed(candidate) or []
+            rules.append(verdict.killing_rule(violations))
             if rules[-1] == rule and text in violations[0][1]:
                 return
-    pytest.fail(f"the check of {rule!r} did not catch {name}; the runs were caught by {rules}")
+    pytest.fail(f"the check of {rule!r} did not kill {name}; the runs violated {rules}")
 
 
-def _run_scripted(runs: dict[str, list[verdict.Found] | None], seeds: int = 9) -> MutantRun:
+def _run_scripted(runs: dict[str, list[verdict.Violation] | None], seeds: int = 9) -> MutantRun:
     """Run a mutant with scripted violations for each seed. The unchanged product fails with seed 2."""
 
     @asynccontextmanager
-    async def workers(name: str) -> AsyncIterator[Ask]:
-        async def ask(seed: mutants_seeds.Seed) -> list[verdict.Found] | None:
+    async def workers(name: str) -> AsyncIterator[RunSeed]:
+        async def run_seed(seed: mutants_seeds.Seed) -> list[verdict.Violation] | None:
             return (
                 runs.get(seed.number, [])
                 if name != UNCHANGED
@@ -157,25 +157,25 @@ def _run_scripted(runs: dict[str, list[verdict.Found] | None], seeds: int = 9) -
                 else []
             )
 
-        yield ask
+        yield run_seed
 
-    mutant = Mutant("thought-out", "", ("calm", "mixed"), ())
+    mutant = Mutant("scripted", "", ("calm", "mixed"), ())
     runner = MutantRunner(
-        [mutant], {"thought-out": mutants_seeds.Seed("clocks", "77")}, seeds=seeds, first=1, workers=workers
+        [mutant], {"scripted": mutants_seeds.Seed("clocks", "77")}, seeds=seeds, first=1, workers=workers
     )
     asyncio.run(runner.run(1))
-    return runner.quarries[0]
+    return runner.runs[0]
 
 
 def test_runner_tries_the_saved_seed_first_and_then_rotates_scenarios() -> None:
-    assert _run_scripted({"77": [("rule", "")]}).caught == mutants_seeds.Seed("clocks", "77")
+    assert _run_scripted({"77": [("rule", "")]}).killed_by == mutants_seeds.Seed("clocks", "77")
     later = _run_scripted({"4": [("rule", "")]})
-    assert (later.caught, later.tried, later.rule) == (mutants_seeds.Seed("mixed", "4"), 5, "rule")
+    assert (later.killed_by, later.tried, later.rule) == (mutants_seeds.Seed("mixed", "4"), 5, "rule")
 
 
 def test_seed_that_fails_without_the_mutant_is_not_a_kill() -> None:
     """If the unchanged product fails too or the run is invalid, the mutant survives, and a note says why."""
     survivor = _run_scripted({"2": [("always", "")], "3": [(verdict.HARNESS, "")], "4": None})
-    assert survivor.caught is None
+    assert survivor.killed_by is None
     assert survivor.tried == 9
     assert [note.split(":")[0] for note in survivor.notes] == ["mixed 2", "calm 3", "mixed 4"]

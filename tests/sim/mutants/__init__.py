@@ -1,6 +1,5 @@
-"""Bugs on purpose: each mutant is the product with one bug that such systems have had, and the simulator must find it.
+"""Mutation tests for the simulator: each mutant injects one known bug that the simulator must detect.
 
-`mutant` says what a mutant is and puts it in front of Python's import; the lists are in `elections`, `replication`, `disks`,
-`eventual`, `requests`, `commits` and `members`; `hunt` runs seeds until each is caught. Imports nothing of the product: a
-mutant must come first.
+`catalog` lists the mutants, `mutant` applies one through an import hook, and `runner` runs seeds until each
+is killed. This package must not import the product before the hook is installed. See docs/mutants.md.
 """

@@ -1,4 +1,4 @@
-"""Mutants of access control: answers and writes for a caller who lacks the right, or has lost it."""
+"""Mutants of access control, which serve a caller that lacks a permission or has lost it."""
 
 from __future__ import annotations
 
@@ -7,43 +7,45 @@ from .mutant import Change, Mutant
 MUTANTS = (
     Mutant(
         "authorized-only-on-entry",
-        "A read that waits is not authorized again when its token is revoked.",
+        "A waiting read is not reauthorized when its token is revoked.",
         ("access",),
-        (Change("kvnode.api.auth.interceptor", "if self._judge.runs_to_completion:", "if True:"),),
+        (Change("kvnode.api.auth.interceptor", "if self._authorizer.runs_to_completion:", "if True:"),),
     ),
     Mutant(
         "rules-only-from-the-leader",
-        "Only the leader of shard 0 spreads the access rules, so one cut link keeps a revoked token valid.",
+        "Only the leader of shard 0 distributes the access rules, so one broken link keeps a revoked token "
+        "valid.",
         ("access",),
-        (Change("kvnode.peer.header", "envelope.map_epoch = self.map.epoch", "pass"),),
+        (Change("kvnode.peer.header", "header.map_epoch = self.map.epoch", "pass"),),
     ),
     Mutant(
         "fast-calls-not-authorized-again",
-        "A call that waits on the fast path is answered although its user has lost the right meanwhile.",
+        "A call that waits on the fast path gets its response although its user has lost permission in the "
+        "meantime.",
         ("access",),
-        (Change("kvnode.api.auth.authorizer", "self._guard.active_calls.add(active)", "pass"),),
+        (Change("kvnode.api.auth.authorizer", "self._authenticator.active_calls.add(active)", "pass"),),
     ),
     Mutant(
         "callers-cached-across-changes",
-        "A node keeps the rights that it has once looked up for a token when the rules change.",
+        "A node keeps a token's cached permissions when the access rules change.",
         ("access",),
         (
             Change(
                 "kvnode.security.authenticator",
-                "        self._known.clear()\n        if has_new_rules:",
+                "        self._principals.clear()\n        if has_new_rules:",
                 "        if has_new_rules:",
             ),
         ),
     ),
     Mutant(
         "fast-put-needs-only-read",
-        "The fast path's own check of a put looks at the prefixes that the user may read.",
+        "The fast path authorizes a put against the prefixes that the user may read.",
         ("access",),
         (
             Change(
                 "kvnode.api.auth.authorizer",
-                "put.key.startswith(caller.rights.write)",
-                "put.key.startswith(caller.rights.read)",
+                "caller.permissions.write",
+                "caller.permissions.read",
             ),
         ),
     ),
@@ -54,22 +56,28 @@ MUTANTS = (
         (
             Change(
                 "kvnode.api.auth.policy",
-                "    for one in (*request.then, *request.otherwise):\n        operation(",
-                "    for one in request.then:\n        operation(",
+                "    for item in (*request.then, *request.otherwise):\n        authorize_operation(",
+                "    for item in request.then:\n        authorize_operation(",
             ),
         ),
     ),
     Mutant(
         "watch-outlives-its-role",
-        "A running watch continues when its user may no longer read its prefix.",
+        "A running watch continues after its user loses permission to read its prefix.",
         ("access",),
-        (Change("kvnode.api.auth.authorizer", "not caller.rights.reads_all_of(before.rights)", "False"),),
+        (
+            Change(
+                "kvnode.api.auth.authorizer",
+                "not caller.permissions.reads_all_of(before.permissions)",
+                "False",
+            ),
+        ),
     ),
     Mutant(
         "interrupted-write-called-refused",
-        "A write whose user loses the right while it is in the log is reported as refused.",
+        "A write is reported as a definite failure if its user loses permission while it is in the log.",
         ("access",),
-        (Change("kvnode.api.auth.authorizer", "if permissions.may_write(request):", "if False:"),),
+        (Change("kvnode.api.auth.authorizer", "if policy.may_write(request):", "if False:"),),
     ),
     Mutant(
         "expired-tokens-accepted",

@@ -1,55 +1,56 @@
-"""Mutants of backups: files that are no moment of the cluster."""
+"""Mutants that produce inconsistent, incomplete or misdated backups."""
 
 from __future__ import annotations
 
 from .mutant import Change, Mutant
 
-CUTS = "kvnode.backup.participant"
+PARTICIPANT = "kvnode.backup.participant"
 
 
-def _mutant(name: str, story: str, module: str, old: str, new: str) -> Mutant:
-    return Mutant(name, story, ("backup",), (Change(module, old, new),))
+def _mutant(name: str, description: str, module: str, old: str, new: str) -> Mutant:
+    return Mutant(name, description, ("backup",), (Change(module, old, new),))
 
 
 MUTANTS = (
     _mutant(
         "backup-shard-by-shard",
-        "yugabyte #2086: each shard is taken at a moment of its own.",
-        CUTS,
-        "holds_commit = True",
-        "holds_commit = False",
+        "A backup captures each shard at a different time (YugabyteDB issue 2086).",
+        PARTICIPANT,
+        "commits_paused = True",
+        "commits_paused = False",
     ),
     _mutant(
         "backup-drops-prepared",
-        "What is committed, and not applied in all shards, is left out there.",
-        CUTS,
+        "A backup omits a committed transaction from the shards that have not applied it yet.",
+        PARTICIPANT,
         "response.commits.extend(commits_of(replica.machine))",
         "pass",
     ),
     _mutant(
         "backup-from-deposed-leader",
-        "A leader that was cut off gives its old state.",
-        CUTS,
-        "await self._confirm(hold.terms)",
+        "A partitioned leader contributes its stale state to a backup.",
+        PARTICIPANT,
+        "await self._confirm(pause.terms)",
         "pass",
     ),
     _mutant(
         "backup-from-new-leader",
-        "A new leader gives its state before it has applied what the last one answered.",
-        CUTS,
+        "A new leader contributes its state before it has applied the writes that its predecessor "
+        "acknowledged.",
+        PARTICIPANT,
         " and leader.has_committed_in_term(replica.raft)",
         "",
     ),
     _mutant(
         "backup-dated-by-hybrid-clock",
-        "A clock that was once ahead dates all later backups.",
+        "A backup takes its date from the HLC, so a clock that was once ahead misdates all later backups.",
         "kvnode.backup.coordinator",
-        "node.map, hlc, node.ports.wall_ms())",
-        "node.map, hlc, hlc >> 16)",
+        "hlc, self._wall_ms())",
+        "hlc, hlc >> 16)",
     ),
     _mutant(
         "backup-misses-flush",
-        "What is being flushed is neither in memory nor in the store.",
+        "A backup omits the rows of the memtable that is being flushed.",
         "kvnode.storage.memtable",
         "{**(self._frozen or {}), **self._memory}",
         "{**self._memory}",

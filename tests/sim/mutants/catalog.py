@@ -1,4 +1,4 @@
-"""All mutants, by name."""
+"""The list of all mutants, and lookup by name."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ MUTANTS: tuple[Mutant, ...] = (
 
 
 def find(name: str) -> Mutant:
-    """The mutant of that name. Raises `KeyError` with all names."""
+    """Return the mutant with this name, or raise a `KeyError` that lists the valid names."""
     for mutant in MUTANTS:
         if mutant.name == name:
             return mutant
-    raise KeyError(f"there is no mutant {name!r}; there are {', '.join(mutant.name for mutant in MUTANTS)}")
+    raise KeyError(f"unknown mutant {name!r}; choose from {', '.join(mutant.name for mutant in MUTANTS)}")

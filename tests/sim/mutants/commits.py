@@ -1,4 +1,4 @@
-"""Mutants of transactions: locks, votes, decisions, and what ends a transaction whose coordinator has died."""
+"""Mutants of transactions: locking, two-phase commit, and recovery from a coordinator's crash."""
 
 from __future__ import annotations
 
@@ -15,21 +15,20 @@ PROTOCOL = "kvnode.protocol.two_phase_commit"
 MUTANTS = (
     Mutant(
         "abort-without-tombstone",
-        "An abort of a transaction that the anchor has not heard of leaves no trace: a vote that comes late makes it commit "
-        "(TiKV "
-        "issues 1649 and 7364).",
+        "The anchor does not record the abort of a transaction that it has not seen, so a late prepare lets "
+        "the transaction commit (TiKV issues 1649 and 7364).",
         ("transactions", "mixed"),
         (
             Change(
                 TRANSACTIONS,
-                "        return self._remember(txn, end), prepared\n",
-                "        return (end if prepared is None else self._remember(txn, end)), prepared\n",
+                "return self._remember(txn, outcome), prepared",
+                "return (outcome if prepared is None else self._remember(txn, outcome)), prepared",
             ),
         ),
     ),
     Mutant(
         "last-decision-wins",
-        "A push writes ABORT into the anchor's log also behind a COMMIT, and the later record counts.",
+        "A push appends ABORT to the anchor's log even after a COMMIT, and the later record wins.",
         ("transactions", "mixed"),
         (
             Change(
@@ -42,45 +41,47 @@ MUTANTS = (
     ),
     Mutant(
         "abort-when-in-doubt",
-        "A coordinator that gets no answer from the anchor aborts, though COMMIT may be in its log (CockroachDB's ambiguous "
-        "results are about this).",
+        "A coordinator that gets no response from the anchor aborts, although COMMIT may be in the anchor's "
+        "log. CockroachDB calls this an ambiguous result.",
         ("contention", "transactions", "mixed", "partitions"),
         (
             Change(
                 "kvnode.routing.leader_client",
-                "                raise (InDoubt if in_doubt else NotAsked)(",
-                "                raise NotAsked(",
+                "raise (InDoubt if in_doubt else NotSent)(",
+                "raise NotSent(",
             ),
         ),
     ),
     Mutant(
         "commit-forgotten-at-once",
-        "The anchor does not remember that it has committed a transaction: who asks later has it aborted (CockroachDB issue "
-        "104309: a record that was collected is taken for an abort).",
+        "The anchor does not record a commit, so a later status request aborts the transaction (CockroachDB "
+        "issue 104309).",
         ("transactions", "places"),
         (
             Change(
                 TRANSACTIONS,
-                "        return self._remember(txn, end), prepared\n",
-                "        return (end if end.committed else self._remember(txn, end)), prepared\n",
+                "return self._remember(txn, outcome), prepared",
+                "return (outcome if outcome.committed else self._remember(txn, outcome)), prepared",
             ),
         ),
     ),
     Mutant(
         "shared-locks-not-taken",
-        "Keys that a transaction reads are not locked until its end: write skew (CockroachDB issue 7899).",
+        "A transaction does not lock the keys that it reads, which allows write skew (CockroachDB issue "
+        "7899).",
         ("transactions", "calm"),
         (
             Change(
                 EVALUATE,
-                "    return Locks(tuple(writes), tuple(key for key in reads if key not in writes), tuple(ranges))\n",
-                "    return Locks(tuple(writes), (), tuple(ranges))\n",
+                "tuple(key for key in reads if key not in writes)",
+                "()",
             ),
         ),
     ),
     Mutant(
         "compared-keys-not-locked",
-        "Keys that are only compared are not locked: a comparison holds at the vote, and not at the end.",
+        "A transaction does not lock the keys that it only compares, so a comparison that held at the "
+        "prepare may be false at the commit.",
         ("transactions", "calm"),
         (
             Change(
@@ -92,32 +93,33 @@ MUTANTS = (
     ),
     Mutant(
         "range-locks-not-taken",
-        "A range that a transaction reads is not locked: phantoms (SurrealKV issue 28).",
+        "A transaction does not lock the ranges that it reads, which allows phantoms (SurrealKV issue 28).",
         ("transactions", "calm"),
         (
             Change(
                 EVALUATE,
-                "    return Locks(tuple(writes), tuple(key for key in reads if key not in writes), tuple(ranges))\n",
-                "    return Locks(tuple(writes), tuple(key for key in reads if key not in writes), ())\n",
+                "if key not in writes), tuple(ranges))",
+                "if key not in writes), ())",
             ),
         ),
     ),
     Mutant(
         "torn-reads-over-shards",
-        "A read over several shards takes its first collection, not a state of one moment (YugabyteDB, Jepsen 2019, read "
-        "skew).",
+        "A read of several shards returns its first results without validating them, which allows read skew "
+        "(YugabyteDB, Jepsen 2019).",
         ("transactions", "calm"),
         (
             Change(
                 COORDINATORS,
-                "            if before and all(found[shard].fingerprint == before[shard].fingerprint for shard in found):\n",
-                "            if True:\n",
+                "if before and all(found[shard].fingerprint == before[shard].fingerprint "
+                "for shard in found):",
+                "if True:",
             ),
         ),
     ),
     Mutant(
         "reads-pass-locks",
-        "A strong read does not wait for transactions that may be committed already.",
+        "A strong read does not wait for prepared transactions that may already have committed.",
         ("transactions", "calm"),
         (
             Change(
@@ -129,7 +131,7 @@ MUTANTS = (
     ),
     Mutant(
         "strong-writes-pass-locks",
-        "A strong write of one key does not look at locks.",
+        "A strong write of a single key ignores locks.",
         ("transactions", "calm"),
         (
             Change(
@@ -146,46 +148,52 @@ MUTANTS = (
     ),
     Mutant(
         "decision-told-before-durable",
-        "The coordinator tells the participants to commit before the anchor's log has said so.",
+        "The coordinator tells the participants to commit before the decision is committed in the anchor's "
+        "log.",
         ("transactions", "mixed"),
         (
             Change(
                 COORDINATORS,
-                '        with context.timeline.aside("decide", {"kvnode.shard": decide.shard}):\n',
+                '        with context.timeline.parallel_span("decide",',
                 "        from kvnode.protocol.two_phase_commit.messages import resolve\n"
+                "        succeeded = decide.request.succeeded\n"
                 "        for shard in attempt.machine.participants:\n"
                 "            if shard != decide.shard:\n"
-                "                early = resolve(attempt.machine.txn, shard, True, decide.request.succeeded, self._clock())\n"
+                "                early = resolve(attempt.machine.txn, shard, True, succeeded, "
+                "self._clock())\n"
                 '                self._tasks.start(self._resolve(attempt, early, 5.0), "early")\n'
-                '        with context.timeline.aside("decide", {"kvnode.shard": decide.shard}):\n',
+                '        with context.timeline.parallel_span("decide",',
             ),
         ),
     ),
     Mutant(
         "acknowledged-at-the-votes",
-        "The client is told of the commit when all have voted, before the anchor's log has decided.",
+        "The coordinator acknowledges a commit as soon as all shards have voted, before the decision is "
+        "committed in the anchor's log.",
         ("transactions", "mixed"),
         (
             Change(
                 COORDINATORS,
-                "            answer = await self._answer(decide, context.deadline)\n",
-                '            self._tasks.start(self._answer(decide, context.deadline), "decide later")\n'
+                "            reply = await self._send(decide, context.deadline)\n",
+                '            self._tasks.start(self._send(decide, context.deadline), "decide later")\n'
                 "            committed = two_phase_commit_pb2.TRANSACTION_STATE_COMMITTED\n"
-                "            answer = two_phase_commit_pb2.DecideResponse(state=committed)\n"
-                "            answer.succeeded, answer.committed_at = decide.request.succeeded, self._clock()\n"
-                "            answer.served.CopyFrom(attempt._votes[decide.shard].served)\n",
+                "            reply = two_phase_commit_pb2.DecideResponse(state=committed)\n"
+                "            reply.succeeded = decide.request.succeeded\n"
+                "            reply.committed_at = self._clock()\n"
+                "            reply.served.CopyFrom(attempt._votes[decide.shard].served)\n",
             ),
         ),
     ),
     Mutant(
         "push-without-asking",
-        "Who has waited for a decision for too long aborts by himself, without asking the anchor (two-phase commit's oldest "
-        "bug).",
+        "A participant that has waited too long for a decision aborts without asking the anchor.",
         ("transactions", "mixed"),
         (
             Change(
                 f"{PROTOCOL}.push",
-                "    end = yield Ask(anchor, TransactionStatusRequest(transaction=id_of(txn), anchor=anchor, push=True))\n",
+                "    end = yield ShardRequest(\n"
+                "        anchor, TransactionStatusRequest(transaction=id_of(txn), anchor=anchor, push=True)\n"
+                "    )\n",
                 "    from kvapi.v1.two_phase_commit_pb2 import TransactionStatusResponse\n"
                 "    end = TransactionStatusResponse()\n",
             ),
@@ -193,21 +201,21 @@ MUTANTS = (
     ),
     Mutant(
         "orphans-not-ended",
-        "Nobody ends a transaction whose coordinator has died: its locks stay for ever.",
+        "No node resolves a transaction whose coordinator has crashed, so its locks are never released.",
         ("transactions", "mixed"),
         (
             Change(
                 PUSHES,
-                "                if now - since >= self._push_after:\n                    self.push(shard, txn)\n",
+                "                if now - since >= self._push_after:\n"
+                "                    self.push(shard, txn)\n",
                 "                if now - since >= self._push_after:\n                    pass\n",
             ),
         ),
     ),
     Mutant(
         "ended-transactions-without-horizon",
-        "How a transaction ended is forgotten, for there are too many, and with it that it had begun: a vote that comes late "
-        "locks "
-        "for ever, or commits.",
+        "A shard evicts a transaction's outcome without advancing its horizon, so a late prepare holds its "
+        "locks forever or commits.",
         ("transactions", "places"),
         (
             Change(
@@ -215,7 +223,7 @@ MUTANTS = (
                 "            self.horizon = max(self.horizon, forgotten.start)\n",
                 "",
             ),
-            # (What is remembered of ended transactions is made little, so that it is soon forgotten.)
+            # Lower the limit so that outcomes are evicted during a short run.
             Change(
                 "kvnode.limits",
                 "TRANSACTION_OUTCOMES_PER_SHARD_MAX = 16_384\n",
@@ -225,7 +233,7 @@ MUTANTS = (
     ),
     Mutant(
         "vote-without-the-others",
-        "A coordinator decides when a majority of the shards has voted (a quorum where all must agree).",
+        "A coordinator decides as soon as a majority of the shards has voted, although all must agree.",
         ("transactions", "calm"),
         (
             Change(
@@ -237,27 +245,26 @@ MUTANTS = (
     ),
     Mutant(
         "locks-released-by-restart",
-        "The locks of transactions that were voted for are not taken again after a restart.",
+        "A restart does not reacquire the locks of prepared transactions.",
         ("transactions", "mixed"),
         (
             Change(
                 TRANSACTIONS,
-                "            self._hold(txn_of(one.command.transaction), held, locks_of(one.command.part))\n",
-                "            self._hold(txn_of(one.command.transaction), held, Locks())\n",
+                "held, locks_of(vote.command.part))",
+                "held, Locks())",
             ),
         ),
     ),
     Mutant(
         "revision-of-the-decision",
-        "A transaction's writes take the place of the decision for that of the vote, where eventual writes are concerned: "
-        "those "
-        "that came between are undone or undo.",
+        "A transaction's writes are ordered against eventual writes by the index of the prepare instead of "
+        "the decision, so conflicts with writes in between are resolved wrongly.",
         ("contention", "transactions", "mixed"),
         (
             Change(
                 "kvnode.shard.state_machine",
-                "prepared.index, index, end.committed_at)",
-                "prepared.index, prepared.index, end.committed_at)",
+                "prepared.index, index, end.committed_at",
+                "prepared.index, prepared.index, end.committed_at",
             ),
         ),
     ),

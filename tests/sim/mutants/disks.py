@@ -1,22 +1,22 @@
-"""Mutants of the log, the store and the clock's bound: what a restart finds."""
+"""Mutants of durability and recovery: the WAL, the store, and the clock's durable bound."""
 
 from __future__ import annotations
 
 from .mutant import Change, Mutant
 
-LOG = "kvnode.storage.wal"
+WAL = "kvnode.storage.wal"
 FLUSHER = "kvnode.runtime.flusher"
-RECOVERY = "kvnode.runtime.wal_replay"
-HOLDINGS = "kvnode.membership.replica_manager"
+WAL_REPLAY = "kvnode.runtime.wal_replay"
+REPLICA_MANAGER = "kvnode.membership.replica_manager"
 
 MUTANTS = (
     Mutant(
         "log-not-synced",
-        "The log is written and not synced (Redis-like appendfsync; etcd issue 14143 shows what follows).",
+        "The WAL is written but not synced (etcd issue 14143 shows the consequences).",
         ("crashes", "mixed"),
         (
             Change(
-                LOG,
+                WAL,
                 "        synced_from = self._clock()\n        self._disk.sync(name)\n",
                 "        synced_from = self._clock()\n",
             ),
@@ -24,11 +24,11 @@ MUTANTS = (
     ),
     Mutant(
         "sync-error-ignored",
-        "A failed sync is taken for a good one (PostgreSQL's fsync error of 2018).",
+        "A failed sync is treated as successful (PostgreSQL's fsync bug of 2018).",
         ("disks", "mixed"),
         (
             Change(
-                LOG,
+                WAL,
                 "        synced_from = self._clock()\n        self._disk.sync(name)\n",
                 "        synced_from = self._clock()\n"
                 "        try:\n"
@@ -40,11 +40,12 @@ MUTANTS = (
     ),
     Mutant(
         "segment-renamed-without-directory-sync",
-        "A new segment's name is not synced: a power failure takes the whole file away (etcd issue 6368, braft issue 254).",
+        "The directory is not synced after a new segment is renamed, so a power failure loses the whole "
+        "file (etcd issue 6368, braft issue 254).",
         ("crashes", "mixed"),
         (
             Change(
-                LOG,
+                WAL,
                 "        self._disk.rename(SPARE_NAME, segment.name)\n        self._disk.sync_directory()\n",
                 "        self._disk.rename(SPARE_NAME, segment.name)\n",
             ),
@@ -52,26 +53,26 @@ MUTANTS = (
     ),
     Mutant(
         "recovered-tail-not-synced",
-        "What a restart finds in the page cache after a failed sync is believed to be on the disk; then the power fails.",
+        "After a failed sync, a restart treats the WAL's tail in the page cache as durable, so a later "
+        "power failure loses it.",
         ("mixed", "damage"),
         (
             Change(
-                LOG,
+                WAL,
                 "            self._disk.write(segment.name, end, bytes(written_end - end))\n"
                 "        self._disk.sync(segment.name)\n",
                 "            self._disk.write(segment.name, end, bytes(written_end - end))\n",
             ),
-            Change(LOG, "        if end > tail > 0:\n", "        if False:\n"),
+            Change(WAL, "        if end > tail > 0:\n", "        if False:\n"),
         ),
     ),
     Mutant(
         "segment-carries-old-terms",
-        "A new segment begins with the first hard state that was ever seen, behind the latest (kept records are never "
-        "renewed).",
+        "A new segment begins with each shard's first hard state instead of its latest one.",
         ("crashes", "mixed", "partitions"),
         (
             Change(
-                LOG,
+                WAL,
                 "                self._hard_states[record.shard] = record\n",
                 "                self._hard_states.setdefault(record.shard, record)\n",
             ),
@@ -79,33 +80,37 @@ MUTANTS = (
     ),
     Mutant(
         "log-cut-before-flush",
-        "The log is cut before the store's transaction that makes it superfluous.",
+        "The WAL is truncated before the flush has committed to the store.",
         ("disks", "places", "mixed"),
         (
             Change(
                 FLUSHER,
-                "            for part in _parts(",
-                "            await self._log_worker.submit(self._log.cut, flushed, segment + 1)\n"
-                "            for part in _parts(",
+                "            for part in _split_transactions(",
+                "            await self._log_worker.submit(self._log.truncate, flushed, segment + 1)\n"
+                "            for part in _split_transactions(",
             ),
         ),
     ),
     Mutant(
         "log-cut-to-its-end",
-        "The log is cut up to its last entry, not up to what was flushed: what is durable and not applied yet is gone.",
+        "The WAL is truncated up to its last entry instead of the flushed index, which loses entries that "
+        "are durable but not yet applied.",
         ("mixed", "places", "crashes"),
         (
             Change(
                 FLUSHER,
-                "            cut = await self._log_worker.submit(self._log.cut, flushed, segment)\n",
-                "            flushed = {shard: replica.raft.log.last_index for shard, replica in self._replicas.items()}\n"
-                "            cut = await self._log_worker.submit(self._log.cut, flushed, self._log.active_segment)\n",
+                "            cut = await self._log_worker.submit(self._log.truncate, flushed, segment)\n",
+                "            flushed = {shard: replica.raft.log.last_index for shard, "
+                "replica in self._replicas.items()}\n"
+                "            segment = self._log.active_segment\n"
+                "            cut = await self._log_worker.submit(self._log.truncate, flushed, segment)\n",
             ),
         ),
     ),
     Mutant(
         "rows-flushed-without-their-index",
-        "Rows and applied index reach the store in different transactions (etcd 3.5's data inconsistency, postmortem of 2022).",
+        "Rows and the applied index reach the store in different transactions (etcd 3.5's data "
+        "inconsistency, postmortem of 2022).",
         ("crashes", "mixed"),
         (
             Change(
@@ -124,23 +129,24 @@ MUTANTS = (
     ),
     Mutant(
         "commit-error-ignored",
-        "A transaction of the store that failed counts as done, and the log is cut.",
+        "A failed store transaction is treated as committed, and the WAL is truncated.",
         ("disks", "mixed"),
         (
             Change(
                 FLUSHER,
-                "except BaseException as error:\n                    self._driver.fatal(error)\n                    raise\n",
+                "except BaseException as error:\n"
+                "                    self._driver.fatal(error)\n                    raise\n",
                 "except Exception:\n                    pass\n",
             ),
         ),
     ),
     Mutant(
         "client-results-not-flushed",
-        "What clients' requests came to is not in the store: after a restart it is gone, and the log is cut.",
+        "A flush omits the results of client requests, so a restart after the WAL is truncated loses them.",
         ("crashes", "transactions", "mixed"),
         (
             Change(
-                "kvnode.shard.row_layout",
+                "kvnode.shard.state_machine",
                 "            self._put_or_delete(CLIENT + name, row)\n",
                 "            pass\n",
             ),
@@ -148,79 +154,76 @@ MUTANTS = (
     ),
     Mutant(
         "corruption-cut-as-torn-tail",
-        "A damaged record in the middle of the log is cut with all behind it, as if it were a torn tail (Alagappan et al., "
-        "FAST "
-        "2018).",
+        "A corrupt record in the middle of the WAL is treated as a torn tail, and all later records are "
+        "discarded (Alagappan et al., FAST 2018).",
         ("damage",),
         (
-            Change(LOG, "        if damage is not None:\n", "        if False:\n"),
+            Change(WAL, "        if corruption is not None:\n", "        if False:\n"),
             Change(
-                LOG,
-                '            raise self._corrupt(segment.name, offset, f"frame {self._sequence} is damaged, and another '
-                'segment follows")\n',
-                "            return\n",
+                WAL,
+                "            return\n        if not last:\n",
+                "            return\n        if not last:\n            return\n",
             ),
         ),
     ),
     Mutant(
         "hard-state-forgotten",
-        "A restart does not read the term and the vote back (cornerstone issue 65).",
+        "A restart does not restore the term and the vote (cornerstone issue 65).",
         ("crashes", "mixed"),
         (
             Change(
-                RECOVERY,
-                "            found.shard(record.shard).hard_state = HardState(record.term, record.vote, record.commit)\n",
-                "            pass\n",
+                WAL_REPLAY,
+                "recovered.shard(record.shard).hard_state = HardState(record.term, record.vote, "
+                "record.commit)",
+                "pass",
             ),
         ),
     ),
     Mutant(
         "last-segment-forgotten",
-        "A restart does not read the newest segment (an off by one in the list of files).",
+        "A restart does not read the newest WAL segment.",
         ("crashes", "mixed"),
         (
             Change(
-                LOG,
-                '                raise self._corrupt(f"log-{before + 1:016d}", 0, f"the file is missing, while segment '
-                '{number} exists")\n        return numbers\n',
-                '                raise self._corrupt(f"log-{before + 1:016d}", 0, f"the file is missing, while segment '
-                '{number} exists")\n        return numbers[:-1] or numbers\n',
+                WAL,
+                "        return numbers\n",
+                "        return numbers[:-1] or numbers\n",
             ),
         ),
     ),
     Mutant(
         "held-writes-forgotten",
-        "A restart does not take the eventual writes that the log holds back into memory.",
+        "A restart does not restore the pending eventual writes that are in the WAL.",
         ("crashes", "mixed"),
-        (Change(HOLDINGS, "        replica.restore_held(found.eventual, now)\n", ""),),
+        (Change(REPLICA_MANAGER, "        replica.restore_pending(recovery.eventual, now)\n", ""),),
     ),
     Mutant(
         "held-rows-forgotten",
-        "A restart does not take the eventual writes that were flushed back into memory, while the log is cut.",
+        "A restart does not restore the pending eventual writes that were flushed to the store.",
         ("crashes", "mixed", "partitions"),
         (
             Change(
-                HOLDINGS,
-                "        replica.restore_local_rows(self._store.scan(shard, LOCAL, bytes([LOCAL[0] + 1])), now)\n",
-                "",
+                REPLICA_MANAGER,
+                "replica.restore_local_rows(self._store.scan(shard, LOCAL, bytes([LOCAL[0] + 1])), now)",
+                "pass",
             ),
         ),
     ),
     Mutant(
         "full-disk-answers-at-once",
-        "On a full disk answers leave though the entries that they stand for wait for space.",
+        "A node with a full disk acknowledges entries that are still waiting for space.",
         ("disks", "mixed"),
         (
             Change(
                 "kvnode.runtime.wal_batch",
-                "(now if is_vote or answer.message.shard not in waiting else later).answers.append(answer)",
-                "now.answers.append(answer)",
+                "(immediate if is_vote or answer.message.shard not in waiting else later).answers",
+                "immediate.answers",
             ),
         ),
     ),
     Mutant(
         "get-misses-rows-being-flushed",
-        "Reads do not look into the memory table that is being flushed: its rows are gone for that moment.",
+        "A get skips the memtable that is being flushed, so its rows are missing during the flush.",
         ("disks", "mixed"),
         (
             Change(
@@ -232,7 +235,7 @@ MUTANTS = (
     ),
     Mutant(
         "range-misses-rows-being-flushed",
-        "Scans do not look into the memory table that is being flushed.",
+        "A scan skips the memtable that is being flushed.",
         ("disks", "transactions", "mixed"),
         (
             Change(
@@ -244,13 +247,13 @@ MUTANTS = (
     ),
     Mutant(
         "clock-not-restored",
-        "The hybrid clock begins at the wall clock after a restart: it may go back, and stamps come twice.",
+        "The HLC restarts from the wall clock, so it may go backwards and repeat timestamps.",
         ("clocks", "mixed"),
-        (Change("kvnode.node", "        clock.restore(recovered.clock_bound)\n", ""),),
+        (Change("kvnode.runtime.clock", "self.hlc.restore(recovered_bound)", "pass"),),
     ),
     Mutant(
         "clock-bound-ignored",
-        "Stamps run ahead of the bound that is on the disk, up to which a restart would know them.",
+        "The HLC issues timestamps beyond its durable bound, so a restart may repeat them.",
         ("clocks", "mixed"),
         (
             Change(
@@ -260,8 +263,8 @@ MUTANTS = (
             ),
             Change(
                 "kvnode.protocol.clock",
-                "invariant(stamp < self._bound,",
-                "invariant(True,",
+                "stamp < self._bound,",
+                "True,",
             ),
         ),
     ),

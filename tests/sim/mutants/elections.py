@@ -1,4 +1,4 @@
-"""Mutants of elections and of reads: votes, terms, who leads, and what a leader may answer alone."""
+"""Mutants of Raft elections, leader leases and strong reads."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ LEADER = "kvnode.protocol.raft.leader"
 MUTANTS = (
     Mutant(
         "vote-before-sync",
-        "A vote is answered before it is on the disk: after a crash the node votes again in the same term (Raft, figure 2).",
+        "A node sends its vote before the vote is durable, so after a crash it votes again in the same term "
+        "(Raft, figure 2).",
         ("crashes", "disks", "mixed"),
         (
             Change(
@@ -19,7 +20,7 @@ MUTANTS = (
                 "        batch.answers.extend(ready.answers)\n",
                 "        for answer in ready.answers:\n"
                 '            if type(answer.message).__name__ == "RequestVoteResponse":\n'
-                "                deliver(answer.token, answer.message)\n"
+                "                resolve(answer.token, answer.message)\n"
                 "            else:\n"
                 "                batch.answers.append(answer)\n",
             ),
@@ -27,34 +28,32 @@ MUTANTS = (
     ),
     Mutant(
         "repeated-vote-overtakes-write",
-        "An answer that needs no record of its own does not wait for the earlier write that it rests on: a repeated vote "
-        "leaves "
-        "while the first is being synced.",
+        "A response that needs no WAL record of its own does not wait for the write that it depends on. For "
+        "example, a repeated vote is sent while the first is still being synced.",
         ("mixed", "disks", "crashes", "partitions"),
         (
             Change(
                 "kvnode.runtime.driver",
-                "        if self._writing is not None:\n            return\n"
-                "        batch, self._next = self._next, LogBatch()\n",
+                "        if self._writing is not None:\n            return\n        batch = self._next\n",
                 "        if self._writing is not None:\n"
                 "            if not self._next.records:\n"
                 "                answers, self._next.answers = self._next.answers, []\n"
                 "                for answer in answers:\n"
-                "                    deliver(answer.token, answer.message)\n"
+                "                    resolve(answer.token, answer.message)\n"
                 "            return\n"
-                "        batch, self._next = self._next, LogBatch()\n",
+                "        batch = self._next\n",
             ),
         ),
     ),
     Mutant(
         "own-vote-not-durable",
-        "A candidate counts its own vote before it is on the disk (the answer to others waits, the own one is forgotten).",
+        "A candidate counts its own vote before the vote is durable.",
         ("crashes", "disks", "mixed"),
         (Change(CANDIDATE, "r.role is Role.CANDIDATE and r.term_durable:", "r.role is Role.CANDIDATE:"),),
     ),
     Mutant(
         "vote-twice-in-a-term",
-        "A voter does not look whether it has voted in this term already.",
+        "A voter does not check whether it has already voted in this term.",
         ("partitions", "crashes", "mixed"),
         (
             Change(
@@ -66,20 +65,20 @@ MUTANTS = (
     ),
     Mutant(
         "vote-forgotten-in-same-term",
-        "The vote is reset although the term stays (etcd pull request 2461: do not reset vote if term is not changed).",
+        "A replica resets its vote although the term has not changed (etcd pull request 2461).",
         ("partitions", "mixed", "crashes"),
         (
             Change(
                 CORE,
-                '        if term > self.term:\n            self.term, self.vote = term, ""\n',
-                '        self.term, self.vote = term, ""\n',
+                '            self.term = term\n            self.vote = ""\n',
+                '            self.term = term\n        self.vote = ""\n',
             ),
         ),
     ),
     Mutant(
         "vote-for-a-shorter-log",
-        "Votes are granted whatever the candidate's log holds: a leader without committed entries (Raft, section 5.4.1 left "
-        "out).",
+        "A voter does not check that the candidate's log is up to date, so a leader may lack committed "
+        "entries (Raft, section 5.4.1).",
         ("partitions", "crashes", "mixed"),
         (
             Change(
@@ -91,7 +90,8 @@ MUTANTS = (
     ),
     Mutant(
         "up-to-date-by-length",
-        "Logs are compared by their length alone, not by the last entry's term first: the longer log of an old leader wins.",
+        "A voter compares logs by length instead of by their last term first, so an old leader's longer log "
+        "wins.",
         ("partitions", "mixed", "crashes"),
         (
             Change(
@@ -103,60 +103,66 @@ MUTANTS = (
     ),
     Mutant(
         "pre-vote-counted-as-vote",
-        "Promises of the pre-vote that come late are counted as votes of the election that follows.",
+        "A candidate counts late pre-vote responses as votes in the election that follows.",
         ("partitions", "mixed", "crashes"),
         (
             Change(
                 CANDIDATE,
-                "    if r.role is not role or voter not in r.voters or (answer.granted and answer.term != asked):\n",
-                "    if r.role in (Role.FOLLOWER, Role.LEADER) or voter not in r.voters:\n",
+                "r.role is not role or voter not in r.voters or (answer.granted and "
+                "answer.term != requested_term)",
+                "r.role in (Role.FOLLOWER, Role.LEADER) or voter not in r.voters",
             ),
         ),
     ),
     Mutant(
         "term-not-persisted",
-        "Only votes are written, not terms that come without one (NodeDB issue 161: the hard state is never persisted).",
+        "A replica persists its hard state only when the vote changes, and not for a new term alone (NodeDB "
+        "issue 161).",
         ("crashes", "partitions", "mixed"),
         (
             Change(
                 CORE,
-                "        if self.term == self._hard_state_saved.term and self.vote == self._hard_state_saved.vote:\n",
-                "        if self.vote == self._hard_state_saved[1]:\n",
+                "self.term == self._hard_state_saved.term and self.vote == self._hard_state_saved.vote",
+                "self.vote == self._hard_state_saved.vote",
             ),
         ),
     ),
     Mutant(
         "vote-not-persisted",
-        "The hard state is written when the term changes, and not for a vote in a term that is known already (xraft issue 29).",
+        "A replica persists its hard state only when the term changes, and not for a vote in a known term "
+        "(xraft issue 29).",
         ("partitions", "crashes", "mixed"),
         (
             Change(
                 CORE,
-                "        if self.term == self._hard_state_saved.term and self.vote == self._hard_state_saved.vote:\n",
-                "        if self.term == self._hard_state_saved[0]:\n",
+                "self.term == self._hard_state_saved.term and self.vote == self._hard_state_saved.vote",
+                "self.term == self._hard_state_saved.term",
             ),
         ),
     ),
     Mutant(
         "lost-disk-may-vote",
-        "A node that comes back with an empty disk is taken for the one it was, and votes again (Raft needs stable storage).",
+        "A node that returns with an empty disk keeps its old identity and votes again, although Raft "
+        "requires stable storage.",
         ("lost-disk", "founding"),
         (
             Change(
                 "kvnode.membership.bootstrap",
                 "        if member_with(latest, self._uid) is None:\n",
-                "        if member_with(latest, self._uid) is None and member_of(latest, self._name) is None:\n",
+                "        if member_with(latest, self._uid) is None and member_of(latest, "
+                "self._name) is None:\n",
             ),
             Change(
                 "kvnode.peer.header",
-                "            known != envelope.from_uid\n            or not known\n",
-                "            not known\n",
+                "            known_uid != header.from_uid\n            or not known_uid\n",
+                "            not known_uid\n",
             ),
         ),
     ),
     Mutant(
         "read-index-without-commit-in-term",
-        "A new leader serves read indexes before it has committed in its term (etcd issue 7331, TiKV pull request 9239).",
+        "A new leader serves read indexes before it has committed an entry in its term (etcd issue 7331, "
+        "TiKV pull request 9239).",
         ("partitions", "crashes", "mixed"),
         (
             Change(
@@ -169,8 +175,7 @@ MUTANTS = (
     ),
     Mutant(
         "read-round-began-before",
-        "A read is confirmed by a heartbeat that was sent before it arrived (etcd issue 20418: stale reads by paused "
-        "processes).",
+        "A leader confirms a read with a heartbeat that it sent before the read arrived (etcd issue 20418).",
         ("mixed", "crashes", "partitions"),
         (
             Change(
@@ -182,7 +187,8 @@ MUTANTS = (
     ),
     Mutant(
         "read-without-quorum",
-        "A leader answers strong reads without asking anybody whether it still leads (etcd 0.4 and Consul 0.5, Jepsen 2014).",
+        "A leader serves strong reads without confirming its leadership (etcd 0.4 and Consul 0.5, Jepsen "
+        "2014).",
         ("partitions", "crashes", "mixed"),
         (
             Change(
@@ -194,31 +200,34 @@ MUTANTS = (
     ),
     Mutant(
         "read-before-apply",
-        "A follower serves a strong read before it has applied up to the read index (etcd issue 13464 asks about it).",
+        "A follower serves a strong read before it has applied up to the read index (discussed in etcd "
+        "issue 13464).",
         ("calm", "partitions", "mixed"),
         (
             Change(
                 "kvnode.routing.local_replicas",
-                "            replica.waits.for_applied(index, future)\n",
+                "            replica.waiters.for_applied(index, future)\n",
                 "            future.set_result(index)\n",
             ),
         ),
     ),
     Mutant(
         "lease-outlives-the-transfer",
-        "A leader keeps its lease while it hands over, though voters follow who campaigns on its word (TiKV issue 1593).",
+        "A leader keeps its lease during a leadership transfer, although voters may already elect its "
+        "successor (TiKV issue 1593).",
         ("leases",),
         (
             Change(
                 LEADER,
-                "    if not r.settings.leader_lease or r.transfer is not None or r.successor_told:\n",
+                "    if not r.settings.leader_lease or r.transfer is not None or r.timeout_now_sent:\n",
                 "    if not r.settings.leader_lease:\n",
             ),
         ),
     ),
     Mutant(
         "lease-counted-from-the-answer",
-        "A lease begins when the follower's answer arrives, not when the heartbeat was sent: a slow network makes it too long.",
+        "A leader's lease starts when the follower's response arrives instead of when the heartbeat was "
+        "sent, so a slow network extends it.",
         ("leases",),
         (
             Change(
@@ -230,19 +239,19 @@ MUTANTS = (
     ),
     Mutant(
         "disloyal-voters",
-        "Voters that hear their leader vote for others all the same, while leases count on their loyalty (Raft, section "
-        "6.4.1).",
+        "A voter with a live leader votes for another candidate, although the leader's lease relies on it "
+        "not doing so (Raft thesis, section 6.4.1).",
         ("leases", "partitions", "mixed"),
         (
             Change(
                 CANDIDATE,
-                "    loyal = r.hears_leader(now) and not request.leadership_transfer\n",
-                "    loyal = False\n",
+                "    is_sticky = r.has_live_leader(now) and not request.leadership_transfer\n",
+                "    is_sticky = False\n",
             ),
             Change(
                 CORE,
-                "        self.deadline = now + settings.election_timeout_min * (1 + settings.clock_drift_max) + ",
-                "        self.deadline = now + settings.election_timeout_min / 4 + ",
+                "now + settings.election_timeout_min * (1 + settings.clock_drift_max) + ",
+                "now + settings.election_timeout_min / 4 + ",
             ),
         ),
     ),

@@ -1,54 +1,56 @@
-"""Mutants of eventual writes: who holds them, how they find their place, and what they may replace."""
+"""Mutants of the replication, sequencing and conflict resolution of eventual writes."""
 
 from __future__ import annotations
 
 from .mutant import Change, Mutant
 
-HOLDER = "kvnode.protocol.eventual.pending"
+PENDING = "kvnode.protocol.eventual.pending"
 MACHINE = "kvnode.shard.state_machine"
-VERDICT = "kvnode.protocol.eventual.conflict"
+CONFLICT = "kvnode.protocol.eventual.conflict"
 
 MUTANTS = (
     Mutant(
         "increments-are-superseded",
-        "An eventual increment is taken for any other write: a strong one that it had not seen wins, and a count is lost.",
+        "An eventual increment is treated like any other write, so a concurrent strong write supersedes it "
+        "and the increment is lost.",
         ("counters",),
         (
             Change(
                 MACHINE,
-                "            lost = None if value is not None else Superseded(NOT_A_NUMBER, old.revision if old else 0)\n",
-                "            lost = verdict(Stamp(hlc, *origin), write.base, old.current if old else None, self.horizon)\n",
+                "None if value is not None else Superseded(NOT_A_NUMBER, old.revision if old else 0)",
+                "resolve_conflict(Stamp(hlc, *origin), base, old.current if old else None, "
+                "self.gc_threshold)",
             ),
         ),
     ),
     Mutant(
         "increments-not-remembered",
-        "A strong increment that is asked for again is executed again: its result, which is that of a transaction, was not "
-        "remembered.",
+        "A shard does not record the result of a strong increment, which runs as a transaction, so a retry "
+        "executes it again.",
         ("counters",),
         (
             Change(
                 MACHINE,
-                "        elif isinstance(result, (WriteResult, bytes)):\n",
+                "        elif isinstance(result, (WriteResult, TxnResult)):\n",
                 "        elif isinstance(result, WriteResult):\n",
             ),
         ),
     ),
     Mutant(
         "eventual-acknowledged-before-sync",
-        "An eventual write is acknowledged before it is on the disk of the node that took it.",
+        "A node acknowledges an eventual write before the write is durable on its own disk.",
         ("disks", "crashes", "mixed"),
         (
             Change(
                 "kvnode.runtime.driver",
                 "        batch.accepted.extend(ready.accepted)\n",
-                "        for reply in ready.accepted:\n            deliver(reply.token, reply.result)\n",
+                "        for reply in ready.accepted:\n            resolve(reply.token, reply.result)\n",
             ),
         ),
     ),
     Mutant(
         "held-before-sync",
-        "A replica says that it holds an eventual write before that is on its disk.",
+        "A replica acknowledges a replicated eventual write before the write is durable.",
         ("disks", "crashes", "mixed"),
         (
             Change(
@@ -56,7 +58,7 @@ MUTANTS = (
                 "        batch.answers.extend(ready.answers)\n",
                 "        for answer in ready.answers:\n"
                 '            if type(answer.message).__name__ == "EventualHeld":\n'
-                "                deliver(answer.token, answer.message)\n"
+                "                resolve(answer.token, answer.message)\n"
                 "            else:\n"
                 "                batch.answers.append(answer)\n",
             ),
@@ -64,91 +66,91 @@ MUTANTS = (
     ),
     Mutant(
         "held-by-hearsay",
-        "A replica counts as held what a peer says has its place in the log, before it has applied that itself.",
+        "A replica reports an eventual write as stored because a peer says that it is sequenced, before the "
+        "replica has applied it.",
         ("mixed", "partitions", "crashes"),
         (
             Change(
-                HOLDER,
-                '        """Everything of the origin up to this is held or applied here."""\n'
-                "        queue = self._queues.get(origin)\n"
-                "        return queue.proven if queue else 0\n",
-                '        """Everything of the origin up to this is held or applied here."""\n'
-                "        queue = self._queues.get(origin)\n"
-                "        return queue.held if queue else 0\n",
+                PENDING,
+                "return queue.proven if queue else 0",
+                "return queue.held if queue else 0",
             ),
         ),
     ),
     Mutant(
         "acknowledgements-of-other-lives",
-        "Acknowledgements are counted by sequence number alone: those of an earlier life of the node count for this one.",
+        "A node counts acknowledgements by sequence number alone, so those for an earlier incarnation count "
+        "for the current one.",
         ("crashes", "mixed"),
         (
             Change(
-                HOLDER,
-                "if origin == self.me and held >= sequence)",
-                "if held >= sequence)",
+                PENDING,
+                "if origin == self.me and held >= sequence",
+                "if held >= sequence",
             ),
         ),
     ),
     Mutant(
         "dropped-on-the-leaders-word",
-        "A node drops its eventual write as soon as the leader holds it, before it has applied it: its reads lose it for a "
-        "while.",
+        "A node drops a pending eventual write as soon as the leader has stored it, so local reads miss the "
+        "write until it is applied.",
         ("calm", "mixed", "partitions"),
         (
             Change(
                 "kvnode.peer.client",
-                "            self.on_held(held.shard)\n        return advanced\n",
+                "            self._on_peer_stored(held.shard)\n        return advanced\n",
                 "            if self._replicas[held.shard].raft.leader == self.peer:\n"
                 "                holder.on_sequenced(Origin(held.node, held.incarnation), held.held)\n"
-                "            self.on_held(held.shard)\n"
+                "            self._on_peer_stored(held.shard)\n"
                 "        return advanced\n",
             ),
         ),
     ),
     Mutant(
         "superseded-not-remembered",
-        "An eventual write that loses disappears without a word: acknowledged, and neither applied nor superseded (Riak and "
-        "Cassandra, Jepsen 2013).",
+        "A shard does not record a superseded eventual write, so an acknowledged write disappears silently "
+        "(Riak and Cassandra, Jepsen 2013).",
         ("calm", "mixed"),
         (
             Change(
                 MACHINE,
-                "            self._remember_superseded(SupersededRecord(origin, sequence, key, index, lost, hlc))\n",
-                "            pass\n",
+                "self._remember_superseded(SupersededRecord(origin, sequence, key, index, lost, hlc))",
+                "pass",
             ),
         ),
     ),
     Mutant(
         "unseen-strong-write-undone",
-        "An eventual write replaces a strong one that it had not seen, when its clock is later.",
+        "An eventual write with a later timestamp replaces a strong write that it had not seen.",
         ("calm", "clocks", "mixed"),
-        (Change(VERDICT, "    if current.strong_index > base:\n", "    if False:\n"),),
+        (Change(CONFLICT, "    if current.strong_index > base:\n", "    if False:\n"),),
     ),
     Mutant(
         "collected-deletion-undone",
-        "An eventual write from before a deletion that was forgotten brings the key back (Cassandra's and ScyllaDB's zombies).",
+        "An eventual write that predates a garbage-collected tombstone resurrects the key, like zombie rows "
+        "in Cassandra and ScyllaDB.",
         ("partitions", "mixed", "crashes"),
         (
             Change(
-                VERDICT,
+                CONFLICT,
                 "        return Superseded(HORIZON, 0) if base < horizon else None\n",
                 "        return None\n",
             ),
             Change(
                 "kvnode.shard.gc",
-                "        up_to = min([holder.own_floor(machine.applied), machine.waiting.floor(machine.applied), *floors])\n",
-                "        up_to = machine.applied\n",
+                "[holder.own_floor(machine.applied), machine.blocked_writes.floor(machine.applied), *floors]",
+                "[machine.applied]",
             ),
         ),
     ),
     Mutant(
         "stamps-compared-by-milliseconds",
-        "Stamps lose their precision on the way, and of two in one millisecond the later arrival wins (gocql issue 800).",
+        "Timestamps are compared only to the millisecond, so within one millisecond the later arrival wins "
+        "(gocql issue 800).",
         ("calm", "mixed", "clocks"),
         (
             Change(
-                VERDICT,
+                CONFLICT,
                 "    if stamp.is_before(current.stamp):\n",
                 "    if stamp.hlc >> 16 < current.stamp.hlc >> 16:\n",
             ),
@@ -156,14 +158,14 @@ MUTANTS = (
     ),
     Mutant(
         "earlier-write-wins",
-        "Of two eventual writes the last one in the log wins, whatever their clocks say: no last writer wins.",
+        "Of two eventual writes, the later one in the log wins regardless of their timestamps.",
         ("calm", "mixed"),
-        (Change(VERDICT, "    if stamp.is_before(current.stamp):\n", "    if False:\n"),),
+        (Change(CONFLICT, "    if stamp.is_before(current.stamp):\n", "    if False:\n"),),
     ),
     Mutant(
         "eventual-write-applied-twice",
-        "The state machine does not look whether a write has its place already, and a new leader proposes again what the log "
-        "holds.",
+        "A new leader proposes eventual writes that are already in the log, and the state machine does not "
+        "skip the duplicates.",
         ("mixed", "partitions", "crashes"),
         (
             Change(
@@ -180,8 +182,7 @@ MUTANTS = (
             Change(
                 "kvnode.shard.replica",
                 "            if led_term:\n",
-                "            if led_term:\n                self.holder.on_become_leader()\n"
-                "                self._sequencer._is_on = True\n",
+                "            if led_term:\n                self._sequencer.start()\n",
             ),
         ),
     ),
@@ -199,7 +200,7 @@ MUTANTS = (
     ),
     Mutant(
         "eventual-writes-pass-read-locks",
-        "An eventual write waits for a transaction that writes its key, and not for one that has read it.",
+        "An eventual write waits for a transaction's write lock but ignores its read locks.",
         ("contention", "transactions", "mixed"),
         (
             Change(
@@ -223,13 +224,15 @@ MUTANTS = (
     ),
     Mutant(
         "released-writes-share-a-revision",
-        "Eventual writes that have waited for a transaction all get the index of its end.",
+        "Eventual writes that waited for a transaction all get the index of its resolution as their "
+        "revision.",
         ("counters", "transactions", "mixed"),
         (Change(MACHINE, "if len(unlocked) > 1:", "if False:"),),
     ),
     Mutant(
         "session-token-ignored",
-        "Any replica serves a session's read, whatever the session has seen (MongoDB's causal sessions, Jepsen 2018).",
+        "A replica serves a session read regardless of what the session has seen (MongoDB's causal "
+        "sessions, Jepsen 2018).",
         ("calm", "partitions", "mixed"),
         (
             Change(

@@ -1,4 +1,4 @@
-"""Mutants of expiry, leases and locks: what ends early or never, and who holds beside another."""
+"""Mutants of key expiry, leases and distributed locks."""
 
 from __future__ import annotations
 
@@ -7,94 +7,99 @@ from .mutant import Change, Mutant
 EXPIRY = "kvnode.shard.expiry"
 
 
-def _mutant(name: str, story: str, module: str, old: str, new: str, scenario: str = "expiry") -> Mutant:
-    return Mutant(name, story, (scenario,), (Change(module, old, new),))
+def _mutant(name: str, description: str, module: str, old: str, new: str, scenario: str = "expiry") -> Mutant:
+    return Mutant(name, description, (scenario,), (Change(module, old, new),))
 
 
 MUTANTS = (
     _mutant(
         "ttl-anew-with-leader",
-        "etcd #13294: each leader counts the time from its beginning.",
+        "Each new leader restarts the shard's lease time from zero (etcd issue 13294).",
         "kvnode.leases.lessor",
         "start(raft.term, expiry.age_ms,",
         "start(raft.term, 0,",
     ),
     _mutant(
         "paused-leader-expires",
-        "etcd #15247: the time in which a leader hung counts against leases.",
+        "The time during which a leader was paused counts against leases (etcd issue 15247).",
         "kvnode.protocol.lease_clock",
         "min(now - self._read_at, STEP_MAX)",
         "(now - self._read_at)",
     ),
     _mutant(
         "lock-without-own-ticket",
-        "etcd #11456: a waiter whose place is gone gets the lock.",
+        "A waiter acquires the lock although its own lock key is gone (etcd issue 11456).",
         "kvclient._async.lock_key",
         "if not found or found[0].key != key:",
         "if False:",
     ),
     _mutant(
         "ticket-named-by-session",
-        "etcd #22082: the name of a ticket is used again.",
+        "The name of a lock key is reused (etcd issue 22082).",
         "kvnode.shard.sequences",
-        "        number = self.next_number(key, revision)\n",
+        "        number = self.next_number(key, revision)\n"
+        "        self.raise_offset(number - revision)\n"
+        "        return sequential_key(key, number)\n",
         "        return sequential_key(key, revision % 16)\n",
     ),
     _mutant(
         "expiry-ignores-locks",
-        "A key expires while a transaction rests on it.",
+        "A key expires while a transaction has it locked.",
         EXPIRY,
         "if not is_locked(key):",
         "if True:",
     ),
     _mutant(
         "age-from-wall-clock",
-        "A wall clock that is set takes time from everything.",
-        "kvnode.node",
-        "ports.monotonic or self.loop.time",
-        "lambda: ports.wall_ms() / 1000",
+        "Lease time follows the wall clock, so a clock step shortens every TTL.",
+        "kvnode.wiring",
+        "env.monotonic or env.loop.time",
+        "lambda: env.wall_ms() / 1000",
     ),
     _mutant(
         "put-without-age",
-        "A key's time counts from the last entry that had an age.",
+        "A put does not carry the lease time, so its TTL counts from the last entry that did.",
         "kvnode.routing.proposer",
         "command.age_ms = age_ms",
         "pass",
     ),
     _mutant(
         "renewals-not-flushed",
-        "A flush leaves out the leases that were only renewed.",
+        "A flush omits the leases whose only change is a renewal.",
         "kvnode.shard.leases",
-        "one.ttl_ms)\n            self._changed[lease >> _ROW_BITS] = None\n",
-        "one.ttl_ms)\n",
+        "state.ttl_ms)\n            self._changed[lease >> _ROW_BITS] = None\n",
+        "state.ttl_ms)\n",
     ),
     _mutant(
         "old-lease-deletes-new-value",
-        "A key that is written anew still ends with its former lease.",
+        "An overwritten key is still deleted when its former lease ends.",
         EXPIRY,
         "self._table.delete(LEASED + _U64.pack(old.lease) + key)",
         "pass",
     ),
     _mutant(
         "holder-waits-to-be-told",
-        "curator #727: a holder that has just woken up takes its lock for held.",
+        "A lock holder that resumes after a pause assumes that it still holds the lock (Curator issue 727).",
         "kvclient._async.keepalive",
         "self.late_reason if self.is_late else",
         "self.late_reason if False else",
     ),
     _mutant(
         "waiter-trusts-its-wakeup",
-        "A waiter takes the lock when the ticket ahead of it goes, though that may have been another waiter's.",
+        "A waiter takes the lock when the preceding lock key is deleted, although that key may have "
+        "belonged to another waiter.",
         "kvclient._async.lock",
-        'await ticket.refresh(limit, await ticket.wait(ticket.key, ticket.ahead[-1].key + b"\\0"))',
-        'await ticket.wait(ticket.key, ticket.ahead[-1].key + b"\\0")\n            ticket.ahead.pop()',
+        'await entry.refresh(limit, await entry.wait(entry.key, entry.predecessors[-1].key + b"\\0"))',
+        'await entry.wait(entry.key, entry.predecessors[-1].key + b"\\0")\n'
+        "            entry.predecessors.pop()",
     ),
     _mutant(
         "semaphore-reads-one-ticket",
-        "A caller reads only the nearest ticket ahead when it joins, so a semaphore always seems to have a free slot.",
+        "A client reads only the nearest preceding lock key when it joins the queue, so a semaphore always "
+        "seems to have a free slot.",
         "kvclient._async.lock",
-        "await ticket.join(self._value(), limit)",
-        "await ticket.join(self._value(), 1)",
+        "await entry.join(self._value(), limit)",
+        "await entry.join(self._value(), 1)",
     ),
     _mutant(
         "holder-keeps-a-waiters-lease",

@@ -1,4 +1,4 @@
-"""Mutants of the fast path: requests that get another answer there than on the ordinary path."""
+"""Mutants that make the fast path respond differently from the slow path."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from .mutant import Change, Mutant
 FAST_PATH = "kvnode.api.fast_path"
 
 
-def _mutant(name: str, story: str, module: str, old: str, new: str) -> Mutant:
+def _mutant(name: str, description: str, module: str, old: str, new: str) -> Mutant:
     # Only the SDK's clients reach the fast path. Every run of `dates` has them.
-    return Mutant(name, story, ("transactions", "dates", "leases"), (Change(module, old, new),))
+    return Mutant(name, description, ("transactions", "dates", "leases"), (Change(module, old, new),))
 
 
 MUTANTS = (
@@ -17,12 +17,12 @@ MUTANTS = (
         "fast-read-passes-locks",
         "A strong get does not wait for a transaction that has locked its key and may have committed.",
         FAST_PATH,
-        "if self.replica.machine.transactions.locks and self.way.local.locks.blocks(self.replica, self.request.key, outcome):",
-        "if False:",
+        "if self.replica.machine.transactions.locks and self.path.local.locks.blocks(",
+        "if False and self.path.local.locks.blocks(",
     ),
     _mutant(
         "fast-session-read-does-not-wait",
-        "A session get is answered at once from the local replica, like an eventual one.",
+        "A session get is served immediately from the local replica, like an eventual get.",
         FAST_PATH,
         "            if full.text or full.consistency not in (STRONG, EVENTUAL):\n",
         "            if full.consistency == kv_pb2.CONSISTENCY_SESSION:\n"
@@ -31,7 +31,7 @@ MUTANTS = (
     ),
     _mutant(
         "fast-put-ignores-acks",
-        "An eventual put that asks for several copies is acknowledged after the first.",
+        "An eventual put that requests several acks is acknowledged after the first.",
         FAST_PATH,
         "if full.acks > 1:",
         "if False:",
@@ -40,8 +40,8 @@ MUTANTS = (
         "fast-put-timeout-is-definite",
         "A put that is still in the log at its deadline gets the definite error of a read.",
         FAST_PATH,
-        "return self.way.local.late_write(self.replica)",
-        "return self.way.local.late_read(self.replica)",
+        "return self.path.local.write_timeout_error(self.replica)",
+        "return self.path.local.read_timeout_error(self.replica)",
     ),
     _mutant(
         "fast-batch-in-order-of-completion",

@@ -1,5 +1,4 @@
-"""Mutants of members: how the replicas of a shard change, what is left of one that has moved away, and who belongs to the
-cluster at all."""
+"""Mutants of configuration changes, replica removal and cluster membership."""
 
 from __future__ import annotations
 
@@ -8,24 +7,25 @@ from .mutant import Change, Mutant
 LEADER = "kvnode.protocol.raft.leader"
 CANDIDATE = "kvnode.protocol.raft.candidate"
 CONFIGURATION = "kvnode.protocol.raft.configuration"
-MOVES = "kvnode.membership.replica_mover"
-HOLDINGS = "kvnode.membership.replica_manager"
-NEWCOMER = "kvnode.membership.bootstrap"
-ENVELOPE = "kvnode.peer.header"
-KEEPER = "kvnode.membership.controller"
+REPLICA_MOVER = "kvnode.membership.replica_mover"
+REPLICA_MANAGER = "kvnode.membership.replica_manager"
+BOOTSTRAP = "kvnode.membership.bootstrap"
+HEADER = "kvnode.peer.header"
+CONTROLLER = "kvnode.membership.controller"
 
 MUTANTS = (
-    # ---- changes of a shard's replicas ------------------------------------------------------------------------------
+    # ---- configuration changes -----------------------------------------------------------------------------
     Mutant(
         "two-changes-at-once",
-        "A second change of a shard's replicas begins before the first one is committed (etcd issue 7625).",
+        "A leader starts a second configuration change before the first is committed (etcd issue 7625).",
         ("members",),
         (Change(LEADER, " and r.configurations.last_index <= r.commit\n", "\n"),),
     ),
     Mutant(
         "change-before-an-own-entry",
-        "A new leader changes the replicas before it has committed an entry of its term: two leaders' changes can both count "
-        "(Ongaro's correction of his dissertation, 2015; copycat issue 23).",
+        "A new leader changes the configuration before it has committed an entry in its term, so the "
+        "changes of two leaders can both take effect (Ongaro's 2015 correction of the Raft thesis, Copycat "
+        "issue 23).",
         ("members",),
         (
             Change(
@@ -37,7 +37,7 @@ MUTANTS = (
     ),
     Mutant(
         "one-majority-for-both-sides",
-        "While voters change, a majority of the new ones is enough; the old ones are not asked (Raft, section 4.3 left out).",
+        "A joint configuration requires a majority of the new voters only (Raft thesis, section 4.3).",
         ("members",),
         (
             Change(
@@ -49,8 +49,7 @@ MUTANTS = (
     ),
     Mutant(
         "learners-count-for-commits",
-        "A leader counts every follower for its majority, also those that only learn: two learners of five commit an entry "
-        "that one voter has.",
+        "A leader counts learners towards its quorum, so it can commit an entry that only one voter has.",
         ("members",),
         (
             Change(
@@ -64,8 +63,8 @@ MUTANTS = (
     ),
     Mutant(
         "learners-refuse-votes",
-        "A replica that does not know yet that it votes refuses its vote: the only ones who have the change need it, and it "
-        "cannot hear of the change without a leader (etcd issue 10998).",
+        "A replica that has not learned of its promotion refuses to vote. The candidates need its vote, and "
+        "it cannot learn of the promotion without a leader (etcd issue 10998).",
         ("members",),
         (
             Change(
@@ -77,8 +76,8 @@ MUTANTS = (
     ),
     Mutant(
         "strange-leaders-refused",
-        "A follower that was away while the voters changed refuses the new leader, whom it does not know: it never hears of "
-        "the change, though a majority lives (etcd issue 3699).",
+        "A follower that missed a configuration change rejects the new leader as unknown, so it never "
+        "learns of the change (etcd issue 3699).",
         ("absence", "members"),
         (
             Change(
@@ -92,150 +91,163 @@ MUTANTS = (
     ),
     Mutant(
         "left-by-its-last-word",
-        "A leader that leaves the shard ends the change itself instead of handing over first: if it alone has that entry, it "
-        "cannot lead, and outvotes everybody who could (openraft issue 2091).",
+        "A leader completes its own removal instead of transferring leadership first. If no other replica "
+        "has that entry, it can no longer lead and denies its vote to all that could (openraft issue 2091).",
         ("members",),
         (
             Change(
-                MOVES, "        if known.outgoing and raft.me not in known.voters:\n", "        if False:\n"
+                REPLICA_MOVER,
+                "        if current.outgoing and raft.me not in current.voters:\n",
+                "        if False:\n",
             ),
         ),
     ),
     Mutant(
         "joint-state-left-behind",
-        "Only the leader that has begun a change ends it: after an election the shard needs both majorities for ever "
-        "(CockroachDB issue 106294).",
+        "Only the leader that entered a joint configuration leaves it, so after an election the shard needs "
+        "both majorities forever (CockroachDB issue 106294).",
         ("members",),
         (
             Change(
-                MOVES,
-                "        goal, known = wanted(place), raft.configuration\n",
-                "        goal, known = wanted(place), raft.configuration\n"
-                "        if known.outgoing and raft.log.term(raft.configurations.last_index) != raft.term:\n"
+                REPLICA_MOVER,
+                "        current = raft.configuration\n",
+                "        current = raft.configuration\n"
+                "        if current.outgoing and "
+                "raft.log.term(raft.configurations.last_index) != raft.term:\n"
                 "            return\n",
             ),
         ),
     ),
-    # ---- what is left of a replica ----------------------------------------------------------------------------------
+    # ---- replica removal -----------------------------------------------------------------------------------
     Mutant(
         "vote-forgotten-with-the-rows",
-        "Term and vote go with the rows of a shard that moves away: when it comes back, the node votes again in a term in "
-        "which it has voted (TiKV issue 10533).",
+        "A node forgets the term and vote of a removed replica, so when the shard returns it votes again in "
+        "the same term (TiKV issue 10533).",
         ("members",),
         (
             Change(
-                HOLDINGS,
-                "        promised = self._hard_states.get(shard, HardState())\n",
-                "        promised = HardState()\n",
+                REPLICA_MANAGER,
+                "self._set.hard_states.get(shard, HardState())",
+                "HardState()",
             ),
         ),
     ),
     Mutant(
         "log-forgotten-with-the-rows",
-        "A shard comes back, and the replica does not know how far its log went: it votes for a candidate that lacks what it "
-        "had a part in committing.",
+        "A node forgets where a removed replica's log ended, so when the shard returns it votes for a "
+        "candidate that lacks entries it helped to commit.",
         ("members",),
         (
             Change(
-                HOLDINGS,
-                "            floor=self._floors.get(shard, (0, 0)),\n",
+                REPLICA_MANAGER,
+                "            floor=self.floors.get(shard, (0, 0)),\n",
                 "            floor=(0, 0),\n",
             ),
         ),
     ),
     Mutant(
         "eventual-writes-not-handed-on",
-        "A replica that is given up takes the eventual writes with it that nobody else holds yet.",
+        "A removed replica does not hand off its pending eventual writes, so those that no other replica "
+        "has are lost.",
         ("members",),
-        (Change(HOLDINGS, "        await self._hand_on(replica)\n", ""),),
+        (Change(REPLICA_MANAGER, "        await self._hand_off_pending(replica)\n", ""),),
     ),
-    # ---- who belongs to the cluster ---------------------------------------------------------------------------------
+    # ---- cluster membership --------------------------------------------------------------------------------
     Mutant(
         "removed-member-comes-back",
-        "A member that was removed while it was down is taken for one again when it starts, and never learns that it is "
-        "none (Kafka issue KAFKA-19850).",
+        "A node that was removed while it was down is accepted as a member when it restarts, and never "
+        "learns of its removal (KAFKA-19850).",
         ("members",),
         (
             Change(
-                ENVELOPE,
-                "        known = self.uids.get(sender)\n",
-                "        known = self.uids.get(sender, envelope.from_uid)\n",
+                HEADER,
+                "        known_uid = self.uids.get(sender)\n",
+                "        known_uid = self.uids.get(sender, header.from_uid)\n",
             ),
-            # (Else it is refused at the next change, as a start that has not been introduced.)
+            # Otherwise, the next change of the map makes peers reject the node as an unknown incarnation.
             Change(
-                KEEPER,
-                "        self._envelopes.lives.forget_others([member.uid for member in cluster_map.members])\n",
-                "",
+                CONTROLLER,
+                "self._headers.incarnations.forget_others([member.uid for member in cluster_map.members])",
+                "pass",
             ),
         ),
     ),
     Mutant(
         "upgrade-finished-without-the-silent",
-        "A member that does not answer is taken to have the next release: it comes back to entries that it does not know "
-        "(Consul issue 2889).",
+        "An upgrade assumes that an unresponsive member runs the new release, so that member later receives "
+        "entries that it does not understand (Consul issue 2889).",
         ("levels",),
         (
             Change(
-                KEEPER,
-                "                raise ChangeRefused(\n"
-                '                    f"{name} does not answer ({error}): start it, or remove it, before the upgrade ends"\n'
-                "                ) from error\n",
+                CONTROLLER,
+                "copy, SEND_TIMEOUT)\n            except (PeerUnreachable, KvnodeError) as error:\n",
+                "copy, SEND_TIMEOUT)\n"
+                "            except (PeerUnreachable, KvnodeError) as error:\n"
                 "                continue\n",
             ),
         ),
     ),
     Mutant(
         "level-raised-before-the-directories",
-        "A member says that it is ready for the next level, and its data directory does not: the release before takes it.",
+        "A member reports that it is ready for the next cluster version without upgrading its data "
+        "directory, so the previous release can still open it.",
         ("levels",),
         (
             Change(
-                KEEPER,
-                "if 0 < request.prepare_level <= level.newest() and not self.prepare_level(request.prepare_level):",
+                CONTROLLER,
+                "if 0 < version <= cluster_version.newest() and not self._prepare_version(version):",
                 "if False:",
             ),
         ),
     ),
     Mutant(
         "founded-by-a-majority",
-        "Empty nodes found a cluster as soon as a majority of them is there: those that have lost their disks outvote the one "
-        "that has the data (hashicorp/raft issue 122).",
+        "Empty nodes bootstrap a cluster as soon as a majority responds, so nodes that lost their disks "
+        "outvote the one that has the data (hashicorp/raft issue 122).",
         ("founding",),
         (
             Change(
-                NEWCOMER,
-                "        elif silent:\n",
-                "        elif len(there) + 1 <= (len(answers) + 1) // 2:\n",
+                BOOTSTRAP,
+                "        elif failures:\n",
+                "        elif len(replies) + 1 <= (len(responses) + 1) // 2:\n",
             ),
             Change(
-                NEWCOMER,
+                BOOTSTRAP,
                 "        elif self._name == min(self._config.cluster.members):\n",
-                "        elif self._name == min(self._name, *there):\n",
+                "        elif self._name == min(self._name, *replies):\n",
             ),
         ),
     ),
     Mutant(
         "unreachable-leader-stays",
-        "A leader that calls its followers but cannot be called keeps its shards, which no request reaches (consul issue 574).",
+        "A leader that can call its followers but cannot be called keeps its shards, so no request reaches "
+        "them (Consul issue 574).",
         ("addresses",),
-        (Change("kvnode.node", "        self.handover.leave_if_unreachable()\n", ""),),
+        (Change("kvnode.peer.leader_balancer", "self.transfer.transfer_if_unreachable()", "pass"),),
     ),
     Mutant(
         "addresses-never-change",
-        "Peers call a node at its address in the map only, also after it has moved (consul issue 1580).",
+        "Peers call a node only at its address in the cluster map, even after it has moved (Consul issue "
+        "1580).",
         ("addresses",),
-        (Change("kvnode.node", "            self.addresses.step()\n", ""),),
+        (
+            Change(
+                "kvnode.membership.addresses",
+                "    def tick(self) -> None:\n",
+                "    def tick(self) -> None:\n        return\n",
+            ),
+        ),
     ),
     Mutant(
         "old-copies-trusted",
-        "Nobody looks whether a node has forgotten starts that others have met: an old copy of its data directory votes again "
-        "(Redpanda issue 9766 and CockroachDB issue 29524 are about such disks).",
+        "Peers do not check a node's incarnations, so a stale copy of its data directory votes again "
+        "(Redpanda issue 9766, CockroachDB issue 29524).",
         ("founding",),
         (
             Change(
                 "kvnode.runtime.incarnations",
-                "        if known is not None and (incarnation <= known.incarnation or (marks and known.mark not in marks)):\n",
-                "        if False:\n",
+                "incarnation <= known.incarnation or (boot_ids and known.boot_id not in boot_ids)",
+                "False",
             ),
         ),
     ),

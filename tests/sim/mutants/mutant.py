@@ -1,7 +1,6 @@
-"""What a mutant is, and how the product is imported with its bug.
+"""Defines mutants as text replacements, and applies them through an import hook.
 
-Owns: the replaced text, and the import hook that compiles it. Never: changes a file, or anything after the product was
-imported; a mutant lives in a process of its own (`worker`).
+No file is modified. The hook affects only later imports, so each mutant runs in its own `worker` process.
 """
 
 from __future__ import annotations
@@ -16,11 +15,12 @@ from pathlib import Path
 from types import CodeType, ModuleType
 
 ROOT = Path(__file__).parents[3]
+CLIENT_PACKAGES = ("kvclient", "kvcommon", "kvctl", "kvwire")
 
 
 @dataclass(frozen=True)
 class Change:
-    """In `module` the text `old`, which is there exactly once, becomes `new`."""
+    """A replacement of `old` by `new` in the source of `module`, where `old` must occur exactly once."""
 
     module: str
     old: str
@@ -29,66 +29,62 @@ class Change:
 
 @dataclass(frozen=True)
 class Mutant:
-    """A bug: the changes that make it."""
+    """A deliberate bug, and the source changes that inject it."""
 
     name: str
-    story: str
-    """Which bug of which system it is, or what is forgotten."""
+    description: str
+    """A description of the bug, with a reference if another system has had it."""
     scenarios: tuple[str, ...]
-    """Of `tests.sim.faults.SCENARIOS`, where to look; the most apt first."""
+    """The names in `tests.sim.faults.SCENARIOS` to run, starting with the most likely to expose the bug."""
     changes: tuple[Change, ...]
 
     def source(self, module: str, original: str) -> str:
-        """The module's source with the bug. Raises `ValueError` where a text is not there exactly once."""
+        """Return the mutated source. Raise `ValueError` unless each replaced text occurs exactly once."""
         for change in self.changes:
             if change.module == module:
                 found = original.count(change.old)
                 if found != 1:
                     raise ValueError(
-                        f"mutant {self.name}: its text is {found} times in {module}, not once; the product has changed, "
-                        f"and the mutant must change with it:\n{change.old}"
+                        f"mutant {self.name}: its text occurs {found} times in {module}, but must occur "
+                        f"once; update the mutant to match the product:\n{change.old}"
                     )
                 original = original.replace(change.old, change.new)
         return original
 
     def modules(self) -> list[str]:
-        """The modules that it changes."""
+        """Return the names of the modules that the mutant changes."""
         return list(dict.fromkeys(change.module for change in self.changes))
 
     def code(self, module: str) -> CodeType:
-        """The module compiled with the bug."""
+        """Compile the mutated source of a module."""
         path = path_of(module)
         return compile(self.source(module, path.read_text()), str(path), "exec", dont_inherit=True)
 
 
 def path_of(module: str) -> Path:
-    """Where a module's source is."""
-    return (
-        (ROOT / "client" if module.startswith(("kvclient", "kvctl")) else ROOT)
-        .joinpath(*module.split("."))
-        .with_suffix(".py")
-    )
+    """Return the path of a product module's source file."""
+    parts = module.split(".")
+    base = ROOT / "client" if parts[0] in CLIENT_PACKAGES else ROOT
+    return base.joinpath(*parts).with_suffix(".py")
 
 
 class _Loader(importlib.machinery.SourceFileLoader):
-    """Compiles the changed source; writes and reads no bytecode."""
+    """A loader that compiles the mutated source and bypasses the bytecode cache."""
 
     mutant: Mutant
 
     def get_code(self, fullname: str) -> CodeType:
-        """The module with the bug."""
+        """Return the module's mutated code."""
         return self.mutant.code(fullname)
 
 
-class Installed(MetaPathFinder):
-    """The hook. `loaded`: what it has changed."""
+class ImportHook(MetaPathFinder):
+    """An import hook that applies a mutant. Creating the hook installs it."""
 
     def __init__(self, mutant: Mutant) -> None:
         imported = [module for module in mutant.modules() if module in sys.modules]
         if imported:
-            raise RuntimeError(
-                f"mutant {mutant.name} comes too late: {', '.join(imported)} is imported already"
-            )
+            raise RuntimeError(f"cannot install mutant {mutant.name}: already imported {', '.join(imported)}")
         self._mutant = mutant
         self.loaded: dict[str, None] = {}
         sys.meta_path.insert(0, self)
@@ -96,7 +92,7 @@ class Installed(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> importlib.machinery.ModuleSpec | None:
-        """The module's own place, with a loader that puts the bug in."""
+        """Return a spec with the mutating loader, or None if the mutant does not change the module."""
         if fullname not in self._mutant.modules():
             return None
         loader = _Loader(fullname, str(path_of(fullname)))
@@ -105,7 +101,9 @@ class Installed(MetaPathFinder):
         return importlib.util.spec_from_file_location(fullname, path_of(fullname), loader=loader)
 
     def check(self) -> None:
-        """Raises `RuntimeError` if a module was never imported: then the run says nothing about the mutant."""
+        """Raise `RuntimeError` if a mutated module was never imported, so that the bug is missing."""
         missing = [module for module in self._mutant.modules() if module not in self.loaded]
         if missing:
-            raise RuntimeError(f"mutant {self._mutant.name}: nobody imported {', '.join(missing)}")
+            raise RuntimeError(
+                f"mutant {self._mutant.name}: the simulator did not import {', '.join(missing)}"
+            )

@@ -1,4 +1,4 @@
-"""Mutants of log replication: what counts as committed, what a follower keeps, snapshots on their way."""
+"""Mutants of Raft log replication, commitment and snapshots."""
 
 from __future__ import annotations
 
@@ -14,9 +14,7 @@ REPLICA = "kvnode.shard.replica"
 MUTANTS = (
     Mutant(
         "append-answered-before-sync",
-        "A follower answers an append before its entries are on the disk (etcd issue 14143: committed writes lost with "
-        "unsynced "
-        "data).",
+        "A follower acknowledges an append before the entries are durable (etcd issue 14143).",
         ("crashes", "disks", "mixed"),
         (
             Change(
@@ -24,7 +22,7 @@ MUTANTS = (
                 "        batch.answers.extend(ready.answers)\n",
                 "        for answer in ready.answers:\n"
                 '            if type(answer.message).__name__ == "ShardAppendResult":\n'
-                "                deliver(answer.token, answer.message)\n"
+                "                resolve(answer.token, answer.message)\n"
                 "            else:\n"
                 "                batch.answers.append(answer)\n",
             ),
@@ -32,25 +30,26 @@ MUTANTS = (
     ),
     Mutant(
         "own-log-not-durable",
-        "A leader counts its own entries before they are on its disk.",
+        "A leader counts its own entries towards the quorum before they are durable.",
         ("disks", "crashes", "mixed"),
-        (Change(LEADER, "reached(r, r.log.stable, ", "reached(r, r.log.last_index, "),),
+        (Change(LEADER, "quorum_value(r, r.log.stable, ", "quorum_value(r, r.log.last_index, "),),
     ),
     Mutant(
         "applied-before-durable-here",
-        "An entry is applied, and its write answered, as soon as others hold it, before it is on this node's own disk.",
+        "A replica applies a committed entry and acknowledges the write before the entry is durable on its "
+        "own disk.",
         ("disks", "crashes", "mixed"),
         (Change(CORE, "        return min(self.commit, self.log.stable)\n", "        return self.commit\n"),),
     ),
     Mutant(
         "old-term-committed",
-        "An entry of an earlier term is committed because a majority holds it (Raft, figure 8).",
+        "A leader commits an entry of an earlier term because a majority has it (Raft, figure 8).",
         ("crashes", "mixed", "partitions"),
         (
             Change(
                 LEADER,
-                "    if held > r.commit and r.log.term(held) == r.term:\n",
-                "    if held > r.commit:\n",
+                "    if quorum_index > r.commit and r.log.term(quorum_index) == r.term:\n",
+                "    if quorum_index > r.commit:\n",
             ),
         ),
     ),
@@ -68,7 +67,8 @@ MUTANTS = (
     ),
     Mutant(
         "truncated-by-any-append",
-        "A late or repeated append removes what follows it, though nothing contradicts it (Raft, figure 2, rule 3 misread).",
+        "A late or repeated append truncates the follower's log although no entry conflicts (Raft, figure "
+        "2, AppendEntries rule 3).",
         ("partitions", "mixed", "crashes"),
         (
             Change(
@@ -80,7 +80,8 @@ MUTANTS = (
     ),
     Mutant(
         "conflict-not-truncated",
-        "Entries that the leader's log contradicts are kept: only missing ones are appended (mofa issue 1150).",
+        "A follower keeps entries that conflict with the leader's log and appends only the missing ones "
+        "(mofa issue 1150).",
         ("partitions", "crashes", "mixed"),
         (
             Change(
@@ -92,8 +93,8 @@ MUTANTS = (
     ),
     Mutant(
         "heartbeat-commits-beyond-match",
-        "A heartbeat's commit index is not bounded by what is known to match (etcd-io/raft pull request 139, ScyllaDB "
-        "issue 9965, Copycat issue 265).",
+        "A follower does not limit a heartbeat's commit index to its match index (etcd-io/raft pull request "
+        "139, ScyllaDB issue 9965, Copycat issue 265).",
         ("partitions", "crashes", "mixed"),
         (
             Change(
@@ -105,7 +106,7 @@ MUTANTS = (
     ),
     Mutant(
         "rejection-hint-taken-for-a-match",
-        "The leader believes that logs match where a rejection's hint says they might (Ratis issue 2605 is of this kind).",
+        "A leader treats the hint in a rejected append as a match index (similar to Ratis issue 2605).",
         ("partitions", "crashes", "mixed"),
         (
             Change(
@@ -118,7 +119,7 @@ MUTANTS = (
     ),
     Mutant(
         "old-terms-append-taken",
-        "A follower takes appends of a leader that was deposed, as long as it does not lead itself.",
+        "A follower accepts appends from the leader of an earlier term.",
         ("partitions", "mixed", "crashes"),
         (
             Change(
@@ -130,7 +131,8 @@ MUTANTS = (
     ),
     Mutant(
         "snapshot-matches-too-much",
-        "After a snapshot the leader goes on behind its own last entry, not behind the snapshot's.",
+        "After sending a snapshot, a leader sets the follower's match index to its own last index instead "
+        "of the snapshot's.",
         ("crashes", "mixed", "partitions"),
         (
             Change(
@@ -142,19 +144,22 @@ MUTANTS = (
     ),
     Mutant(
         "entries-kept-behind-snapshot",
-        "A snapshot that the log contradicts leaves the log's later entries in place (ScyllaDB issue 9965 discusses it).",
+        "A follower keeps the entries after a snapshot that conflicts with its log (discussed in ScyllaDB "
+        "issue 9965).",
         ("divergence", "partitions", "crashes", "mixed"),
         (
             Change(
                 LOG,
                 "        if self.term(index) == term:\n            self.stable = max(self.stable, index)\n",
-                "        if self.term(index) is not None:\n            self.stable = max(self.stable, index)\n",
+                "        if self.term(index) is not None:\n"
+                "            self.stable = max(self.stable, index)\n",
             ),
         ),
     ),
     Mutant(
         "snapshot-without-mark",
-        "A snapshot leaves no mark in the log: a restart takes older entries for its past (ADR 5; RedisRaft issue 43).",
+        "Installing a snapshot writes no marker to the WAL, so a restart treats older, conflicting entries "
+        "as valid (ADR 5, RedisRaft issue 43).",
         ("crashes", "mixed", "partitions"),
         (
             Change(
@@ -166,19 +171,20 @@ MUTANTS = (
     ),
     Mutant(
         "snapshot-without-client-results",
-        "A snapshot leaves out what clients' requests had come to: a retry is executed again.",
+        "A snapshot omits the results of client requests, so a retry is executed again.",
         ("mixed", "crashes", "transactions"),
         (Change(SNAPSHOTS, "if not row[0].startswith(LOCAL))", 'if not row[0].startswith((LOCAL, b"c")))'),),
     ),
     Mutant(
         "snapshot-without-votes",
-        "A snapshot leaves out the transactions that the shard has voted for, and their locks.",
+        "A snapshot omits prepared transactions and their locks.",
         ("transactions", "mixed", "crashes"),
         (Change(SNAPSHOTS, "if not row[0].startswith(LOCAL))", 'if not row[0].startswith((LOCAL, b"p")))'),),
     ),
     Mutant(
         "snapshot-drops-held-writes",
-        "Installing a snapshot removes the eventual writes that this replica holds and nobody else may have.",
+        "Installing a snapshot deletes the replica's pending eventual writes, which no other replica may "
+        "have.",
         ("mixed", "crashes", "partitions"),
         (
             Change(
@@ -190,7 +196,8 @@ MUTANTS = (
     ),
     Mutant(
         "deposed-leader-acknowledges",
-        "A proposal is answered with the result of whatever entry took its place, though a later leader's entry did.",
+        "A proposal gets the result of the entry at its index, even if a later leader has replaced that "
+        "entry.",
         ("partitions", "mixed", "crashes"),
         (
             Change(
@@ -202,7 +209,8 @@ MUTANTS = (
     ),
     Mutant(
         "deposed-leader-says-no",
-        "A deposed leader calls what is in its log refused, though another replica may bring it back.",
+        "A deposed leader reports a definite failure for proposals in its log, although a later leader may "
+        "still commit them.",
         ("lost-acks", "partitions", "crashes", "mixed"),
         (
             Change(

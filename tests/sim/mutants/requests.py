@@ -1,4 +1,4 @@
-"""Mutants of requests on their way: retries, forwarding, and what a client is told."""
+"""Mutants of request deduplication, forwarding and error reporting."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ LOCAL = "kvnode.routing.local_replicas"
 MUTANTS = (
     Mutant(
         "requests-not-remembered",
-        "What a named request came to is not looked up: a retry executes it again.",
+        "A shard ignores the recorded result of a request id, so a retry is executed again.",
         ("partitions", "transactions", "mixed"),
         (
             Change(
@@ -23,31 +23,34 @@ MUTANTS = (
     ),
     Mutant(
         "request-name-lost-when-forwarded",
-        "A request that was forwarded to the leader is executed without its name: the retry elsewhere runs it again.",
+        "A forwarded write loses its request id, so a retry through another node is executed again.",
         ("partitions", "mixed", "crashes"),
         (
             Change(
                 "kvnode.routing.router",
                 "        is_sequential = value",
-                '        if context.hops:\n            request.ClearField("request")\n        is_sequential = value',
+                "        if context.hops:\n"
+                '            request.ClearField("request")\n        is_sequential = value',
             ),
         ),
     ),
     Mutant(
         "forgotten-requests-run-again",
-        "A request below those that its session has forgotten is taken for a new one.",
+        "A request whose result has been evicted from its client session is treated as new.",
         ("transactions", "mixed", "partitions"),
         (
             Change(
                 SESSIONS,
-                "        if request.sequence > session.forgotten and session.after < request.started <= latest:\n",
+                "        if request.sequence > session.forgotten and session.after < "
+                "request.started <= latest:\n",
                 "        if session.after < request.started <= latest:\n",
             ),
         ),
     ),
     Mutant(
         "sessions-forgotten-without-horizon",
-        "A client that is forgotten, for there are too many, leaves nothing behind: its late requests run again.",
+        "A shard evicts a client session without advancing its horizon, so the client's late retries are "
+        "executed again.",
         ("transactions", "mixed", "partitions"),
         (
             Change(
@@ -59,7 +62,7 @@ MUTANTS = (
     ),
     Mutant(
         "sessions-expire-by-local-clock",
-        "Each replica decides by its own clock, not by the entry's stamp, whom it forgets.",
+        "Each replica expires client sessions by its own clock instead of the entry's timestamp.",
         ("transactions", "mixed", "clocks"),
         (
             Change(
@@ -77,19 +80,19 @@ MUTANTS = (
     ),
     Mutant(
         "timeout-called-failure",
-        "A write whose time is over, with its entry in the log, is called refused.",
+        "A write that times out while its entry is in the log is reported as a definite failure.",
         ("partitions", "crashes", "mixed"),
         (
             Change(
                 LOCAL,
-                '        return OutcomeUnknown(\n            f"shard {replica.shard}: the deadline passed while',
-                '        return DeadlineExpired(\n            f"shard {replica.shard}: the deadline passed while',
+                'return OutcomeUnknown(\n            f"shard {replica.shard}: the deadline',
+                'return DeadlineExpired(\n            f"shard {replica.shard}: the deadline',
             ),
         ),
     ),
     Mutant(
         "lost-forward-called-failure",
-        "A write that was forwarded to a node that was lost then is called refused.",
+        "A forwarded write is reported as a definite failure when the connection is lost.",
         ("crashes", "partitions", "mixed"),
         (
             Change(
@@ -101,7 +104,7 @@ MUTANTS = (
     ),
     Mutant(
         "forwarded-write-sent-again",
-        "A node that forwarded a write and lost the other node sends it once more: it may be executed twice.",
+        "A node resends a forwarded write after it loses the connection, so the write may be executed twice.",
         ("failover", "partitions", "crashes", "mixed"),
         (
             Change(
@@ -111,7 +114,8 @@ MUTANTS = (
                 "            if again != self.me and context.deadline > self._loop.time():\n"
                 "                left = context.deadline - self._loop.time()\n"
                 "                try:\n"
-                "                    return await self._transport.forward(again, request, left, context.hops + 1)\n"
+                "                    return await self._transport.forward(again, request, left, "
+                "context.hops + 1)\n"
                 "                except PeerUnreachable as second:\n"
                 "                    error = second\n"
                 "            if is_write and not error.refused:\n",
@@ -120,7 +124,7 @@ MUTANTS = (
     ),
     Mutant(
         "compare-ignores-the-revision",
-        "A compare-and-set only looks whether the key exists (a lost update).",
+        "A compare-and-set checks only whether the key exists, which allows lost updates.",
         ("calm", "mixed"),
         (
             Change(

@@ -1,16 +1,17 @@
-"""Mutants of verify, restore, export and import: data that does not come back, and a lost cluster's state that does."""
+"""Mutants of verify, restore, export and import, which lose data or revive a lost cluster's state."""
 
 from __future__ import annotations
 
 from .mutant import Change, Mutant
 
 RESTORE = "kvnode.backup.restore"
-GENERATION = "kvnode.members.generation"
+GENERATION = "kvnode.membership.generation"
 
 MUTANTS = (
     Mutant(
         "restore-continues-at-the-cut",
-        "The restored logs continue where the backup ends, so the revisions of the lost time are given out again.",
+        "The restored logs continue where the backup ends, so revisions that the lost cluster issued after "
+        "the backup are reused.",
         ("restore",),
         (
             Change(
@@ -32,7 +33,7 @@ MUTANTS = (
     ),
     Mutant(
         "restore-revives-tokens",
-        "The backup holds the access tokens, and the restored cluster accepts them.",
+        "The backup contains the access tokens, and the restored cluster accepts them.",
         ("restore",),
         (
             Change("kvnode.backup.coordinator", 'header.access.ClearField("tokens")', "pass"),
@@ -41,7 +42,8 @@ MUTANTS = (
     ),
     Mutant(
         "lost-sessions-checked-by-shard",
-        "A session token of the lost cluster is recognized only where it names a shard that the node holds.",
+        "A node detects a session token of the lost cluster only if the token names a shard that the node "
+        "hosts.",
         ("restore", "import"),
         (
             Change(
@@ -53,13 +55,14 @@ MUTANTS = (
     ),
     Mutant(
         "verify-ignores-the-trailer",
-        "A file that lacks a whole chunk verifies, because each remaining record has a correct checksum.",
+        "A backup file that lacks a whole chunk passes verification, because each remaining record has a "
+        "correct checksum.",
         ("backup",),
         (Change("kvcommon.backup_format", "if record.trailer != expected:", "if False:"),),
     ),
     Mutant(
         "export-includes-leased-keys",
-        "Keys of leases are exported, and would outlive their holders after an import.",
+        "An export includes leased keys, which would outlive their holders after an import.",
         ("import",),
         (
             Change(
@@ -71,7 +74,7 @@ MUTANTS = (
     ),
     Mutant(
         "sequence-ignores-imported-keys",
-        "A sequential put takes its number from the revision alone, and so sorts as older than imported keys.",
+        "A sequential put takes its number from the revision alone, so it sorts before imported keys.",
         ("import",),
         (Change("kvnode.shard.sequences", "if number <= FOLLOWED_NUMBER_MAX:", "if False:"),),
     ),

@@ -1,7 +1,7 @@
-"""Runs seeds until each mutant is caught, the easy ones first: round after round, a few seeds for every one that lives.
+"""Runs simulator seeds in worker processes until each mutant is killed or has used all its seeds.
 
-Owns: whose turn it is, the worker processes, and when a mutant counts as caught: the same seed must pass without it.
-Never: imports the product.
+Each round gives a few seeds to every surviving mutant, so the easy kills come first. A seed kills a mutant
+only if the same seed passes on the unchanged product. This module does not import the product.
 """
 
 from __future__ import annotations
@@ -21,71 +21,69 @@ from . import verdict
 from .mutant import ROOT, Mutant
 from .seeds import Seed
 
-SEEDS_A_TURN = 4
-"""At most, and fewer in the first turns. A worker's start costs as much as a part of a seed: a few seeds share it."""
+SEEDS_PER_ROUND_MAX = 4
+"""The maximum number of seeds per mutant and round. Several seeds share the cost of starting a worker."""
 SEED_TIMEOUT_S = 300.0
-"""A mutant that hangs is no catch: nobody waits for ever."""
+"""The time limit for one seed. A run that hangs does not count as a kill."""
 LINE_MAX = 1 << 22
 UNCHANGED = "-"
-"""The worker's name for the product as it is."""
+"""The mutant name that makes a worker run the unchanged product."""
 
-Ask = Callable[[Seed], Awaitable[list[verdict.Found] | None]]
-"""What a run found; None: it hangs, or its process has died."""
-Workers = Callable[[str], AbstractAsyncContextManager[Ask]]
-"""By the name of the mutant."""
+RunSeed = Callable[[Seed], Awaitable[list[verdict.Violation] | None]]
+"""A function that runs a seed and returns its violations, or None if the worker hung or died."""
+Workers = Callable[[str], AbstractAsyncContextManager[RunSeed]]
+"""A function that starts a worker for the mutant with the given name."""
 
 
 @dataclass
 class MutantRun:
-    """One mutant, and what has been found out about it."""
+    """The progress and result of testing one mutant."""
 
     mutant: Mutant
-    kept: Seed | None
+    saved: Seed | None
     tried: int = 0
     seconds: float = 0.0
-    caught: Seed | None = None
+    killed_by: Seed | None = None
     rule: str = ""
     notes: list[str] = field(default_factory=list)
-    """Runs that were worth nothing, and why."""
-
-    @property
-    def by_kept_seed(self) -> bool:
-        """Whether the first try was enough."""
-        return self.caught is not None and self.caught == self.kept
+    """The reasons why runs were invalid."""
 
     def seed(self, first: int) -> Seed:
-        """The next to try."""
-        if self.kept is not None and self.tried == 0:
-            return self.kept
-        number = self.tried - (self.kept is not None)
+        """Return the next seed to try: the saved one, then new ones that rotate through the scenarios."""
+        if self.saved is not None and self.tried == 0:
+            return self.saved
+        number = self.tried - (self.saved is not None)
         scenarios = self.mutant.scenarios
         return Seed(scenarios[number % len(scenarios)], str(first + number))
 
 
 class MutantRunner:
-    """All of them."""
+    """Distributes seeds over the surviving mutants, round by round."""
 
     def __init__(
         self,
         mutants: Sequence[Mutant],
-        kept: Mapping[str, Seed],
+        saved: Mapping[str, Seed],
         *,
         seeds: int,
         first: int,
         workers: Workers | None = None,
     ) -> None:
-        """`seeds` for each at most, numbered from `first` on. `workers` runs them: processes, but for tests."""
-        self.quarries = [MutantRun(mutant, kept.get(mutant.name)) for mutant in mutants]
+        """Prepare to try up to `seeds` seeds per mutant, numbered from `first`.
+
+        Tests pass `workers` to replace the worker processes.
+        """
+        self.runs = [MutantRun(mutant, saved.get(mutant.name)) for mutant in mutants]
         self._seeds = seeds
         self._first = first
-        self._open = workers or process
-        self._waiting = deque(self.quarries)
+        self._start_worker = workers or worker_process
+        self._waiting = deque(self.runs)
         self._running = 0
         self._started = time.perf_counter()
-        self._healthy: dict[Seed, bool] = {}
+        self._passes_unchanged: dict[Seed, bool] = {}
 
     async def run(self, jobs: int) -> None:
-        """Until all are caught, or have had their seeds."""
+        """Run `jobs` workers in parallel until each mutant is killed or has used all its seeds."""
         await asyncio.gather(*(self._job() for _ in range(jobs)))
 
     async def _job(self) -> None:
@@ -93,62 +91,60 @@ class MutantRunner:
             if not self._waiting:
                 await asyncio.sleep(0.1)
                 continue
-            quarry = self._waiting.popleft()
+            run = self._waiting.popleft()
             self._running += 1
             try:
-                await self._turn(quarry)
+                await self._run_round(run)
             finally:
                 self._running -= 1
-            if quarry.caught is None and quarry.tried < self._seeds:
-                self._waiting.append(quarry)
-            self._show(quarry)
+            if run.killed_by is None and run.tried < self._seeds:
+                self._waiting.append(run)
+            self._print_progress(run)
 
-    async def _turn(self, quarry: MutantRun) -> None:
+    async def _run_round(self, run: MutantRun) -> None:
         started = time.perf_counter()
-        async with self._open(quarry.mutant.name) as ask:
-            for _ in range(min(SEEDS_A_TURN, quarry.tried + 1, self._seeds - quarry.tried)):
-                seed = quarry.seed(self._first)
-                quarry.tried += 1
-                violations = await ask(seed)
+        async with self._start_worker(run.mutant.name) as run_seed:
+            for _ in range(min(SEEDS_PER_ROUND_MAX, run.tried + 1, self._seeds - run.tried)):
+                seed = run.seed(self._first)
+                run.tried += 1
+                violations = await run_seed(seed)
                 if violations is None:
-                    quarry.notes.append(
-                        f"{seed.scenario} {seed.number}: the run did not end, or its process did"
-                    )
+                    run.notes.append(f"{seed.scenario} {seed.number}: the run timed out or the worker died")
                     break
-                if nonsense := verdict.doubtful(violations):
-                    quarry.notes.append(f"{seed.scenario} {seed.number}: {nonsense[:600]}")
-                rule = verdict.caught_by(violations)
+                if reason := verdict.invalid_reason(violations):
+                    run.notes.append(f"{seed.scenario} {seed.number}: {reason[:600]}")
+                rule = verdict.killing_rule(violations)
                 if rule and await self._passes_without(seed):
-                    quarry.caught = seed
-                    quarry.rule = rule
+                    run.killed_by = seed
+                    run.rule = rule
                     break
                 if rule:
-                    quarry.notes.append(f"{seed.scenario} {seed.number}: fails without the mutant, too")
-        quarry.seconds += time.perf_counter() - started
+                    run.notes.append(f"{seed.scenario} {seed.number}: also fails without the mutant")
+        run.seconds += time.perf_counter() - started
 
     async def _passes_without(self, seed: Seed) -> bool:
-        if seed not in self._healthy:
-            async with self._open(UNCHANGED) as ask:
-                self._healthy[seed] = await ask(seed) == []
-        return self._healthy[seed]
+        if seed not in self._passes_unchanged:
+            async with self._start_worker(UNCHANGED) as run_seed:
+                self._passes_unchanged[seed] = await run_seed(seed) == []
+        return self._passes_unchanged[seed]
 
-    def _show(self, quarry: MutantRun) -> None:
-        caught = sum(one.caught is not None for one in self.quarries)
+    def _print_progress(self, run: MutantRun) -> None:
+        killed = sum(run.killed_by is not None for run in self.runs)
         seconds = time.perf_counter() - self._started
-        what = (
-            f"caught after {quarry.tried}: {quarry.rule}" if quarry.caught else f"lives after {quarry.tried}"
+        status = (
+            f"killed after {run.tried} seeds: {run.rule}" if run.killed_by else f"survived {run.tried} seeds"
         )
         print(
-            f"{seconds:7.0f} s  {caught} of {len(self.quarries)} caught  {quarry.mutant.name} {what}",
+            f"{seconds:7.0f} s  {killed} of {len(self.runs)} killed  {run.mutant.name} {status}",
             file=sys.stderr,
         )
 
 
 @asynccontextmanager
-async def process(name: str) -> AsyncIterator[Ask]:
-    """A worker process with the mutant, or without any: `-`."""
-    # (What is torn down in the middle of a run complains a lot: it is read only when the worker dies.)
-    with tempfile.TemporaryFile() as complaints:
+async def worker_process(name: str) -> AsyncIterator[RunSeed]:
+    """Start a worker process for the named mutant, or for the unchanged product if `name` is `UNCHANGED`."""
+    # Tearing down a simulation writes noise to stderr, so show it only if the worker dies.
+    with tempfile.TemporaryFile() as stderr:
         worker = await asyncio.create_subprocess_exec(
             sys.executable,
             "-m",
@@ -156,7 +152,7 @@ async def process(name: str) -> AsyncIterator[Ask]:
             name,
             stdin=PIPE,
             stdout=PIPE,
-            stderr=complaints,
+            stderr=stderr,
             cwd=ROOT,
             limit=LINE_MAX,
         )
@@ -165,7 +161,7 @@ async def process(name: str) -> AsyncIterator[Ask]:
         to_worker = worker.stdin
         from_worker = worker.stdout
 
-        async def ask(seed: Seed) -> list[verdict.Found] | None:
+        async def run_seed(seed: Seed) -> list[verdict.Violation] | None:
             try:
                 to_worker.write(f"{seed.scenario} {seed.number}\n".encode())
                 await to_worker.drain()
@@ -175,11 +171,11 @@ async def process(name: str) -> AsyncIterator[Ask]:
             return [(rule, message) for rule, message in json.loads(line)["violations"]] if line else None
 
         try:
-            yield ask
+            yield run_seed
             if from_worker.at_eof():
                 await worker.wait()
-                complaints.seek(0)
-                print(f"{name}: {complaints.read()[-2000:].decode(errors='replace')}", file=sys.stderr)
+                stderr.seek(0)
+                print(f"{name}: {stderr.read()[-2000:].decode(errors='replace')}", file=sys.stderr)
         finally:
             if worker.returncode is None:
                 worker.kill()

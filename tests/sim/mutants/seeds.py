@@ -1,4 +1,4 @@
-"""The seeds that caught each mutant last, in `tests/seeds/mutants.txt`: tried first, so that nothing new is found quickly."""
+"""Loads and saves the seed that last killed each mutant. The runner tries that seed first."""
 
 from __future__ import annotations
 
@@ -8,26 +8,24 @@ from typing import NamedTuple
 from .mutant import ROOT
 
 FILE = ROOT / "tests" / "seeds" / "mutants.txt"
-HEAD = (
-    "# Which seed caught which mutant last: name, scenario, seed. Written by `python -m tests.sim.mutants`.\n"
-)
+HEADER = "# The seed that last killed each mutant: name, scenario, seed. Written by `make mutants`.\n"
 
 
 class Seed(NamedTuple):
-    """One run."""
+    """The scenario and seed number that identify one simulation."""
 
     scenario: str
     number: str
 
 
 def load() -> dict[str, Seed]:
-    """By mutant."""
+    """Return the saved seeds by mutant name."""
     lines = FILE.read_text().splitlines() if FILE.exists() else []
     words = [line.split() for line in lines if line and not line.startswith("#")]
     return {name: Seed(scenario, number) for name, scenario, number in words}
 
 
 def save(seeds: Mapping[str, Seed]) -> None:
-    """Replaces the file."""
+    """Replace the file's contents with `seeds`."""
     lines = [f"{name} {seed.scenario} {seed.number}\n" for name, seed in sorted(seeds.items())]
-    FILE.write_text(HEAD + "".join(lines))
+    FILE.write_text(HEADER + "".join(lines))

@@ -1,4 +1,4 @@
-"""Mutants of the space accounting: a full store that cannot be emptied."""
+"""Mutants of space accounting, which make a full store impossible to empty."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ MUTANTS = (
     ),
     Mutant(
         "follower-takes-any-backlog",
-        "A follower that catches up takes every entry, although the entries were admitted without regard to its disk.",
+        "A lagging follower accepts its whole backlog, although the entries were admitted without regard to "
+        "its disk space.",
         ("space",),
         (Change("kvnode.shard.replica", "is_shortened = self._shorten(append)", "is_shortened = False"),),
     ),

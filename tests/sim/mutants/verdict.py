@@ -1,6 +1,6 @@
-"""Whether a failed run is a catch: a promise of the product was seen broken, and not a mutant that is not a program.
+"""Decides whether a failed simulation kills a mutant.
 
-Owns: which violations say nothing about the simulator. Never: looks at the mutant.
+Only a violated invariant counts. A harness failure or a programming error in the mutant invalidates the run.
 """
 
 from __future__ import annotations
@@ -9,23 +9,23 @@ import re
 from collections.abc import Sequence
 
 HARNESS = "the harness works"
-NOT_A_PROGRAM = re.compile(
+PROGRAMMING_ERROR = re.compile(
     r"\b(Name|Attribute|Type|UnboundLocal|Import|ModuleNotFound|Syntax|Indentation)Error\b"
 )
-"""What a mutant raises that was badly written: every test would notice it."""
+"""Matches the exceptions that a badly written mutant raises, which any test would detect."""
 
-Found = tuple[str, str]
-"""A rule, and the message."""
-
-
-def caught_by(violations: Sequence[Found]) -> str:
-    """The rule that was seen broken first; empty: no catch."""
-    return "" if not violations or doubtful(violations) else violations[0][0]
+Violation = tuple[str, str]
+"""The name of the violated rule, and the message."""
 
 
-def doubtful(violations: Sequence[Found]) -> str:
-    """The violation, if any, that makes the run worthless; empty: none."""
+def killing_rule(violations: Sequence[Violation]) -> str:
+    """Return the first violated rule, or an empty string if the run does not kill the mutant."""
+    return "" if not violations or invalid_reason(violations) else violations[0][0]
+
+
+def invalid_reason(violations: Sequence[Violation]) -> str:
+    """Return the violation that invalidates the run, or an empty string if the run is valid."""
     for rule, message in violations:
-        if rule == HARNESS or NOT_A_PROGRAM.search(message):
+        if rule == HARNESS or PROGRAMMING_ERROR.search(message):
             return f"{rule}: {message}"
     return ""

@@ -1,100 +1,104 @@
-"""Mutants of watches: what is told twice, never, or out of its order."""
+"""Mutants that make watches repeat, skip or reorder events."""
 
 from __future__ import annotations
 
 from .mutant import Change, Mutant
 
-AUDIENCE = "kvnode.watch.watcher_group"
-CURSOR = "kvnode.watch.watcher"
+WATCHER_GROUP = "kvnode.watch.watcher_group"
+WATCHER = "kvnode.watch.watcher"
 SCAN = "kvnode.watch.scan"
 
 
-def _mutant(name: str, story: str, module: str, old: str, new: str) -> Mutant:
-    return Mutant(name, story, ("watches",), (Change(module, old, new),))
+def _mutant(name: str, description: str, module: str, old: str, new: str) -> Mutant:
+    return Mutant(name, description, ("watches",), (Change(module, old, new),))
 
 
 MUTANTS = (
     _mutant(
         "watch-outlives-snapshot",
-        "etcd #8411: a watch goes on over a snapshot as if nothing had happened.",
-        AUDIENCE,
+        "A watch continues across an installed snapshot and skips the events that it covers (etcd issue "
+        "8411).",
+        WATCHER_GROUP,
         "if not self.events.reaches(since):",
         "if False:",
     ),
     _mutant(
         "mark-overtakes-events",
-        "etcd #15220: a mark says where the replica is, not where the watch is.",
-        CURSOR,
-        "position, pages = self.position,",
-        "position, pages = behind(self._audience.applied),",
+        "A progress notification reports the replica's position instead of the watch's (etcd issue 15220).",
+        WATCHER,
+        "position = self.position\n        pages =",
+        "position = position_after(self._watchers.applied)\n        pages =",
     ),
     _mutant(
         "no-mark-while-quiet",
-        "etcd #17507: the marks of a watch without events get no further.",
-        CURSOR,
-        "position, pages = self.position,",
-        "position, pages = self._position,",
+        "The progress notifications of a watch without events do not advance (etcd issue 17507).",
+        WATCHER,
+        "position = self.position\n        pages =",
+        "position = self._position\n        pages =",
     ),
     _mutant(
         "event-at-the-floor-lost",
-        "etcd #18089: the entry that was forgotten last is taken to be there.",
+        "The event buffer treats the most recently evicted entry as still available (etcd issue 18089).",
         "kvnode.shard.event_buffer",
         "            self.floor = place\n",
         "            self.floor = place - 1\n",
     ),
     _mutant(
         "resume-skips-rest-of-entry",
-        "python-etcd3 #729: a watch goes on behind the whole transaction that it stopped in.",
-        CURSOR,
-        "behind(token.revision, min(token.ordinal, WHOLE) or WHOLE)",
-        "behind(token.revision)",
+        "A watch that stopped within a transaction resumes after the whole transaction (python-etcd3 issue "
+        "729).",
+        WATCHER,
+        "position_after(token.revision, min(token.ordinal, ORDINAL_MAX) or ORDINAL_MAX)",
+        "position_after(token.revision)",
     ),
     _mutant(
         "resume-from-now",
-        "etcd PR #4564: what happens while a watch moves to another node is left out.",
-        CURSOR,
+        "A watch that moves to another node misses the events that occur in the meantime (etcd pull request "
+        "4564).",
+        WATCHER,
         "self._move_to(position_of(token))",
         "pass",
     ),
     _mutant(
         "resume-by-revision",
-        "A transaction's event is placed at its revision, which is its vote's.",
-        "kvnode.shard.row_layout",
+        "A transaction's events are ordered by their revision, which is the index of the prepare instead of "
+        "the commit.",
+        "kvnode.shard.state_machine",
         "self.events.add(self.applied + 1,",
         "self.events.add(index,",
     ),
     _mutant(
         "scan-shows-newer-rows",
-        "A snapshot has rows that were written while it was read.",
+        "A watch's snapshot includes rows that were written during the scan.",
         SCAN,
-        " and version.place <= self.index:",
+        " and version.effective_index <= self.index:",
         ":",
     ),
     _mutant(
         "scan-loses-overwritten-rows",
-        "A snapshot lacks the rows that were written before it came to them.",
+        "A watch's snapshot omits rows that were overwritten before the scan reached them.",
         SCAN,
-        "events.event(at).old if key >= self._next and",
+        "events.event(offset).old if key >= self._next and",
         "None if",
     ),
     _mutant(
         "resume-forgets-snapshot",
-        "A watch that was cut off among its rows goes on with events.",
-        CURSOR,
+        "A watch that was interrupted during its snapshot resumes with events and skips the remaining rows.",
+        WATCHER,
         'if token.HasField("synced"):',
         "if False:",
     ),
     _mutant(
         "watch-begins-in-the-past",
-        "A strong watch begins where its replica is, without asking the leader.",
+        "A strong watch starts at its replica's position without asking the leader for a read index.",
         "kvnode.watch.start",
         "if is_linearizable or ",
         "if ",
     ),
     _mutant(
         "tentative-told-again",
-        "Another replica repeats the tentative writes that a token names.",
-        CURSOR,
+        "After a watch resumes, the new replica repeats the tentative writes that the resume token covers.",
+        WATCHER,
         "        if self._group.filter.tentative:\n",
         "        if False:\n",
     ),

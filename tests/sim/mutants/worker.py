@@ -1,7 +1,8 @@
-"""A process that runs seeds with one mutant: `python -m tests.sim.mutants.worker NAME`, or `-` for the product as it is.
+"""A worker process that runs seeds with one mutant.
 
-Reads a line "scenario seed" at a time from standard input, and answers each with a line of JSON. Parsing nothing and importing
-nothing of the product before the mutant is in place.
+Start it with `python -m tests.sim.mutants.worker NAME`, where the name `-` selects the unchanged product. It
+reads lines of the form "scenario seed" from standard input and answers each with a line of JSON. It imports
+the product only after the mutant's hook is installed.
 """
 
 from __future__ import annotations
@@ -10,15 +11,15 @@ import json
 import sys
 
 from .catalog import find
-from .mutant import Installed
+from .mutant import ImportHook
 
 VIOLATIONS_MAX = 20
 MESSAGE_MAX = 1500
 
 
 def main(name: str) -> None:
-    """Runs what is asked for until the input ends."""
-    hook = None if name == "-" else Installed(find(name))
+    """Run the requested seeds until standard input ends."""
+    hook = None if name == "-" else ImportHook(find(name))
     from tests.sim.simulation import simulate
 
     if hook is not None:
