@@ -37,7 +37,7 @@ groups:
             The process has exited, its host is unreachable, or its event loop is stuck and /metrics returns
             503. The cluster keeps serving while a majority of each shard's replicas is up. Check `kvctl
             status` and the node's log, then restart the node.
-          runbook: docs/operations.md#a-node-is-down-or-failed-in-others-eyes
+          runbook: docs/operations.md#a-node-is-down-or-unreachable
 
       - alert: KvnodeRestartsOften
         expr: delta(kvnode_incarnation[30m]) > 3
@@ -48,7 +48,7 @@ groups:
             The node is crashing, being killed by its watchdog, or being restarted manually. systemd stops
             restarting a unit that fails six times in ten minutes, but only this alert detects a slower crash
             loop. Check the journal for the reason of each exit.
-          runbook: docs/operations.md#a-node-was-started-often
+          runbook: docs/operations.md#a-node-restarts-often
 
       - alert: KvnodePeerFailed
         expr: max by (peer) (kvnode_peer_state{state="FAILED"}) == 1
@@ -60,7 +60,7 @@ groups:
             Run `kvctl events` to see which node detected the failure, when and why. If only some nodes report
             it, a network link is down and the node itself may be healthy. Compare kvnode_peer_state across
             the nodes.
-          runbook: docs/operations.md#a-node-is-down-or-failed-in-others-eyes
+          runbook: docs/operations.md#a-node-is-down-or-unreachable
 
       - alert: KvnodeShardWithoutLeader
         expr: sum by (shard) (kvnode_shard_leader) < 1
@@ -72,7 +72,7 @@ groups:
             Strong requests to this shard fail with NO_LEADER. An election takes about a second, so a majority
             of the replicas is probably down or partitioned. Run `kvctl topology` to list the replicas and
             `kvctl status` to see which of them respond.
-          runbook: docs/operations.md#a-shard-has-no-leader-or-changes-it-often
+          runbook: docs/operations.md#a-shard-has-no-leader-or-frequent-elections
 
       - alert: KvnodeElectionsOften
         expr: sum by (shard) (increase(kvnode_elections_won_total[15m])) > 4
@@ -83,7 +83,7 @@ groups:
             Each election blocks the shard's writes for a second or two. Run `kvctl availability` to see the
             causes. Common ones are a flapping network link and a leader whose event loop or disk stalls (see
             KvnodeEventLoopLag and KvnodeFsyncSlow).
-          runbook: docs/operations.md#a-shard-has-no-leader-or-changes-it-often
+          runbook: docs/operations.md#a-shard-has-no-leader-or-frequent-elections
 
       - alert: KvnodeErrorBudgetBurnsFast
         expr: kvnode:request_errors:ratio_rate5m > 14.4 * 0.001 and kvnode:request_errors:ratio_rate1h > 14.4 * 0.001
@@ -154,7 +154,7 @@ groups:
           description: >-
             The disk is stalled. The node gives up leadership automatically and rejoins when the disk
             recovers. Check the kernel log. If the stall persists, stop the node and replace the disk.
-          runbook: docs/operations.md#a-disk-hangs-fills-up-or-is-full
+          runbook: docs/operations.md#a-disk-is-stalled-or-running-out-of-space
 
       - alert: KvnodeDiskNearlyFull
         expr: kvnode_disk_free_bytes < 2 * 1024 ^ 3
@@ -165,7 +165,7 @@ groups:
           description: >-
             The node rejects writes when it runs out of space. Free some space, enlarge the disk, raise
             storage.quota_bytes, or delete keys.
-          runbook: docs/operations.md#a-disk-hangs-fills-up-or-is-full
+          runbook: docs/operations.md#a-disk-is-stalled-or-running-out-of-space
 
       - alert: KvnodeDiskFillsUp
         expr: predict_linear(kvnode_disk_free_bytes[1h], 6 * 3600) < 0
@@ -177,7 +177,7 @@ groups:
             Check kvnode_wal_size_bytes and kvnode_store_size_bytes to see whether kvnode is using the space.
             The WAL grows when flushes are slow or a follower lags. If the store grows, delete keys or add
             space.
-          runbook: docs/operations.md#a-disk-hangs-fills-up-or-is-full
+          runbook: docs/operations.md#a-disk-is-stalled-or-running-out-of-space
 
       - alert: KvnodeStoreNearlyFull
         expr: kvnode_store_used_bytes / kvnode_store_limit_bytes > 0.8
@@ -207,7 +207,7 @@ groups:
           description: >-
             Reads still work. Free space in the data directory's file system, or raise storage.quota_bytes.
             Writes then resume automatically.
-          runbook: docs/operations.md#a-disk-hangs-fills-up-or-is-full
+          runbook: docs/operations.md#a-disk-is-stalled-or-running-out-of-space
 
       - alert: KvnodeFollowerLags
         expr: max by (instance, peer) (kvnode_replication_lag_entries) > 4096
@@ -219,7 +219,7 @@ groups:
             The follower is slow or unreachable, so its shards tolerate one failure fewer. If it falls more
             than replication.entries_retained entries behind, it needs a snapshot. Check its disk, event loop
             and network.
-          runbook: docs/operations.md#a-follower-is-behind
+          runbook: docs/operations.md#a-follower-is-lagging
 
       - alert: KvnodeReplicaStale
         expr: max by (instance) (kvnode_shard_staleness_seconds) > 5
@@ -230,7 +230,7 @@ groups:
           description: >-
             This node forwards bounded reads to the leaders and returns old values for eventual reads. Either
             it cannot reach a leader, or it applies entries too slowly. Check kvnode_shard_apply_lag_entries.
-          runbook: docs/operations.md#a-follower-is-behind
+          runbook: docs/operations.md#a-follower-is-lagging
 
       - alert: KvnodeQueueNearlyFull
         expr: kvnode_queue_fill_ratio > 0.8
@@ -278,7 +278,7 @@ groups:
             Another node's clock is ahead of this node's. Eventual writes may be misordered by up to the skew,
             and timestamps more than clock.skew_ms_max ahead are rejected. Check NTP on every node. The node
             for which this alert does not fire is the one that is ahead.
-          runbook: docs/operations.md#the-clocks-disagree
+          runbook: docs/operations.md#clock-skew-is-too-large
 
       - alert: KvnodeGrpcLimitExceeded
         expr: sum by (instance, limit) (increase(kvnode_grpc_rejected_total[10m])) > 10
@@ -290,7 +290,7 @@ groups:
           description: >-
             A client is sending too many requests or too much data, or is too slow. The node's log has the
             addresses of the connections that it closed.
-          runbook: docs/operations.md#a-limit-of-the-transport-refuses
+          runbook: docs/operations.md#a-grpc-limit-is-exceeded
 
       - alert: KvnodeCertificateExpires
         expr: kvnode_certificate_expires_seconds < kvnode_certificate_warning_seconds
@@ -302,7 +302,7 @@ groups:
           description: >-
             An expired credential is rejected. Renew a certificate with `kvctl cert renew`, rotate a CA with
             `kvctl cert rotate`, or create a token with `kvctl token new`.
-          runbook: docs/operations.md#a-certificate-ends
+          runbook: docs/operations.md#a-certificate-is-about-to-expire
 
       - alert: KvnodeRowCorrupt
         expr: kvnode_corrupt_shards > 0 or increase(kvnode_repairs_total[1h]) > 0
@@ -312,7 +312,7 @@ groups:
           description: >-
             The node repairs the shard from another replica automatically. The corruption points to a faulty
             disk or faulty memory, so check both.
-          runbook: docs/operations.md#a-stored-row-is-damaged
+          runbook: docs/operations.md#a-stored-row-is-corrupt
 
       - alert: KvnodeBackupTooOld
         expr: count(kvnode_node_info) unless on () (time() - max(kvctl_backup_last_success_timestamp_seconds) < 13 * 3600)
@@ -323,4 +323,4 @@ groups:
           description: >-
             Two runs of kvnode-backup.service have failed or did not start, or node_exporter is not exporting
             its backup.prom file. Check the service's journal.
-          runbook: docs/operations.md#back-up
+          runbook: docs/operations.md#schedule-backups
