@@ -172,9 +172,11 @@ async def test_calls_leak_no_objects_however_they_end(rig: Rig) -> None:
 
 @pytest.fixture
 def _no_garbage_collector() -> Iterator[None]:
+    gc.freeze()  # Leftovers of earlier tests may become garbage at any time, so they must not be counted.
     gc.disable()
     yield
     gc.enable()
+    gc.unfreeze()
 
 
 @pytest.mark.usefixtures("virtual_clock", "_no_garbage_collector")

@@ -186,7 +186,7 @@ async def test_requests_to_a_dead_peer_leave_no_cyclic_garbage() -> None:
     async with running_peer(("kvwire", "kvwire")) as (remote, transport):
         await remote.server.stop(None)
         errors: asyncio.Queue[type] = asyncio.Queue()
-        gc.collect()
+        gc.freeze()  # Leftovers of earlier tests may become garbage at any time, so hide them from `count`.
         gc.disable()
         try:
             for number in range(3):
@@ -199,6 +199,7 @@ async def test_requests_to_a_dead_peer_leave_no_cyclic_garbage() -> None:
             assert count() == without_collection
         finally:
             gc.enable()
+            gc.unfreeze()
 
 
 async def test_call_is_lost_when_peer_dies_and_transport_reconnects(pair: tuple[str, str]) -> None:
