@@ -3,7 +3,7 @@
 The cluster version is one number that covers peer protocols, log entries, WAL records and stored rows. Each
 release also supports the version of the release before it, which allows rolling upgrades. All nodes speak and
 write the version in the cluster map. That version rises when an operator runs `kvctl node finish-upgrade`,
-and it never falls (docs/adr/0012-levels.md).
+and it never falls (docs/adr/0012-cluster-versions.md).
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ when the last leader has paused. Each leader then takes a snapshot of its commit
 
 If a transaction is committed in the snapshot of its anchor shard, the other snapshots contain all its votes,
 and the transaction is completed from them. Any other transaction has taken effect nowhere. A backup takes no
-locks and writes nothing (docs/adr/0018-a-cut-without-locks.md).
+locks and writes nothing (docs/adr/0018-backups-without-locks.md).
 """
 
 from __future__ import annotations
