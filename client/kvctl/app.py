@@ -13,8 +13,8 @@ from typing import Annotated
 
 import typer
 
+from kvcommon.interrupts import interruptible
 from kvctl.cli.errors import ExitCode
-from kvctl.cli.interrupts import interruptible
 from kvctl.cli.options import (
     Context,
     CredentialsOption,
@@ -24,7 +24,7 @@ from kvctl.cli.options import (
     TimeoutOption,
     app,
 )
-from kvctl.cli.options import report as report_failure
+from kvctl.cli.options import report_error as report_failure
 from kvctl.cli.output import Output
 from kvctl.cli.stdio import discard_output, prepare
 

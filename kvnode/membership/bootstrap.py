@@ -23,7 +23,7 @@ from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.placement.cluster_map import (
     ClusterMap,
     InitialMember,
-    found,
+    initial_map,
     member_of,
     member_with,
     node_of,
@@ -39,17 +39,17 @@ REPORT_AFTER: Seconds = 2.0
 """The delay before the reason for waiting is logged, because nodes that start together need a moment."""
 
 
-def founding(config: Config) -> str:
+def bootstrap_settings(config: Config) -> str:
     """Describe the cluster settings on which all nodes must agree in order to bootstrap."""
     cluster = config.cluster
     members = ", ".join(f"{name}={address}" for name, address in sorted(cluster.members.items()))
     return f"members {members}; {cluster.shards} shards; replication factor {cluster.replication_factor}"
 
 
-def found_alone(config: Config, uid: str, generation_id: int) -> ClusterMap:
+def single_node_map(config: Config, uid: str, generation_id: int) -> ClusterMap:
     """Return the initial map of a cluster whose only member is this node."""
     member = InitialMember(config.node.advertise, uid, config.node.zone)
-    return found(
+    return initial_map(
         {config.node.name: member},
         config.cluster.shards,
         config.cluster.replication_factor,
@@ -95,8 +95,8 @@ class Bootstrapper:
         self._on_waiting = on_waiting
         self._name: NodeName = config.node.name
         self._others = [name for name in config.cluster.members if name != self._name]
-        self._settings = founding(config)
-        self.waits_for = ""
+        self._settings = bootstrap_settings(config)
+        self.wait_reason = ""
         """The reason why the node is not a member yet, with advice. Empty until the first poll completes."""
         self._reported = ""
 
@@ -119,10 +119,10 @@ class Bootstrapper:
             await asyncio.sleep(interval)
 
     def _report_waiting(self) -> None:
-        if self.waits_for != self._reported:
-            self._reported = self.waits_for
-            self._on_waiting(self.waits_for)
-            logger.warning("waiting to join the cluster", reason=self.waits_for)
+        if self.wait_reason != self._reported:
+            self._reported = self.wait_reason
+            self._on_waiting(self.wait_reason)
+            logger.warning("waiting to join the cluster", reason=self.wait_reason)
 
     def _add_header(self, message: Any, to: NodeName) -> Any:
         config = self._config
@@ -134,14 +134,12 @@ class Bootstrapper:
         header.from_uid = self._uid
         return message
 
-    async def _introduce(self, name: NodeName) -> members_pb2.IntroduceResponse | str:
+    async def _introduce(self, name: NodeName) -> members_pb2.JoinResponse | str:
         """Introduce this node to a peer. Return the response, or a description of the failure."""
         node = self._config.node
-        request = members_pb2.IntroduceRequest(
-            address=node.advertise, zone=node.zone, founding=self._settings
-        )
+        request = members_pb2.JoinRequest(address=node.advertise, zone=node.zone, founding=self._settings)
         try:
-            response: members_pb2.IntroduceResponse = await self._transport.call(
+            response: members_pb2.JoinResponse = await self._transport.call(
                 name, self._add_header(request, name), POLL_TIMEOUT
             )
         except PeerUnreachable as error:
@@ -156,7 +154,7 @@ class Bootstrapper:
             return f"it belongs to cluster {response.message.cluster_id[:64]}"
         return response
 
-    def _evaluate(self, responses: dict[NodeName, members_pb2.IntroduceResponse | str]) -> ClusterMap | None:
+    def _evaluate(self, responses: dict[NodeName, members_pb2.JoinResponse | str]) -> ClusterMap | None:
         """Return this node's cluster map. If it must keep waiting, record the reason and return None."""
         failures = {name: response for name, response in responses.items() if isinstance(response, str)}
         replies = {name: response for name, response in responses.items() if not isinstance(response, str)}
@@ -166,13 +164,13 @@ class Bootstrapper:
         mismatched = [name for name, response in replies.items() if response.founding != self._settings]
         if mismatched:
             theirs = replies[mismatched[0]].founding
-            self.waits_for = (
+            self.wait_reason = (
                 f"{mismatched[0]} has different cluster settings ({theirs}) than this node "
                 f"({self._settings}). Make [cluster] the same on all nodes"
             )
         elif failures:
             name, reason = next(iter(failures.items()))
-            self.waits_for = (
+            self.wait_reason = (
                 f"bootstrapping a new cluster requires all of its nodes, but {', '.join(failures)} "
                 f"{'do' if len(failures) > 1 else 'does'} not respond ({name}: {reason}). "
                 f"Start {', '.join(failures)}. If the cluster is not new, start the nodes that have its data"
@@ -180,7 +178,7 @@ class Bootstrapper:
         elif self._name == min(self._config.cluster.members):
             return self._bootstrap(replies)
         else:
-            self.waits_for = f"{min(self._config.cluster.members)} will bootstrap the cluster"
+            self.wait_reason = f"{min(self._config.cluster.members)} will bootstrap the cluster"
         return None
 
     def _check_existing(self, latest: ClusterMap) -> ClusterMap | None:
@@ -188,14 +186,16 @@ class Bootstrapper:
         if member_with(latest, self._uid) is None:
             member = member_of(latest, self._name)
             if member is not None and member.uid:
-                self.waits_for = (
+                self.wait_reason = (
                     f"{self._name} is a member with a different data directory, and this one is empty. "
                     f"If the old directory is lost, run: kvctl node replace {self._name}"
                 )
             elif member is not None:
-                self.waits_for = f"{self._name} has been added, and will join as soon as shard 0 has a leader"
+                self.wait_reason = (
+                    f"{self._name} has been added, and will join as soon as shard 0 has a leader"
+                )
             else:
-                self.waits_for = (
+                self.wait_reason = (
                     f"{self._name} is not a member of {self._config.cluster.id} yet. "
                     f"To add it, run: kvctl node add {self._name}={self._config.node.advertise}"
                 )
@@ -213,7 +213,7 @@ class Bootstrapper:
             )
         return latest
 
-    def _bootstrap(self, others: dict[NodeName, members_pb2.IntroduceResponse]) -> ClusterMap:
+    def _bootstrap(self, others: dict[NodeName, members_pb2.JoinResponse]) -> ClusterMap:
         config = self._config
         members = {self._name: InitialMember(config.node.advertise, self._uid, config.node.zone)}
         for name, response in others.items():
@@ -221,7 +221,7 @@ class Bootstrapper:
                 config.cluster.members[name], response.message.from_uid, response.zone
             )
         logger.info("bootstrapping the cluster", cluster=config.cluster.id, members=sorted(members))
-        return found(
+        return initial_map(
             members,
             config.cluster.shards,
             config.cluster.replication_factor,
@@ -229,7 +229,7 @@ class Bootstrapper:
             cluster_version.MAX_SUPPORTED,
         )
 
-    async def handle(self, request: members_pb2.IntroduceRequest) -> members_pb2.IntroduceResponse:
+    async def handle(self, request: members_pb2.JoinRequest) -> members_pb2.JoinResponse:
         """Respond to a peer's introduction without a map. Raises `WrongCluster` if the cluster ids differ."""
         header = request.message
         if header.cluster_id != self._config.cluster.id:
@@ -237,7 +237,7 @@ class Bootstrapper:
                 f"{self._name} is configured for cluster {self._config.cluster.id}, "
                 f"but the request is for cluster {header.cluster_id[:64] or '(none)'}"
             )
-        response = members_pb2.IntroduceResponse(founding=self._settings, zone=self._config.node.zone)
+        response = members_pb2.JoinResponse(founding=self._settings, zone=self._config.node.zone)
         self._add_header(response, header.from_node)
         return response
 

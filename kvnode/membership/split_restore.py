@@ -18,7 +18,7 @@ import structlog
 
 from kvapi.v1 import members_pb2
 from kvnode.errors import KvnodeError
-from kvnode.peer.header import OTHER_HISTORY
+from kvnode.peer.header import OTHER_GENERATION
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.runtime.lifecycle import Subsystem
@@ -115,11 +115,11 @@ class SplitRestoreDetector(Subsystem):
     async def _probe(self, name: NodeName) -> int:
         """Return the generation of the member's cluster, or 0 if it is unknown or has another cluster id."""
         try:
-            await self._transport.call(name, members_pb2.IntroduceRequest(), PROBE_TIMEOUT)
+            await self._transport.call(name, members_pb2.JoinRequest(), PROBE_TIMEOUT)
         except PeerUnreachable:
             return self.conflicting.get(name, 0)  # It may only be restarting.
         except KvnodeError as error:
-            return int(error.metadata.get(OTHER_HISTORY, 0))
+            return int(error.metadata.get(OTHER_GENERATION, 0))
         return self._map.history
 
     @property

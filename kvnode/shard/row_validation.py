@@ -19,7 +19,7 @@ from kvnode.errors import Corrupt
 from kvnode.protocol.eventual.watermarks import decode_watermarks
 from kvnode.shard.expiry import AGE_FIELDS
 from kvnode.shard.leases import LEASE_FIELDS
-from kvnode.shard.state import Position
+from kvnode.shard.row_layout import Position
 from kvnode.shard.superseded import decode_superseded
 from kvnode.shard.version import decode_version
 from kvnode.types import Index, Term
@@ -93,7 +93,7 @@ def _check_complete(
             f"the snapshot for index {expected[0]}, term {expected[1]} holds the state at {position}"
         )
     found = (counts.keys, counts.tombstones, counts.superseded)
-    declared = (keys, tombstones, min(superseded, limits.SUPERSEDED_KEPT_PER_SHARD))
+    declared = (keys, tombstones, min(superseded, limits.SUPERSEDED_WRITES_PER_SHARD_MAX))
     if found != declared:
         raise Corrupt(
             f"the snapshot has {found} keys, tombstones and superseded writes, but declares {declared}"

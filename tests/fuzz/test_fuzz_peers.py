@@ -21,8 +21,8 @@ from kvapi.v1 import (
 )
 from kvnode import cluster_version
 from tests.fuzz.byzantine_fields import without_byzantine_fields
-from tests.fuzz.worlds import NODES, Cluster, run_in_cluster
-from tests.support.cluster_map import HISTORY
+from tests.fuzz.cluster import NODES, Cluster, run_in_cluster
+from tests.support.cluster_map import GENERATION
 from tests.support.hypothesis_profile import fuzz
 from tests.support.protobuf_strategies import keys, messages, names, numbers_64
 
@@ -60,7 +60,7 @@ plausible = {
     "last_log_term": terms,
     "LogEntry.kind": st.just(1),
     "ShardAppend.shard": st.integers(0, 1),
-    "ShardLead.shard": st.integers(0, 1),
+    "ShardHeartbeat.shard": st.integers(0, 1),
     "EventualBatch.shard": st.integers(0, 1),
     "EventualBatch.node": st.sampled_from(NODES),
     "EventualWrite.node": st.sampled_from(NODES),
@@ -115,7 +115,7 @@ headers = messages(
         "cluster_id": st.just("sim") | names,
         "from_uid": st.sampled_from(("", "n1-disk1", "n2-disk1", "n3-disk1")) | names,
         "protocol_version": st.just(cluster_version.MAX_SUPPORTED) | st.integers(0, 2**32 - 1),
-        "history": st.just(HISTORY) | st.integers(0, 2**64 - 1),
+        "history": st.just(GENERATION) | st.integers(0, 2**64 - 1),
     },
 )
 

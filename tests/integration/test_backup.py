@@ -1,4 +1,4 @@
-"""Backups of real nodes under load, restored and compared (invariants 25 and 26); salvage; a bit that flips on a disk."""
+"""Tests backup and restore of real nodes (invariants 25 and 26), salvage, and repair of corrupt values."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from kvctl.playground.cluster import Playground
 from tests.sim.workloads.backups import contents
 from tests.support import harness
 from tests.support.cluster import create_cluster, start_cluster
-from tests.support.restored import everything, in_place_of, kvnode, restore
+from tests.support.restored import create_replacement_cluster, kvnode, read_all, restore
 from tests.support.secured import SETTINGS, as_admin, certify, kvctl
 
 ACCOUNTS = [f"account/{number}" for number in range(12)]
 
 
 @pytest.mark.smoke
-async def test_backup_under_load_comes_back_on_other_shards_and_grows_to_all_nodes(tmp_path: Path) -> None:
-    """With the bank's sum, every write acknowledged before, revisions, times and users; without tokens."""
+async def test_backup_under_load_restores_to_different_shard_count_and_replicates(tmp_path: Path) -> None:
+    """The restore keeps the bank's total, acknowledged writes, revisions, TTLs and users, but no tokens."""
     file = tmp_path / "backup"
     with start_cluster(directory=tmp_path, settings=harness.SMALL_STORAGE) as old:
         kvctl(old, "user", "set", "alice", "admin")
@@ -41,8 +41,8 @@ async def test_backup_under_load_comes_back_on_other_shards_and_grows_to_all_nod
 
                 async def transfer() -> None:
                     while not saving.done():
-                        giver, taker = random.sample(ACCOUNTS, 2)
-                        await kv.txn().then(Increment(giver, -7), Increment(taker, 7)).commit()
+                        payer, payee = random.sample(ACCOUNTS, 2)
+                        await kv.txn().then(Increment(payer, -7), Increment(payee, 7)).commit()
 
                 await asyncio.gather(saving, transfer(), transfer(), transfer())
     assert (writers.ledger.errors, file.stat().st_mode & 0o077) == ([], 0)
@@ -51,12 +51,12 @@ async def test_backup_under_load_comes_back_on_other_shards_and_grows_to_all_nod
     balances = [int(seen.value) for key, seen in saved.items() if key.startswith(b"account/")]
     assert (sum(balances), any(balances)) == (0, True)
     assert before == {key: saved[key].value for key in before}
-    new = in_place_of(old, "new", 3)
+    new = create_replacement_cluster(old, "new", 3)
     restore(file, new)
     try:
         new.start("n1")
         async with harness.connect(new, 60) as kv, harness.connect_node(new.endpoints[0]) as first:
-            assert await everything(kv) == saved
+            assert await read_all(kv) == saved
             with pytest.raises(grpc.RpcError, match="when all replicas are in place"):
                 await first.kv.Put(kv_pb2.PutRequest(key=b"early"), timeout=10)
             for name in ("n2", "n3"):
@@ -64,7 +64,7 @@ async def test_backup_under_load_comes_back_on_other_shards_and_grows_to_all_nod
             await kv.delete("late")
             harness.await_agreement(new)
             new.kill("n1")
-            assert await everything(kv) == saved
+            assert await read_all(kv) == saved
             assert 300 < (await kv.get("expires")).ttl_remaining <= 500
         assert (len(kvctl(new, "user", "list")["users"]), kvctl(new, "token", "list")["tokens"]) == (2, [])
     finally:
@@ -72,15 +72,16 @@ async def test_backup_under_load_comes_back_on_other_shards_and_grows_to_all_nod
 
 
 @pytest.mark.parametrize("shards", [2, 5])
-async def test_client_that_has_seen_the_lost_time_misses_nothing_after_a_restore(
-    tmp_path: Path, shards: int
-) -> None:
-    """In etcd it would wait for its old revision. Here nothing goes back, not at a second restore of the same file either."""
+async def test_existing_client_misses_no_changes_after_restore(tmp_path: Path, shards: int) -> None:
+    """Revisions, timestamps and fencing tokens keep increasing, even if the same file is restored twice.
+
+    In etcd, a watcher from before the restore would wait for its old revision.
+    """
     file = tmp_path / "backup"
     with start_cluster(1, directory=tmp_path, shards=2) as old:
         async with harness.connect(old, 30) as kv, kv.mirror("k/") as mirror:
             await kv.put("k/a", "saved")
-            doubtful = kv_pb2.RequestId(
+            old_request_id = kv_pb2.RequestId(
                 session=bytes(16), sequence=1, started=(await kv.get("k/a")).served.hlc
             )
             kvctl(old, "backup", file)
@@ -93,7 +94,7 @@ async def test_client_that_has_seen_the_lost_time_misses_nothing_after_a_restore
                 token = changes.resume_token
             old.down()
             for name in ("first", "second"):
-                restore(file, new := in_place_of(old, name, shards))
+                restore(file, new := create_replacement_cluster(old, name, shards))
                 with new:
                     assert (await kv.get("k/a")).text == "saved"
                     with pytest.raises(errors.SessionInvalid, match="restore"):
@@ -101,17 +102,18 @@ async def test_client_that_has_seen_the_lost_time_misses_nothing_after_a_restore
                     async with harness.connect_node(new.endpoints[0]) as node:
                         with pytest.raises(grpc.RpcError, match="too old"):
                             await node.kv.Increment(
-                                kv_pb2.IncrementRequest(key=b"n", request=doubtful), timeout=10
+                                kv_pb2.IncrementRequest(key=b"n", request=old_request_id), timeout=10
                             )
                     written = [await kv.put(f"k/{name}/{number}", "new") for number in range(9)]
                     assert all(
-                        one.revision > last.revision and one.served.hlc > last.served.hlc for one in written
+                        result.revision > last.revision and result.served.hlc > last.served.hlc
+                        for result in written
                     )
                     async with kv.lock("job") as lock:
                         assert lock.fencing_token > fence
                     last = written[-1]
                     fence = lock.fencing_token
-                    missing = set(await everything(kv))
+                    missing = set(await read_all(kv))
                     with (
                         nullcontext()
                         if shards == 2
@@ -126,8 +128,11 @@ async def test_client_that_has_seen_the_lost_time_misses_nothing_after_a_restore
                             missing.discard(getattr(change, "key", None))
 
 
-def test_restore_that_must_not_be_is_refused_in_words_and_leaves_nothing(tmp_path: Path) -> None:
-    """The old id, a directory with data, half a file; and an old node beside the new one."""
+def test_invalid_restore_is_rejected_with_reason(tmp_path: Path) -> None:
+    """Restore rejects the old cluster id, a non-empty directory and a truncated file.
+
+    A node of the old cluster also rejects heartbeats from the restored one.
+    """
     file = tmp_path / "backup"
     half = tmp_path / "half"
     with start_cluster(2, directory=tmp_path, shards=1) as old:
@@ -141,7 +146,7 @@ def test_restore_that_must_not_be_is_refused_in_words_and_leaves_nothing(tmp_pat
         assert (
             kvctl(old, "backup", "verify", file, "--max-age", 0, exit_code=1)["error"]["reason"] == "TOO_OLD"
         )
-        new = in_place_of(old, "new", 1)
+        new = create_replacement_cluster(old, "new", 1)
         assert "is truncated" in restore(half, new, exit_code=65)
         restore(file, new, "--allow-underreplicated")
         try:
@@ -151,13 +156,16 @@ def test_restore_that_must_not_be_is_refused_in_words_and_leaves_nothing(tmp_pat
             new.down()
 
 
-def test_restore_command_that_all_nodes_run_makes_one_cluster(tmp_path: Path) -> None:
-    """With --on-every-node it may be repeated, also after a disk is lost. Without it, `kvctl health` says what happened."""
+def test_restore_on_every_node_creates_one_cluster(tmp_path: Path) -> None:
+    """With --on-every-node, the command can be repeated, even after a disk is lost.
+
+    Without the option, each node forms its own cluster, and `kvctl health` reports that.
+    """
     file = tmp_path / "backup"
     with start_cluster(2, directory=tmp_path, shards=1) as old:
         kvctl(old, "put", "k", "v")
         kvctl(old, "backup", file)
-    new = in_place_of(old, "new", 1)
+    new = create_replacement_cluster(old, "new", 1)
     for name in (*new.names, "n1"):
         restore(file, new, "--on-every-node", "--allow-underreplicated", on=name)
     with new:
@@ -167,7 +175,7 @@ def test_restore_command_that_all_nodes_run_makes_one_cluster(tmp_path: Path) ->
         shutil.rmtree(new.node("n1").data_path)
         restore(file, new, "--on-every-node")
         assert not new.node("n1").data_path.exists()
-    split = in_place_of(old, "split", 1)
+    split = create_replacement_cluster(old, "split", 1)
     for name in split.names:
         restore(file, split, "--allow-underreplicated", on=name)
     try:
@@ -179,8 +187,8 @@ def test_restore_command_that_all_nodes_run_makes_one_cluster(tmp_path: Path) ->
         split.down()
 
 
-def test_certificate_of_a_user_is_refused_after_a_restore_until_an_admin_resumes_it(tmp_path: Path) -> None:
-    """The user was deleted after the backup."""
+def test_restored_user_is_suspended_until_admin_resumes_it(tmp_path: Path) -> None:
+    """The user was deleted after the backup, so the restore must not silently make its certificate valid."""
     file = tmp_path / "backup"
     old = create_cluster(tmp_path / "old", 1, 1, SETTINGS)
     authority = certify(old)
@@ -208,22 +216,22 @@ def test_certificate_of_a_user_is_refused_after_a_restore_until_an_admin_resumes
             kvctl(new, "put", "k", "v", *alice)
 
 
-def flip(cluster: Playground, name: str) -> None:
-    """A bit of the value "precious", in the store of a node that has stopped."""
+def flip_bit(cluster: Playground, name: str) -> None:
+    """Flip one bit of the value "precious" in the store of a stopped node."""
     store = cluster.node(name).data_path / "store/data.mdb"
     data = store.read_bytes()
     assert b"precious" in data
     store.write_bytes(data.replace(b"precious", b"prdcious"))
 
 
-async def test_flipped_bit_is_never_served_but_repaired_or_named_by_salvage(tmp_path: Path) -> None:
-    """Salvage of a minority, as it was killed, has all other keys, and changes nothing."""
+async def test_corrupt_value_is_repaired_or_reported_by_salvage_but_never_served(tmp_path: Path) -> None:
+    """Salvaging one killed node recovers all other keys and does not modify its data directory."""
     with start_cluster(directory=tmp_path, shards=2, settings=harness.SMALL_STORAGE) as old:
         async with harness.connect(old, 30) as kv:
             await kv.put("k", "precious", ttl=3600)
             harness.await_agreement(old)
             old.stop("n2")
-            flip(old, "n2")
+            flip_bit(old, "n2")
             old.start("n2")
             async with harness.connect_node(old.node("n2").address) as node:
                 request = kv_pb2.GetRequest(key=b"k", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
@@ -232,12 +240,12 @@ async def test_flipped_bit_is_never_served_but_repaired_or_named_by_salvage(tmp_
                 harness.await_log(old, "n2", '"event":"repaired from')
                 assert (await node.kv.Get(request, timeout=10)).value == b"precious"
             await kv.put_many({f"later/{number}": "v" for number in range(50)})
-            expected = await everything(kv)
+            expected = await read_all(kv)
         harness.await_agreement(old)
         left = old.node("n2").data_path
         assert b"in use" in kvnode("salvage", left, exit_code=1).stderr
         old.kill_all(old.names)
-    flip(old, "n2")
+    flip_bit(old, "n2")
     before = {path: path.read_bytes() for path in left.rglob("*") if path.is_file()}
     assert kvnode("salvage", left, exit_code=2).stdout == b""
     done = kvnode("salvage", left, "--yes", old.cluster_id)
@@ -247,4 +255,4 @@ async def test_flipped_bit_is_never_served_but_repaired_or_named_by_salvage(tmp_
     restore(tmp_path / "salvaged", new := create_cluster(tmp_path / "new", 1, 2, None))
     with new:
         async with harness.connect(new) as kv:
-            assert await everything(kv) == {key: row for key, row in expected.items() if key != b"k"}
+            assert await read_all(kv) == {key: row for key, row in expected.items() if key != b"k"}

@@ -1,4 +1,4 @@
-"""Runs the product's verify, restore and export on the bytes of a backup, and checks their results (invariant 26)."""
+"""Runs the product's verify, restore and export on a backup file and checks the results (invariant 26)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextlib import nullcontext
 from typing import NamedTuple
 from unittest.mock import MagicMock, patch
 
-from kvcommon.backup_format import BackupFile, encoded
+from kvcommon.backup_format import BackupFile, encode_backup
 from kvcommon.hashing import shard_of
 from kvctl.cli.errors import CliError
 from kvctl.cli.options import Context
@@ -19,8 +19,8 @@ from kvctl.formats import jsonl
 from kvnode.backup import restore
 from kvnode.config.settings import Config
 from kvnode.shard.state_machine import StateMachine
-from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.memtable import Table
+from tests.support.memory_store import MemoryStore
 
 from .disk import SimulatedDisk
 
@@ -58,7 +58,7 @@ def rows_of(data: bytes) -> dict[bytes, Row]:
 
 def verifies(data: bytes) -> bool:
     """Return True if `kvctl backup verify` accepts the file."""
-    with patch.object(backup_command, "reading", lambda _: nullcontext(io.BytesIO(data))):
+    with patch.object(backup_command, "open_input", lambda _: nullcontext(io.BytesIO(data))):
         try:
             backup_command.backup(QUIET, ["verify", "-"])
         except CliError:
@@ -67,10 +67,10 @@ def verifies(data: bytes) -> bool:
 
 
 def damaged(data: bytes, rng: random.Random) -> bytes:
-    """Return the file cut off, with a flipped bit, or without one of its chunks."""
+    """Return the file truncated, with a flipped bit, or without one of its chunks."""
     at = rng.randrange(len(data))
     file = BackupFile(io.BytesIO(data))
-    parts = list(encoded(file.header, file))
+    parts = list(encode_backup(file.header, file))
     del parts[rng.randrange(1, len(parts) - 1)]
     flipped = data[:at] + bytes([data[at] ^ 1 << rng.randrange(8)]) + data[at + 1 :]
     return rng.choice((data[:at], flipped, b"".join(parts)))
@@ -89,7 +89,7 @@ def restore_into(
     restore.restore(config, cluster_map, file.header, file, disk, store, now_ms)
 
 
-def why_not_restored(
+def describe_restore_mismatch(
     config: Config, data: bytes, rows: dict[bytes, Row], now_ms: int, rng: random.Random
 ) -> str:
     """Restore the file into an empty store. Return how that differs from `rows`, or "" if it does not."""
@@ -101,13 +101,21 @@ def why_not_restored(
     found = {}
     for shard in range(config.cluster.shards):
         state = StateMachine(Table(shard, store))
-        for key, one in state.scan(b"", None):
-            if shard_of(key, config.cluster.shards) != shard or one.revision > state.applied:
-                return f"shard {shard} begins at index {state.applied}, and has {key!r} at revision {one.revision}"
-            lease = state.expiry.leases.living.get(one.lease)
-            ttl_ms = lease.ttl_ms if lease else max(0, one.expires - 1)
+        for key, version in state.scan(b"", None):
+            if shard_of(key, config.cluster.shards) != shard or version.revision > state.applied:
+                return (
+                    f"shard {shard} begins at index {state.applied}, "
+                    f"and has {key!r} at revision {version.revision}"
+                )
+            lease = state.expiry.leases.active.get(version.lease)
+            ttl_ms = lease.ttl_ms if lease else max(0, version.expires - 1)
             found[key] = Row(
-                one.value or b"", one.revision, one.create_revision, one.version, ttl_ms, bool(one.lease)
+                version.value or b"",
+                version.revision,
+                version.create_revision,
+                version.version,
+                ttl_ms,
+                bool(version.lease),
             )
     different = [
         (key, rows.get(key), found.get(key))
@@ -122,29 +130,32 @@ def why_not_restored(
 
 
 def exported(data: bytes) -> bytes:
-    """Return what `kvctl export` writes for the cut of this backup. Its blocking reads of the cut are served from the file."""
+    """Return the output of `kvctl export` for this backup. The file stands in for the backup stream."""
     file = BackupFile(io.BytesIO(data))
     shards = len(file.header.cut)
     chunks = [chunk for chunk in file if chunk.keys]
     cut = MagicMock(shards=range(shards))
-    cut.of_shard = lambda shard: [chunk for chunk in chunks if shard_of(chunk.keys[0], shards) == shard]
+    cut.read_shard = lambda shard: [chunk for chunk in chunks if shard_of(chunk.keys[0], shards) == shard]
     lines = io.BytesIO()
     with (
         patch("kvctl.remote.backup_stream.BackupStream", return_value=cut),
-        patch.object(import_export, "writing", lambda _: nullcontext(lines)),
+        patch.object(import_export, "open_output", lambda _: nullcontext(lines)),
     ):
         import_export.export(QUIET)
     return lines.getvalue()
 
 
-def why_not_exported(lines: bytes, rows: dict[bytes, Row]) -> str:
-    """Return how the lines differ from the rows without leases and locks, in order, or "" if they do not."""
-    found = [jsonl.decoded(line) for line in lines.splitlines()]
-    due = [
+def describe_export_mismatch(lines: bytes, rows: dict[bytes, Row]) -> str:
+    """Compare the lines with the sorted rows that have no lease.
+
+    Return the difference, or "" if there is none.
+    """
+    found = [jsonl.decode_line(line) for line in lines.splitlines()]
+    expected = [
         (key, row.value, row.ttl_ms / 1000 or None) for key, row in sorted(rows.items()) if not row.has_lease
     ]
     return (
         ""
-        if found == due
-        else f"wrong, missing or out of order: {sorted({*found} ^ {*due}, key=str)[:3]}"[:600]
+        if found == expected
+        else f"wrong, missing or out of order: {sorted({*found} ^ {*expected}, key=str)[:3]}"[:600]
     )

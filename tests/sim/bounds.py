@@ -1,6 +1,6 @@
-"""The server's bounds, made small: what takes days or thousands of clients to reach happens within a run of seconds.
+"""Shrinks the server's limits, so that a short run reaches states that normally take days or many clients.
 
-Owns: which bounds, and how small. Never: differs between the nodes of a run; replicas must agree on what they forget.
+All nodes of a run get the same limits, because replicas must agree on what they evict.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from kvnode.shard import client_sessions
 from kvnode.watch import scan, watcher
 
 SMALL: tuple[tuple[object, str, tuple[int, ...]], ...] = (
-    (limits, "TRANSACTIONS_ENDED_PER_SHARD_MAX", (4, 32)),
+    (limits, "TRANSACTION_OUTCOMES_PER_SHARD_MAX", (4, 32)),
     (limits, "TRANSACTIONS_PREPARED_PER_SHARD_MAX", (2, 4)),
     (limits, "TRANSACTION_WAITING_EVENTUAL_MAX", (1, 4)),
     (limits, "CLIENT_SESSIONS_PER_SHARD_MAX", (6, 12)),
@@ -38,7 +38,7 @@ SMALL: tuple[tuple[object, str, tuple[int, ...]], ...] = (
 
 @contextmanager
 def small_bounds(rng: random.Random) -> Iterator[None]:
-    """Makes some of them small, in half of the runs, while it lasts."""
+    """In half of the runs, shrink a random subset of the limits for the duration of the block."""
     share = rng.choice((0.0, 0.5))
     before = [(module, name, getattr(module, name)) for module, name, _ in SMALL]
     try:

@@ -1,4 +1,7 @@
-"""Whole nodes and the SDK in virtual time, where only that goes wrong which a test does. The witness looks on."""
+"""A simulated cluster for directed tests: complete nodes and the SDK in virtual time, with no random faults.
+
+The invariant checker runs as it does in randomized runs.
+"""
 
 from __future__ import annotations
 
@@ -16,19 +19,19 @@ from kvnode.config.settings import Node as NodeConfig
 from kvnode.node import Node
 from kvnode.protocol.raft import leader
 from tests.support.compilation import IS_COMPILED
-from tests.support.loggers import forget_configured_loggers
+from tests.support.loggers import reset_loggers
 
 from .loop import SimulatedLoop
 from .machine import SimNode
 from .sdk_client import SdkClient, simulated_sdk
 from .trace import Trace
-from .trace_hash import unwitnessed
+from .trace_hash import checker_disabled
 from .wire import SimulatedChannel
 from .world import World, log_to
 
 
 class DefaultWorld(World):
-    """Nodes with the time-outs that users get."""
+    """A world whose nodes use the default timeouts."""
 
     def _random_config(self, nodes: int, shards: int, replication_factor: int) -> Config:
         members = {f"n{n + 1}": f"127.0.0.1:{7401 + n}" for n in range(nodes)}
@@ -39,7 +42,7 @@ class DefaultWorld(World):
 
 
 class SimulatedCluster(DefaultWorld):
-    """A cluster with true clocks, whose logs keep one flushed entry."""
+    """A cluster with accurate clocks, whose Raft logs retain only one flushed entry."""
 
     def _random_config(self, nodes: int, shards: int, replication_factor: int) -> Config:
         config = super()._random_config(nodes, shards, replication_factor)
@@ -50,11 +53,11 @@ class SimulatedCluster(DefaultWorld):
         )
 
     def monotonic_clock(self, name: str) -> tuple[float, float]:
-        """See `World`."""
+        """Return a rate of 1 and an offset of 0 for every node."""
         return 1.0, 0.0
 
     async def start(self) -> None:
-        """Until each shard is led by the first of its replicas, by name."""
+        """Start all nodes, and wait until each shard is led by its replica with the lowest name."""
         for sim in self.nodes.values():
             sim.start()
         replicas = [replica for name in self.nodes for replica in self.node(name).replicas.values()]
@@ -66,44 +69,46 @@ class SimulatedCluster(DefaultWorld):
         await asyncio.sleep(0.5)
 
     def node(self, name: str) -> Node:
-        """What runs on a machine."""
+        """Return the node that runs on the named machine."""
         node = self.nodes[name].node
-        assert node is not None, f"{name} does not run"
+        assert node is not None, f"{name} is not running"
         return node
 
     def leader(self, shard: int = 0) -> SimNode:
-        """The machine of the shard's latest leader."""
+        """Return the machine that leads the shard in the highest term."""
         replicas = [
-            one for sim in self.live() if (one := self.node(sim.name).replicas.get(shard)) and one.is_leader
+            replica
+            for sim in self.live()
+            if (replica := self.node(sim.name).replicas.get(shard)) and replica.is_leader
         ]
-        return self.nodes[max(replicas, key=lambda one: one.raft.term).me.node]
+        return self.nodes[max(replicas, key=lambda replica: replica.raft.term).me.node]
 
     async def transfer(self, shard: int, to: str) -> None:
-        """Hand the leadership of a shard to a node, and wait until all its replicas know that."""
+        """Transfer the leadership of a shard to a node, and wait until all its replicas know of it."""
         leader.start_transfer(self.node(self.leader(shard).name).replicas[shard].raft, to, self.loop.now)
-        replicas = [one for sim in self.live() if (one := self.node(sim.name).replicas.get(shard))]
+        replicas = [replica for sim in self.live() if (replica := self.node(sim.name).replicas.get(shard))]
         await self.until(lambda: all(replica.raft.leader == to for replica in replicas))
 
     def cut_off(self, name: str) -> None:
-        """From the other nodes; clients reach it."""
+        """Isolate a node from the other nodes. Clients can still reach it."""
         self.network.partition([name], [other for other in self.nodes if other != name])
 
     async def client(self, name: str = "c") -> AsyncClient:
-        """The SDK, for the running task and those that it starts."""
+        """Return an SDK client for the current task and the tasks that it starts."""
         client = SdkClient(self, name, self.loop.random(name))
         client.enter()
         await client.reconnect(list(self.config.cluster.members.values()))
         return client.kv
 
     def stub(self, name: str) -> Any:
-        """`KV` of one node, without the SDK."""
+        """Return a raw `KV` stub for one node."""
         channel: Any = SimulatedChannel(
             self.network, self.network.endpoint("raw"), name, self.config.cluster.members[name]
         )
         return kv_pb2_grpc.KVStub(channel)
 
     async def until(self, condition: Callable[[], object], within: float = 60.0) -> None:
-        """Lets time pass until it is so."""
+        """Advance virtual time until `condition` is true. Raise TimeoutError after `within` seconds."""
         async with asyncio.timeout(within):
             while not condition():
                 await asyncio.sleep(0.005)
@@ -118,8 +123,8 @@ def simulated_cluster(nodes: int = 3, shards: int = 1) -> Iterator[SimulatedClus
         loop, Trace(lambda: loop.now), nodes=nodes, shards=shards, replication_factor=min(3, nodes)
     )
     log_to(cluster)
-    cluster.witness.transaction_promises.values_are_unique = False
-    with simulated_sdk(cluster), unwitnessed() if IS_COMPILED else nullcontext():
+    cluster.checker.txn_invariants.values_are_unique = False
+    with simulated_sdk(cluster), checker_disabled() if IS_COMPILED else nullcontext():
         try:
             loop.run_until_complete(cluster.start())
             yield cluster
@@ -128,13 +133,13 @@ def simulated_cluster(nodes: int = 3, shards: int = 1) -> Iterator[SimulatedClus
         finally:
             cluster.over = True
             loop.shut_down()
-            forget_configured_loggers()
+            reset_loggers()
 
 
 def on_simulated_cluster(
     nodes: int = 3, shards: int = 1
 ) -> Callable[[Callable[..., Awaitable[None]]], Callable[..., None]]:
-    """Makes a test of a coroutine function whose first parameters are a `SimulatedCluster` and its client."""
+    """Turn a coroutine function into a test. Its first two parameters receive a cluster and a client."""
 
     def decorate(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
         @functools.wraps(test)

@@ -1,7 +1,4 @@
-"""What a cluster must come to once it is whole enough: it takes writes, and its replicas agree.
-
-Owns: these two demands, told from outside (requests) and from inside (states). Never: decides who must be healed for them.
-"""
+"""Liveness checks for a healed cluster: it must accept writes, and its replicas must converge."""
 
 from __future__ import annotations
 
@@ -19,27 +16,31 @@ if TYPE_CHECKING:
 
 
 def write_to(shard: Shard, shards: int) -> kv_pb2.PutRequest:
-    """A strong write of a shard."""
+    """Return a strong write whose key belongs to `shard`."""
     key = next(key for n in range(10_000) if shard_of(key := b"progress%d" % n, shards) == shard)
     return kv_pb2.PutRequest(key=key, value=b"x")
 
 
-async def demand_progress(world: World, when: str, through: Sequence[str], bound: float) -> None:
-    """Every shard takes a strong write, and all of them a transaction, through each of these nodes, within the bound."""
+async def require_progress(world: World, when: str, through: Sequence[str], bound: float) -> None:
+    """Require a strong write on each shard and a transaction over all shards to succeed within `bound`
+    seconds.
+
+    Each request is sent through every node in `through`.
+    """
     start = world.loop.now
     shards = world.config.cluster.shards
     puts = [write_to(shard, shards) for shard in range(shards)]
-    demanded: dict[str, Any] = {
+    required: dict[str, Any] = {
         f"strong write of shard {shard}": request for shard, request in enumerate(puts)
     }
-    demanded["transaction of all shards"] = kv_pb2.TxnRequest(
+    required["transaction of all shards"] = kv_pb2.TxnRequest(
         then=[kv_pb2.BatchOperation(put=request) for request in puts]
     )
     endpoint = world.network.endpoint("progress")
-    for what, request in demanded.items():
+    for what, request in required.items():
         for name in through:
             last = ""
-            while world.nodes[name].belongs:  # (It may leave meanwhile.)
+            while world.nodes[name].belongs:  # The node may leave the cluster in the meantime.
                 if world.violations:
                     return
                 if world.loop.now - start > bound:
@@ -55,32 +56,38 @@ async def demand_progress(world: World, when: str, through: Sequence[str], bound
 
 
 def disagreement(world: World) -> str:
-    """What is not settled yet; empty when all agree."""
+    """Describe why the replicas have not converged yet. Return "" if they have."""
     for shard in range(world.config.cluster.shards):
         states = {}
         for name, sim in world.nodes.items():
             if sim.lost or not sim.belongs:
                 continue
             if sim.node is None:
-                return f"{name} does not run"
+                return f"{name} is not running"
             replica = sim.node.replicas.get(shard)
             if replica is None:
                 continue
-            if replica.holder.size:
+            if replica.pending_writes.size:
                 held = [
                     (write.origin.node, write.origin.incarnation, write.sequence)
-                    for write in replica.holder.writes()
+                    for write in replica.pending_writes.writes()
                 ][:5]
-                return f"shard {shard}: {name} still holds {replica.holder.size} eventual writes: {held}"
+                return f"shard {shard}: {name} still has {replica.pending_writes.size} pending writes: {held}"
             machine = replica.machine
-            if machine.transactions.prepared or len(machine.waiting):
+            if machine.transactions.prepared or len(machine.blocked_writes):
                 locked = list(map(str, machine.transactions.prepared))
-                return f"shard {shard}: {name} holds locks for {locked}, {len(machine.waiting)} eventual writes wait for them"
+                return (
+                    f"shard {shard}: {name} holds locks for {locked}, "
+                    f"{len(machine.blocked_writes)} eventual writes wait for them"
+                )
             raft = replica.raft
             if raft.log.last_index != raft.commit or replica.applied != raft.commit:
-                return f"shard {shard}: {name} applied {replica.applied}, committed {raft.commit} of {raft.log.last_index}"
-            if replica.waiting:
-                return f"shard {shard}: {name} has proposals waiting at {list(replica.waiting)}"
+                return (
+                    f"shard {shard}: {name} applied {replica.applied}, "
+                    f"committed {raft.commit} of {raft.log.last_index}"
+                )
+            if replica.proposals:
+                return f"shard {shard}: {name} has proposals waiting at {list(replica.proposals)}"
             states[name] = (replica.applied, replica.machine.state_hash)
         if len(set(states.values())) > 1:
             return f"shard {shard}: {states}"

@@ -1,13 +1,12 @@
-"""Every point of a transaction at which somebody may die, one after the other: nothing here is left to chance.
+"""Exhaustively crashes nodes at every step of a two-phase commit.
 
-A quiet world of three nodes runs one transaction and numbers what happens meanwhile: each message of the transaction and of its
-replication, answers too, and each sync. Then it runs again for each of these events and each victim (the coordinator's node,
-which leads the anchor; the leader of another participant; both), which dies just before the event (the message is lost, the
-sync is not done) or just after it (the message is being handled, the sync is done and nobody knows), and comes back later.
-Recovery has its points too: there the coordinator is dead already.
+A fault-free cluster of three nodes runs one transaction and numbers its events: each sync, and each request
+and response of the transaction and its replication. The run is then repeated for each event and each victim.
+The victim is the coordinator's node, which leads the anchor, or the leader of another participant, or both.
+It crashes just before the event, so that the message is lost or the sync is not done, or just after it, and
+restarts later. The events of recovery, when the coordinator is already down, are crash points too.
 
-Owns: the world, the events and their order, what must hold after each death. Never: has another fault beside the deaths, or
-says which points there are (`test_transaction_crash_points` does).
+This module runs and checks one crash point. `test_transaction_crash_points` enumerates them.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from kvnode.errors import KvnodeError
 from kvnode.peer.transport import PeerUnreachable
 from kvnode.routing.shard_map import make_shard_map
 from kvnode.types import Shard, Txn
-from tests.support.loggers import forget_configured_loggers
+from tests.support.loggers import reset_loggers
 
 from .loop import SimulatedLoop, SimulationError, run
 from .machine import SimNode
@@ -35,35 +34,36 @@ from .trace import Trace
 from .world import World, log_to
 
 SHARDS = 3
-"""Of the cluster; each is led by another node."""
+"""The number of shards. Each is led by a different node."""
 PUSH_AFTER_S = 0.3
 LOCKED_S_MAX = PUSH_AFTER_S + 1.0
-"""How long a vote may stand while every shard has a leader and a majority."""
+"""The time that a transaction may stay prepared while every shard has a leader and a majority."""
 RESTART_AFTER_S = 1.5
 SETTLED_WITHIN_S = 15.0
 ATTEMPT_S = 1.0
-LOOK_S = 0.005
+POLL_INTERVAL_S = 0.005
 STRONG = kv_pb2.CONSISTENCY_STRONG
 KILLED = LinkQuality(spike_probability=0.0, reset_probability=1.0)
-"""Where a process was killed its kernel refuses and resets…"""
+"""The network after a process is killed: its kernel refuses and resets connections."""
 SILENT = LinkQuality(spike_probability=0.0, reset_probability=0.0)
-"""… and where the power failed nobody does."""
+"""The network after a power loss: packets are dropped without a reset."""
 REQUESTS = ("TxnRequest", "PrepareRequest", "DecideRequest", "ResolveRequest", "TransactionStatusRequest")
 ROLES = ("coordinator", "participant", "third")
-"""Whoever leads the transaction's first, second or third shard when the time has come."""
+"""The names for the leaders of the transaction's first, second and third shard at the time of the crash."""
 
 
 @dataclass(frozen=True)
-class Death:
-    """Who dies when, and how."""
+class Crash:
+    """A planned crash: its event, its victims and its kind."""
 
     event: int
     victims: tuple[int, ...]
-    """Whose leaders, by the place of the shard in the transaction."""
+    """The shards whose leaders crash, by their position in the transaction."""
     after: bool
-    """Else: before."""
+    """True to crash just after the event, False to crash just before it."""
     power: bool = False
-    """The power fails: what is not synced is lost, and no connection is reset. Else the process is killed."""
+    """True for a power loss, which drops unsynced writes and resets no connection. False for a process kill.
+    """
 
     def __str__(self) -> str:
         who = "+".join(ROLES[victim] for victim in self.victims)
@@ -72,53 +72,56 @@ class Death:
 
 @dataclass(frozen=True)
 class Point:
-    """One run: a transaction over so many shards, and deaths in it."""
+    """One test case: a transaction over `shards` shards, and the crashes that interrupt it."""
 
     shards: int
-    deaths: tuple[Death, ...] = ()
-    insists: bool = True
-    """The client asks again at once; else when all is settled, so that only the nodes can end what was begun."""
+    crashes: tuple[Crash, ...] = ()
+    retries_at_once: bool = True
+    """True if the client retries at once.
+
+    If False, it waits until the nodes have resolved the transaction alone.
+    """
 
     def __str__(self) -> str:
-        client = "insists" if self.insists else "waits"
-        return " / ".join([f"{self.shards} shards, client {client}", *map(str, self.deaths)])
+        client = "insists" if self.retries_at_once else "waits"
+        return " / ".join([f"{self.shards} shards, client {client}", *map(str, self.crashes)])
 
 
 @dataclass
 class Outcome:
-    """How one run ended."""
+    """The result of one run."""
 
     point: Point
     events: list[str] = field(default_factory=list)
     violations: list[str] = field(default_factory=list)
     locked_s: float = 0.0
-    """The longest time for which a vote stood while all shards were available."""
+    """The longest time for which a transaction stayed prepared while all shards were available."""
     died: int = 0
-    """Nodes that did: in recovery a shard may have no leader when the time has come."""
+    """The number of nodes that crashed. During recovery, a victim shard may have no leader to crash."""
     attempts: int = 0
-    """Transactions that it took until one was committed."""
+    """The number of transaction attempts, including the one that committed."""
     first: str = ""
-    """What the client that waits was told, and what had become of its request when all was settled."""
+    """For a client that waits: the result of its first attempt, and the state of the rows after recovery."""
     tail: str = ""
 
 
-# ---- the world ----------------------------------------------------------------------------------------------------------
+# ---- The world ----
 
 
 class Events:
-    """Numbers what happens while `running`, and tells when an event is about to happen, or has happened."""
+    """Numbers the events while `running` is set, and triggers the crashes that are planned around them."""
 
     def __init__(
-        self, deaths: tuple[Death, ...], die: Callable[[Death], None], note: Callable[[str, str], None]
+        self, crashes: tuple[Crash, ...], die: Callable[[Crash], None], note: Callable[[str, str], None]
     ) -> None:
         self.running = False
         self.names: list[str] = []
-        self._deaths = deaths
+        self._crashes = crashes
         self._die = die
         self._note = note
 
     def begin(self, node: str, name: str) -> int:
-        """The event's number. Whoever must die before it is dead."""
+        """Number an event and trigger the crashes planned before it. Return -1 while not running."""
         if not self.running:
             return -1
         number = len(self.names)
@@ -128,21 +131,21 @@ class Events:
         return number
 
     def is_lost(self, number: int) -> bool:
-        """Whether a death prevents the event."""
-        return any(death.event == number and not death.after for death in self._deaths)
+        """Return True if a crash prevents the event."""
+        return any(crash.event == number and not crash.after for crash in self._crashes)
 
     def end(self, number: int) -> None:
-        """It has happened."""
+        """Trigger the crashes planned after the event."""
         self._at(number, after=True)
 
     def _at(self, number: int, after: bool) -> None:
-        for death in self._deaths:
-            if (death.event, death.after) == (number, after):
-                self._die(death)
+        for crash in self._crashes:
+            if (crash.event, crash.after) == (number, after):
+                self._die(crash)
 
 
 class WatchedNetwork(Network):
-    """A network on which messages of transactions are events."""
+    """A network that reports the messages of transactions as events."""
 
     def __init__(self, world: World, events: Events) -> None:
         super().__init__(world.loop, world.loop.random("network"), quality=KILLED, trace=world.trace)
@@ -152,7 +155,7 @@ class WatchedNetwork(Network):
     def _send(
         self, source: str, target: str, size: int, deliver: Callable[..., None], *args: Any, stream: str = ""
     ) -> None:
-        what = self._what(deliver, args)
+        what = self._event_name(deliver, args)
         number = self.events.begin(source, f"{what} {source} -> {target}") if what else -1
         if self.events.is_lost(number):
             return
@@ -162,11 +165,11 @@ class WatchedNetwork(Network):
 
     def _deliver_event(self, number: int, deliver: Callable[..., None], *args: Any) -> None:
         deliver(*args)
-        # Once the receiver has begun to handle it.
+        # The event ends once the receiver has started to handle the message.
         self._later(0.0, self.events.end, number)
 
-    def _what(self, deliver: Callable[..., None], args: tuple[Any, ...]) -> str:
-        """The name of a message that belongs to a transaction, or carries entries; else nothing."""
+    def _event_name(self, deliver: Callable[..., None], args: tuple[Any, ...]) -> str:
+        """Return the name of a message that belongs to a transaction or carries entries, and otherwise ""."""
         call, kind, *rest = args if len(args) > 1 else (None, None)
         if deliver in (self._deliver, self._deliver_forward):
             name: str = kind.__name__
@@ -181,11 +184,11 @@ class WatchedNetwork(Network):
 
 
 class QuietWorld(World):
-    """Three nodes, three shards, no faults but the deaths of a point."""
+    """Three nodes and three shards, with no faults except the planned crashes."""
 
     def __init__(self, loop: SimulatedLoop, trace: Trace, point: Point) -> None:
         super().__init__(loop, trace, nodes=3, shards=SHARDS, replication_factor=3)
-        self.events = Events(point.deaths, self._die, self.note)
+        self.events = Events(point.crashes, self._die, self.note)
         addresses = self.network.addresses
         self.network = WatchedNetwork(self, self.events)
         self.network.addresses = addresses
@@ -221,25 +224,25 @@ class QuietWorld(World):
 
         sim.disk.sync = watched_sync  # type: ignore[method-assign]
 
-    def _die(self, death: Death) -> None:
-        self.network.set_quality(SILENT if death.power else KILLED)
-        leaders = [self.witness.leading[shard][0] for shard in death.victims if shard in self.witness.leading]
+    def _die(self, crash: Crash) -> None:
+        self.network.set_quality(SILENT if crash.power else KILLED)
+        leaders = [self.checker.leading[shard][0] for shard in crash.victims if shard in self.checker.leading]
         for name in dict.fromkeys(leaders):
             sim = self.nodes[name]
             self.counts["died"] += 1
-            sim.kill(f"dies: {death}")
-            if death.power:
-                # After the call that may be interrupted has left the disk.
+            sim.kill(f"dies: {crash}")
+            if crash.power:
+                # Deferred, because the crash may have interrupted a disk call that is still on the stack.
                 self.outside(0.0, sim.lose_power)
             self.outside(RESTART_AFTER_S, sim.start)
 
     @property
     def is_available(self) -> bool:
-        """Whether every shard has a leader and a majority."""
-        return len(self.witness.leading) == SHARDS and len(self.live()) >= 2
+        """True if every shard has a leader and a majority."""
+        return len(self.checker.leading) == SHARDS and len(self.live()) >= 2
 
 
-# ---- one run ------------------------------------------------------------------------------------------------------------
+# ---- One run ----
 
 
 def _key(what: str, shard: Shard) -> bytes:
@@ -247,7 +250,7 @@ def _key(what: str, shard: Shard) -> bytes:
 
 
 class CrashRun:
-    """Sets up, runs the transaction through the deaths, and looks what became of it."""
+    """Runs the transaction through the planned crashes and checks the result."""
 
     def __init__(self, loop: SimulatedLoop, trace: Trace, outcome: Outcome) -> None:
         self.loop = loop
@@ -256,13 +259,13 @@ class CrashRun:
         self.world = QuietWorld(loop, trace, outcome.point)
         self._client = self.world.network.endpoint("client")
         shards = range(self.point.shards)
-        self._puts, self._gone, self._seen = (
+        self._puts, self._deleted, self._read = (
             [_key(what, shard) for shard in shards] for what in ("put", "gone", "seen")
         )
         self._votes: dict[tuple[Shard, Txn], float] = {}
 
     async def run(self) -> None:
-        """The whole of it."""
+        """Start the cluster, run the transaction, wait for recovery and check the result."""
         world = self.world
         log_to(world)
         for sim in world.nodes.values():
@@ -274,8 +277,8 @@ class CrashRun:
         await self._until(
             lambda: (
                 ""
-                if {s: n for s, (n, _) in world.witness.leading.items()} == preferred
-                else f"{world.witness.leading}"
+                if {s: n for s, (n, _) in world.checker.leading.items()} == preferred
+                else f"{world.checker.leading}"
             )
         )
         request = await self._set_up()
@@ -290,20 +293,22 @@ class CrashRun:
             await self._until(self._unsettled)
         watching.cancel()
 
-    async def _until(self, why_not: Callable[[], str]) -> None:
+    async def _until(self, describe_pending: Callable[[], str]) -> None:
         start = self.loop.time()
-        while (why := why_not()) and not self.world.violations:
+        while (pending := describe_pending()) and not self.world.violations:
             if self.loop.time() - start > SETTLED_WITHIN_S:
-                self.world.violate("everything settles", why)
+                self.world.violate("the cluster converges", pending)
             await self.world.sleep(0.02)
 
     async def _set_up(self) -> kv_pb2.TxnRequest:
-        """The transaction, and the rows that it is about."""
-        for key in (*self._puts, *self._gone, *self._seen):
-            put = await self._ask(kv_pb2.PutRequest(key=key, value=b"before", consistency=STRONG), "n1")
+        """Write the initial rows, and return the transaction that changes them."""
+        for key in (*self._puts, *self._deleted, *self._read):
+            put = await self._send_with_retries(
+                kv_pb2.PutRequest(key=key, value=b"before", consistency=STRONG), "n1"
+            )
         name = kv_pb2.RequestId(session=b"crash points all", sequence=1, started=put.served.hlc)
         request = kv_pb2.TxnRequest(request=name)
-        for changed, gone, seen in zip(self._puts, self._gone, self._seen, strict=True):
+        for changed, gone, seen in zip(self._puts, self._deleted, self._read, strict=True):
             request.compare.add(key=changed, operator=kv_pb2.COMPARE_OPERATOR_EQUAL, value=b"before")
             request.then.add(put=kv_pb2.PutRequest(key=changed, value=b"after"))
             request.then.add(delete=kv_pb2.DeleteRequest(key=gone))
@@ -311,27 +316,33 @@ class CrashRun:
         return request
 
     async def _commit(self, request: kv_pb2.TxnRequest, coordinator: str) -> kv_pb2.TxnResponse:
-        """The client's part: asks the coordinator's node first, and then any, until it has an answer."""
-        if not self.point.insists:
+        """Send the transaction to the coordinator's node, and retry on any node until there is a response."""
+        if not self.point.retries_at_once:
             try:
                 await self._client.forward(coordinator, request, ATTEMPT_S, 0)
-                told = "answered"
+                observed = "answered"
                 allowed = ("after",)
             except (KvnodeError, PeerUnreachable) as error:
                 self.world.note("client", f"{error!r}")
                 definite = error.refused if isinstance(error, PeerUnreachable) else error.definite
-                told, allowed = ("refused", ("before",)) if definite else ("in doubt", ("before", "after"))
+                observed, allowed = (
+                    ("refused", ("before",)) if definite else ("in doubt", ("before", "after"))
+                )
             await self._until(self._unsettled)
             self.world.events.running = False
             states = await self._states()
-            self.outcome.first = f"{told}, {states[0]}"
+            self.outcome.first = f"{observed}, {states[0]}"
             if len(set(states)) > 1 or states[0] not in allowed:
-                self.world.violate("all or nothing, as told", f"{told}; the shards are {states}")
-        answer: kv_pb2.TxnResponse = await self._ask(request, coordinator)
+                self.world.violate(
+                    "a transaction is atomic and matches its response", f"{observed}; the shards are {states}"
+                )
+        answer: kv_pb2.TxnResponse = await self._send_with_retries(request, coordinator)
         return answer
 
-    async def _ask(self, request: Any, first: str) -> Any:
-        """Asks until there is an answer, another node each time."""
+    async def _send_with_retries(self, request: Any, first: str) -> Any:
+        """Send a request until it gets a response, starting with node `first` and rotating through the
+        others.
+        """
         nodes = sorted(self.world.nodes, key=lambda name: name != first)
         until = self.loop.time() + SETTLED_WITHIN_S
         attempt = 0
@@ -341,36 +352,36 @@ class CrashRun:
             except (KvnodeError, PeerUnreachable) as error:
                 self.world.note("client", f"{nodes[attempt % len(nodes)]}: {error!r}")
                 if self.loop.time() > until or getattr(error, "reason", "") == "SESSION_EXPIRED":
-                    self.world.violate("a client is answered", f"{type(request).__name__}: {error!r}")
+                    self.world.violate("a client gets a response", f"{type(request).__name__}: {error!r}")
                     raise
             attempt += 1
             await self.world.sleep(0.05)
 
-    # ---- while it runs ----------------------------------------------------------------------------------------------
+    # ---- Checks during the run ----
 
     async def _watch_votes(self) -> None:
-        """No leader has a vote for longer than it may. Only time counts in which every shard is available."""
+        """Check that no transaction stays prepared too long. Only time with all shards available counts."""
         world = self.world
         outcome = self.outcome
         while True:
-            await world.sleep(LOOK_S)
+            await world.sleep(POLL_INTERVAL_S)
             if not world.is_available:
                 continue
-            self._votes = {vote: self._votes.get(vote, 0.0) + LOOK_S for vote in self._prepared()}
+            self._votes = {vote: self._votes.get(vote, 0.0) + POLL_INTERVAL_S for vote in self._prepared()}
             longest = max(self._votes.values(), default=0.0)
             if longest > LOCKED_S_MAX >= outcome.locked_s:
-                world.violate("locks go in time", f"votes stand for {self._votes}")
+                world.violate("locks are released in time", f"seconds prepared: {self._votes}")
             outcome.locked_s = max(outcome.locked_s, longest)
 
     def _prepared(self) -> Iterator[tuple[Shard, Txn]]:
-        """What leaders have voted for."""
-        for shard, (name, _) in self.world.witness.leading.items():
+        """Yield the transactions that are prepared on each shard's leader."""
+        for shard, (name, _) in self.world.checker.leading.items():
             node = self.world.nodes[name].node
             for txn in node.replicas[shard].machine.transactions.prepared if node else ():
                 yield shard, txn
 
     def _unsettled(self) -> str:
-        """What goes on yet: dead nodes, transactions, entries that not all have applied. Empty: all replicas agree."""
+        """Describe a dead node, unresolved transaction or unapplied entry, or return "" if there is none."""
         for shard in range(SHARDS):
             states = {}
             for name, sim in self.world.nodes.items():
@@ -378,11 +389,14 @@ class CrashRun:
                     return f"{name} is dead"
                 replica = sim.node.replicas[shard]
                 transactions = replica.machine.transactions
-                if transactions.prepared or transactions.spreading:
-                    return f"{name}, shard {shard}: prepared {transactions.prepared}, spreading {transactions.spreading}"
+                if transactions.prepared or transactions.unresolved_commits:
+                    return (
+                        f"{name}, shard {shard}: prepared {transactions.prepared}, "
+                        f"unresolved commits {transactions.unresolved_commits}"
+                    )
                 if (
                     not replica.applied == replica.raft.commit == replica.raft.log.last_index
-                    or replica.waiting
+                    or replica.proposals
                 ):
                     return (
                         f"{name}, shard {shard}: applied {replica.applied} of {replica.raft.log.last_index}"
@@ -390,85 +404,87 @@ class CrashRun:
                 states[name] = (replica.applied, replica.machine.state_hash)
             if len(set(states.values())) > 1:
                 return f"shard {shard}: {states}"
-        return "" if self.world.is_available else f"leaders: {self.world.witness.leading}"
+        return "" if self.world.is_available else f"leaders: {self.world.checker.leading}"
 
-    # ---- the end ----------------------------------------------------------------------------------------------------
+    # ---- Final checks ----
 
     async def _states(self, node: str = "n1") -> list[str]:
-        """Each shard's rows in a word, by strong reads: before, after, or what neither is."""
+        """Read each shard's rows, and classify them as "before" or "after", or return them as text."""
         found = []
-        for changed, gone, seen in zip(self._puts, self._gone, self._seen, strict=True):
+        for changed, gone, seen in zip(self._puts, self._deleted, self._read, strict=True):
             rows = [
-                await self._ask(kv_pb2.GetRequest(key=key, consistency=STRONG), node)
+                await self._send_with_retries(kv_pb2.GetRequest(key=key, consistency=STRONG), node)
                 for key in (changed, gone, seen)
             ]
-            told = [(row.value, row.version) if row.found else None for row in rows]
+            observed = [(row.value, row.version) if row.found else None for row in rows]
             known = {
                 ((b"before", 1), (b"before", 1), (b"before", 1)): "before",
                 ((b"after", 2), None, (b"before", 1)): "after",
             }
-            found.append(known.get(tuple(told), str(told)))  # type: ignore[call-overload]
+            found.append(known.get(tuple(observed), str(observed)))  # type: ignore[call-overload]
         return found
 
     async def _check(self, request: kv_pb2.TxnRequest, answer: kv_pb2.TxnResponse) -> None:
         violate = self.world.violate
         nodes = list(self.world.nodes)
-        self.outcome.attempts = len(self._ends())
+        self.outcome.attempts = len(self._outcomes())
         if not answer.succeeded:
             violate("the comparisons hold", str(answer))
         for node in nodes:
-            again = await self._ask(request, node)
+            again = await self._send_with_retries(request, node)
             if (again.succeeded, list(again.results)) != (answer.succeeded, list(answer.results)):
-                violate("one request, one answer", f"first {answer}, then {again}")
+                violate("retries get the same response", f"first {answer}, then {again}")
             states = await self._states(node)
             if states != ["after"] * self.point.shards:
                 violate("committed exactly once", f"{node} reads {states}")
-        self._check_ends()
-        for number, key in enumerate((*self._puts, *self._gone, *self._seen)):
-            await self._ask(
+        self._check_outcomes()
+        for number, key in enumerate((*self._puts, *self._deleted, *self._read)):
+            await self._send_with_retries(
                 kv_pb2.PutRequest(key=key, value=b"later", consistency=STRONG), nodes[number % len(nodes)]
             )
-            row = await self._ask(
+            row = await self._send_with_retries(
                 kv_pb2.GetRequest(key=key, consistency=STRONG), nodes[(number + 1) % len(nodes)]
             )
             if row.value != b"later":
                 violate("strong reads see strong writes", f"{key!r} is {row}")
 
-    def _ends(self) -> dict[Txn, dict[tuple[str, Shard], bool]]:
-        """Whether each transaction was committed, as each replica knows it."""
-        ends: dict[Txn, dict[tuple[str, Shard], bool]] = {}
+    def _outcomes(self) -> dict[Txn, dict[tuple[str, Shard], bool]]:
+        """Return whether each transaction committed, according to each replica."""
+        outcomes: dict[Txn, dict[tuple[str, Shard], bool]] = {}
         for name, sim in self.world.nodes.items():
             for shard, replica in sim.node.replicas.items() if sim.node else ():
                 for txn, end in replica.machine.transactions.ended.items():
-                    ends.setdefault(txn, {})[name, shard] = end.committed
-        return ends
+                    outcomes.setdefault(txn, {})[name, shard] = end.committed
+        return outcomes
 
-    def _check_ends(self) -> None:
-        """Whoever knows how a transaction ended knows the same, and one was committed, by all its participants."""
-        ends = self._ends()
-        told = "\n".join(f"{txn}: {known}" for txn, known in ends.items())
-        if any(len(set(known.values())) > 1 for known in ends.values()):
-            self.world.violate("every transaction ends the same everywhere", told)
-        committed = [known for known in ends.values() if any(known.values())]
+    def _check_outcomes(self) -> None:
+        """Check that all replicas agree on each outcome, and that exactly one attempt committed on all
+        shards.
+        """
+        outcomes = self._outcomes()
+        observed = "\n".join(f"{txn}: {known}" for txn, known in outcomes.items())
+        if any(len(set(known.values())) > 1 for known in outcomes.values()):
+            self.world.violate("all replicas agree on a transaction's outcome", observed)
+        committed = [known for known in outcomes.values() if any(known.values())]
         if [len(known) for known in committed] != [len(self.world.nodes) * self.point.shards]:
-            self.world.violate("one transaction is committed, by all its participants", told)
+            self.world.violate("exactly one attempt commits on all participants", observed)
 
 
 def run_point(point: Point) -> Outcome:
-    """One run. Never raises for what the cluster did; everything is in the outcome."""
+    """Run one test case. Violations are returned in the result and never raised."""
     outcome = Outcome(point)
-    kept: list[Trace] = []
+    traces: list[Trace] = []
 
     async def main(loop: SimulatedLoop) -> None:
         trace = Trace(lambda: loop.now)
-        kept.append(trace)
-        one = CrashRun(loop, trace, outcome)
+        traces.append(trace)
+        crash_run = CrashRun(loop, trace, outcome)
         try:
-            await one.run()
+            await crash_run.run()
         except (KvnodeError, PeerUnreachable):
-            pass  # It has been told.
+            pass  # The violation has already been recorded.
         finally:
-            world = one.world
+            world = crash_run.world
             unhandled = [line for line in loop.unhandled if "PowerCut" not in line]
             outcome.events = world.events.names
             outcome.died = world.counts["died"]
@@ -481,8 +497,8 @@ def run_point(point: Point) -> Outcome:
     except SimulationError as error:
         outcome.violations.append(str(error)[:3000])
     finally:
-        forget_configured_loggers()
-    if any(death.event >= len(outcome.events) for death in point.deaths) and not outcome.violations:
+        reset_loggers()
+    if any(crash.event >= len(outcome.events) for crash in point.crashes) and not outcome.violations:
         outcome.violations.append(f"the run has only {len(outcome.events)} events")
-    outcome.tail = kept[0].tail(400) if outcome.violations else ""
+    outcome.tail = traces[0].tail(400) if outcome.violations else ""
     return outcome

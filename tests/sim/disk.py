@@ -1,14 +1,14 @@
-"""A disk in memory that loses what a real one may lose. Implements `kvnode.storage.disk.Disk`.
+"""An in-memory `kvnode.storage.disk.Disk` that loses data in the ways a real disk can.
 
-Owns: files, what of them is durable, and the faults. Never: reads a clock or a random source but the one given.
+All randomness comes from the generator that is passed in. The faults are:
 
-- `crash()`: the power fails. Of every write that was not synced, any subset of its sectors survives (all, none, a prefix, or
-  any); of the directory's changes that were not synced, any subset.
-- `restart()`: the process was killed; the page cache survives, what was not synced stays so.
-- `fail_next_sync()`: the sync fails, as on Linux: what it should have written is lost to the disk but still seen by reads, and
-  later syncs do not write it.
-- `capacity_bytes`: reserving more than that is OutOfSpace.
-- `flip_bit()`: damage.
+- `crash()`: a power loss. Of each unsynced write, all sectors, none, a prefix or a random subset survive. A
+  random subset of the unsynced directory changes survives.
+- `restart()`: a process kill. The page cache survives, and unsynced data stays unsynced.
+- `fail_next_sync()`: the sync fails as on Linux. Reads still see the data, but it may never reach the disk,
+  and later syncs do not write it.
+- `capacity_bytes`: preallocating beyond it raises `OutOfSpace`.
+- `flip_bit()`: corruption.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from kvnode.storage.disk import BALLAST_NAME, SECTOR_SIZE_BYTES, DiskFailed, Dis
 
 
 class _File:
-    """`seen` is what reads return, `durable` what survives; both are padded with zeros up to `size`."""
+    """A file. `seen` is the page cache and `durable` the disk. Both are implicitly zero-padded to `size`."""
 
     __slots__ = ("durable", "durable_size", "pending", "seen", "size")
 
@@ -41,14 +41,14 @@ def _overwrite(target: bytearray, offset: int, data: bytes) -> None:
 
 
 class SimulatedDisk:
-    """One node's disk. The counters say what was done: for tests of what is *not* done."""
+    """One node's disk. `writes` and `syncs` count operations, so that tests can assert that none happened."""
 
     def __init__(self, rng: random.Random, capacity_bytes: int = 2**40, ballast_size_bytes: int = 0) -> None:
         self.capacity_bytes = capacity_bytes
         self.writes = 0
         self.syncs = 0
         self.on_sync: Callable[[str], None] | None = None
-        """Called before each sync, for tests which stop the world there."""
+        """Called before each sync, so that a test can crash the node there."""
         self.store_bytes: Callable[[], int] = lambda: 0
         """The size of a store that shares the capacity."""
         self._rng = rng
@@ -62,7 +62,7 @@ class SimulatedDisk:
         self._fails_next_write = False
         self.restore_ballast()
 
-    # The port.
+    # The `Disk` interface.
 
     def names(self) -> list[str]:
         return sorted(self._files)
@@ -162,7 +162,7 @@ class SimulatedDisk:
     # Faults.
 
     def crash(self) -> None:
-        """The power fails and comes back."""
+        """Simulate a power loss and a reboot."""
         files = dict(self._durable_files)
         for name, new_name, created in self._directory_changes:
             if self._rng.random() < 0.5:
@@ -183,20 +183,20 @@ class SimulatedDisk:
         self.restart()
 
     def restart(self) -> None:
-        """The process was killed and starts again on the same page cache; or the disk was found to be good again."""
+        """Simulate a process restart, which keeps the page cache and clears injected failures."""
         self._failed = None
         self._fails_next_sync = self._fails_next_write = False
 
     def fail_next_sync(self) -> None:
-        """The next sync fails, and with it every later write, until `restart` or `crash`."""
+        """Fail the next sync and every later write, until `restart` or `crash`."""
         self._fails_next_sync = True
 
     def fail_next_write(self) -> None:
-        """The next write fails, and with it every later one, until `restart` or `crash`."""
+        """Fail the next write and every later one, until `restart` or `crash`."""
         self._fails_next_write = True
 
     def flip_bit(self, name: str, bit: int) -> None:
-        """Damage one bit, on the disk and in the page cache."""
+        """Flip one bit, both on the disk and in the page cache."""
         file = self._file(name)
         for content in (file.seen, file.durable):
             _overwrite(
@@ -206,24 +206,24 @@ class SimulatedDisk:
             )
 
     def copied(self) -> dict[str, bytes]:
-        """What `cp` finds: every file as reads see it."""
+        """Return every file as reads see it, as `cp` would."""
         return {name: self.read(name) for name in self.names()}
 
     def put(self, files: Mapping[str, bytes]) -> None:
-        """Files that were copied here, all of them durable."""
+        """Add the files as durable copies."""
         for name, data in files.items():
             file = self._files[name] = self._durable_files[name] = _File()
             file.size = file.durable_size = len(data)
             file.seen[:] = file.durable[:] = data
 
     def truncate(self, name: str, size_bytes: int) -> None:
-        """Damage: the file's end is gone."""
+        """Corrupt a file by truncating it."""
         file = self._file(name)
         file.size = file.durable_size = size_bytes
         del file.seen[size_bytes:], file.durable[size_bytes:]
 
     def _lose_pending(self, file: _File) -> None:
-        """Let any subset of the sectors of what was not synced reach the disk."""
+        """Let a random subset of the unsynced sectors reach the disk, and drop the rest."""
         rng = self._rng
         for offset, data in file.pending:
             sectors = []
@@ -232,13 +232,13 @@ class SimulatedDisk:
                 end = min(len(data), at + SECTOR_SIZE_BYTES - (offset + at) % SECTOR_SIZE_BYTES)
                 sectors.append((offset + at, data[at:end]))
                 at = end
-            fate = rng.randrange(4)
-            if fate == 0:
+            outcome = rng.randrange(4)
+            if outcome == 0:
                 continue
-            if fate == 1:
+            if outcome == 1:
                 sectors = sectors[: rng.randrange(len(sectors) + 1)]
             for start, sector in sectors:
-                if fate != 3 or rng.random() < 0.5:
+                if outcome != 3 or rng.random() < 0.5:
                     _overwrite(file.durable, start, sector)
         file.pending.clear()
 

@@ -1,11 +1,11 @@
-"""What clients asked and what they were told; what replicas applied; and the checks that need no search.
+"""The history of client operations, and the checks on it that need no search.
 
-Owns: the record of a run as seen from outside (`History`), eventual writes and their outcomes, and linear-time checks:
-order of revisions, the contract of eventual writes, equal state hashes. The search for a linearization is next door.
-Never: guesses. An operation without an answer is *unknown*: it may have happened, may happen later, or never.
+The checks cover the order of revisions, the contract of eventual writes and state hashes. The search for a
+linearization is in `linearizability`.
 
-Invariants: the order of events is the order in which they were recorded, not their time: two events of one virtual instant
-still happened one after the other. A failure is definite: the operation did not and will not take effect.
+As in Jepsen, an operation without a response is *unknown*: it may have taken effect, may do so later, or
+never. A *failed* operation did not and will not take effect. Events are ordered by when they were recorded
+and not by their time, so two events at the same virtual instant are still ordered.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import TextIO
 
 
 class Kind(StrEnum):
-    """What was asked. A compare-and-set is a put or a delete with `expected`."""
+    """The type of an operation. A compare-and-set is a put or a delete with `expected`."""
 
     GET = "get"
     PUT = "put"
@@ -26,15 +26,15 @@ class Kind(StrEnum):
 
 
 class Outcome(StrEnum):
-    """What the client was told."""
+    """The result that the client received."""
 
     PENDING = "pending"
-    """Nothing yet; at the end of a run the same as unknown."""
+    """No response yet. At the end of a run this means the same as unknown."""
     OK = "ok"
     COMPARE_FAILED = "compare failed"
-    """Definite, and a read of the key's revision."""
+    """A definite failure that also reads the key's revision."""
     FAILED = "failed"
-    """Definite: no effect."""
+    """A definite failure without any effect."""
     UNKNOWN = "unknown"
 
 
@@ -51,37 +51,39 @@ class Operation:
     kind: Kind
     key: bytes
     value: bytes | None = None
-    """A put's new value, or what a get returned; None: no value."""
+    """The value that a put writes or a get returned. None if there is no value."""
     expected: int | None = None
-    """Only if the key's revision is this; 0: only if it is absent."""
+    """The revision that the key must have. 0 means that the key must be absent."""
     invoked: int = 0
-    """Place in the order of events."""
+    """The position of the invocation in the order of events."""
     invoked_at: float = 0.0
-    """Virtual seconds; only shown."""
+    """Virtual seconds, used only in messages."""
     answered: int | None = None
     answered_at: float | None = None
     outcome: Outcome = Outcome.PENDING
     revision: int | None = None
-    """A write's place in its shard's log; of a failed comparison, or a get that found something, the key's revision. None: not
-    told."""
+    """A write's log index, or the key's revision for a get or a failed comparison.
+
+    None if it was not reported.
+    """
     found: bool | None = None
-    """Of a get: whether there was a value. Of a delete: whether there was something to delete. None: not told."""
+    """True if a get or a delete found the key. None if it was not reported."""
     shard: int = 0
     note: str = ""
-    """Why it failed, or what is unknown."""
+    """The reason for a failed or unknown outcome."""
 
     @property
     def is_open(self) -> bool:
-        """Whether nobody knows if it took effect."""
+        """True if it is unknown whether the operation took effect."""
         return self.outcome in (Outcome.PENDING, Outcome.UNKNOWN)
 
     @property
     def is_write(self) -> bool:
-        """Whether it may have changed the key."""
+        """True if the operation may have changed the key."""
         return self.kind is not Kind.GET and self.outcome in (Outcome.OK, Outcome.PENDING, Outcome.UNKNOWN)
 
     def describe(self) -> str:
-        """The request in words."""
+        """Describe the request."""
         text = str(self.kind)
         if self.kind is Kind.PUT:
             text += f" {_short(self.value)}"
@@ -90,7 +92,7 @@ class Operation:
         return text
 
     def answer(self) -> str:
-        """The answer in words."""
+        """Describe the response."""
         if self.outcome is not Outcome.OK:
             revision = f", revision is {self.revision}" if self.outcome is Outcome.COMPARE_FAILED else ""
             return f"{self.outcome}{revision}{f' ({self.note})' if self.note else ''}"
@@ -103,7 +105,7 @@ class Operation:
 
 @dataclass(frozen=True)
 class Violation:
-    """A promise that was broken: which one, and how, with every number that a person needs."""
+    """A violated invariant. `rule` names it, and `message` gives the details."""
 
     rule: str
     message: str
@@ -113,7 +115,7 @@ class Violation:
 
 
 class History:
-    """Everything clients asked and were told, in order. `clock` gives virtual seconds."""
+    """All client invocations and responses, in order. `clock` returns virtual seconds."""
 
     def __init__(
         self, clock: Callable[[], float] = lambda: 0.0, shard_of: Callable[[bytes], int] = lambda key: 0
@@ -126,7 +128,7 @@ class History:
     def invoke(
         self, client: str, kind: Kind, key: bytes, value: bytes | None = None, *, expected: int | None = None
     ) -> Operation:
-        """A client asks. Call it before the request leaves."""
+        """Record an invocation. Call this before the request is sent."""
         operation = Operation(
             len(self.operations), client, kind, key, value, expected, shard=self._shard_of(key)
         )
@@ -143,30 +145,33 @@ class History:
         found: bool | None = None,
         value: bytes | None = None,
     ) -> None:
-        """It took effect, or was read: `found` and `value` are a get's."""
+        """Record a success. `value` is the result of a get."""
         if operation.kind is Kind.GET:
-            # Of an absent key nothing but its absence is compared.
+            # For an absent key, only the absence is checked.
             operation.value, revision = (value, revision) if found else (None, None)
         operation.found = found
         self._answer(operation, Outcome.OK, revision, "")
 
     def compare_failed(self, operation: Operation, revision: int | None) -> None:
-        """The key's revision was another one (0: the key was absent)."""
+        """Record a failed comparison with the key's actual revision, which is 0 if the key was absent."""
         self._answer(operation, Outcome.COMPARE_FAILED, revision, "")
 
     def fail(self, operation: Operation, note: str = "") -> None:
-        """It definitely had and will have no effect."""
+        """Record that the operation did not and will not take effect."""
         self._answer(operation, Outcome.FAILED, None, note)
 
     def unknown(self, operation: Operation, note: str = "", *, revision: int | None = None) -> None:
-        """It may take effect at any time from its invocation, or never. With `revision` it certainly did, there, at an
-        unknown moment: an eventual write of which the log says that it was applied."""
+        """Record that the operation may take effect at any time after its invocation, or never.
+
+        With `revision`, it certainly took effect at that revision, at an unknown time. This is the case for
+        an eventual write that the log shows as applied.
+        """
         self._answer(operation, Outcome.UNKNOWN, revision, note)
 
     def _answer(self, operation: Operation, outcome: Outcome, revision: int | None, note: str) -> None:
         if operation.outcome is not Outcome.PENDING:
             raise ValueError(
-                f"operation {operation.id} was answered twice: {operation.outcome}, then {outcome}"
+                f"operation {operation.id} was completed twice: {operation.outcome}, then {outcome}"
             )
         self._events += 1
         operation.answered, operation.answered_at = self._events, self._clock()
@@ -175,14 +180,14 @@ class History:
         operation.note = note
 
     def by_key(self) -> dict[bytes, list[Operation]]:
-        """The operations of each key, in the order of invocation; keys in the order of their first use."""
+        """Return each key's operations in invocation order, with the keys in order of first use."""
         keys: dict[bytes, list[Operation]] = {}
         for operation in self.operations:
             keys.setdefault(operation.key, []).append(operation)
         return keys
 
     def save(self, file: TextIO) -> None:
-        """Write it as JSON lines."""
+        """Write the history as JSON lines."""
         for operation in self.operations:
             row = asdict(operation)
             row["key"] = operation.key.hex()
@@ -191,7 +196,7 @@ class History:
 
     @classmethod
     def load(cls, file: Iterable[str]) -> History:
-        """Read what `save` wrote."""
+        """Read a history that `save` wrote."""
         history = cls()
         for line in file:
             row = json.loads(line)
@@ -204,11 +209,12 @@ class History:
 
 
 def check_revision_order(operations: Iterable[Operation]) -> list[Violation]:
-    """What revisions alone prove wrong, in O(n log n), over the strong operations of all keys.
+    """Check the revisions of the strong operations on all keys, in O(n log n).
 
-    In a shard: no two acknowledged writes share a revision; a write invoked after another's acknowledgement has a larger one.
-    In a key: an operation invoked after a revision was acknowledged or seen never sees an older one; one revision has one
-    value. The history may hold eventual writes as unknown operations.
+    Within a shard, no two acknowledged writes share a revision, and a write invoked after another's
+    acknowledgement has a higher one. For each key, an operation invoked after a revision was acknowledged or
+    read never sees an older one, and each revision has one value. The history may contain eventual writes as
+    unknown operations.
     """
     violations: list[Violation] = []
     writers: dict[tuple[int, int], Operation] = {}
@@ -229,7 +235,7 @@ def check_revision_order(operations: Iterable[Operation]) -> list[Violation]:
         before_in_shard, before_in_key = floors[operation.id]
         if operation.is_write:
             other = writers.setdefault((operation.shard, revision), operation)
-            # One entry gives several eventual writes their places.
+            # One log entry can sequence several eventual writes.
             together = other.is_open and operation.is_open
             if other is not operation and not together:
                 violations.append(_pair("two writes share a revision", other, operation))
@@ -251,31 +257,34 @@ def check_revision_order(operations: Iterable[Operation]) -> list[Violation]:
 
 
 def _pair(rule: str, first: Operation, second: Operation) -> Violation:
-    return Violation(rule, f"key {second.key!r}: {_told(first)}, and then {_told(second)}")
+    return Violation(rule, f"key {second.key!r}: {_describe(first)}, and then {_describe(second)}")
 
 
-def _told(operation: Operation) -> str:
+def _describe(operation: Operation) -> str:
     end = "" if operation.answered_at is None else f"-{operation.answered_at:.6f}"
-    return f"[{operation.invoked_at:.6f}{end} s, {operation.client}] {operation.describe()} -> {operation.answer()}"
+    return (
+        f"[{operation.invoked_at:.6f}{end} s, {operation.client}] "
+        f"{operation.describe()} -> {operation.answer()}"
+    )
 
 
-# --- eventual writes ---------------------------------------------------------------------------------------------------
+# ---- Eventual writes ----
 
 
 class EventualState(StrEnum):
-    """Where an eventual write ended, as `WriteState` of kv.proto."""
+    """The state of an eventual write, as in `OperationState` of kv.proto."""
 
     PENDING = "pending"
     APPLIED = "applied"
     SUPERSEDED = "superseded"
     SETTLED = "settled"
-    """In the log, so long ago that no more is known."""
+    """The write was sequenced so long ago that its result is no longer known."""
     UNKNOWN = "unknown"
 
 
 @dataclass(frozen=True)
 class EventualWrite:
-    """One eventual write as its client knows it at the end. `revision`: its place in the log."""
+    """An eventual write as its client knows it at the end of the run. `revision` is its log index."""
 
     operation_id: str
     key: bytes
@@ -287,21 +296,24 @@ class EventualWrite:
 
 @dataclass(frozen=True)
 class AppliedWrite:
-    """One write that took effect on a replica, in the order of the shard's log."""
+    """A write that took effect on a replica."""
 
     key: bytes
     revision: int
     hlc: int
     strong: bool
     base: int = 0
-    """Eventual: the log index that the accepting replica had applied."""
+    """For an eventual write, the log index that the accepting replica had applied."""
     origin: str = ""
-    """Eventual: the accepting node and incarnation; breaks ties of the clock."""
+    """For an eventual write, the accepting node and its incarnation, which break timestamp ties."""
     operation_id: str = ""
     forgotten: bool = False
-    """The key's earlier versions had been collected: there was nothing to compare with."""
+    """True if the key had no earlier version to compare with, for example after garbage collection."""
     place: int = 0
-    """Where it took effect: of a transaction's write behind its revision, which is the shard's vote. 0: at its revision."""
+    """The log index at which the write took effect, or 0 if that is its revision.
+
+    A transaction's write takes effect after its revision, which is the index of the shard's vote.
+    """
 
 
 def check_eventual_contract(
@@ -311,24 +323,31 @@ def check_eventual_contract(
     healed: bool = True,
     horizons: Iterable[int] = (),
 ) -> list[Violation]:
-    """The contract of eventual writes (docs/protocols/eventual.md) on one shard, from what clients and one replica know.
+    """Check the contract of eventual writes (docs/protocols/eventual.md) on one shard.
 
-    An applied eventual write replaced no strong write newer than its base; on each key versions (clock, origin) only grow; no
-    write took effect twice or after being reported superseded; a superseded write lost to a write that was applied before
-    its place and that it had not seen or that is newer. `healed`: the faults are over and the cluster has had its time, so
-    every acknowledged write must have found its place. `horizons`: where the log forgot deletions; a key that is new
-    after one counts as written there.
+    An applied eventual write never replaces a strong write newer than its base. Each key's versions, ordered
+    by timestamp and origin, only increase. No write takes effect twice, or after it was reported as
+    superseded. A superseded write lost to a write that was applied before it.
+
+    Args:
+        writes: The outcomes that clients know.
+        applied: The writes that one replica applied, in log order.
+        healed: True if the cluster has converged, so that every acknowledged write must be sequenced.
+        horizons: The GC thresholds. A key that is created after one counts as written at that index.
     """
     violations: list[Violation] = []
     last_strong: dict[bytes, AppliedWrite] = {}
     last: dict[bytes, AppliedWrite] = {}
-    places: dict[str, AppliedWrite] = {}
+    applied_writes: dict[str, AppliedWrite] = {}
     at_revision: dict[tuple[bytes, int], AppliedWrite] = {}
     forgotten = dict.fromkeys(horizons)
     for write in applied:
         before = last.get(write.key)
-        what = f"key {write.key!r}: eventual write {write.operation_id} (revision {write.revision}, base {write.base})"
-        # Eventual writes that waited for the end of a transaction have its place in common.
+        what = (
+            f"key {write.key!r}: eventual write {write.operation_id} "
+            f"(revision {write.revision}, base {write.base})"
+        )
+        # Eventual writes that were blocked by the same transaction share a log index.
         together = (
             before is not None
             and not before.strong
@@ -338,7 +357,7 @@ def check_eventual_contract(
         if before is not None and before.revision >= write.revision and not together:
             violations.append(
                 Violation(
-                    "revisions grow",
+                    "revisions increase",
                     f"key {write.key!r}: {write.revision} was applied after {before.revision}",
                 )
             )
@@ -351,7 +370,7 @@ def check_eventual_contract(
                 f"key {write.key!r}: revision {write.revision} (clock {write.hlc}) replaced a newer version, "
             )
             violations.append(
-                Violation("versions grow", f"{message}revision {before.revision} (clock {before.hlc})")
+                Violation("versions increase", f"{message}revision {before.revision} (clock {before.hlc})")
             )
         strong = last_strong.get(write.key)
         if not write.strong and strong is not None and (strong.place or strong.revision) > write.base:
@@ -360,7 +379,7 @@ def check_eventual_contract(
                 Violation(rule, f"{what} replaced the strong write of revision {strong.revision}")
             )
         if write.operation_id:
-            first = places.setdefault(write.operation_id, write)
+            first = applied_writes.setdefault(write.operation_id, write)
             if first is not write:
                 violations.append(
                     Violation("applied once", f"{what} was applied at revision {first.revision} already")
@@ -372,7 +391,7 @@ def check_eventual_contract(
     for outcome in writes:
         if outcome.superseded_by in forgotten:
             outcome = replace(outcome, superseded_by=0)
-        violations += _check_outcome(outcome, places.get(outcome.operation_id), at_revision, healed)
+        violations += _check_outcome(outcome, applied_writes.get(outcome.operation_id), at_revision, healed)
     return violations
 
 
@@ -382,39 +401,42 @@ def _check_outcome(
     at_revision: Mapping[tuple[bytes, int], AppliedWrite],
     healed: bool,
 ) -> list[Violation]:
-    """One write's reported end against what was applied."""
+    """Check the reported outcome of one write against what was applied."""
     what = f"key {write.key!r}: eventual write {write.operation_id} is {write.state}"
     settled = write.state in (EventualState.APPLIED, EventualState.SUPERSEDED, EventualState.SETTLED)
     if healed and write.acknowledged and not settled:
-        return [Violation("an acknowledged write finds its place", f"{what}, though the cluster was healed")]
+        return [Violation("an acknowledged write is sequenced", f"{what}, though the cluster was healed")]
     if write.state is EventualState.APPLIED and (place is None or place.revision != write.revision):
-        where = "nowhere" if place is None else f"at revision {place.revision}"
+        where = "never" if place is None else f"at revision {place.revision}"
         return [
             Violation(
-                "applied means applied", f"{what} at revision {write.revision}, but took effect {where}"
+                "a write reported as applied took effect",
+                f"{what} at revision {write.revision}, but took effect {where}",
             )
         ]
     if write.state is EventualState.SUPERSEDED:
         if place is not None:
             return [
                 Violation(
-                    "superseded means without effect", f"{what}, but took effect at revision {place.revision}"
+                    "a superseded write has no effect",
+                    f"{what}, but took effect at revision {place.revision}",
                 )
             ]
         winner = at_revision.get((write.key, write.superseded_by))
         if write.superseded_by and winner is None:
             return [
                 Violation(
-                    "something supersedes",
+                    "a superseded write lost to an earlier write",
                     f"{what} by revision {write.superseded_by}, which wrote nothing there",
                 )
             ]
-        # (One that waited may lose against another that waited with it.)
+        # A blocked write may lose to another write that was unblocked by the same entry.
         later = winner is not None and winner.revision >= write.revision + (not winner.strong)
         if winner is not None and write.revision and later:
             return [
                 Violation(
-                    "something supersedes", f"{what} at {write.revision} by the later {winner.revision}"
+                    "a superseded write lost to an earlier write",
+                    f"{what} at {write.revision} by the later {winner.revision}",
                 )
             ]
     return []
@@ -423,25 +445,33 @@ def _check_outcome(
 def check_acknowledged_applied(
     operations: Iterable[Operation], applied: Iterable[AppliedWrite]
 ) -> list[Violation]:
-    """No acknowledged strong write is lost: each has its place among what was applied."""
-    places = {(write.key, write.revision) for write in applied if write.strong}
+    """Check that every acknowledged strong put was applied."""
+    applied_writes = {(write.key, write.revision) for write in applied if write.strong}
     return [
-        Violation("an acknowledged strong write is never lost", f"key {operation.key!r}: {_told(operation)}")
+        Violation(
+            "an acknowledged strong write is never lost", f"key {operation.key!r}: {_describe(operation)}"
+        )
         for operation in operations
         if operation.kind is Kind.PUT
         and operation.outcome is Outcome.OK
         and operation.revision
-        and (operation.key, operation.revision) not in places
+        and (operation.key, operation.revision) not in applied_writes
     ]
 
 
 def check_state_hashes(samples: Iterable[tuple[str, int, int, int]]) -> list[Violation]:
-    """Replicas that applied the same index have the same state. Samples are (node, shard, applied index, state hash)."""
+    """Check that replicas at the same applied index have the same state.
+
+    Each sample is (node, shard, applied index, state hash).
+    """
     violations: list[Violation] = []
     first: dict[tuple[int, int], tuple[str, int]] = {}
     for node, shard, applied, state_hash in samples:
         other, known = first.setdefault((shard, applied), (node, state_hash))
         if known != state_hash:
-            message = f"shard {shard} at applied index {applied}: {other} has {known:016x}, {node} has {state_hash:016x}"
+            message = (
+                f"shard {shard} at applied index {applied}: "
+                f"{other} has {known:016x}, {node} has {state_hash:016x}"
+            )
             violations.append(Violation("equal state at equal index", message))
     return violations

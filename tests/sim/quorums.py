@@ -1,4 +1,4 @@
-"""What a majority is, told independently of the product: of each side, while a shard's voters change."""
+"""Quorum arithmetic, written independently of the product. Joint consensus needs a majority of both sides."""
 
 from __future__ import annotations
 
@@ -13,26 +13,28 @@ if TYPE_CHECKING:
 
 
 def is_majority(configuration: Configuration, names: Collection[NodeName]) -> bool:
-    """Whether these can decide."""
+    """Return True if the named nodes form a quorum."""
     sides = [side for side in (configuration.voters, configuration.outgoing) if side]
     return all(2 * sum(name in names for name in side) > len(side) for side in sides)
 
 
-def heard_by_majority(configuration: Configuration, moments: Mapping[NodeName, float]) -> float:
-    """The latest moment that a majority has reached."""
+def quorum_time(configuration: Configuration, times: Mapping[NodeName, float]) -> float:
+    """Return the latest time that a quorum of the nodes has reached."""
     return max(
         (
-            moment
-            for moment in moments.values()
-            if is_majority(configuration, [n for n, at in moments.items() if at >= moment])
+            time
+            for time in times.values()
+            if is_majority(configuration, [n for n, at in times.items() if at >= time])
         ),
         default=float("-inf"),
     )
 
 
 def could_commit(raft: Raft, index: Index, holders: Collection[NodeName]) -> bool:
-    """Whether a leader may have counted these as a majority for the entry: by the configuration that was in force there, or by
-    a later one that this replica knows."""
+    """Return True if `holders` could have committed the entry at `index`.
+
+    They must be a quorum of the configuration at that index, or of a later one that this replica knows.
+    """
     known = raft.configurations._known
-    first = max((place for place, _ in known if place <= index), default=known[0][0])
-    return any(is_majority(configuration, holders) for place, configuration in known if place >= first)
+    first = max((start for start, _ in known if start <= index), default=known[0][0])
+    return any(is_majority(configuration, holders) for start, configuration in known if start >= first)

@@ -1,8 +1,7 @@
-"""Runs seeds, and tells what was run: `python -m tests.sim.run --seeds 100`; one again: `--scenario mixed --seed 42`.
+"""The simulator's command line: runs many seeds in parallel, or replays one.
 
-Owns: which seeds, on how many cores, for how long; the progress line, the summary, the report of a failure. Never: judges a
-run (`simulation` does), except that one in twenty runs again in another process, under another PYTHONHASHSEED, and must be the
-same.
+Run seeds with `python -m tests.sim.run --seeds 100`, and replay one with `--scenario mixed --seed 42`. To
+verify determinism, one run in twenty is repeated in another process with a different PYTHONHASHSEED.
 """
 
 from __future__ import annotations
@@ -24,21 +23,21 @@ from pathlib import Path
 from .faults import SCENARIOS
 from .history import Violation
 from .minimise import minimise
-from .named_crash_points import PLACES, table
+from .named_crash_points import CRASH_POINTS, table
 from .simulation import Result, simulate
 from .trace import window
 
 ROOT = Path(__file__).parents[2]
 RECHECKED_OF = 20
-"""One run of so many is run twice."""
+"""One in this many runs is repeated to verify determinism."""
 PROGRESS_S = 10.0
 NEVER_SHOWN_MAX = 20
-"""Names of places that nobody came to, in the summary."""
+"""The maximum number of unreached crash points that the summary lists."""
 
 
 @dataclass
 class Total:
-    """All runs together."""
+    """The totals over all runs."""
 
     runs: int = 0
     failed: list[Result] = field(default_factory=list)
@@ -48,13 +47,13 @@ class Total:
     faults: Counter[str] = field(default_factory=Counter)
     counts: Counter[str] = field(default_factory=Counter)
     places: Counter[str] = field(default_factory=Counter)
-    deaths: Counter[str] = field(default_factory=Counter)
+    crashes: Counter[str] = field(default_factory=Counter)
     started: float = field(default_factory=time.perf_counter)
     replayed_s: float = 0.0
-    """Of runs that were added after they had ended."""
+    """The real time of runs that had finished before these totals were created."""
 
     def add(self, result: Result) -> None:
-        """One more."""
+        """Add the result of one run."""
         self.runs += 1
         self.rechecked += is_rechecked(result.seed, result.scenario)
         self.simulated_s += result.simulated_s
@@ -63,24 +62,26 @@ class Total:
             (self.faults, result.faults),
             (self.counts, result.counts),
             (self.places, result.places),
-            (self.deaths, result.deaths),
+            (self.crashes, result.crashes),
         ):
             mine.update(other)
         if not result.ok:
             self.failed.append(result)
 
     def progress(self) -> str:
-        """In a line."""
+        """Return a one-line progress report."""
         real = time.perf_counter() - self.started + self.replayed_s
         return (
-            f"{self.runs} seeds, {len(self.failed)} failed; {self.simulated_s:,.0f} s simulated in {real:,.0f} s "
+            f"{self.runs} seeds, {len(self.failed)} failed; "
+            f"{self.simulated_s:,.0f} s simulated in {real:,.0f} s "
             f"({self.simulated_s / max(real, 1e-9):.1f}x); {sum(self.operations.values()):,} operations, "
-            f"{sum(self.faults.values()):,} faults; died at {sum(map(bool, self.deaths.values()))} of {len(PLACES)} places"
+            f"{sum(self.faults.values()):,} faults; "
+            f"crashed at {sum(map(bool, self.crashes.values()))} of {len(CRASH_POINTS)} points"
         )
 
     def summary(self) -> str:
-        """In some lines."""
-        never = [name for name in PLACES if not self.places[name]]
+        """Return the multi-line summary."""
+        never = [name for name in CRASH_POINTS if not self.places[name]]
         some = (
             f", and {len(never) - NEVER_SHOWN_MAX} more (--places shows all)"
             if len(never) > NEVER_SHOWN_MAX
@@ -88,11 +89,11 @@ class Total:
         )
         lines = [
             self.progress(),
-            f"run twice: {self.rechecked}",
+            f"determinism checks: {self.rechecked}",
             f"operations: {_show(self.operations)}",
             f"faults: {_show(self.faults)}",
             f"events: {_show(self.counts)}",
-            f"places never reached: {', '.join(never[:NEVER_SHOWN_MAX]) or 'none'}{some}",
+            f"crash points never reached: {', '.join(never[:NEVER_SHOWN_MAX]) or 'none'}{some}",
         ]
         return "\n".join(lines)
 
@@ -102,46 +103,46 @@ def _show(counter: Counter[str]) -> str:
 
 
 def is_rechecked(seed: str, scenario: str) -> bool:
-    """Whether a run is run twice."""
+    """Return True if this run is repeated to verify determinism."""
     return zlib.crc32(f"{scenario}/{seed}".encode()) % RECHECKED_OF == 0
 
 
-def hash_elsewhere(seed: str, scenario: str, hash_seed: int) -> str:
-    """The trace's hash of a run in a process of its own, where sets have another order."""
+def hash_in_subprocess(seed: str, scenario: str, hash_seed: int) -> str:
+    """Repeat a run in a new process with the given PYTHONHASHSEED, and return its trace hash."""
     code = f"from tests.sim.simulation import simulate; print(simulate({seed!r}, {scenario!r}).trace_hash)"
     environment = {
         **os.environ,
         "PYTHONHASHSEED": str(hash_seed),
         "PYTHONPATH": os.pathsep.join(map(str, (ROOT, ROOT / "client"))),
     }
-    there = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-c", code], cwd=ROOT, env=environment, capture_output=True, text=True, check=True
     )
-    return there.stdout.strip()
+    return process.stdout.strip()
 
 
 def run_one(task: tuple[str, str]) -> Result:
-    """A run; one in twenty twice."""
+    """Run one (scenario, seed) pair, and verify its determinism if it is selected for that."""
     scenario, seed = task
     result = simulate(seed, scenario)
     if is_rechecked(seed, scenario):
-        other = hash_elsewhere(seed, scenario, zlib.crc32(seed.encode()))
+        other = hash_in_subprocess(seed, scenario, zlib.crc32(seed.encode()))
         if other != result.trace_hash:
             message = (
                 f"trace {result.trace_hash} here, {other} in another process under another PYTHONHASHSEED"
             )
-            result.violations.append(Violation("one seed decides all", message))
+            result.violations.append(Violation("runs are deterministic", message))
     return result
 
 
 def command(result: Result) -> str:
-    """What replays a run."""
+    """Return the command that replays a run."""
     without = f" WITHOUT='{','.join(result.without)}'" if result.without else ""
     return f"make sim-replay SCENARIO={result.scenario} SEED={result.seed}{without}"
 
 
 def report(result: Result, tail: int) -> str:
-    """A failure, for people."""
+    """Format a failure with the end of its trace and the replay command."""
     lines = [f"FAILED: {result.scenario} {result.seed}"]
     lines += [f"  {str(violation)[:2500]}" for violation in result.violations[:5]]
     head, *events = result.tail.splitlines() or [""]
@@ -156,35 +157,35 @@ def _tasks(scenarios: list[str], names: Iterable[str]) -> Iterator[tuple[str, st
 def run_many(
     tasks: Iterable[tuple[str, str]], jobs: int, until: float, *, keep_going: bool, tail: int
 ) -> Total:
-    """Runs until all are done, the time is over, or one has failed."""
+    """Run tasks until all are done, the time `until` is reached, or one fails without `keep_going`."""
     total = Total()
-    told = time.perf_counter()
+    reported_at = time.perf_counter()
     live = sys.stderr.isatty()
-    # Workers must inherit the modules as they are in this process. Since Python 3.14 the default start method is not fork.
+    # Workers must inherit this process's modules, and since Python 3.14 the default start method is not fork.
     with multiprocessing.get_context("fork").Pool(jobs, maxtasksperchild=20) as pool:
-        under_way: list[multiprocessing.pool.AsyncResult[Result]] = []
+        in_flight: list[multiprocessing.pool.AsyncResult[Result]] = []
         waiting = iter(tasks)
-        over = False
+        stopping = False
         while True:
-            while not over and len(under_way) < jobs:
+            while not stopping and len(in_flight) < jobs:
                 task = next(waiting, None) if time.perf_counter() < until else None
                 if task is None:
-                    over = True
+                    stopping = True
                 else:
-                    under_way.append(pool.apply_async(run_one, (task,)))
-            if not under_way:
+                    in_flight.append(pool.apply_async(run_one, (task,)))
+            if not in_flight:
                 break
-            under_way[0].wait(0.2 if len(under_way) > 1 else 1.0)
-            done = [one for one in under_way if one.ready()]
+            in_flight[0].wait(0.2 if len(in_flight) > 1 else 1.0)
+            done = [pending for pending in in_flight if pending.ready()]
             for finished in done:
-                under_way.remove(finished)
+                in_flight.remove(finished)
                 result = finished.get()
                 total.add(result)
                 if not result.ok:
                     print(("\n" if live else "") + report(result, tail), flush=True)
-                    over = over or not keep_going
-            if live or (done and time.perf_counter() - told > PROGRESS_S):
-                told = time.perf_counter()
+                    stopping = stopping or not keep_going
+            if live or (done and time.perf_counter() - reported_at > PROGRESS_S):
+                reported_at = time.perf_counter()
                 print(
                     f"\r\x1b[K{total.progress()}" if live else total.progress(),
                     end="" if live else "\n",
@@ -213,27 +214,27 @@ def _replay(arguments: argparse.Namespace) -> int:
 
 
 def main() -> int:
-    """The command line."""
+    """Run the command line and return its exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.sim.run", description=__doc__)
-    parser.add_argument("--seeds", type=int, default=50, help="how many (default: 50)")
-    parser.add_argument("--minutes", type=float, help="as many as fit into this time, instead")
+    parser.add_argument("--seeds", type=int, default=50, help="number of seeds to run (default: 50)")
+    parser.add_argument("--minutes", type=float, help="run for this long instead of a fixed number of seeds")
     parser.add_argument(
-        "--first", type=int, help="numbers from here on, instead of seeds that nobody has seen"
+        "--first", type=int, help="use consecutive seeds from this number instead of fresh random ones"
     )
     parser.add_argument("--scenario", choices=[*SCENARIOS, "all"], default="all")
     parser.add_argument(
-        "--jobs", type=int, default=os.cpu_count() or 1, help="processes (default: one a core)"
+        "--jobs", type=int, default=os.cpu_count() or 1, help="number of processes (default: one per core)"
     )
     parser.add_argument("--keep-going", action="store_true", help="do not stop at the first failure")
     parser.add_argument(
-        "--tail", type=int, default=60, help="lines of a failure's trace that are shown (default: 60)"
+        "--tail", type=int, default=60, help="number of trace lines to show for a failure (default: 60)"
     )
-    parser.add_argument("--places", action="store_true", help="print how often each named place was reached")
-    parser.add_argument("--seed", help="run this one again")
+    parser.add_argument("--places", action="store_true", help="print how often each crash point was reached")
+    parser.add_argument("--seed", help="replay this seed")
     parser.add_argument(
-        "--without", default="", help="kinds of faults (or: transactions, sdk) to leave out, with --seed"
+        "--without", default="", help="with --seed: fault kinds or workloads (transactions, sdk) to disable"
     )
-    parser.add_argument("--trace", help="a file for the whole trace, with --seed")
+    parser.add_argument("--trace", help="with --seed: write the whole trace to this file")
     arguments = parser.parse_args()
     if arguments.seed is not None:
         return _replay(arguments)
@@ -242,11 +243,11 @@ def main() -> int:
     names = (str(number) if arguments.first is not None else f"{fresh}.{number}" for number in numbers)
     until = time.perf_counter() + (arguments.minutes * 60 if arguments.minutes else 1e9)
     scenarios = list(SCENARIOS) if arguments.scenario == "all" else [arguments.scenario]
-    wanted = _tasks(scenarios, names if arguments.minutes else itertools.islice(names, arguments.seeds))
-    total = run_many(wanted, arguments.jobs, until, keep_going=arguments.keep_going, tail=arguments.tail)
+    tasks = _tasks(scenarios, names if arguments.minutes else itertools.islice(names, arguments.seeds))
+    total = run_many(tasks, arguments.jobs, until, keep_going=arguments.keep_going, tail=arguments.tail)
     print(total.summary())
     if arguments.places:
-        print(table(total.places, total.deaths))
+        print(table(total.places, total.crashes))
     if total.failed:
         print(minimise(total.failed[0], command))
     return bool(total.failed)

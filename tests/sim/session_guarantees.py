@@ -1,10 +1,10 @@
-"""What a session is promised, held against what the log did: it reads its writes, and its writes follow its reads.
+"""Checks two session guarantees against the log: read your writes, and writes follow reads.
 
-Owns: these two checks, and the one excuse that there is for them. (That a session never goes back is checked as it reads, by
-`workload`.)
+Monotonic reads are checked by `workload` as they happen.
 
-The excuse: last writer wins by the writes' clocks, and a clock that is more than `CLOCK_SKEW_MS_MAX` ahead is cut down to
-that, a session's where it comes in, a write's at its place in the log. A write that this happened to need not win.
+There is one exception. Eventual writes are resolved by last writer wins, and a timestamp more than
+`CLOCK_SKEW_MS_MAX` ahead is clamped: a session's when it arrives, a write's when it is sequenced. A write
+whose timestamp was clamped need not win.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from .world import World
 
 
 def check_read_your_writes(world: World, workload: Workload) -> list[Violation]:
-    """What a session's read of its own key was served from includes its last acknowledged write.
+    """Check that a session's read of its own key reflects its last acknowledged write.
 
-    It may show an earlier write of the session all the same, one that is on its way yet, if that has the later clock:
-    which it may have if it was never answered, or the clock of the last one was cut down.
+    The read may still show an earlier write of the session that has a later timestamp. That can happen if the
+    earlier write was never acknowledged, or if the last write's timestamp was clamped.
     """
     found = []
     lost = [node.name for node in world.nodes.values() if node.lost]
@@ -41,8 +41,8 @@ def check_read_your_writes(world: World, workload: Workload) -> list[Violation]:
         later = False
         if read.seen > 0:
             shown = by_key[read.key][read.seen - 1]
-            seen = shown.operation_id or world.witness.operation_ids.get(shown.operation.value, "")
-            may_be_later = not shown.is_in_token or world.witness.was_cut_down(missed.operation_id)
+            seen = shown.operation_id or world.checker.operation_ids.get(shown.operation.value, "")
+            may_be_later = not shown.is_in_token or world.checker.was_clamped(missed.operation_id)
             later = may_be_later and _is_later(world, seen, missed.operation_id)
         if included or later or outcome.state is EventualState.SUPERSEDED:
             world.counts["a session's later write lost against its earlier"] += 1
@@ -53,14 +53,17 @@ def check_read_your_writes(world: World, workload: Workload) -> list[Violation]:
 
 
 def _is_later(world: World, seen: str, missed: str) -> bool:
-    stamps = world.witness.stamps
-    return seen in stamps and missed in stamps and stamps[seen].said >= stamps[missed].counted
+    stamps = world.checker.stamps
+    return seen in stamps and missed in stamps and stamps[seen].submitted >= stamps[missed].counted
 
 
 def check_writes_follow_reads(world: World, workload: Workload) -> list[Violation]:
-    """A session's eventual write comes after the version that the session has seen of the key."""
+    """Check that a session's eventual write is newer than the version that the session has read."""
     applied = [
-        write for places in world.witness.applied.values() for writes in places.values() for write in writes
+        write
+        for by_index in world.checker.applied.values()
+        for writes in by_index.values()
+        for write in writes
     ]
     clocks = {write.operation_id: write.hlc for write in applied if write.operation_id}
     lost = [node.name for node in world.nodes.values() if node.lost]
@@ -69,10 +72,13 @@ def check_writes_follow_reads(world: World, workload: Workload) -> list[Violatio
         hlc = clocks.get(write.operation_id)
         if hlc is None or not seen_hlc or write.operation_id.split(".")[1] in lost:
             continue
-        if world.witness.was_cut_down(write.operation_id):
+        if world.checker.was_clamped(write.operation_id):
             continue
         world.counts["session writes that follow a read"] += 1
         if hlc <= seen_hlc:
-            message = f"{write.client}: {write.operation_id} has the clock {hlc}, and the session had seen {seen_hlc}"
+            message = (
+                f"{write.client}: {write.operation_id} has timestamp {hlc}, "
+                f"but the session had read {seen_hlc}"
+            )
             found.append(Violation("a session's writes follow its reads", message))
     return found

@@ -1,10 +1,9 @@
-"""Bounded reads are as fresh as was asked (docs/guarantees.md, "Bounded"): what any replica had applied so long before the read
-was asked for, its answer has seen.
+"""Checks that bounded reads respect their staleness bound (docs/guarantees.md, "Bounded").
 
-Owns: when each index was first applied, and what it left of each key. Never: changes anything, or takes random numbers.
-
-The bound is measured on the clocks of the replica and of the leader, which may be slow by `MONOTONIC_DRIFT_MAX`. Commands count
-from their first apply, which is never before their commit: what is demanded here is a little less than what is promised.
+A response must reflect everything that any replica had applied `max_staleness_ms` before the request. The
+bound is measured on the clocks of the replica and the leader, which may be slow by `MONOTONIC_DRIFT_MAX`.
+Entries count from their first apply, which is never before their commit, so the check is slightly weaker than
+the guarantee. It changes no state and draws no random numbers.
 """
 
 from __future__ import annotations
@@ -24,8 +23,8 @@ if TYPE_CHECKING:
     from .world import World
 
 
-class _Left(NamedTuple):
-    """What an entry left of a key."""
+class _KeyVersion(NamedTuple):
+    """The state in which a log entry left a key."""
 
     place: Index
     revision: Index
@@ -33,19 +32,19 @@ class _Left(NamedTuple):
 
 
 class Staleness:
-    """Of one run."""
+    """Records when each entry was first applied, and checks bounded reads against that."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self.first_index: Index = 0
-        """The index behind which the logs begin; above 0 after a restore."""
+        """The index after which the logs begin. It is above 0 after a restore."""
         self._times: dict[Shard, list[Seconds]] = {}
         """The time at which each index was first applied, beginning with that of `first_index + 1`."""
-        self._left: dict[bytes, list[_Left]] = {}
-        """Of each key, in the order of the log."""
+        self._versions: dict[bytes, list[_KeyVersion]] = {}
+        """The versions of each key, in log order."""
 
     def watch(self, replica: Replica) -> None:
-        """Looks at what this replica applies."""
+        """Record what this replica applies."""
         machine = replica.machine
         write = replica.machine._write
         apply = replica.machine.apply
@@ -65,39 +64,43 @@ class Staleness:
         machine.apply = apply_and_note  # type: ignore[method-assign]
 
     def on_write(self, key: bytes, place: Index, revision: Index, *, deleted: bool) -> None:
-        """The entry `place`, applied for the first time, writes a key."""
-        self._left.setdefault(key, []).append(_Left(place, revision, deleted))
+        """Record a write of the entry at index `place`, when it is first applied."""
+        self._versions.setdefault(key, []).append(_KeyVersion(place, revision, deleted))
 
     def on_applied(self, shard: Shard, index: Index) -> None:
-        """Some replica has applied so far."""
+        """Record that a replica has applied the log up to `index`."""
         times = self._times.setdefault(shard, [])
         times.extend([self._world.loop.now] * (index - self.first_index - len(times)))
 
     def check(self, request: kv_pb2.GetRequest, response: kv_pb2.GetResponse, asked_at: Seconds) -> None:
-        """An answer to a bounded read that a client asked for at `asked_at`."""
+        """Check the response to a bounded read that a client sent at `asked_at`."""
         shard = shard_of(request.key, self._world.config.cluster.shards)
         since = asked_at - request.max_staleness_ms / 1000 / (1 - MONOTONIC_DRIFT_MAX)
         applied = bisect_right(self._times.get(shard, []), since)
-        demanded = self.first_index + applied if applied else 0
+        required = self.first_index + applied if applied else 0
         self._world.counts["bounded reads"] += 1
-        what = f"{request.key!r}, asked for at {asked_at:.6f} s, at most {request.max_staleness_ms} ms old"
+        what = f"{request.key!r}, requested at {asked_at:.6f} s, at most {request.max_staleness_ms} ms old"
         what += f", by {response.served.node}"
-        if response.served.revision < demanded:
-            message = f"{what}: it shows shard {shard} at {response.served.revision}, and {demanded} had been applied by then"
-            self._world.violate("a bounded read is as fresh as asked", message)
+        if response.served.revision < required:
+            message = (
+                f"{what}: shard {shard} was read at {response.served.revision}, but {required} was required"
+            )
+            self._world.violate("a bounded read respects its staleness bound", message)
             return
-        history = self._left.get(request.key, [])
-        number = bisect_right(history, demanded, key=lambda left: left.place)
+        history = self._versions.get(request.key, [])
+        number = bisect_right(history, required, key=lambda version: version.place)
         if not number:
             return
         self._world.counts["bounded reads of a key that was written before"] += 1
         last = history[number - 1]
         later = history[number:]
-        gone = any(left.deleted for left in [last, *later] if left.place <= response.served.revision)
+        was_deleted = any(
+            version.deleted for version in [last, *later] if version.place <= response.served.revision
+        )
         if response.found and response.revision < last.revision:
-            message = f"{what}: revision {response.revision}, and {last} had been applied by then"
-            self._world.violate("a bounded read is as fresh as asked", message)
-        elif not response.found and not gone:
+            message = f"{what}: revision {response.revision}, but {last} was required"
+            self._world.violate("a bounded read respects its staleness bound", message)
+        elif not response.found and not was_deleted:
             self._world.violate(
-                "a bounded read is as fresh as asked", f"{what}: nothing, and {last} had been applied by then"
+                "a bounded read respects its staleness bound", f"{what}: not found, but {last} was required"
             )

@@ -1,4 +1,4 @@
-"""Queues, deadlines, ages of locks, freshness of reads, outcomes: each check passes what is right, and names what is not."""
+"""Tests the checks of queue limits, deadlines, lock age, bounded staleness and write outcomes."""
 
 from __future__ import annotations
 
@@ -19,25 +19,24 @@ from kvnode.shard.proposals import Proposals
 from kvnode.shard.replica import Replica
 from kvnode.transactions.pushes import Pushes
 from kvnode.types import Txn
-
-from .history import EventualState, EventualWrite, Kind, Operation, Outcome
-from .limit_invariants import CLOCK_ERROR, LATE_MAX, BoundsPromises, of_node, of_replica
-from .lock_age import BLIND_AFTER, SETTLED_AFTER, LockAge
-from .loop import MONOTONIC_DRIFT_MAX
-from .network import LinkQuality
-from .outcomes import contradiction
-from .simulation import check_weak_reads, simulate
-from .staleness import Staleness
-from .workload import WeakRead
+from tests.sim.history import EventualState, EventualWrite, Kind, Operation, Outcome
+from tests.sim.limit_invariants import CLOCK_ERROR, LATE_MAX, LimitInvariants, node_queues, replica_queues
+from tests.sim.lock_age import POLL_GAP_MAX, SETTLED_AFTER, LockAge
+from tests.sim.loop import MONOTONIC_DRIFT_MAX
+from tests.sim.network import LinkQuality
+from tests.sim.outcomes import contradiction
+from tests.sim.simulation import check_weak_reads, simulate
+from tests.sim.staleness import Staleness
+from tests.sim.workload import WeakRead
 
 STUCK_SEED = "2"
 STALE_SEED = "109"
 LATE_SEED = "5"
-"""Seeds that catch the canaries, in worlds that cost little: few nodes, slow heartbeats."""
+"""Seeds that catch the canaries in cheap runs, with few nodes and slow heartbeats."""
 
 
 class FakeWorld:
-    """Two nodes with a shard, of which `n1` leads; links and time are the test's."""
+    """Three fake nodes with one shard, led by `n1`. The test controls the links and the time."""
 
     def __init__(self) -> None:
         self.rules: list[str] = []
@@ -52,7 +51,7 @@ class FakeWorld:
 
     def _link(self, source: str, target: str) -> Any:
         return self.links.setdefault(
-            (source, target), SimpleNamespace(is_cut=False, flapping=0, quality=LinkQuality())
+            (source, target), SimpleNamespace(is_partitioned=False, flapping=0, quality=LinkQuality())
         )
 
     def _node(self, name: str) -> Any:
@@ -68,7 +67,7 @@ class FakeWorld:
         )
         machine = SimpleNamespace(transactions=SimpleNamespace(prepared=self.prepared))
         replica = SimpleNamespace(
-            shard=0, raft=raft, takes_proposals=True, machine=machine, waiting=Proposals()
+            shard=0, raft=raft, takes_proposals=True, machine=machine, proposals=Proposals()
         )
         worker = SimpleNamespace(_hung=False)
         return SimpleNamespace(
@@ -86,34 +85,35 @@ class FakeWorld:
         )
 
     def violate(self, rule: str, message: str) -> None:
-        """Notes the rule."""
+        """Record the violated rule."""
         self.rules.append(rule)
 
 
-# ---- queues and deadlines -----------------------------------------------------------------------------------------------
+# ---- Queues and deadlines ----
 
 
 @pytest.mark.parametrize(("waiting", "passes"), [(4, True), (5, False)])
-def test_queue_beyond_its_limit_is_found(monkeypatch: pytest.MonkeyPatch, waiting: int, passes: bool) -> None:
-    """A queue may be full, and no fuller."""
+def test_queue_over_its_limit_is_detected(
+    monkeypatch: pytest.MonkeyPatch, waiting: int, passes: bool
+) -> None:
+    """A queue may be exactly full."""
     monkeypatch.setattr(limits, "PROPOSALS_PER_SHARD_MAX", 4)
     world = FakeWorld()
     sim = world.nodes["n1"]
     replica = sim.node.replicas[0]
-    replica.waiting.by_index.update({index: SimpleNamespace(token=object()) for index in range(waiting)})
-    replica.waiting.by_index[99] = SimpleNamespace(token=None)
+    replica.proposals.by_index.update({index: SimpleNamespace(token=object()) for index in range(waiting)})
+    replica.proposals.by_index[99] = SimpleNamespace(token=None)
     locks = LockWaitQueue(None, lambda: 0, lambda: None, lambda shard, txn: None)  # type: ignore[arg-type]
     node: Any = SimpleNamespace(serving=SimpleNamespace(local=SimpleNamespace(locks=locks)))
-    BoundsPromises(world).check(sim, 0, of_replica(node, replica))  # type: ignore[arg-type]
+    LimitInvariants(world).check(sim, 0, replica_queues(node, replica))  # type: ignore[arg-type]
     assert (world.rules == []) == passes
     assert world.counts["full: proposals"] == (waiting == 4)
 
 
 @pytest.mark.parametrize(("now", "passes"), [(5.0, True), (5.001, False)])
-def test_proposal_after_its_deadline_is_found(now: float, passes: bool) -> None:
-    """Work whose caller does not wait any more is dropped before it is proposed."""
+def test_proposal_after_its_deadline_is_detected(now: float, passes: bool) -> None:
     world = FakeWorld()
-    BoundsPromises(world).check_deadline(world.nodes["n1"], now, 5.0)  # type: ignore[arg-type]
+    LimitInvariants(world).check_deadline(world.nodes["n1"], now, 5.0)  # type: ignore[arg-type]
     assert (world.rules == []) == passes
 
 
@@ -122,18 +122,18 @@ def test_proposal_after_its_deadline_is_found(now: float, passes: bool) -> None:
     [(0.0, 0.0, True), (0.1, 0.0, False), (0.1, 5.05, True)],
     ids=["in time", "late", "paused"],
 )
-def test_answer_after_its_deadline_is_found(late: float, resumed_at: float, passes: bool) -> None:
-    """A request is answered, or refused, by its deadline, unless its node was paused."""
+def test_response_after_its_deadline_is_detected(late: float, resumed_at: float, passes: bool) -> None:
+    """A late response is allowed only if the node was paused."""
     world = FakeWorld()
     sim = world.nodes["n1"]
     sim.group.resumed_at = resumed_at
     now = 5.0 + LATE_MAX + CLOCK_ERROR * 1.0 + late
-    BoundsPromises(world).check_answered(sim, now, 5.0, 1.0, "get")  # type: ignore[arg-type]
+    LimitInvariants(world).check_response_time(sim, now, 5.0, 1.0, "get")  # type: ignore[arg-type]
     assert (world.rules == []) == passes
 
 
-def test_node_that_bounds_nothing_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every queue of a node is looked at: a limit of nothing is broken by whatever waits."""
+def test_every_node_queue_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With all limits at zero, each non-empty queue is a violation."""
     for name in (
         "PROPOSED_SIZE_BYTES_MAX",
         "FORWARDS_IN_FLIGHT_MAX",
@@ -144,7 +144,7 @@ def test_node_that_bounds_nothing_is_found(monkeypatch: pytest.MonkeyPatch) -> N
     waiting = {1: SimpleNamespace(token=object(), size_bytes=3)}
     node: Any = SimpleNamespace(
         config=SimpleNamespace(cluster=SimpleNamespace(shards=1)),
-        replicas={0: SimpleNamespace(waiting=SimpleNamespace(by_index=waiting))},
+        replicas={0: SimpleNamespace(proposals=SimpleNamespace(by_index=waiting))},
         serving=SimpleNamespace(
             router=SimpleNamespace(forwards_in_flight=1, leader_waits=1),
             two_phase=SimpleNamespace(
@@ -152,52 +152,52 @@ def test_node_that_bounds_nothing_is_found(monkeypatch: pytest.MonkeyPatch) -> N
             ),
         ),
         peers=SimpleNamespace(
-            outbox=SimpleNamespace(_links={"n2": SimpleNamespace(appends=SimpleNamespace(_in_flight=1))})
+            outbox=SimpleNamespace(_clients={"n2": SimpleNamespace(appends=SimpleNamespace(_in_flight=1))})
         ),
     )
     world = FakeWorld()
-    BoundsPromises(world).check(world.nodes["n1"], None, of_node(node))  # type: ignore[arg-type]
-    assert len(world.rules) == len(list(of_node(node))) == 6
+    LimitInvariants(world).check(world.nodes["n1"], None, node_queues(node))  # type: ignore[arg-type]
+    assert len(world.rules) == len(list(node_queues(node))) == 6
 
 
-# ---- locks --------------------------------------------------------------------------------------------------------------
+# ---- Locks ----
 
 
-def look_until(world: FakeWorld, age: LockAge, until: float) -> None:
-    """Looks all the time, until then."""
+def poll_until(world: FakeWorld, age: LockAge, until: float) -> None:
+    """Poll the shards continuously until the virtual time `until`."""
     while world.loop.now < until:
-        world.loop.now += BLIND_AFTER / 5
-        age.look()
+        world.loop.now += POLL_GAP_MAX / 5
+        age.poll()
 
 
-@pytest.mark.parametrize("unwell", ["", "cut", "behind", "paused", "another term", "hung", "not looked at"])
-def test_lock_that_is_stuck_while_all_is_well_is_found(unwell: str) -> None:
-    """A vote stands no longer than the push time-out and some rounds, counted from when its shards were well."""
+@pytest.mark.parametrize("fault", ["", "cut", "behind", "paused", "another term", "hung", "not polled"])
+def test_stuck_lock_is_detected_only_while_shards_are_healthy(fault: str) -> None:
+    """A lock may last for the push timeout and a few round trips after its shards became healthy."""
     world = FakeWorld()
     age = LockAge(world)  # type: ignore[arg-type]
     world.prepared[Txn(1, b"a")] = SimpleNamespace(command=SimpleNamespace(anchor=0, participants=[0]))
-    look_until(world, age, SETTLED_AFTER + age.age_max - 0.3)
+    poll_until(world, age, SETTLED_AFTER + age.age_max - 0.3)
     assert world.rules == []
-    if unwell == "cut":
-        world._link("n1", "n2").is_cut = world._link("n3", "n1").is_cut = True
-    elif unwell == "behind":
+    if fault == "cut":
+        world._link("n1", "n2").is_partitioned = world._link("n3", "n1").is_partitioned = True
+    elif fault == "behind":
         for other in world.nodes["n1"].node.replicas[0].raft.progress.values():
             other.mode = Mode.SNAPSHOT
-    elif unwell == "paused":
+    elif fault == "paused":
         world.nodes["n1"].group.paused = True
-    elif unwell == "another term":
+    elif fault == "another term":
         world.nodes["n1"].node.replicas[0].raft.term = 4
-    elif unwell == "hung":
+    elif fault == "hung":
         world.nodes["n1"].log_worker._hung = True
-    elif unwell:
-        world.loop.now += 2 * BLIND_AFTER
-    look_until(world, age, SETTLED_AFTER + age.age_max + 1.5)
-    assert (world.rules == []) == bool(unwell)
-    assert world.counts["locks looked at where all is well"]
+    elif fault:
+        world.loop.now += 2 * POLL_GAP_MAX
+    poll_until(world, age, SETTLED_AFTER + age.age_max + 1.5)
+    assert (world.rules == []) == bool(fault)
+    assert world.counts["locks checked on healthy shards"]
 
 
-def test_lock_between_leaders_that_were_parted_is_judged_from_then_on() -> None:
-    """Each shard may be well without a link between their leaders: what was asked over it was asked in vain."""
+def test_lock_age_counts_from_when_the_leaders_reconnected() -> None:
+    """Both shards can be healthy while their leaders cannot reach each other to resolve the transaction."""
     world = FakeWorld()
     world.config.cluster.shards = 2
     for sim in world.nodes.values():
@@ -211,50 +211,50 @@ def test_lock_between_leaders_that_were_parted_is_judged_from_then_on() -> None:
             reads=[],
             progress=first.raft.progress,
         )
-        nothing = SimpleNamespace(transactions=SimpleNamespace(prepared={}))
+        empty_machine = SimpleNamespace(transactions=SimpleNamespace(prepared={}))
         sim.node.replicas[1] = SimpleNamespace(
-            shard=1, raft=raft, takes_proposals=True, machine=nothing, waiting=Proposals()
+            shard=1, raft=raft, takes_proposals=True, machine=empty_machine, proposals=Proposals()
         )
     age = LockAge(world)  # type: ignore[arg-type]
     world.prepared[Txn(1, b"a")] = SimpleNamespace(command=SimpleNamespace(anchor=1, participants=[0, 1]))
     link = world._link("n1", "n2")
-    link.is_cut = True
-    look_until(world, age, 5.0)
-    link.is_cut = False
-    look_until(world, age, 5.0 + SETTLED_AFTER + age.age_max - 0.3)
+    link.is_partitioned = True
+    poll_until(world, age, 5.0)
+    link.is_partitioned = False
+    poll_until(world, age, 5.0 + SETTLED_AFTER + age.age_max - 0.3)
     assert world.rules == []
-    look_until(world, age, 5.0 + SETTLED_AFTER + age.age_max + 0.5)
+    poll_until(world, age, 5.0 + SETTLED_AFTER + age.age_max + 0.5)
     assert world.rules
 
 
 @pytest.mark.slow
-def test_lock_that_its_recovery_leaves_is_found_in_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A canary: nodes that push nothing, neither by themselves nor when asked, leave locks behind where all is well."""
+def test_simulation_detects_stuck_locks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A canary: nodes that never push a transaction leave its locks behind in a healthy cluster."""
     monkeypatch.setattr(Pushes, "push", lambda self, shard, txn: None)
     assert any(
         violation.rule == "no lock is stuck" for violation in simulate(STUCK_SEED, "transactions").violations
     )
 
 
-def test_replica_that_calls_any_state_fresh_is_found_in_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A canary: replicas that claim to be up to date whatever they have heard serve bounded reads that are too old."""
+def test_simulation_detects_stale_bounded_reads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A canary: replicas that always claim to be up to date serve bounded reads that are too old."""
     monkeypatch.setattr(Replica, "staleness", lambda self, now: 0.0)
-    broken = simulate(STALE_SEED, "partitions").violations
-    assert any(violation.rule == "a bounded read is as fresh as asked" for violation in broken)
+    violations = simulate(STALE_SEED, "partitions").violations
+    assert any(violation.rule == "a bounded read respects its staleness bound" for violation in violations)
 
 
-def test_node_that_keeps_no_deadline_is_found_in_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A canary: requests that wait for their outcome for as long as it takes are answered too late."""
+def test_simulation_detects_missed_deadlines(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A canary: requests that wait for their outcome without a timeout get their response too late."""
 
     async def wait(future: Any, until: float, late: object) -> Any:
         return await future
 
     monkeypatch.setattr(local_replicas, "wait_for_outcome", wait)
-    broken = simulate(LATE_SEED, "partitions").violations
-    assert any(violation.rule == "requests are answered by their deadline" for violation in broken)
+    violations = simulate(LATE_SEED, "partitions").violations
+    assert any(violation.rule == "requests are answered by their deadline" for violation in violations)
 
 
-# ---- bounded reads ------------------------------------------------------------------------------------------------------
+# ---- Bounded reads ----
 
 
 @pytest.mark.parametrize(
@@ -269,17 +269,17 @@ def test_node_that_keeps_no_deadline_is_found_in_runs(monkeypatch: pytest.Monkey
     ],
     ids=["fresh", "index too old", "version too old", "missing", "written within the bound", "deleted since"],
 )
-def test_bounded_read_of_an_older_state_is_found(
+def test_stale_bounded_read_is_detected(
     served: int, found: bool, revision: int, asked_at: float, passes: bool
 ) -> None:
-    """What was applied anywhere before the bound is seen by a bounded read."""
+    """A bounded read must see everything that any replica applied before its bound."""
     world = FakeWorld()
     staleness = Staleness(world)  # type: ignore[arg-type]
     log = ((1, 2.0, b"k", False), (2, 3.0, b"other", False), (3, 4.0, b"k", False), (4, 9.0, b"k", True))
-    for place, at, key, deleted in log:
+    for index, at, key, deleted in log:
         world.loop.now = at
-        staleness.on_write(key, place, place, deleted=deleted)
-        staleness.on_applied(0, place)
+        staleness.on_write(key, index, index, deleted=deleted)
+        staleness.on_applied(0, index)
     request = kv_pb2.GetRequest(key=b"k", max_staleness_ms=1000)
     response = kv_pb2.GetResponse(
         found=found, revision=revision, served=kv_pb2.Served(node="n1", revision=served)
@@ -288,7 +288,7 @@ def test_bounded_read_of_an_older_state_is_found(
     assert (world.rules == []) == passes
 
 
-# ---- what is said of writes, and shown of them --------------------------------------------------------------------------
+# ---- Write statuses and weak reads ----
 
 APPLIED = kv_pb2.OPERATION_STATE_APPLIED
 SUPERSEDED = kv_pb2.OPERATION_STATE_SUPERSEDED
@@ -297,7 +297,7 @@ PENDING = kv_pb2.OPERATION_STATE_PENDING
 
 
 @pytest.mark.parametrize(
-    ("said", "known", "passes"),
+    ("reported", "known", "passes"),
     [
         ((APPLIED, 7, 0), (EventualState.APPLIED, 7, 0), True),
         ((APPLIED, 8, 0), (EventualState.APPLIED, 7, 0), False),
@@ -309,11 +309,13 @@ PENDING = kv_pb2.OPERATION_STATE_PENDING
         ((PENDING, 0, 0), (EventualState.APPLIED, 7, 0), False),
     ],
 )
-def test_operation_whose_outcome_is_told_wrongly_is_found(
-    said: tuple[kv_pb2.OperationState, int, int], known: tuple[EventualState, int, int], passes: bool
+def test_wrong_write_status_is_detected(
+    reported: tuple[kv_pb2.OperationState, int, int], known: tuple[EventualState, int, int], passes: bool
 ) -> None:
-    """`KV.Operation` says what became of a write, or that it is so long ago that nobody knows."""
-    answer = kv_pb2.OperationResponse(state=said[0], revision=said[1], superseded_by=said[2], key=b"k")
+    """`KV.Operation` must report a write's true outcome, or that it was sequenced long ago."""
+    answer = kv_pb2.OperationResponse(
+        state=reported[0], revision=reported[1], superseded_by=reported[2], key=b"k"
+    )
     write = EventualWrite("0.n1.1.1", b"k", True, *known)
     assert (contradiction(answer, write) is None) == passes
 
@@ -322,15 +324,15 @@ def test_operation_whose_outcome_is_told_wrongly_is_found(
     ("value", "outcome", "revision", "rules"),
     [
         (b"v", Outcome.OK, 7, []),
-        (b"v", Outcome.OK, 6, ["a read tells the revision of what it shows"]),
-        (b"v", Outcome.FAILED, 7, ["definite means definite"]),
-        (b"w", Outcome.OK, 7, ["a value was written by somebody"]),
+        (b"v", Outcome.OK, 6, ["a read reports its value's revision"]),
+        (b"v", Outcome.FAILED, 7, ["a definite failure has no effect"]),
+        (b"w", Outcome.OK, 7, ["every value read was written"]),
     ],
 )
-def test_weak_read_of_what_nobody_wrote_is_found(
+def test_weak_read_of_an_unwritten_value_is_detected(
     value: bytes, outcome: Outcome, revision: int, rules: list[str]
 ) -> None:
-    """Weak reads show what was written, at its revision."""
+    """A weak read must show a value that was written, at its revision."""
     written = Operation(1, "c1", Kind.PUT, b"k", b"v", outcome=outcome, revision=7)
     found = check_weak_reads([WeakRead(b"k", value, revision, False, "c2")], [written], {})
     assert [violation.rule for violation in found] == rules

@@ -1,4 +1,4 @@
-"""The checkers: they pass what a real register did, and find each way in which a store can lie."""
+"""Tests the history checkers: they accept an atomic register and detect each known anomaly."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from .history import (
+from tests.sim.history import (
     AppliedWrite,
     EventualState,
     EventualWrite,
@@ -23,7 +23,7 @@ from .history import (
     check_revision_order,
     check_state_hashes,
 )
-from .linearizability import Verdict, check_key, check_linearizability
+from tests.sim.linearizability import Verdict, check_key, check_linearizability
 
 K = b"k"
 
@@ -31,7 +31,7 @@ K = b"k"
 def put(
     history: History, value: bytes, revision: int | None, client: str = "c1", expected: int | None = None
 ) -> Operation:
-    """A put that is answered at once; `revision` None: without an answer."""
+    """Record a put that completes at once, or that times out if `revision` is None."""
     operation = history.invoke(client, Kind.PUT, K, value, expected=expected)
     if revision is None:
         history.unknown(operation, "timeout")
@@ -41,19 +41,19 @@ def put(
 
 
 def get(history: History, value: bytes | None, revision: int = 0, client: str = "c2") -> None:
-    """A get that is answered at once."""
+    """Record a get that completes at once."""
     history.ok(history.invoke(client, Kind.GET, K), found=value is not None, value=value, revision=revision)
 
 
 def delete(history: History, revision: int, found: bool = True, client: str = "c1") -> None:
-    """A delete that is answered at once."""
+    """Record a delete that completes at once."""
     history.ok(history.invoke(client, Kind.DELETE, K), revision=revision, found=found)
 
 
 def atomic_register_history(
     seed: int, count: int, *, clients: int = 5, keys: int = 1, unknown: float = 0.15, revisions: bool = True
 ) -> History:
-    """What clients of a real atomic register see: each operation takes effect somewhere between its call and its answer."""
+    """Return a history of an atomic register, where each operation takes effect between call and response."""
     rng = random.Random(seed)
     history = History()
     register: dict[bytes, tuple[bytes | None, int]] = {}
@@ -73,8 +73,8 @@ def atomic_register_history(
             value = b"%d" % started if kind is Kind.PUT else None
             running.append((history.invoke(client, kind, key, value, expected=expected), None))
             continue
-        place = rng.randrange(len(running))
-        operation, answer = running[place]
+        index = rng.randrange(len(running))
+        operation, answer = running[index]
         if answer is None:
             value, revision = register.get(operation.key, (None, 0))
             if operation.kind is Kind.GET:
@@ -86,33 +86,33 @@ def atomic_register_history(
                 was_put = operation.kind is Kind.PUT
                 register[operation.key] = (operation.value, log) if was_put else (None, 0)
                 answer = Outcome.OK, log, None if was_put else value is not None, None
-            running[place] = (operation, answer)
+            running[index] = (operation, answer)
             if rng.random() >= unknown:
                 continue
             history.unknown(operation)
-            running.pop(place)
+            running.pop(index)
             idle.append(operation.client + "'")
             continue
-        outcome, told, found, value = answer
+        outcome, reported, found, value = answer
         if outcome is Outcome.OK:
-            history.ok(operation, revision=told if revisions else None, found=found, value=value)
+            history.ok(operation, revision=reported if revisions else None, found=found, value=value)
         else:
-            history.compare_failed(operation, told if revisions else None)
-        running.pop(place)
+            history.compare_failed(operation, reported if revisions else None)
+        running.pop(index)
         idle.append(operation.client)
     return history
 
 
-def is_linearizable_by_force(operations: list[Operation]) -> bool:
-    """Every subset of the unknown operations, in every order: the definition itself, revisions as the log would give them."""
+def is_linearizable_by_brute_force(operations: list[Operation]) -> bool:
+    """Decide linearizability by trying every order of every subset of the unknown operations."""
     certain = [o for o in operations if not o.is_open and o.outcome is not Outcome.FAILED]
     maybe = [o for o in operations if o.is_open and o.kind is not Kind.GET]
 
     def explains(order: tuple[Operation, ...]) -> bool:
-        for place, first in enumerate(order):
+        for index, first in enumerate(order):
             if any(
                 o.answered is not None and not o.is_open and o.answered < first.invoked
-                for o in order[place + 1 :]
+                for o in order[index + 1 :]
             ):
                 return False
         value: bytes | None = None
@@ -162,8 +162,8 @@ def is_linearizable_by_force(operations: list[Operation]) -> bool:
 
 @settings(max_examples=60, deadline=None)
 @given(st.integers(0, 2**32), st.integers(1, 60), st.booleans(), st.floats(0, 0.4))
-def test_atomic_register_any_history_passes(seed: int, count: int, revisions: bool, unknown: float) -> None:
-    """What a real register did is linearizable, with and without revisions, whatever was lost."""
+def test_any_atomic_register_history_passes(seed: int, count: int, revisions: bool, unknown: float) -> None:
+    """This holds with and without revisions, and however many responses were lost."""
     history = atomic_register_history(seed, count, keys=2, revisions=revisions, unknown=unknown)
     report = check_linearizability(history)
     assert report.ok, str(report)
@@ -172,12 +172,11 @@ def test_atomic_register_any_history_passes(seed: int, count: int, revisions: bo
 
 @settings(max_examples=60, deadline=None)
 @given(st.integers(0, 2**32), st.booleans(), st.integers(0, 5), st.integers(0, 5), st.booleans())
-def test_small_history_mutated_same_verdict_as_by_force(
-    seed: int, revisions: bool, place: int, other: int, lose_answers: bool
+def test_search_agrees_with_brute_force_on_mutated_histories(
+    seed: int, revisions: bool, index: int, other: int, lose_answers: bool
 ) -> None:
-    """The search agrees with brute force over all orders, on histories that may be wrong."""
     history = atomic_register_history(seed, 6, clients=3, unknown=0.2, revisions=revisions)
-    changed = history.operations[place]
+    changed = history.operations[index]
     source = history.operations[other]
     if changed.kind is Kind.GET and changed.outcome is Outcome.OK:
         changed.value, changed.found, changed.revision = (
@@ -188,14 +187,14 @@ def test_small_history_mutated_same_verdict_as_by_force(
     elif changed.outcome is Outcome.OK and source.outcome is Outcome.OK:
         changed.revision, source.revision = source.revision, changed.revision
     verdict, _ = check_key(history.operations)
-    assert (verdict is Verdict.LINEARIZABLE) == is_linearizable_by_force(history.operations)
+    assert (verdict is Verdict.LINEARIZABLE) == is_linearizable_by_brute_force(history.operations)
 
 
 @pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(st.integers(0, 2**32))
-def test_stale_read_planted_in_a_long_history_is_found_and_made_small(seed: int) -> None:
-    """One lie among hundreds of operations is found, and shown with a handful of them."""
+def test_stale_read_in_a_long_history_is_detected_and_shrunk(seed: int) -> None:
+    """One anomaly among hundreds of operations is reported with only a few of them."""
     history = atomic_register_history(seed, 200, unknown=0.05)
     writes = [o for o in history.operations if o.kind is Kind.PUT and o.outcome is Outcome.OK]
     get(history, writes[0].value, writes[0].revision or 0, client="liar")
@@ -272,7 +271,7 @@ def revisions_against_real_time(history: History) -> None:
 
 
 @pytest.mark.parametrize(
-    "tell",
+    "record_anomaly",
     [
         stale_read,
         lost_write,
@@ -287,11 +286,10 @@ def revisions_against_real_time(history: History) -> None:
         revisions_against_real_time,
     ],
 )
-def test_bad_history_is_a_violation(tell: object) -> None:
-    """Each classic lie is found, also in the middle of honest work, and the report names it."""
+def test_each_anomaly_is_a_violation(record_anomaly: object) -> None:
     history = History()
-    assert callable(tell)
-    tell(history)
+    assert callable(record_anomaly)
+    record_anomaly(history)
     report = check_linearizability(history)
     assert [failure.verdict for failure in report.failures] == [Verdict.VIOLATION]
     assert "no order of these operations" in str(report)
@@ -299,7 +297,7 @@ def test_bad_history_is_a_violation(tell: object) -> None:
 
 
 def test_good_histories_with_unknown_outcomes_pass() -> None:
-    """A write without an answer may appear late, or never, or be seen by a failed comparison; concurrency explains the rest."""
+    """An unacknowledged write may take effect late or never, or be observed by a failed comparison."""
     history = History()
     put(history, b"1", None)
     get(history, None)
@@ -319,8 +317,7 @@ def test_good_histories_with_unknown_outcomes_pass() -> None:
     assert report.ok, str(report)
 
 
-def test_too_few_steps_is_a_failure() -> None:
-    """A checker that cannot decide does not say yes."""
+def test_exhausted_search_is_a_failure() -> None:
     history = atomic_register_history(1, 100)
     report = check_linearizability(history, steps_max=5)
     assert not report.ok
@@ -328,22 +325,22 @@ def test_too_few_steps_is_a_failure() -> None:
 
 
 def test_long_history_is_checked_fast() -> None:
-    """Thousands of operations on one key, a third of them without an answer, stay far below the bound of steps."""
+    """Thousands of operations on one key, a third of them unknown, stay far below the step limit."""
     history = atomic_register_history(1, 3_000, unknown=0.3)
     report = check_linearizability(history)
     assert report.ok
     assert report.keys[0].steps < 200_000
 
 
-def test_revision_order_finds_what_revisions_prove() -> None:
-    """Shared, falling, stale and ambiguous revisions are found without a search, also across the keys of one shard."""
-    for tell, rule in (
+def test_revision_order_check_detects_anomalies_without_a_search() -> None:
+    """It detects shared, decreasing, stale and ambiguous revisions, also across the keys of a shard."""
+    for record_anomaly, rule in (
         (stale_read, "stale revision"),
         (unknown_write_seen_then_gone, "stale revision"),
         (revisions_against_real_time, "smaller revision"),
     ):
         history = History()
-        tell(history)
+        record_anomaly(history)
         assert any(rule in violation.rule for violation in check_revision_order(history.operations))
     history = History()
     history.ok(history.invoke("c1", Kind.PUT, b"a", b"1"), revision=5)
@@ -359,7 +356,7 @@ def test_revision_order_finds_what_revisions_prove() -> None:
 
 
 def test_history_saved_and_loaded_is_the_same() -> None:
-    """JSON lines keep everything the checkers need; an operation is answered once."""
+    """JSON lines preserve everything that the checkers need, and an operation can complete only once."""
     history = atomic_register_history(3, 50)
     file = io.StringIO()
     history.save(file)
@@ -368,8 +365,8 @@ def test_history_saved_and_loaded_is_the_same() -> None:
         history.fail(history.operations[0])
 
 
-def test_eventual_contract_kept_passes() -> None:
-    """Applied over what it had seen, superseded by what it had not: nothing to complain about."""
+def test_history_that_keeps_the_eventual_contract_passes() -> None:
+    """One write replaces a version that it had seen, and another is superseded by one that it had not."""
     applied = [
         AppliedWrite(K, 3, 30, strong=True),
         AppliedWrite(K, 5, 50, strong=False, base=3, origin="n1#1", operation_id="a"),
@@ -387,45 +384,46 @@ def test_eventual_contract_kept_passes() -> None:
     ("write", "applied", "rule"),
     [
         (None, AppliedWrite(K, 9, 90, strong=False, base=7, operation_id="a"), "never undoes a strong write"),
-        (None, AppliedWrite(K, 9, 70, strong=False, base=8, operation_id="a"), "versions grow"),
-        (None, AppliedWrite(K, 8, 90, strong=True), "revisions grow"),
-        (EventualWrite("a", K, True, EventualState.PENDING), None, "finds its place"),
-        (EventualWrite("a", K, True, EventualState.APPLIED, 9), None, "applied means applied"),
+        (None, AppliedWrite(K, 9, 70, strong=False, base=8, operation_id="a"), "versions increase"),
+        (None, AppliedWrite(K, 8, 90, strong=True), "revisions increase"),
+        (EventualWrite("a", K, True, EventualState.PENDING), None, "is sequenced"),
+        (
+            EventualWrite("a", K, True, EventualState.APPLIED, 9),
+            None,
+            "a write reported as applied took effect",
+        ),
         (
             EventualWrite("a", K, True, EventualState.SUPERSEDED, 9),
             AppliedWrite(K, 9, 90, strong=False, base=8, operation_id="a"),
-            "superseded means without effect",
+            "a superseded write has no effect",
         ),
         (
             EventualWrite("a", K, True, EventualState.SUPERSEDED, 9, superseded_by=6),
             None,
-            "something supersedes",
+            "a superseded write lost to an earlier write",
         ),
         (
             EventualWrite("a", K, True, EventualState.SUPERSEDED, 7, superseded_by=8),
             None,
-            "something supersedes",
+            "a superseded write lost to an earlier write",
         ),
     ],
 )
-def test_eventual_contract_broken_is_named(
+def test_each_violation_of_the_eventual_contract_is_detected(
     write: EventualWrite | None, applied: AppliedWrite | None, rule: str
 ) -> None:
-    """Each promise of eventual writes, broken once."""
     log = [AppliedWrite(K, 8, 80, strong=True)] + ([applied] if applied else [])
     violations = check_eventual_contract([write] if write else [], log)
     assert len(violations) == 1
     assert rule in violations[0].rule
 
 
-def test_eventual_write_applied_twice_is_named() -> None:
-    """A duplicate that slipped through deduplication."""
+def test_eventual_write_applied_twice_is_detected() -> None:
     twice = [AppliedWrite(K, r, r, strong=False, base=1, origin="n1#1", operation_id="a") for r in (3, 4)]
     assert [v.rule for v in check_eventual_contract([], twice)] == ["applied once"]
 
 
-def test_lost_strong_write_and_diverged_state_are_named() -> None:
-    """Acknowledged strong writes are in the log, and replicas at one index have one hash."""
+def test_lost_strong_write_and_diverged_state_are_detected() -> None:
     history = History()
     put(history, b"1", 5)
     assert check_acknowledged_applied(history.operations, [AppliedWrite(K, 5, 1, strong=True)]) == []

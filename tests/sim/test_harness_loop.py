@@ -1,4 +1,4 @@
-"""The simulated event loop and the trace: time, order, executors, groups, endings, and the same run from the same seed."""
+"""Tests the simulated event loop and the trace: time, ordering, executors, groups and determinism."""
 
 from __future__ import annotations
 
@@ -12,12 +12,20 @@ from pathlib import Path
 
 import pytest
 
-from .loop import Deadlock, SimulatedLoop, SimulationError, StepLimit, TimeLimit, UnhandledErrors, run
-from .trace import VIOLATION, Trace
+from tests.sim.loop import (
+    Deadlock,
+    SimulatedLoop,
+    SimulationError,
+    StepLimit,
+    TimeLimit,
+    UnhandledErrors,
+    run,
+)
+from tests.sim.trace import VIOLATION, Trace
 
 
 def busy_run(seed: int, fuzz: bool = False) -> tuple[str, float, int]:
-    """A program with something of everything, and its trace."""
+    """Run a program that uses many asyncio features. Return its trace hash, end time and event count."""
 
     async def main(loop: SimulatedLoop) -> tuple[str, float, int]:
         trace = Trace(loop.time)
@@ -35,7 +43,7 @@ def busy_run(seed: int, fuzz: bool = False) -> tuple[str, float, int]:
             finally:
                 trace.event(name, f"ends as {asyncio.current_task().get_name()}")  # type: ignore[union-attr]
 
-        async def give_up() -> None:
+        async def fail_when_done() -> None:
             await queue.join()
             raise LookupError("done")
 
@@ -46,7 +54,7 @@ def busy_run(seed: int, fuzz: bool = False) -> tuple[str, float, int]:
             async with asyncio.TaskGroup() as group:
                 for number in range(7):
                     group.create_task(worker(f"n{number}"))
-                group.create_task(give_up())
+                group.create_task(fail_when_done())
 
         with pytest.raises(ExceptionGroup):
             await work()
@@ -60,14 +68,13 @@ def busy_run(seed: int, fuzz: bool = False) -> tuple[str, float, int]:
 
 
 def test_loop_same_seed_same_trace() -> None:
-    """Two runs of one seed have the same trace, another seed or fuzzing has another."""
+    """A different seed, or fuzzing, gives a different trace."""
     assert busy_run(1) == busy_run(1)
     assert busy_run(1, fuzz=True) == busy_run(1, fuzz=True)
     assert len({busy_run(1)[0], busy_run(2)[0], busy_run(1, fuzz=True)[0]}) == 3
 
 
-def test_loop_other_hash_seed_same_trace() -> None:
-    """PYTHONHASHSEED has no part in a run."""
+def test_trace_does_not_depend_on_the_python_hash_seed() -> None:
     program = f"from {__package__}.test_harness_loop import busy_run; print(busy_run(5))"
     root = Path(__file__).parents[len(str(__package__).split("."))]
     paths = os.pathsep.join([str(root), *sys.path])
@@ -79,8 +86,8 @@ def test_loop_other_hash_seed_same_trace() -> None:
         assert answer.stdout.strip() == str(busy_run(5))
 
 
-def test_loop_sleep_of_years_costs_nothing() -> None:
-    """Time jumps to the next timer; equal times fire in the order in which they were set."""
+def test_time_jumps_to_the_next_timer() -> None:
+    """Timers with equal deadlines fire in the order in which they were set."""
 
     async def main(loop: SimulatedLoop) -> tuple[float, list[int]]:
         order: list[int] = []
@@ -92,8 +99,8 @@ def test_loop_sleep_of_years_costs_nothing() -> None:
     assert run(main, 0, until=4e7) == (3e7, list(range(100)))
 
 
-def test_loop_nothing_can_happen_raises_deadlock_with_the_waiting_tasks() -> None:
-    """A deadlock is reported with every waiting task and the line it waits at."""
+def test_deadlock_is_reported_with_the_waiting_tasks() -> None:
+    """The report names every waiting task and the line at which it waits."""
 
     async def waits_for_a_lock(lock: asyncio.Lock) -> None:
         async with lock:
@@ -117,8 +124,8 @@ def test_loop_nothing_can_happen_raises_deadlock_with_the_waiting_tasks() -> Non
     assert "test_harness_loop.py" in report
 
 
-def test_loop_without_end_is_bounded_in_time_and_steps() -> None:
-    """A run that never ends is stopped by virtual time, one that never lets time pass by its callbacks."""
+def test_endless_run_hits_the_time_or_step_limit() -> None:
+    """The step limit stops a run that never lets virtual time advance."""
 
     async def tick() -> None:
         while True:
@@ -134,8 +141,7 @@ def test_loop_without_end_is_bounded_in_time_and_steps() -> None:
         run(spin(), 0, steps_max=1_000)
 
 
-def test_loop_error_that_nobody_saw_fails_the_run() -> None:
-    """Failed tasks and callbacks do not go unnoticed."""
+def test_unretrieved_exception_fails_the_run() -> None:
 
     async def fails() -> None:
         raise ZeroDivisionError("lost")
@@ -152,8 +158,7 @@ def test_loop_error_that_nobody_saw_fails_the_run() -> None:
     run(main(), 0, strict=False)
 
 
-def test_loop_real_resources_are_refused() -> None:
-    """No socket, no signal, no resolver."""
+def test_real_sockets_and_signals_are_rejected() -> None:
 
     async def main() -> None:
         with pytest.raises(SimulationError):
@@ -165,7 +170,7 @@ def test_loop_real_resources_are_refused() -> None:
 
 
 def test_executor_one_thread_keeps_order_and_takes_time() -> None:
-    """Calls of a single-threaded executor run one after the other; errors reach the caller."""
+    """A single-threaded executor runs its calls in order, and errors reach the caller."""
 
     async def main(loop: SimulatedLoop) -> tuple[list[int], bool]:
         executor = ThreadPoolExecutor(max_workers=1)
@@ -188,8 +193,8 @@ def test_executor_one_thread_keeps_order_and_takes_time() -> None:
     assert run(main, 3) == (list(range(52)), True)
 
 
-def test_group_killed_runs_nothing_more() -> None:
-    """A kill is not a cancellation: no finally block, no timer, no executor call of the group runs afterwards."""
+def test_killed_group_runs_nothing_more() -> None:
+    """A kill is not a cancellation, so no `finally` block, timer or executor call runs afterwards."""
 
     async def main(loop: SimulatedLoop) -> list[str]:
         seen: list[str] = []
@@ -219,8 +224,8 @@ def test_group_killed_runs_nothing_more() -> None:
     assert run(main, 0) == ["executor", "executor", "tick", "tick", "tick", "tick"]
 
 
-def test_group_paused_goes_on_where_it_was() -> None:
-    """What becomes due in a pause happens at its end, and others go on meanwhile."""
+def test_paused_group_runs_due_callbacks_on_resume() -> None:
+    """Other groups keep running during the pause."""
 
     async def main(loop: SimulatedLoop) -> tuple[list[float], list[float]]:
         here: list[float] = []
@@ -245,7 +250,7 @@ def test_group_paused_goes_on_where_it_was() -> None:
 
 
 def test_trace_tail_shows_lanes_and_hash_covers_all() -> None:
-    """The tail is readable; the hash covers events that are no longer kept."""
+    """The hash also covers events that are no longer retained."""
     now = 0.0
     trace = Trace(lambda: now, kept=3)
     other = Trace(lambda: now, kept=3)
@@ -264,8 +269,8 @@ def test_trace_tail_shows_lanes_and_hash_covers_all() -> None:
     assert trace.hash() != other.hash()
 
 
-def test_trace_tail_of_a_broken_promise_ends_soon_after_it() -> None:
-    """What led to a violation is shown, however long the run went on."""
+def test_trace_tail_ends_soon_after_the_first_violation() -> None:
+    """The tail shows what led to the violation, however long the run continued."""
     trace = Trace(lambda: 0.0)
     for number in range(40):
         trace.event("n1", f"{VIOLATION}of a promise" if number == 20 else f"event {number}.")

@@ -1,4 +1,4 @@
-"""The simulated network: delivery, every fault it can inject, and that a call always ends."""
+"""Tests the simulated network: delivery, each fault, and that every call ends."""
 
 from __future__ import annotations
 
@@ -14,13 +14,12 @@ from kvapi.v1.failure_detection_pb2 import HeartbeatRequest, HeartbeatResponse
 from kvapi.v1.replication_pb2 import InstallSnapshotRequest, InstallSnapshotResponse
 from kvnode.errors import OutcomeUnknown
 from kvnode.peer.transport import PeerUnreachable
-
-from .loop import Group, SimulatedLoop, run
-from .network import Endpoint, LinkQuality, Network
+from tests.sim.loop import Group, SimulatedLoop, run
+from tests.sim.network import Endpoint, LinkQuality, Network
 
 
 class Peer:
-    """A node that counts what reaches it and answers after `work_s`."""
+    """A node that records the requests it receives and responds after `work_s` seconds."""
 
     def __init__(self, network: Network, loop: SimulatedLoop, name: str, work_s: float = 0.0) -> None:
         self.requests: list[Any] = []
@@ -55,13 +54,13 @@ class Peer:
 
 
 def world(loop: SimulatedLoop, quality: LinkQuality | None = None) -> tuple[Network, Peer, Peer]:
-    """Two nodes."""
+    """Return a network with two nodes."""
     network = Network(loop, loop.random("network"), quality=quality)
     return network, Peer(network, loop, "n1"), Peer(network, loop, "n2")
 
 
-def test_call_good_network_is_answered_with_a_copy() -> None:
-    """The answer is the handler's, no object is shared, and time passes."""
+def test_call_on_a_good_network_delivers_a_copy() -> None:
+    """The handler's response or error arrives after some latency, and no object is shared."""
 
     async def main(loop: SimulatedLoop) -> None:
         _, n1, n2 = world(loop)
@@ -79,8 +78,7 @@ def test_call_good_network_is_answered_with_a_copy() -> None:
     run(main, 1)
 
 
-def test_cut_one_way_request_or_answer_vanishes() -> None:
-    """A cut loses messages of one direction only: the request, or the answer of work that was done."""
+def test_one_way_cut_drops_the_request_or_the_response() -> None:
 
     async def main(loop: SimulatedLoop) -> None:
         network, n1, n2 = world(loop)
@@ -101,8 +99,8 @@ def test_cut_one_way_request_or_answer_vanishes() -> None:
     run(main, 1)
 
 
-def test_call_bad_network_loses_duplicates_reorders_and_always_ends() -> None:
-    """With every fault on, each call is answered or unreachable within its timeout, and all kinds of faults occur."""
+def test_call_on_a_bad_network_always_ends_within_its_timeout() -> None:
+    """The network loses, duplicates, reorders and delays messages, and does so deterministically."""
     bad = LinkQuality(loss_probability=0.1, duplicate_probability=0.1, spike_probability=0.1)
 
     async def main(loop: SimulatedLoop) -> tuple[int, int]:
@@ -137,7 +135,7 @@ def test_call_bad_network_loses_duplicates_reorders_and_always_ends() -> None:
 
 
 def test_streamed_requests_are_never_reordered() -> None:
-    """Heartbeats arrive in the order of the calls, however bad the link."""
+    """Heartbeats arrive in call order, however bad the link is."""
 
     async def main(loop: SimulatedLoop) -> None:
         _, n1, n2 = world(
@@ -153,7 +151,7 @@ def test_streamed_requests_are_never_reordered() -> None:
 
 
 def test_crash_of_the_target_resets_or_times_out() -> None:
-    """Calls to a node that crashes fail, some at once and some at their timeout; a new life of it answers."""
+    """Some calls fail at once and some at their timeout. The restarted node responds again."""
 
     async def main(loop: SimulatedLoop) -> None:
         network, n1, n2 = world(loop, LinkQuality(reset_probability=0.5))
@@ -180,7 +178,7 @@ def test_crash_of_the_target_resets_or_times_out() -> None:
 
 
 def test_crash_of_the_caller_lets_some_of_its_messages_through() -> None:
-    """Of what a crashed node had sent, part arrives, and nothing it would have sent later."""
+    """Some messages that a node sent before it crashed still arrive."""
 
     async def main(loop: SimulatedLoop) -> int:
         network, n1, n2 = world(loop)
@@ -197,7 +195,7 @@ def test_crash_of_the_caller_lets_some_of_its_messages_through() -> None:
 
 
 def test_caller_that_stops_waiting_cancels_the_handler() -> None:
-    """As with unary gRPC calls; handlers of streamed messages go on."""
+    """This matches unary gRPC calls. The handlers of streamed requests keep running."""
 
     async def main(loop: SimulatedLoop) -> None:
         _, n1, n2 = world(loop)
@@ -213,8 +211,7 @@ def test_caller_that_stops_waiting_cancels_the_handler() -> None:
     run(main, 1)
 
 
-def test_paused_peer_answers_late() -> None:
-    """Messages wait at a paused node, and messages on their way from it do not wait."""
+def test_paused_peer_responds_after_it_resumes() -> None:
 
     async def main(loop: SimulatedLoop) -> None:
         _, n1, n2 = world(loop)
@@ -231,7 +228,7 @@ def test_paused_peer_answers_late() -> None:
 
 
 def test_snapshot_arrives_in_order_or_not_at_all() -> None:
-    """A snapshot is one stream: whole and in order, or unreachable; a closed transport ends its calls."""
+    """A lost part fails the whole stream. Closing the transport fails its calls."""
 
     async def main(loop: SimulatedLoop) -> None:
         network, n1, n2 = world(loop)
@@ -257,7 +254,7 @@ def test_snapshot_arrives_in_order_or_not_at_all() -> None:
 
 
 def test_partition_and_isolation_cut_both_ways() -> None:
-    """A partition cuts every link between its sides and none within."""
+    """A partition cuts every link between its sides, and none within a side."""
 
     async def main(loop: SimulatedLoop) -> None:
         network, *_ = world(loop)

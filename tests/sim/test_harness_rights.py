@@ -1,4 +1,4 @@
-"""The check of answers against the access rules accepts what is allowed, and names what is not."""
+"""Tests the check of responses against the access rules."""
 
 from __future__ import annotations
 
@@ -7,9 +7,8 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import access_pb2, kv_pb2
-
-from .recorded import all_with, get, put
-from .rights import why_not_allowed
+from tests.sim.recorded import all_with, get, put
+from tests.sim.rights import denial_reason
 
 RULES = access_pb2.AccessRules(
     roles=[{"name": "app", "read": [b"shared/"], "write": [b"own/"]}, {"name": "unused", "write": [b""]}],
@@ -23,7 +22,7 @@ BATCH = kv_pb2.BatchRequest(operations=[get(b"own/1"), get(b"other")])
 
 
 @pytest.mark.parametrize(
-    ("token", "asked", "answer", "why"),
+    ("token", "request_message", "response", "reason"),
     [
         ("valid", get(b"shared/1").get, None, ""),
         ("valid", put(b"own/1", b"").put, None, ""),
@@ -38,10 +37,10 @@ BATCH = kv_pb2.BatchRequest(operations=[get(b"own/1"), get(b"other")])
         ("valid", None, kv_pb2.WatchResponse(events=[{"item": {"key": b"other"}}]), "lacks"),
     ],
 )
-def test_answer_is_allowed_only_by_a_valid_token_with_the_right(
-    token: str, asked: Any, answer: Any, why: str
+def test_response_needs_a_valid_token_with_the_permission(
+    token: str, request_message: Any, response: Any, reason: str
 ) -> None:
     """The user may read `shared/` and write `own/`."""
-    found = why_not_allowed(RULES, token, 1_000, asked, answer)
-    assert why in found
-    assert bool(found) == bool(why)
+    found = denial_reason(RULES, token, 1_000, request_message, response)
+    assert reason in found
+    assert bool(found) == bool(reason)

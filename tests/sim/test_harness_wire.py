@@ -1,4 +1,4 @@
-"""The simulated gRPC: it answers as grpcio does, and everything that can happen to a connection says what gRPC would say."""
+"""Tests that the simulated gRPC behaves like grpcio, including its errors for failed connections."""
 
 from __future__ import annotations
 
@@ -17,17 +17,16 @@ from kvnode.api.validation.malformed import DecodingServer
 from kvnode.errors import Conflict
 from kvnode.grpc_status import abort, from_rpc_error
 from kvnode.observability.rpc import HOPS
-
-from .loop import Group, SimulatedLoop, run
-from .network import LinkQuality, Network
-from .wire import SimulatedChannel, SimulatedServer
+from tests.sim.loop import Group, SimulatedLoop, run
+from tests.sim.network import LinkQuality, Network
+from tests.sim.wire import SimulatedChannel, SimulatedServer
 
 ADDRESS = "127.0.0.1:7401"
 Code = grpc.StatusCode
 
 
 class Servicer(kv_pb2_grpc.KVServicer):
-    """Does what the key says."""
+    """A servicer whose behaviour is selected by the request's key."""
 
     def __init__(self) -> None:
         self.begun: list[bytes] = []
@@ -35,7 +34,7 @@ class Servicer(kv_pb2_grpc.KVServicer):
         self.remaining: float | None = None
 
     async def Get(self, request: kv_pb2.GetRequest, context: Any) -> kv_pb2.GetResponse:
-        """Ends in one of all ways."""
+        """End the call in the way that the key selects."""
         self.begun.append(request.key)
         self.remaining = context.time_remaining()
         if request.key == b"conflict":
@@ -64,7 +63,7 @@ class Servicer(kv_pb2_grpc.KVServicer):
 async def outcome(
     stub: Any, key: bytes, *, timeout: float | None = 5.0, method: str = "Get", **options: Any
 ) -> Any:
-    """How a call ends: the value, or code, words and trailing metadata."""
+    """Make a call and return its value, or its code, message and trailing metadata."""
     request = kv_pb2.GetRequest(key=key)
     try:
         return (await getattr(stub, method)(request, timeout=timeout, **options)).value
@@ -96,7 +95,7 @@ class World:
         self.stub: Any = kv_pb2_grpc.KVStub(self.channel)
 
     def start(self) -> Servicer:
-        """A new life of n1."""
+        """Start a new process for n1."""
         self.servicer = Servicer()
         self.server = SimulatedServer(self.network)
         kv_pb2_grpc.add_KVServicer_to_server(self.servicer, self.server)
@@ -105,7 +104,7 @@ class World:
         return self.servicer
 
     def crash(self) -> None:
-        """kill -9."""
+        """Kill n1."""
         self.group.kill()
         self.network.crash("n1")
 
@@ -115,7 +114,7 @@ async def _unused(_: Any) -> Any:
 
 
 def simulated(main: Callable[[World], Awaitable[Any]], *, reset: float = 1.0, strict: bool = True) -> Any:
-    """Runs `main` in a world with n1 up; who finds nobody is refused with probability `reset`."""
+    """Run `main` in a world where n1 is up. A dead node refuses connections with probability `reset`."""
 
     async def body(loop: SimulatedLoop) -> Any:
         world = World(loop, LinkQuality(reset_probability=reset))
@@ -139,13 +138,12 @@ async def _with_grpcio(ending: Callable[[Any], Awaitable[Any]]) -> Any:
 
 @pytest.mark.parametrize("name", list(ENDINGS))
 def test_wire_call_ends_as_with_grpcio(name: str) -> None:
-    """Status, words, trailing metadata, values: what grpcio's own server and channel give on this machine."""
+    """The status, message, trailing metadata and value equal those of a real grpcio server and channel."""
     ending = ENDINGS[name]
     assert simulated(lambda world: ending(world.stub), strict=False) == asyncio.run(_with_grpcio(ending))
 
 
-def test_wire_error_of_kvnode_is_understood_as_such() -> None:
-    """What `kvnode.grpc_status` packs on the one side it unpacks on the other."""
+def test_kvnode_error_survives_the_round_trip() -> None:
 
     async def main(world: World) -> None:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
@@ -157,8 +155,7 @@ def test_wire_error_of_kvnode_is_understood_as_such() -> None:
     simulated(main)
 
 
-def test_wire_unreadable_request_is_refused_by_the_real_decoder() -> None:
-    """The servers' deserializers are in the way of every request."""
+def test_malformed_request_is_rejected_by_the_real_decoder() -> None:
 
     async def main(world: World) -> None:
         world.servicer = Servicer()
@@ -172,8 +169,8 @@ def test_wire_unreadable_request_is_refused_by_the_real_decoder() -> None:
     simulated(main)
 
 
-def test_wire_nobody_listens_says_failed_to_connect_without_sending() -> None:
-    """The SDK trusts these words: the call was sent to nobody. Until there is a connection again it fails at once."""
+def test_call_without_a_listener_fails_to_connect_and_is_not_sent() -> None:
+    """The SDK relies on this message to know that nothing was sent. Calls fail fast until a reconnection."""
 
     async def main(world: World) -> None:
         world.network.unregister("n1")
@@ -193,8 +190,8 @@ def test_wire_nobody_listens_says_failed_to_connect_without_sending() -> None:
     simulated(main)
 
 
-def test_wire_no_word_from_the_other_side_gives_up_connecting() -> None:
-    """A connection that nobody answers is none after a second; a shorter deadline comes first."""
+def test_unanswered_connection_attempt_times_out() -> None:
+    """The attempt fails after one second, unless the call's deadline comes first."""
 
     async def main(world: World) -> None:
         world.network.cut("c1", "n1")
@@ -209,8 +206,8 @@ def test_wire_no_word_from_the_other_side_gives_up_connecting() -> None:
 
 
 @pytest.mark.parametrize(("reset", "code"), [(1.0, Code.UNAVAILABLE), (0.0, Code.DEADLINE_EXCEEDED)])
-def test_wire_server_dies_leaves_the_call_in_doubt(reset: float, code: grpc.StatusCode) -> None:
-    """The connection breaks, or nothing is heard: never "failed to connect", for the call may have been executed."""
+def test_server_crash_leaves_the_outcome_unknown(reset: float, code: grpc.StatusCode) -> None:
+    """The error is never "failed to connect", because the call may have been executed."""
 
     async def main(world: World) -> None:
         call = world.stub.Get(kv_pb2.GetRequest(key=b"slow"), timeout=3.0)
@@ -225,8 +222,8 @@ def test_wire_server_dies_leaves_the_call_in_doubt(reset: float, code: grpc.Stat
     simulated(main, reset=reset)
 
 
-def test_wire_server_was_restarted_silently_resets_the_old_connection() -> None:
-    """A connection belongs to one life: what it still carries reaches nobody, and the next one is made anew."""
+def test_restarted_server_resets_the_old_connection() -> None:
+    """The request on the old connection is not handled, and the next call reconnects."""
 
     async def main(world: World) -> None:
         assert await outcome(world.stub, b"any") == b"value"
@@ -241,8 +238,8 @@ def test_wire_server_was_restarted_silently_resets_the_old_connection() -> None:
     simulated(main, reset=0.0)
 
 
-def test_wire_deadline_passes_cancels_the_handler_without_any_message() -> None:
-    """The server counts the deadline itself: it needs no word from a caller that cannot be heard."""
+def test_server_cancels_the_handler_at_the_deadline() -> None:
+    """The server tracks the deadline itself, so it needs no message from the caller."""
 
     async def main(world: World) -> None:
         call = world.stub.Get(kv_pb2.GetRequest(key=b"slow"), timeout=0.5)
@@ -256,8 +253,8 @@ def test_wire_deadline_passes_cancels_the_handler_without_any_message() -> None:
     simulated(main)
 
 
-def test_wire_caller_cancels_cancels_the_handler() -> None:
-    """Cancelling the call, or the task that waits for it, reaches the handler; who waits is cancelled."""
+def test_client_cancellation_cancels_the_handler() -> None:
+    """Cancelling the task that awaits a call also cancels the call."""
 
     async def main(world: World) -> None:
         call = world.stub.Get(kv_pb2.GetRequest(key=b"slow"))
@@ -280,8 +277,8 @@ async def _wait_for(call: Any) -> Any:
     return await call
 
 
-def test_wire_channel_closed_under_a_call_is_what_the_sdk_expects() -> None:
-    """Calls under way are cancelled, later ones are a wrong use: the SDK tells the two apart."""
+def test_closing_the_channel_fails_calls_as_the_sdk_expects() -> None:
+    """Calls in flight are cancelled and later ones are usage errors, which the SDK distinguishes."""
 
     async def main(world: World) -> None:
         task = asyncio.ensure_future(invoke(world.stub.Get, kv_pb2.GetRequest(key=b"slow"), 5.0, None))
@@ -297,8 +294,8 @@ def test_wire_channel_closed_under_a_call_is_what_the_sdk_expects() -> None:
     simulated(main)
 
 
-def test_wire_server_stops_lets_calls_end_within_its_grace() -> None:
-    """Who asks anew is refused; who waited is answered in time, or told that all calls are cancelled."""
+def test_stopping_server_waits_for_calls_during_the_grace_period() -> None:
+    """New calls are refused, and calls that outlast the grace period are cancelled."""
 
     async def main(world: World) -> None:
         call = world.stub.Get(kv_pb2.GetRequest(key=b"slow"), timeout=60.0)
@@ -318,8 +315,7 @@ def test_wire_server_stops_lets_calls_end_within_its_grace() -> None:
     simulated(main)
 
 
-def test_wire_stream_is_asked_for_raises() -> None:
-    """Nothing pretends to carry a stream that goes one way only."""
+def test_one_way_stream_is_not_supported() -> None:
 
     async def main(world: World) -> None:
         open_stream: Any = world.channel.stream_unary("/kvapi.v1.Replication/InstallSnapshot")

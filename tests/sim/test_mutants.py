@@ -1,4 +1,4 @@
-"""The mutants fit the product, a catch is a catch, and a few quick ones are caught: canaries for the simulator's eyes."""
+"""Tests that the mutants apply to the product, that kills are genuine, and that a few canaries are killed."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ INVARIANT_CANARIES = [
     (
         "callers-cached-across-changes",
         mutants_seeds.Seed("access", "9"),
-        "no answer under revoked rights",
+        "no response under revoked permissions",
         " sent a ",
     ),
-    ("waiter-trusts-its-wakeup", mutants_seeds.Seed("expiry", "1"), "no two lock holders", " beside "),
+    ("waiter-trusts-its-wakeup", mutants_seeds.Seed("expiry", "1"), "no two lock holders", " hold it"),
     ("increments-share-a-revision", mutants_seeds.Seed("counters", "1"), "one value per revision", " again"),
     (
         "verify-ignores-the-trailer",
@@ -37,16 +37,20 @@ INVARIANT_CANARIES = [
         " keys differ",
     ),
 ]
-"""A mutant, a seed, the rule that must catch it, and a part of the message, because some rules have several checks."""
+"""A mutant, a seed, the rule that must kill it, and part of the message, since a rule may have several
+checks.
+"""
 SEEDS_MAX = 6
-"""For each canary: the seed that is kept catches it, or, where the simulator's choices have changed, one of a few more."""
+"""The seeds to try per canary. The saved seed may stop working when the simulator's random choices change."""
 CLOCK = "kvnode.protocol.clock"
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_mutant_each_module_compiles_and_differs(mutant: Mutant) -> None:
-    """Every text that a mutant replaces is in the product exactly once, and what comes of it is a program of its words: what an
-    older product had would fail at once, and be no bug."""
+    """Each replaced text occurs exactly once, and the replacement uses only names that the product has.
+
+    A mutant that uses a removed name would crash at once instead of behaving like a bug.
+    """
     assert mutant.changes
     assert mutant.scenarios
     assert mutant.story
@@ -56,24 +60,23 @@ def test_mutant_each_module_compiles_and_differs(mutant: Mutant) -> None:
         assert mutant.source(module, original) != original
         assert mutant.code(module).co_filename == str(path_of(module))
     used = {word for change in mutant.changes for word in re.findall(r"\.(\w+)", change.new)}
-    assert used <= words_of_the_product()
+    assert used <= product_words()
 
 
 @functools.cache
-def words_of_the_product() -> frozenset[str]:
-    """Every name in it, and every word."""
+def product_words() -> frozenset[str]:
+    """Return every identifier and word in the product's source."""
     return frozenset(word for file in python_files(*PRODUCT) for word in re.findall(r"\w+", file.read_text()))
 
 
-def test_mutants_names_are_unique() -> None:
-    """A name stands for one mutant; there are at least 45."""
+def test_mutant_names_are_unique() -> None:
     names = [mutant.name for mutant in MUTANTS]
     assert len(dict.fromkeys(names)) == len(names) >= 45
 
 
 @pytest.mark.parametrize("old", ["nowhere in the clock", "self._last"])
 def test_mutant_text_absent_or_repeated_is_an_error(old: str) -> None:
-    """A mutant whose text is not there once says so: it would test nothing, or something else."""
+    """A mutant whose text does not occur exactly once would test nothing, or the wrong thing."""
     mutant = Mutant("stale", "", ("calm",), (Change(CLOCK, old, "pass"),))
     with pytest.raises(
         ValueError, match=r"mutant stale: its text is \d+ times in kvnode\.protocol\.clock, not once"
@@ -82,7 +85,7 @@ def test_mutant_text_absent_or_repeated_is_an_error(old: str) -> None:
 
 
 def test_mutant_after_the_import_is_an_error() -> None:
-    """A mutant of a module that was imported already would change nothing: it is refused."""
+    """A mutant of an already imported module would have no effect, so it is rejected."""
     hooks = list(sys.meta_path)
     with pytest.raises(RuntimeError, match=r"comes too late: kvnode\.protocol"):
         Installed(replace(find("vote-twice-in-a-term"), changes=(Change("kvnode.protocol", "", ""),)))
@@ -93,54 +96,55 @@ def test_mutant_after_the_import_is_an_error() -> None:
     ("violations", "rule"),
     [
         ([], ""),
-        ([("one leader a term", "n1 and n2"), ("progress", "none")], "one leader a term"),
+        ([("at most one leader per term", "n1 and n2"), ("progress", "none")], "at most one leader per term"),
         (
-            [("a node does not stop by itself", "n1: InvariantViolated('twice')")],
-            "a node does not stop by itself",
+            [("a node has no unexpected fatal error", "n1: InvariantViolated('twice')")],
+            "a node has no unexpected fatal error",
         ),
         ([(verdict.HARNESS, "ValueError")], ""),
-        ([("a node does not stop by itself", "n1: NameError(\"name 'x' is not defined\")")], ""),
-        ([("progress", "none"), ("no error goes unnoticed", "AttributeError: 'NoneType'")], ""),
+        ([("a node has no unexpected fatal error", "n1: NameError(\"name 'x' is not defined\")")], ""),
+        ([("progress", "none"), ("no unhandled exceptions", "AttributeError: 'NoneType'")], ""),
     ],
 )
-def test_judge_failed_run_is_a_catch_only_if_a_promise_was_broken(
+def test_failed_run_kills_a_mutant_only_if_an_invariant_was_violated(
     violations: list[verdict.Found], rule: str
 ) -> None:
-    """Errors of a mutant that is not a program, and of the harness, are no catch, whatever else was seen."""
+    """A run with a programming error in the mutant or the harness is not a kill, whatever else it found."""
     assert verdict.caught_by(violations) == rule
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CANARIES)
-def test_hunt_canary_is_caught_and_its_seed_passes_without_it(name: str) -> None:
-    """A few bugs that must be found at once, each by a seed that the product as it is passes."""
-    hunt = MutantRunner([find(name)], mutants_seeds.load(), seeds=SEEDS_MAX, first=1)
-    asyncio.run(hunt.run(1))
-    (quarry,) = hunt.quarries
-    assert quarry.caught is not None, f"not caught by {quarry.tried} seeds: {quarry.notes}"
+def test_canary_is_killed_by_a_seed_that_passes_without_it(name: str) -> None:
+    runner = MutantRunner([find(name)], mutants_seeds.load(), seeds=SEEDS_MAX, first=1)
+    asyncio.run(runner.run(1))
+    (mutant_run,) = runner.quarries
+    assert mutant_run.caught is not None, f"not caught by {mutant_run.tried} seeds: {mutant_run.notes}"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("name", "seed", "rule", "text"), INVARIANT_CANARIES, ids=[one[0] for one in INVARIANT_CANARIES]
+    ("name", "seed", "rule", "text"),
+    INVARIANT_CANARIES,
+    ids=[candidate[0] for candidate in INVARIANT_CANARIES],
 )
 async def test_named_invariant_catches_its_canary(
     name: str, seed: mutants_seeds.Seed, rule: str, text: str
 ) -> None:
-    """The check of each named invariant can fail. The kept seeds show that it accepts the unchanged product."""
+    """Each named invariant's check can fail. The saved seeds show that it accepts the unchanged product."""
     others = [mutants_seeds.Seed(seed.scenario, f"canary.{number}") for number in range(1, SEEDS_MAX)]
     rules = []
     async with process(name) as ask:
-        for one in (seed, *others):
-            violations = await ask(one) or []
+        for candidate in (seed, *others):
+            violations = await ask(candidate) or []
             rules.append(verdict.caught_by(violations))
             if rules[-1] == rule and text in violations[0][1]:
                 return
     pytest.fail(f"the check of {rule!r} did not catch {name}; the runs were caught by {rules}")
 
 
-def _hunted(runs: dict[str, list[verdict.Found] | None], seeds: int = 9) -> MutantRun:
-    """A hunt whose runs have been thought out: by mutant and seed, what they find; the product alone breaks with seed 2."""
+def _run_scripted(runs: dict[str, list[verdict.Found] | None], seeds: int = 9) -> MutantRun:
+    """Run a mutant with scripted violations for each seed. The unchanged product fails with seed 2."""
 
     @asynccontextmanager
     async def workers(name: str) -> AsyncIterator[Ask]:
@@ -156,23 +160,22 @@ def _hunted(runs: dict[str, list[verdict.Found] | None], seeds: int = 9) -> Muta
         yield ask
 
     mutant = Mutant("thought-out", "", ("calm", "mixed"), ())
-    hunt = MutantRunner(
+    runner = MutantRunner(
         [mutant], {"thought-out": mutants_seeds.Seed("clocks", "77")}, seeds=seeds, first=1, workers=workers
     )
-    asyncio.run(hunt.run(1))
-    return hunt.quarries[0]
+    asyncio.run(runner.run(1))
+    return runner.quarries[0]
 
 
-def test_hunt_kept_seed_comes_first_then_all_scenarios_in_turn() -> None:
-    """The seed that caught it last is tried first; then numbers and scenarios follow each other."""
-    assert _hunted({"77": [("rule", "")]}).caught == mutants_seeds.Seed("clocks", "77")
-    later = _hunted({"4": [("rule", "")]})
+def test_runner_tries_the_saved_seed_first_and_then_rotates_scenarios() -> None:
+    assert _run_scripted({"77": [("rule", "")]}).caught == mutants_seeds.Seed("clocks", "77")
+    later = _run_scripted({"4": [("rule", "")]})
     assert (later.caught, later.tried, later.rule) == (mutants_seeds.Seed("mixed", "4"), 5, "rule")
 
 
-def test_hunt_seed_that_fails_without_the_mutant_is_no_catch() -> None:
-    """Where the product itself fails, or the run is worth nothing, the mutant lives on, and the note says why."""
-    lives = _hunted({"2": [("always", "")], "3": [(verdict.HARNESS, "")], "4": None})
-    assert lives.caught is None
-    assert lives.tried == 9
-    assert [note.split(":")[0] for note in lives.notes] == ["mixed 2", "calm 3", "mixed 4"]
+def test_seed_that_fails_without_the_mutant_is_not_a_kill() -> None:
+    """If the unchanged product fails too or the run is invalid, the mutant survives, and a note says why."""
+    survivor = _run_scripted({"2": [("always", "")], "3": [(verdict.HARNESS, "")], "4": None})
+    assert survivor.caught is None
+    assert survivor.tried == 9
+    assert [note.split(":")[0] for note in survivor.notes] == ["mixed 2", "calm 3", "mixed 4"]

@@ -1,10 +1,7 @@
-"""What happened, in order: an append-only trace of events with a running hash.
+"""An append-only trace of a run's events, with a running hash that verifies determinism.
 
-Owns: the events of one run (the last of them in memory, all of them in the hash), and how they are shown to people.
-Never: decides anything; a run with a trace and one without are the same run.
-
-Invariants: the same seed gives the same hash; the hash covers every event since the start, also those no longer kept.
-Texts must not hold what differs between two runs of one seed: addresses of objects, real times, the order of a set.
+Only the latest events are kept in memory, but the hash covers all of them. Equal seeds must give equal
+hashes, so an event's text must not contain object addresses, real times or the order of a set.
 """
 
 from __future__ import annotations
@@ -15,13 +12,13 @@ from hashlib import blake2b
 from typing import NamedTuple, TextIO
 
 KEPT = 20_000
-"""Events kept for printing."""
+"""The number of events kept for printing."""
 VIOLATION = "VIOLATION "
-"""How an event begins that tells of a broken promise."""
+"""The prefix of an event that reports a violation."""
 
 
 class TraceEvent(NamedTuple):
-    """One event: virtual seconds, the node ("" is the world outside), and what happened there."""
+    """An event: its virtual time in seconds, its node ("" for none) and its description."""
 
     time: float
     node: str
@@ -29,7 +26,7 @@ class TraceEvent(NamedTuple):
 
 
 class Trace:
-    """The trace of one run. `clock` gives virtual seconds; `sink` gets every event as a line, for a whole trace on disk."""
+    """The trace of one run. `clock` returns virtual seconds, and `sink` receives every event as a line."""
 
     def __init__(self, clock: Callable[[], float], *, kept: int = KEPT, sink: TextIO | None = None) -> None:
         self.count = 0
@@ -39,7 +36,7 @@ class Trace:
         self._sink = sink
 
     def event(self, node: str, text: str) -> None:
-        """Append an event that happens now."""
+        """Append an event at the current time."""
         event = TraceEvent(self._clock(), node, text)
         self.count += 1
         self._events.append(event)
@@ -48,18 +45,18 @@ class Trace:
             self._sink.write(f"{event.time:14.6f} {node or '-':<6} {text}\n")
 
     def hash(self) -> str:
-        """A digest of all events so far, in hex: equal for equal runs."""
+        """Return the hex digest of all events so far."""
         return self._hash.hexdigest()
 
     def events(self) -> list[TraceEvent]:
-        """The events still kept, oldest first."""
+        """Return the retained events, oldest first."""
         return list(self._events)
 
     def tail(self, count: int = 50, *, nodes: Iterable[str] | None = None) -> str:
-        """Events for a terminal: time, time since the line above, a lane for each node, and what happened.
+        """Format up to `count` events for a terminal, with their times and a lane for each node.
 
-        The last ones; where a promise was broken, those up to then and a few more: a run goes on for a while. `nodes`: only
-        these (and the world's own events). Events of the same instant show their time once.
+        These are the last events, or those around the first violation if there is one. `nodes` restricts them
+        to the given nodes and the events without a node.
         """
         wanted = None if nodes is None else ["", *nodes]
         events = [event for event in self._events if wanted is None or event.node in wanted]
@@ -93,7 +90,7 @@ class Trace:
 
 
 def window(texts: Sequence[str], count: int) -> slice:
-    """Which of the events to show: up to the first violation and a few more, or else the last ones."""
-    broken = next((at for at, text in enumerate(texts) if VIOLATION in text), len(texts))
-    end = min(len(texts), broken + 1 + count // 6)
+    """Return the slice of events to show: up to shortly after the first violation, or else the last ones."""
+    first_violation = next((at for at, text in enumerate(texts) if VIOLATION in text), len(texts))
+    end = min(len(texts), first_violation + 1 + count // 6)
     return slice(max(0, end - max(count, 0)), end)

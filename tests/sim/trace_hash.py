@@ -1,6 +1,7 @@
-"""Runs that nobody judges, for compiled nodes: their classes take none of the witness's hooks. What they do can be compared.
+"""Runs a seed without the invariant checker, so that compiled and interpreted nodes can be compared.
 
-python -P -m tests.sim.trace_hash SCENARIO SEED    says whether the nodes are compiled, the steps, and the trace's hash
+Compiled classes cannot take the checker's hooks. `python -P -m tests.sim.trace_hash SCENARIO SEED` prints
+whether the nodes are compiled, the number of steps, and the trace hash.
 """
 
 from __future__ import annotations
@@ -16,19 +17,19 @@ from .invariant_checker import InvariantChecker
 from .simulation import simulate
 
 
-def _nothing(*_: object) -> None:
+def _noop(*_: object) -> None:
     return None
 
 
 @contextmanager
-def unwitnessed() -> Iterator[None]:
-    """For worlds that live within."""
-    with patch.object(InvariantChecker, "watch", _nothing), patch("tests.sim.world.World.violate", _nothing):
+def checker_disabled() -> Iterator[None]:
+    """Disable the invariant checker and all violation reports for the duration of the block."""
+    with patch.object(InvariantChecker, "watch", _noop), patch("tests.sim.world.World.violate", _noop):
         yield
 
 
 if __name__ == "__main__":
-    with unwitnessed():
+    with checker_disabled():
         result = simulate(sys.argv[2], sys.argv[1])
     assert not result.violations, result.violations
     print(IS_COMPILED, result.steps, result.trace_hash)

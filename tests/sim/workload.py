@@ -1,9 +1,8 @@
-"""Clients: what they ask, what they are told, and what they may conclude from it.
+"""The basic key-value workload: clients that send random operations and record the results.
 
-Owns: the clients' tasks and the record of what they saw. Never: looks into a node; a client is outside, behind the network.
-
-Three kinds of keys: `s…` get strong operations only (register and compare-and-set); `m…` get strong and eventual ones;
-`p<client>…` belong to one session, which writes eventually and reads at session level.
+There are three kinds of keys. `s…` keys get only strong operations (register and compare-and-set). `m…` keys
+get strong and eventual ones. `p<client>…` keys belong to one session, which writes them eventually and reads
+them with session consistency.
 """
 
 from __future__ import annotations
@@ -28,26 +27,26 @@ BOUNDED = kv_pb2.CONSISTENCY_BOUNDED
 
 TIMEOUTS_S = (0.05, 0.5, 2.0, 5.0)
 SESSION_KEYS = 3
-"""Of each session."""
+"""The number of private keys of each session."""
 
 
 @dataclass
 class Eventual:
-    """An eventual write, from its client's side."""
+    """An eventual write as its client sees it."""
 
     operation: Operation
     client: str
     operation_id: str = ""
     acks: int = 0
     number: int = 0
-    """Of a session's own key: its place among the session's writes to the key, from 1."""
+    """For a session's private key, the write's position among the writes to that key, from 1."""
     is_in_token: bool = False
-    """Its session has heard the answer."""
+    """True if the write's response has been merged into its session's token."""
 
 
 @dataclass
 class SessionRead:
-    """A session's read of its own key: which write it saw (0: none), and which it had to see at least."""
+    """A session's read of a private key. It saw write `seen` (0 for none) and had to see `expected`."""
 
     key: bytes
     at: float
@@ -59,7 +58,7 @@ class SessionRead:
 
 
 class WeakRead(NamedTuple):
-    """What an eventual, session or bounded read showed of a key that many write."""
+    """The result of an eventual, session or bounded read of a shared key."""
 
     key: bytes
     value: bytes
@@ -69,7 +68,7 @@ class WeakRead(NamedTuple):
 
 
 class Following(NamedTuple):
-    """A session's eventual write to a key of which it had seen a version before."""
+    """A session's eventual write, and the latest timestamp that the session had read for that key."""
 
     write: Eventual
     seen_hlc: int
@@ -77,30 +76,30 @@ class Following(NamedTuple):
 
 @dataclass
 class Session:
-    """One session's memory."""
+    """The state of one session."""
 
     token: bytes = b""
     writes: dict[bytes, list[Eventual]] = field(default_factory=dict)
     acknowledged: dict[bytes, int] = field(default_factory=dict)
     revisions: dict[bytes, int] = field(default_factory=dict)
     clocks: dict[bytes, int] = field(default_factory=dict)
-    """Of each key that others write too, the latest clock of a version that the session has seen."""
+    """For each shared key, the latest timestamp that the session has read."""
 
     def on_token(self, sent: bytes, received: bytes) -> None:
-        """An answer's token covers the one that its request carried; what came in between is joined to it."""
+        """Adopt a response's token. If the session's token changed during the request, merge the two."""
         self.token = received if self.token == sent else self.token + received
 
 
 class Workload:
-    """All clients of a run."""
+    """The ordinary clients of a run, and the history that they record."""
 
     def __init__(self, world: World, *, clients: int, pause_s_mean: float) -> None:
         self.world = world
         self.history = History(world.loop.time, lambda key: shard_of(key, world.config.cluster.shards))
         self.eventual: list[Eventual] = []
         self.session_reads: list[SessionRead] = []
-        self.fates: list[tuple[Eventual, kv_pb2.OperationResponse]] = []
-        """What was told of eventual writes' fates while they were under way."""
+        self.statuses: list[tuple[Eventual, kv_pb2.OperationResponse]] = []
+        """The statuses of eventual writes that were reported during the run."""
         self.weak_reads: list[WeakRead] = []
         self.following: list[Following] = []
         self.running = True
@@ -114,21 +113,21 @@ class Workload:
         self.value_sizes = rng.choice(((8, 16), (16, 400), (300, 2000)))
         self.eventual_share = rng.choice((0.0, 0.3, 0.3, 0.6, 0.9))
         self._shares_keys = world.loop.random("shared sessions").random() < 0.4
-        """Sessions also read and write keys that others write."""
+        """True if sessions also read and write shared keys."""
 
     def start(self) -> None:
-        """Begins to ask."""
+        """Start the clients."""
         for number in range(self.clients):
             name = f"c{number + 1}"
             self.world.loop.create_task(self._run(name), name=name)
 
     async def stop(self) -> None:
-        """Asks nothing new, and waits for the last answers."""
+        """Stop sending requests, and wait for the outstanding ones."""
         self.running = False
         while self.finished < self.clients:
             await self.world.sleep(0.1)
 
-    # ---- one client -------------------------------------------------------------------------------------------------
+    # ---- One client ----
 
     async def _run(self, name: str) -> None:
         rng = self.world.loop.random(f"client {name}")
@@ -142,11 +141,11 @@ class Workload:
             self.finished += 1
 
     async def pause(self, rng: random.Random) -> None:
-        """Until a client does its next step."""
+        """Wait for a random think time."""
         await self.world.sleep(rng.expovariate(1 / self._pause_s_mean))
 
     async def step(self, client: Client, session: Session) -> None:
-        """One thing that a client does."""
+        """Run one random operation."""
         rng = client.rng
         if rng.random() < 0.3:
             client.move()
@@ -159,24 +158,24 @@ class Workload:
             await self.in_session(client, timeout, session)
 
     def value(self, rng: random.Random) -> bytes:
-        """One that nobody else writes."""
+        """Return a globally unique value of random size."""
         self._number += 1
         return b"%s%d." % (self.world.namespace, self._number) + b"x" * rng.randint(*self.value_sizes)
 
     async def strong(self, client: Client, timeout: float) -> None:
-        """A strong operation, or two: a read, and what it leads to."""
+        """Run a strong get, put or delete, or a get followed by a compare-and-set."""
         rng = client.rng
         name = client.name
         key = rng.choice(
             self.strong_keys if rng.random() < 0.7 or not self.eventual_share else self.mixed_keys
         )
-        what = rng.random()
-        if what < 0.4:
+        choice = rng.random()
+        if choice < 0.4:
             await self._get(client, key, timeout)
-        elif what < 0.7:
+        elif choice < 0.7:
             operation = self.history.invoke(name, Kind.PUT, key, value := self.value(rng))
             await self._write(operation, client, kv_pb2.PutRequest(key=key, value=value), timeout)
-        elif what < 0.8:
+        elif choice < 0.8:
             operation = self.history.invoke(name, Kind.DELETE, key)
             await self._write(operation, client, kv_pb2.DeleteRequest(key=key), timeout)
         else:
@@ -194,11 +193,11 @@ class Workload:
         return operation if operation.outcome is Outcome.OK else None
 
     async def _write(self, operation: Operation, client: Client, request: Any, timeout: float) -> None:
-        # With a name it may be asked again and again, and is executed once all the same.
-        named = client.rng.random() < 0.7
+        # A write with a request id can be retried and still executes only once.
+        has_request_id = client.rng.random() < 0.7
         attempt = (
             client.write(request, timeout, client.rng.choice((1, 2, 5)))
-            if named
+            if has_request_id
             else client.ask(request, timeout)
         )
         await self._conclude(operation, attempt)
@@ -213,9 +212,9 @@ class Workload:
             self.conclude(operation, answer)
 
     def conclude(self, operation: Operation, answer: Any) -> None:
-        """What an answer says: a response, an error, or None where the client did not wait for it."""
+        """Record an operation's result: a response, an error, or None if the client stopped waiting."""
         if answer is None and operation.is_write:
-            self.history.unknown(operation, "the client went away")
+            self.history.unknown(operation, "the client stopped waiting")
         elif answer is None or (isinstance(answer, KvnodeError) and not operation.is_write):
             self.history.fail(operation, type(answer).__name__)
         elif isinstance(answer, CompareFailed):
@@ -237,13 +236,13 @@ class Workload:
             self.history.ok(operation, found=answer.found, value=answer.value, revision=answer.revision)
         self._note(operation)
 
-    # ---- eventual ---------------------------------------------------------------------------------------------------
+    # ---- Eventual writes and sessions ----
 
     async def _mixed(self, client: Client, timeout: float) -> None:
         rng = client.rng
         key = rng.choice(self.mixed_keys)
         if rng.random() < 0.15:
-            await self._ask_fate(client, timeout)
+            await self._query_status(client, timeout)
             return
         if rng.random() < 0.3:
             level = rng.choice((EVENTUAL, BOUNDED))
@@ -256,7 +255,7 @@ class Workload:
             except KvnodeError:
                 return
             if level == BOUNDED:
-                self.world.witness.staleness.check(request, response, asked_at)
+                self.world.checker.staleness.check(request, response, asked_at)
                 if response.tentative:
                     self.world.violate("a bounded read shows nothing tentative", str(response))
             if response.found:
@@ -266,8 +265,8 @@ class Workload:
             return
         await self.put_eventually(client, key, None if rng.random() < 0.15 else self.value(rng), timeout, b"")
 
-    async def _ask_fate(self, client: Client, timeout: float) -> None:
-        """What became of one of the last eventual writes, whoever made it."""
+    async def _query_status(self, client: Client, timeout: float) -> None:
+        """Query the status of a recent eventual write of any client."""
         known = [write for write in self.eventual[-50:] if write.operation_id]
         if known:
             write = client.rng.choice(known)
@@ -277,12 +276,12 @@ class Workload:
                 )
             except KvnodeError:
                 return
-            self.fates.append((write, response))
+            self.statuses.append((write, response))
 
     async def put_eventually(
         self, client: Client, key: bytes, value: bytes | None, timeout: float, token: bytes
     ) -> tuple[Eventual, bytes | None]:
-        """An eventual write, None deletes; also the session's new token, where there was an answer."""
+        """Put a key eventually, or delete it if `value` is None. Return the write and any new token."""
         acks = client.rng.choice((0, 0, 1, 2, 3))
         acks = min(acks, self.world.config.cluster.replication_factor)
         operation = self.history.invoke(client.name, Kind.DELETE if value is None else Kind.PUT, key, value)
@@ -309,7 +308,7 @@ class Workload:
             served = response.served.session
             if response.acks < max(acks, 1):
                 self.world.violate(
-                    "as many replicas hold it as asked", f"{operation.describe()}: {response.acks} of {acks}"
+                    "a write gets the requested acks", f"{operation.describe()}: {response.acks} of {acks}"
                 )
         shown = kind_of(operation) + f" eventual acks={write.acks} {write.operation_id} {operation.note}"
         self.world.note("", f"{client.name} -> {client.home}: {shown}")
@@ -318,7 +317,7 @@ class Workload:
     async def in_session(
         self, client: Client, timeout: float, session: Session, place: int | None = None
     ) -> None:
-        """A session's write or read of one of its own keys, of which only one at a time may be under way."""
+        """Write or read a session's private key. Only one operation per key may be in flight."""
         rng = client.rng
         if self._shares_keys and place is None and rng.random() < 0.5:
             await self._in_shared_session(client, timeout, session)
@@ -357,7 +356,9 @@ class Workload:
         self.session_reads.append(read)
         self.world.note("", f"{client.name} -> {client.home}: session {read}")
         if seen < 0:
-            self.world.violate("a session's own key has its own values", f"{read}: {response.value[:20]!r}")
+            self.world.violate(
+                "a session's private key has only its own values", f"{read}: {response.value[:20]!r}"
+            )
         if response.found and not response.tentative:
             before = session.revisions.get(key, 0)
             if response.revision < before:
@@ -365,7 +366,7 @@ class Workload:
             session.revisions[key] = response.revision
 
     async def _in_shared_session(self, client: Client, timeout: float, session: Session) -> None:
-        """A session's read or write of a key that others write too: it never goes back, and its writes follow its reads."""
+        """Write or read a shared key in a session, and check that its reads are monotonic."""
         rng = client.rng
         sent = session.token
         key = rng.choice(self.mixed_keys)
@@ -404,19 +405,19 @@ class Workload:
             "", f"{operation.client}: {operation.key!r} {kind_of(operation)} -> {operation.answer()[:120]}"
         )
 
-    # ---- the end ----------------------------------------------------------------------------------------------------
+    # ---- Final checks ----
 
     def outcome_of(self, write: Eventual) -> EventualWrite:
-        """What became of an eventual write, as the log says."""
+        """Return the outcome of an eventual write according to the log."""
         world = self.world
         operation = write.operation
         acknowledged = write.acks > 0
-        if write.operation_id in world.witness.superseded:
-            place, by = world.witness.superseded[write.operation_id]
+        if write.operation_id in world.checker.superseded:
+            place, by = world.checker.superseded[write.operation_id]
             return EventualWrite(
                 write.operation_id, operation.key, acknowledged, EventualState.SUPERSEDED, place, by
             )
-        revision = world.witness.places.get(write.operation_id)
+        revision = world.checker.eventual_indexes.get(write.operation_id)
         if revision is not None:
             return EventualWrite(
                 write.operation_id, operation.key, acknowledged, EventualState.APPLIED, revision
@@ -425,7 +426,7 @@ class Workload:
 
 
 def kind_of(operation: Operation) -> str:
-    """The request in words, short."""
+    """Return a short description of the request."""
     value = b"" if operation.value is None or operation.kind is Kind.GET else operation.value[:8]
     expected = "" if operation.expected is None else f" if {operation.expected}"
     return f"{operation.kind} {value!r}{expected}"

@@ -20,7 +20,7 @@ class Scheduler:
     __slots__ = ("_connection", "_has_yielded", "_waiting", "on_yield")
 
     def __init__(self, connection: Connection[Any]) -> None:
-        self._connection = connection
+        self._connection: Connection[Any] | None = connection
         self._waiting: dict[Stream[Any], None] = {}
         self._has_yielded = False
         self.on_yield: Callable[[], None] | None = None
@@ -30,11 +30,16 @@ class Scheduler:
         """Enqueue a stream that has data to send."""
         self._waiting[stream] = None
 
-    def forget(self, stream: Stream[Any]) -> None:
+    def remove(self, stream: Stream[Any]) -> None:
         """Remove a closed stream."""
         self._waiting.pop(stream, None)
 
-    def go_on(self) -> None:
+    def release(self) -> None:
+        """Drop the references to the connection and its protocol. Nothing is sent afterwards."""
+        self._connection = None
+        self.on_yield = None
+
+    def resume(self) -> None:
         """Continue sending after a yield to the event loop."""
         self._has_yielded = False
         self.pump()
@@ -42,6 +47,8 @@ class Scheduler:
     def pump(self) -> None:
         """Send queued data until flow control, backpressure or the budget of this loop iteration stops it."""
         connection = self._connection
+        if connection is None:
+            return
         waiting = self._waiting
         pumped = 0
         while waiting and connection.send_window > 0 and connection.is_writable and not self._has_yielded:

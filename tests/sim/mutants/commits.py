@@ -44,7 +44,7 @@ MUTANTS = (
         "abort-when-in-doubt",
         "A coordinator that gets no answer from the anchor aborts, though COMMIT may be in its log (CockroachDB's ambiguous "
         "results are about this).",
-        ("transactions", "mixed", "partitions"),
+        ("contention", "transactions", "mixed", "partitions"),
         (
             Change(
                 "kvnode.routing.leader_client",
@@ -218,8 +218,8 @@ MUTANTS = (
             # (What is remembered of ended transactions is made little, so that it is soon forgotten.)
             Change(
                 "kvnode.limits",
-                "TRANSACTIONS_ENDED_PER_SHARD_MAX = 16_384\n",
-                "TRANSACTIONS_ENDED_PER_SHARD_MAX = 0\n",
+                "TRANSACTION_OUTCOMES_PER_SHARD_MAX = 16_384\n",
+                "TRANSACTION_OUTCOMES_PER_SHARD_MAX = 0\n",
             ),
         ),
     ),
@@ -252,7 +252,7 @@ MUTANTS = (
         "A transaction's writes take the place of the decision for that of the vote, where eventual writes are concerned: "
         "those "
         "that came between are undone or undo.",
-        ("transactions", "mixed"),
+        ("contention", "transactions", "mixed"),
         (
             Change(
                 "kvnode.shard.state_machine",

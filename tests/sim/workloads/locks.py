@@ -27,11 +27,12 @@ TWO_HOLDERS = "no two lock holders"
 STEP_MS_MAX = 501
 
 
-class Holders:
+class LockWorkload:
     """A workload of client processes that hold locks, leases and keys with a TTL."""
 
-    def __init__(self, world: World, clients: int) -> None:
-        """Create a workload that keeps `clients` processes alive at a time."""
+    def __init__(self, world: World, clients: int, pause_probability: float = 0.0) -> None:
+        """Run `clients` processes. Pause a new lock holder beyond its TTL with `pause_probability`."""
+        self._pause_probability = pause_probability
         self._world = world
         self._clients = clients
         self._rng = world.loop.random("holders")
@@ -50,8 +51,8 @@ class Holders:
         self._fence = 0
         self._fenced_key = world.namespace + b"fenced"
         if clients:
-            world.witness.on_written.append(self._on_written)
-            world.witness.on_replica = self._check_lease_time
+            world.checker.on_written.append(self._on_written)
+            world.checker.on_replica = self._check_lease_time
 
     def inherit(self, ttls: Mapping[bytes, float]) -> None:
         """Track the keys restored from a lost cluster. `ttls` maps each value to its remaining seconds."""
@@ -158,6 +159,9 @@ class Holders:
         async with lock:
             self._world.counts["contended locks acquired"] += is_contended
             self._on_acquired(name, lock)
+            if self._pause_probability and rng.random() < self._pause_probability:
+                self._world.outside(0.0, current_group().pause)
+                self._world.outside(TTL_S * rng.uniform(1.0, 1.5), current_group().resume)
             try:
                 await self._world.sleep(rng.choice((0.0, 0.05, 0.3, 0.3, 3.0)))
                 if name == "mutex":

@@ -7,18 +7,18 @@ from typing import Any
 
 import pytest
 
-from kvapi.v1.cuts_pb2 import CutCommit
+from kvapi.v1.backup_peer_pb2 import CommittedTransaction
 from kvapi.v1.replication_pb2 import Command
 from kvnode import limits
 from kvnode.backup.shard_snapshot import ShardSnapshot
 from kvnode.errors import InvalidRequest, LeaseEnded
+from kvnode.shard.row_layout import Position
 from kvnode.shard.row_validation import checked
 from kvnode.shard.sequences import sequential_key
-from kvnode.shard.state import Position
 from kvnode.shard.state_machine import StateMachine
-from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.memtable import Table
 from kvnode.types import Entry
+from tests.support.memory_store import MemoryStore
 
 TXN = {"start": 1, "id": bytes(16)}
 
@@ -97,7 +97,7 @@ def test_prepared_keep_ttl_write_keeps_expiry_across_restart_and_backup() -> Non
     shard.keys_at(400)
     shard.restart()
     (chunk,) = ShardSnapshot(shard.machine, shard.machine.table).slices(
-        [CutCommit(transaction=TXN, succeeded=True)]
+        [CommittedTransaction(transaction=TXN, succeeded=True)]
     )
     assert (chunk.values, chunk.ttls_ms) == ([b"new"], [600])
     shard.commit()

@@ -1,4 +1,4 @@
-"""What a participant takes from a coordinator, and what it refuses before it reaches the log."""
+"""Tests of how a participant handles a resolve request for a transaction that it has not prepared."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from kvapi.v1 import two_phase_commit_pb2
 from kvnode.errors import InvalidRequest
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.types import Txn
-from tests.support.state_machine import named
+from tests.support.state_machine import txn_to_proto
 from tests.support.two_phase_harness import TwoPhaseHarness, simulated
 
 ONE = Txn(1, b"i" * 16)
 
 
 @simulated
-async def test_resolve_to_commit_without_a_vote_is_refused_and_halts_nobody(harness: TwoPhaseHarness) -> None:
-    """In the log it would break an invariant on every replica, now and at each start."""
-    resolve = two_phase_commit_pb2.ResolveRequest(transaction=named(ONE), shard=0, commit=True)
+async def test_commit_without_a_prepare_is_rejected_before_the_log(harness: TwoPhaseHarness) -> None:
+    """In the log, the entry would violate an invariant on every replica and on every restart."""
+    resolve = two_phase_commit_pb2.ResolveRequest(transaction=txn_to_proto(ONE), shard=0, commit=True)
     last = harness.replicas[0].raft.log.last_index
     with pytest.raises(InvalidRequest, match="has not voted"):
         await harness.two_phase.participants.serve(resolve)
@@ -26,9 +26,9 @@ async def test_resolve_to_commit_without_a_vote_is_refused_and_halts_nobody(harn
 
 
 @simulated
-async def test_resolve_to_abort_without_a_vote_leaves_a_tombstone(harness: TwoPhaseHarness) -> None:
-    """A vote that comes later finds it."""
+async def test_abort_without_a_prepare_leaves_a_tombstone(harness: TwoPhaseHarness) -> None:
+    """The tombstone rejects a prepare that arrives late."""
     await harness.two_phase.participants.serve(
-        two_phase_commit_pb2.ResolveRequest(transaction=named(ONE), shard=0)
+        two_phase_commit_pb2.ResolveRequest(transaction=txn_to_proto(ONE), shard=0)
     )
     assert harness.state(ONE) is State.ABORTED

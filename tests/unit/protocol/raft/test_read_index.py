@@ -7,7 +7,7 @@ from typing import Any
 from kvapi.v1 import election_pb2
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.role import Role
-from tests.unit.protocol.raft.driven import DrivenRaft, committed_in_term, new_leader, next_append
+from tests.unit.protocol.raft.raft_driver import DrivenRaft, committed_in_term, new_leader, next_append
 
 
 def test_read_waits_for_the_first_commit_of_the_term() -> None:
@@ -133,7 +133,7 @@ def test_lease_runs_from_the_send_time_and_expires_before_leader_stickiness() ->
     assert not leader.holds_lease(raft.core, 110.793)
     voter = DrivenRaft(term=1)
     voter.heartbeat("a", 1, now=110.0)
-    assert voter.hears_leader(110.807)
+    assert voter.has_live_leader(110.807)
 
 
 def test_lease_is_disabled_by_default() -> None:

@@ -1,0 +1,49 @@
+"""The layout of a shard's table: the key prefix of each kind of row.
+
+| key | content |
+|---|---|
+| d + key | the key's version (`version.py`) |
+| t + log index (8 bytes) + key | a tombstone, ordered so that garbage collection finds the oldest first |
+| s + number (8 bytes) | one of the last `SUPERSEDED_WRITES_PER_SHARD_MAX` superseded eventual writes |
+| w + number (8 bytes) | an eventual write that is blocked by a transaction's lock |
+| p + start (8 bytes) + id | a prepared transaction |
+| e + number (8 bytes) | one of the last `TRANSACTION_OUTCOMES_PER_SHARD_MAX` transaction outcomes |
+| c + session | the results of a client's writes |
+| x + lease time (8 bytes) + key | a key that expires at that time (`expiry.py`) |
+| k + lease (8 bytes) + key | a key that is attached to that lease |
+| q + number (8 bytes) | a group of leases (`leases.py`) |
+| o | the offset of sequential keys, if it is not 0 (`sequences.py`) |
+| a | the shard's lease time and expiry counters |
+| m | the applied index and term, state hash, counters and watermarks |
+| n | the horizons and counters of transactions and client sessions |
+| h | the generation: the timestamp of the first entry, or of the last recovery or restore |
+| v | the shard's configuration, once it has changed |
+| g | the cluster map, in shard 0 only |
+| l + ... | a pending eventual write, which is local to this replica and not replicated |
+
+The rows p, e, c, q, a, m and n are written only when the table is frozen for a flush.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from kvnode.types import Index, Term
+
+DATA: Final = b"d"
+TOMBSTONE: Final = b"t"
+SUPERSEDED: Final = b"s"
+META: Final = b"m"
+WAITING: Final = b"w"
+PREPARED: Final = b"p"
+ENDED: Final = b"e"
+CLIENT: Final = b"c"
+HORIZONS: Final = b"n"
+HISTORY: Final = b"h"
+
+
+class Position(NamedTuple):
+    """The index and term of a log entry."""
+
+    index: Index  # type: ignore[assignment]
+    term: Term

@@ -1,0 +1,104 @@
+"""Tests enabling TLS and rotating the CA under load, without restarting any node."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from functools import partial
+from pathlib import Path
+
+import grpc
+import pytest
+
+import kvclient
+from kvapi.v1 import kv_pb2, kv_pb2_grpc, members_pb2, members_pb2_grpc
+from kvclient import Credentials, errors
+from kvcommon.auth_channel import RELOAD_INTERVAL_S
+from kvcommon.transport import async_channel, blocking_channel
+from kvctl.playground.cluster import Playground
+from tests.support import harness
+from tests.support.cluster import start_cluster
+from tests.support.secured import SETTINGS, certify, kvctl, secured
+
+pytestmark = pytest.mark.any_transport
+
+
+async def await_line(cluster: Playground, names: list[str], text: str, cause: Callable[[], object]) -> None:
+    """Call `cause`, and wait until each of the named nodes has logged `text` again."""
+
+    def count(name: str) -> int:
+        return cluster.node(name).log_path.read_text().count(text)
+
+    before = {name: count(name) for name in names}
+    cause()
+    await asyncio.to_thread(
+        harness.until, lambda: all(count(name) > before[name] for name in names), what=text
+    )
+
+
+async def reload(cluster: Playground, tls_mode: str, writers: harness.Writers) -> None:
+    """Switch the nodes to `tls_mode` one at a time, and wait for successful writes after each."""
+    await asyncio.to_thread(
+        Playground.create, cluster.directory, settings=SETTINGS | {"security.tls_mode": tls_mode}
+    )
+    for node in cluster.nodes:
+        await await_line(
+            cluster,
+            [node.name],
+            f"security.tls_mode = '{tls_mode}'",
+            partial(os.kill, node.pid, signal.SIGHUP),
+        )
+        await writers.progress(5)
+
+
+@pytest.mark.parametrize("transport", ["kvwire", "grpcio"])
+async def test_enabling_tls_and_rotating_ca_fails_no_write(tmp_path: Path, transport: str) -> None:
+    """Clients reload their credential files. A client with old credentials loses its open connection."""
+    with start_cluster(directory=tmp_path, shards=4, transport="kvwire") as cluster:
+        authority = certify(cluster)
+        admin = Credentials.read(authority.directory / "admin")
+        uri = harness.uri(cluster, transport=transport)
+        async with AsyncExitStack() as stack:
+            plain = await stack.enter_async_context(kvclient.connect(uri))
+            async with harness.Writers(plain, "plain") as before:
+                await reload(cluster, "allow", before)
+                await reload(cluster, "prefer", before)
+            kv = await stack.enter_async_context(kvclient.connect(uri, credentials=admin))
+            old = await stack.enter_async_context(async_channel(transport, cluster.endpoints[0], (), admin))
+            health = old.unary_stream("/grpc.health.v1.Health/Watch")(b"", timeout=600)
+            await health.read()
+            changes = await stack.enter_async_context(kv.watch(prefix="last"))
+            async with harness.Writers(kv, "secure") as after:
+                await reload(cluster, "require", after)
+                with pytest.raises(errors.Unauthenticated, match="requires TLS"):
+                    await plain.get("k")
+                for step in (authority.trust, authority.sign, authority.retire):
+                    await await_line(cluster, cluster.names, "certificates reloaded", step)
+                    await after.progress(delay_s=RELOAD_INTERVAL_S)
+                with pytest.raises(grpc.RpcError, match="UNAVAILABLE"):
+                    await health.read()
+                wrong_key = partial((authority.directory / "n1/tls.key").write_bytes, admin.private_key)
+                await await_line(cluster, ["n1"], "tls.key is not the key", wrong_key)
+            await kv.put("last", "1")
+            assert (await changes.next(20)).key == b"last"
+            for name, writers in (("plain", before), ("secure", after)):
+                assert writers.ledger.errors == []
+                await harness.verify(kv, writers.ledger, name)
+
+
+def test_certificate_of_removed_node_is_rejected(tmp_path: Path) -> None:
+    """The removed node can neither read keys nor change the membership."""
+    with secured(tmp_path, {}, "kvwire") as (cluster, authority):
+        kvctl(cluster, "node", "remove", "n3", "--replication-factor", 1, "-t", 30)
+        cluster.wait_removed("n3", 60)
+        with blocking_channel(
+            cluster.endpoints[0], (), Credentials.read(authority.directory / "n3")
+        ) as channel:
+            with pytest.raises(grpc.RpcError, match="not a member of the cluster"):
+                kv_pb2_grpc.KVStub(channel).Get(kv_pb2.GetRequest(key=b"k"), timeout=10)
+            later = members_pb2.JoinRequest(message={"from_node": "n3"}, map={"epoch": 1_000})
+            with pytest.raises(grpc.RpcError, match="is not a member"):
+                members_pb2_grpc.MembersStub(channel).Join(later, timeout=10)

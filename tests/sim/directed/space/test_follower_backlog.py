@@ -1,0 +1,104 @@
+"""Tests that follower backlogs and stalled shards do not use up the disk reserve (invariant 31)."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import count, islice
+
+import pytest
+
+from kvclient import AsyncClient
+from kvcommon.hashing import shard_of
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.directed.space.test_full_store import MIB, SMALL, VALUE, empty, limit
+from tests.sim.directed.space.test_pending_writes import assert_reserve_is_left
+
+
+def keys_of(shard: int, number: int) -> list[str]:
+    """Return `number` keys that belong to `shard` in a cluster of two shards."""
+    return list(islice((key for n in count() if shard_of((key := f"key/{n}").encode(), 2) == shard), number))
+
+
+async def build_backlog(cluster: SimulatedCluster, kv: AsyncClient, keys: list[str]) -> None:
+    """Write the keys while n3 is partitioned, then heal the network.
+
+    The leaders retain all entries, so that they send n3 the whole backlog instead of a snapshot.
+    """
+    await limit(cluster, SMALL, "n3")
+    for name in ("n1", "n2"):
+        cluster.node(name).storage.flusher._entries_retained = 10_000
+    cluster.cut_off("n3")
+    for key in keys:
+        await kv.put(key, VALUE)
+    cluster.network.heal()
+    await asyncio.sleep(10)
+
+
+@on_simulated_cluster(shards=2)
+async def test_follower_applies_a_backlog_that_fits_in_steps(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The backlog is larger than a WAL segment and the reserve, but needs no snapshot."""
+    await build_backlog(cluster, kv, keys_of(0, 45))
+    assert cluster.node("n3").replicas[0].machine.keys == 45
+    assert not cluster.node("n3").peers.snapshots.installed
+
+
+@pytest.mark.slow
+@on_simulated_cluster(shards=2)
+async def test_follower_stops_in_a_backlog_and_still_commits_deletes_of_other_shards(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """A backlog of one shard must not put the whole node out of space."""
+    others = keys_of(1, 10)
+    for key in others:
+        await kv.put(key, VALUE)
+    await build_backlog(cluster, kv, keys_of(0, 150))
+    await kv.put(others[0], VALUE)
+    await asyncio.sleep(10)
+    assert_reserve_is_left(cluster)
+    cluster.nodes["n2"].kill("the test")
+    assert await kv.delete(others[0], timeout=30)
+
+
+@pytest.mark.slow
+@on_simulated_cluster(shards=2)
+async def test_follower_without_room_for_its_backlog_gets_a_snapshot_after_deletes(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The deletes follow puts that will never fit, and the leader's log is not compacted."""
+    keys = keys_of(0, 150)
+    await build_backlog(cluster, kv, keys)
+    await empty(cluster, kv, keys)
+    await cluster.until(
+        lambda: cluster.node("n3").replicas[0].applied == cluster.node("n1").replicas[0].applied
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_restarted", [False, True])
+@on_simulated_cluster(shards=2)
+async def test_uncommitted_entry_does_not_block_wal_truncation(
+    cluster: SimulatedCluster, kv: AsyncClient, is_restarted: bool
+) -> None:
+    """The other shard writes twice the disk's size to the WAL. The stalled entry survives a power loss."""
+    await limit(cluster, SMALL)
+    (stalled,), (busy,) = keys_of(0, 1), keys_of(1, 1)
+    raft = cluster.node("n1").replicas[0].raft
+    raft.commits_paused = True
+    put = asyncio.create_task(kv.put(stalled, "kept", timeout=120))
+    for _ in range(10 * MIB // len(VALUE)):
+        await kv.put(busy, VALUE)
+        await asyncio.sleep(0.05)
+    assert raft.commit < raft.log.last_index
+    if is_restarted:
+        for sim in cluster.nodes.values():
+            sim.lose_power()
+        for sim in cluster.nodes.values():
+            sim.start()
+        await cluster.until(lambda: (node := cluster.nodes["n2"].node) and node.replicas[0].machine.keys == 1)
+    else:
+        raft.commits_paused = False
+        await kv.put(keys_of(0, 2)[1], "")
+    await put
+    assert [item.value async for item in kv.range(prefix=stalled)] == [b"kept"]

@@ -1,0 +1,109 @@
+"""Tests the named crash points, and the per-machine monotonic clocks."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from kvapi.v1 import kv_pb2, replication_pb2
+from tests.sim.loop import SimulatedLoop, run
+from tests.sim.named_crash_points import CRASH_POINTS, CrashPoints, PowerCut, name_of_message, unlisted
+
+
+def _sim(up: bool = True) -> Any:
+    return SimpleNamespace(name="n1", up=up, starting=False)
+
+
+def test_crash_point_names_are_unique() -> None:
+    assert len(CRASH_POINTS) == len(set(CRASH_POINTS)) > 100
+
+
+def test_planned_crash_happens_once_at_the_first_point_reached() -> None:
+    died: list[tuple[str, bool]] = []
+    places = CrashPoints(lambda sim, place, power: died.append((place, power)))
+    places.plan(["after sync log", "before apply of put"], power=True)
+    assert not places.reach(_sim(), "before sync log")
+    assert places.reach(_sim(), "after sync log")
+    assert not places.reach(_sim(), "before apply of put")
+    assert died == [("after sync log", True)]
+    assert places.reached["before apply of put"] == 1
+    assert places.crashes == {"after sync log": 1}
+
+
+def test_crash_before_an_operation_prevents_it() -> None:
+    """A crash after the operation leaves it done."""
+    done: list[str] = []
+    places = CrashPoints(lambda *_: None)
+    operation = places.around(_sim(), "sync log", done.append)
+    places.plan(["before sync log"], power=False)
+    with pytest.raises(PowerCut):
+        operation("first")
+    places.plan(["after sync log"], power=False)
+    with pytest.raises(PowerCut):
+        operation("second")
+    assert done == ["second"]
+
+
+def test_no_crash_of_a_dead_node_or_after_the_fault_phase() -> None:
+    places = CrashPoints(lambda *_: pytest.fail("no node may crash"))
+    places.plan(["steps down"], power=False)
+    assert not places.reach(_sim(up=False), "steps down")
+    assert not places.reach(None, "steps down")
+    places.running = False
+    assert not places.reach(_sim(), "steps down")
+
+
+def test_unlisted_crash_point_is_reported() -> None:
+    places = CrashPoints(lambda *_: None)
+    places.reach(_sim(), CRASH_POINTS[0])
+    places.reach(_sim(), "nowhere")
+    assert unlisted(places.reached) == ["nowhere"]
+
+
+def test_message_names_distinguish_entries_and_forwarding() -> None:
+    append = replication_pb2.AppendRequest()
+    assert name_of_message(append, forwarded=False) == "Append"
+    append.appends.add().entries.add(term=1)
+    assert name_of_message(append, forwarded=False) == "Append of entries"
+    assert name_of_message(kv_pb2.PutRequest(), forwarded=True) == "forwarded Put"
+
+
+def test_group_clock_runs_at_its_own_rate_and_timers_follow_it() -> None:
+    """A sleep of one second ends when the machine's own clock has advanced by one second."""
+
+    async def main(loop: SimulatedLoop) -> tuple[float, float, float]:
+        fast = loop.group("fast", rate=1.25, offset_s=1000.0)
+
+        async def sleep() -> tuple[float, float]:
+            before = loop.time()
+            await asyncio.sleep(1.0)
+            return before, loop.time()
+
+        before, after = await fast.create_task(sleep())
+        assert after >= before + 1.0
+        return before, after, loop.now
+
+    before, after, now = run(main, seed=1)
+    assert before == 1000.0
+    assert after == pytest.approx(1001.0)
+    assert now == pytest.approx(0.8)
+    assert after >= before + 1.0
+
+
+def test_group_timer_is_never_early_by_its_own_clock() -> None:
+    """If rounding fired a timer early, code that sleeps for the remainder would loop forever."""
+
+    async def main(loop: SimulatedLoop) -> None:
+        random = loop.random("rates")
+        for number in range(300):
+            group = loop.group(
+                f"g{number}", rate=1 + random.uniform(-0.05, 0.05), offset_s=random.uniform(0, 1e5)
+            )
+            when = group.offset_s + random.uniform(0, 100)
+            true = group.true_time(when)
+            assert group.offset_s + group.rate * true >= when
+
+    run(main, seed=2)

@@ -1,0 +1,178 @@
+"""An in-memory `Store` for the simulator and for tests.
+
+This is a verified fake: it passes the same tests as `LmdbStore`.
+"""
+
+from __future__ import annotations
+
+import random
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+
+from kvnode.errors import CorruptRow
+from kvnode.storage.disk import DiskFailed, OutOfSpace
+from kvnode.storage.store import StoreUsage
+from kvnode.storage.store_copy import Pace
+from kvnode.types import Shard
+
+
+class _CorruptValue(bytes):
+    """A value that fails its checksum."""
+
+
+class _Rows:
+    """The rows of one shard. The sorted `keys` are built lazily and never modified, so scans stay valid."""
+
+    __slots__ = ("keys", "values")
+
+    def __init__(self, values: dict[bytes, bytes]) -> None:
+        self.values = values
+        self.keys: list[bytes] | None = None
+
+    def ordered(self) -> list[bytes]:
+        if self.keys is None:
+            self.keys = sorted(self.values)
+        return self.keys
+
+
+class MemoryStore:
+    """A `Store` in dictionaries. Commits are atomic and survive `crash`.
+
+    `rng` decides whether a commit that raised `DiskFailed` turns out to be durable after the crash.
+    """
+
+    def __init__(self, rng: random.Random | None = None, size_bytes_max: int = 2**40) -> None:
+        self.size_bytes_max = size_bytes_max
+        self.free_bytes: Callable[[], int] = lambda: 2**40
+        """Returns the free space of the simulated disk that the store shares with the WAL."""
+        self.commits = 0
+        self.corrupt_shards: dict[Shard, str] = {}
+        self._rng = rng or random.Random(0)
+        self._shards: dict[Shard, _Rows] = {}
+        self._size_bytes = 0
+        self._fails_next_commit = False
+        self._failed: str | None = None
+        self._unknown: dict[Shard, _Rows] | None = None
+
+    def get(self, shard: Shard, key: bytes) -> bytes | None:
+        rows = self._shards.get(shard)
+        return self._checked(shard, key, rows.values[key])[1] if rows and key in rows.values else None
+
+    def scan(
+        self, shard: Shard, start: bytes, end: bytes | None, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        rows = self._shards.get(shard)
+        found = _scan(rows.values, rows.ordered(), start, end, reverse) if rows else ()
+        return (self._checked(shard, key, value) for key, value in found)
+
+    def commit(self, rows: Mapping[Shard, Iterable[tuple[bytes, bytes | None]]]) -> None:
+        changed: dict[Shard, _Rows] = {}
+        for shard, changes in rows.items():
+            old = self._shards.get(shard)
+            values = dict(old.values) if old else {}
+            for key, value in changes:
+                if value is None:
+                    values.pop(key, None)
+                else:
+                    values[key] = value
+            changed[shard] = _Rows(values)
+        self._install(changed)
+
+    def replace(self, shard: Shard, keep: bytes, rows: Iterable[tuple[bytes, bytes]]) -> None:
+        old = self._shards.get(shard)
+        values = (
+            {key: value for key, value in old.values.items() if keep and key.startswith(keep)} if old else {}
+        )
+        values.update(rows)
+        self._install({shard: _Rows(values)})
+        self.corrupt_shards.pop(shard, None)
+
+    def scrub(self, after: bytes, size_bytes: int) -> tuple[bytes, int]:
+        for shard in self._shards:
+            with suppress(CorruptRow):
+                list(self.scan(shard, b"", None))
+        return b"", self._size_bytes
+
+    def corrupt(self, shard: Shard, key: bytes) -> None:
+        """Corrupt a row, so that it fails its checksum until it is written again."""
+        self._shards[shard].values[key] = _CorruptValue(self._shards[shard].values[key])
+
+    def _checked(self, shard: Shard, key: bytes, value: bytes) -> tuple[bytes, bytes]:
+        if type(value) is _CorruptValue:
+            self.corrupt_shards[shard] = f"row {key!r} fails its checksum"
+            raise CorruptRow(f"shard {shard}: a stored row is corrupt on this node", shard=shard)
+        return key, value
+
+    @contextmanager
+    def snapshot(self, shard: Shard) -> Iterator[Iterable[tuple[bytes, bytes]]]:
+        yield self.scan(shard, b"", None)
+
+    @property
+    def size_bytes(self) -> int:
+        return self._size_bytes
+
+    def usage(self) -> StoreUsage:
+        return StoreUsage(self._size_bytes, self._size_bytes)
+
+    @property
+    def may_be_sparse(self) -> bool:
+        return False
+
+    def repack(self, after: bytes, size_bytes: int, pace: Pace) -> bytes:
+        return b""
+
+    def begin_compaction(self) -> None:
+        pass
+
+    def compact(self, size_bytes: int, pace: Pace) -> int | None:
+        return None
+
+    def discard_compaction(self) -> None:
+        pass
+
+    def close(self) -> None:
+        pass
+
+    def fail_next_commit(self) -> None:
+        """Make the next transaction, and every later one until `crash`, raise `DiskFailed`."""
+        self._fails_next_commit = True
+
+    def crash(self) -> None:
+        """Simulate a restart. A transaction that failed may turn out to have been committed."""
+        if self._unknown is not None and self._rng.random() < 0.5:
+            self._shards.update(self._unknown)
+        self._unknown = self._failed = None
+        self._fails_next_commit = False
+
+    def _install(self, changed: dict[Shard, _Rows]) -> None:
+        """Replace each changed shard's rows as a whole, so that open iterators are not affected."""
+        if self._failed is not None:
+            raise DiskFailed(self._failed)
+        size_bytes = sum(
+            len(key) + len(value)
+            for rows in {**self._shards, **changed}.values()
+            for key, value in rows.values.items()
+        )
+        if size_bytes > self.size_bytes_max:
+            raise OutOfSpace(
+                f"{size_bytes} bytes would exceed the store's {self.size_bytes_max} bytes; "
+                "nothing was changed"
+            )
+        if size_bytes - self._size_bytes > self.free_bytes():
+            raise OutOfSpace(f"no space for {size_bytes - self._size_bytes} more bytes; nothing was changed")
+        if self._fails_next_commit:
+            self._unknown = changed
+            self._failed = "cannot commit to the store: injected"
+            raise DiskFailed(self._failed)
+        self._shards.update(changed)
+        self._size_bytes = size_bytes
+        self.commits += 1
+
+
+def _scan(
+    values: Mapping[bytes, bytes], keys: list[bytes], start: bytes, end: bytes | None, reverse: bool = False
+) -> Iterator[tuple[bytes, bytes]]:
+    found = range(bisect_left(keys, start), len(keys) if end is None else bisect_left(keys, end))
+    for index in reversed(found) if reverse else found:
+        yield keys[index], values[keys[index]]

@@ -1,0 +1,156 @@
+"""Tests of the validation of key-value requests."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from kvapi.v1 import kv_pb2
+from kvnode import limits
+from kvnode.api.validation import kv
+from kvnode.errors import InvalidRequest
+
+STRONG = kv_pb2.CONSISTENCY_STRONG
+EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
+SESSION = kv_pb2.CONSISTENCY_SESSION
+BOUNDED = kv_pb2.CONSISTENCY_BOUNDED
+LONG_KEY = bytes(limits.KEY_SIZE_BYTES_MAX + 1)
+LONG_TOKEN = bytes(limits.SESSION_TOKEN_SIZE_BYTES_MAX + 1)
+
+Put = kv_pb2.PutRequest
+Get = kv_pb2.GetRequest
+Delete = kv_pb2.DeleteRequest
+Range = kv_pb2.RangeRequest
+Increment = kv_pb2.IncrementRequest
+Watch = kv_pb2.WatchRequest
+SINGLE: dict[type, Callable[[Any], None]] = {
+    Put: kv.check_put,
+    Get: kv.check_get,
+    Delete: kv.check_delete,
+    Increment: kv.check_increment,
+}
+
+
+def check(request: Any) -> None:
+    """Run the validator for the request's type."""
+    if isinstance(request, Range):
+        kv.check_range(request, shards=8)
+    elif isinstance(request, Watch):
+        kv.check_watch(request, shards=8)
+    elif isinstance(request, kv_pb2.BatchRequest):
+        kv.check_batch(request)
+    else:
+        SINGLE[type(request)](request)
+
+
+BAD: dict[str, tuple[Any, str]] = {
+    "put without a key": (Put(), "key"),
+    "get without a key": (Get(), "key"),
+    "delete without a key": (Delete(), "key"),
+    "put of a long key": (Put(key=LONG_KEY), "key"),
+    "get of a long text key": (Get(key_text="é" * 201), "key"),
+    "key and text": (Put(key=b"k", key_text="k"), "key_text"),
+    "value and text": (Put(key=b"k", value=b"v", value_text="v"), "value_text"),
+    "large value": (Put(key=b"k", value=bytes(limits.VALUE_SIZE_BYTES_MAX + 1)), "value"),
+    "write at session level": (Put(key=b"k", consistency=SESSION), "consistency"),
+    "write at bounded level": (Delete(key=b"k", consistency=BOUNDED), "consistency"),
+    "unknown level": (Get(key=b"k", consistency=77), "consistency"),  # type: ignore[arg-type]
+    "eventual compare": (Put(key=b"k", consistency=EVENTUAL, if_revision=0), "if_revision"),
+    "eventual compare of a delete": (Delete(key=b"k", consistency=EVENTUAL, if_revision=3), "if_revision"),
+    "too many acks": (Put(key=b"k", consistency=EVENTUAL, acks=limits.ACKS_MAX + 1), "acks"),
+    "acks of a strong write": (Put(key=b"k", acks=1), "acks"),
+    "acks of a strong delete": (Delete(key=b"k", consistency=STRONG, acks=2), "acks"),
+    "bounded without a bound": (Get(key=b"k", consistency=BOUNDED), "max_staleness_ms"),
+    "bound without bounded": (Get(key=b"k", max_staleness_ms=5), "max_staleness_ms"),
+    "range bound without bounded": (Range(consistency=SESSION, max_staleness_ms=5), "max_staleness_ms"),
+    "long token": (Get(key=b"k", consistency=SESSION, session=LONG_TOKEN), "session"),
+    "malformed token": (Get(key=b"k", consistency=SESSION, session=b"\xff\xff"), "session"),
+    "malformed token with a write": (Put(key=b"k", session=b"\xff\xff"), "session"),
+    "malformed token with a delete": (Delete(key=b"k", session=b"\xff\xff"), "session"),
+    "malformed token with a range": (Range(session=b"\xff\xff"), "session"),
+    "eventual increment with a bound": (Increment(key=b"k", consistency=EVENTUAL, max=5), "min"),
+    "bounds in the wrong order": (Increment(key=b"k", min=2, max=1), "min"),
+    "turn of an eventual read": (
+        Get(key=b"k", consistency=EVENTUAL, turn={"transaction": bytes(16)}),
+        "turn",
+    ),
+    "turn with a short id": (
+        Get(key=b"k", consistency=STRONG, turn={"transaction": b"t"}),
+        "turn.transaction",
+    ),
+    "watch of a key and a prefix": (Watch(key=b"k", prefix=b"p"), "key"),
+    "eventual watch with a bound": (Watch(consistency=EVENTUAL, max_staleness_ms=60_000), "max_staleness_ms"),
+    "watch of an unknown kind": (Watch(only=[77]), "only"),  # type: ignore[list-item]
+    "end at start": (Range(start=b"b", end=b"b"), "end"),
+    "end below start": (Range(start=b"b", end=b"a"), "end"),
+    "text end below start": (Range(start_text="b", end_text="a"), "end"),
+    "long prefix": (Range(prefix=bytes(limits.KEY_SIZE_BYTES_MAX + 2)), "prefix"),
+    "prefix and text": (Range(prefix=b"a", prefix_text="a"), "prefix_text"),
+    "large page": (Range(limit=limits.RANGE_LIMIT_MAX + 1), "limit"),
+    "long page token": (Range(page_token=LONG_KEY), "page_token"),
+    "unknown shard": (Range(shard=8), "shard"),
+    "batch with too many operations": (
+        kv_pb2.BatchRequest(operations=[kv_pb2.BatchOperation()] * (limits.BATCH_OPERATIONS_MAX + 1)),
+        "operations",
+    ),
+    "batch with too many bytes": (
+        kv_pb2.BatchRequest(
+            operations=[kv_pb2.BatchOperation(put=Put(key=b"k", value=bytes(limits.VALUE_SIZE_BYTES_MAX)))]
+            * 5
+        ),
+        "operations",
+    ),
+}
+
+
+@pytest.mark.parametrize("case", BAD)
+def test_invalid_request_is_rejected_with_its_field(case: str) -> None:
+    request, field = BAD[case]
+    with pytest.raises(InvalidRequest) as error:
+        check(request)
+    assert (error.value.field, error.value.definite) == (field, True)
+    assert error.value.message.startswith(f"{field}: ")
+
+
+GOOD = [
+    Put(key=b"k"),
+    Put(key=bytes(limits.KEY_SIZE_BYTES_MAX), value=bytes(limits.VALUE_SIZE_BYTES_MAX), if_revision=0),
+    Put(key=b"\0", consistency=EVENTUAL, acks=limits.ACKS_MAX),
+    Delete(key=b"k", if_revision=1),
+    Get(key=b"k", consistency=BOUNDED, max_staleness_ms=1),
+    Get(key=b"k", consistency=SESSION, session=kv_pb2.SessionToken().SerializeToString()),
+    Range(),
+    Range(prefix=LONG_KEY, limit=limits.RANGE_LIMIT_MAX, shard=7),
+    Range(start=b"a", end=b"b", page_token=b"a"),
+    kv_pb2.BatchRequest(),
+]
+
+
+@pytest.mark.parametrize("request_", GOOD, ids=lambda request: type(request).__name__)
+def test_valid_request_is_accepted(request_: Any) -> None:
+    """The limits are inclusive."""
+    check(request_)
+
+
+def test_validation_converts_text_fields_to_bytes() -> None:
+    """Validation also fills in the default consistency."""
+    request = Put(key_text="schlüssel", value_text="wert")
+    kv.check_put(request)
+    assert (request.key, request.value, request.key_text, request.value_text) == (
+        "schlüssel".encode(),
+        b"wert",
+        "",
+        "",
+    )
+    assert request.consistency == STRONG
+    ranged = Range(prefix_text="a", start_text="ab", end_text="b")
+    kv.check_range(ranged, 8)
+    assert (ranged.prefix, ranged.start, ranged.end) == (b"a", b"ab", b"b")
+
+
+def test_text_fields_replace_undecodable_bytes() -> None:
+    response = kv_pb2.GetResponse(value=b"\xffv")
+    kv.encode_text_fields(response, b"k\xfe")
+    assert (response.key_text, response.value_text) == ("k\ufffd", "\ufffdv")
