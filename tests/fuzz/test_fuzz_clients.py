@@ -112,6 +112,7 @@ def test_arbitrary_admin_requests_stop_no_node(sent: list[tuple[str, Any]]) -> N
                 "MembersRequest": service.topology.members,
                 "NodesRequest": service.members.nodes,
                 "StatusRequest": service.status.status,
+                "CompactRequest": service.status.compact,
                 "TransferLeadershipRequest": service.shards.transfer_leadership,
                 "SupersededRequest": service.shards.superseded,
                 "EventsRequest": service.diagnostics.events,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 
 import pytest
 
@@ -27,11 +28,10 @@ def _pattern(path: str) -> str:
 
 
 def test_documents_name_only_test_paths_that_exist() -> None:
-    """The changelog describes the past, so it is exempt."""
     found = [
         f"{place(file, number)} {path}"
         for file in text_files()
-        if file.suffix == ".md" and file.name != "CHANGELOG.md"
+        if file.suffix == ".md"
         for number, line in enumerate(file.read_text(encoding="utf-8").splitlines(), 1)
         for path in missing_paths(line)
     ]
@@ -44,3 +44,32 @@ def test_documents_name_only_test_paths_that_exist() -> None:
 def test_missing_path_is_found_in_each_notation(path: str) -> None:
     """The check reports the missing path and accepts the existing paths on the same line."""
     assert missing_paths(f"See `{path}`, `lint/test_*.py`, `test_docs.py` and tests/sim/.") == [path]
+
+
+def anchors_of(page: Path) -> set[str]:
+    """Return the anchors that GitHub generates for the headings of a page."""
+    headings = re.findall(r"^#+ (.*)$", page.read_text(encoding="utf-8"), re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def broken_links(page: Path) -> list[str]:
+    """Return the relative links of a page whose file or heading does not exist."""
+    text = re.sub(r"```.*?```", "", page.read_text(encoding="utf-8"), flags=re.DOTALL)
+    broken = []
+    for path, anchor in re.findall(r"\]\(([^)#:\s]*)(?:#([^)]*))?\)", text):
+        target = page.parent / path if path else page
+        if not target.exists() or (anchor and anchor not in anchors_of(target)):
+            broken.append(f"{path}#{anchor}")
+    return broken
+
+
+def test_relative_links_resolve() -> None:
+    pages = [file for file in text_files() if file.suffix == ".md"]
+    found = [f"{page.relative_to(ROOT)} {link}" for page in pages for link in broken_links(page)]
+    assert not found, "\n".join(found)
+
+
+def test_link_check_reports_missing_files_and_headings(tmp_path: Path) -> None:
+    page = tmp_path / "page.md"
+    page.write_text("# The `first` step\n[a](#the-first-step) [b](page.md#second) [c](absent.md)")
+    assert broken_links(page) == ["page.md#second", "absent.md#"]
