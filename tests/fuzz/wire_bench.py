@@ -375,7 +375,7 @@ async def ask(script: Script, is_valid: bool = False) -> None:
     await channel.close()
     for other in loop.peers:
         other.hang_up()
-        check(other.protocol.connection)
+        check(other.link.connection)
     await run_iterations(50)  # The calls cannot be waiting for a thread or a timer.
     late = [task for task in calls if not task.done()]
     assert not late, f"calls that never end: {late}"

@@ -46,7 +46,7 @@ class EchoStream(cores.ServedStream):
         super().on_message(compressed, message)
         self._delivered.append((self.id, message))
         if self.id % 5 and not self.is_closed:
-            _read(self.inbox)
+            _read(self.request_queue)
             self.send(message)
 
     def on_end(self) -> None:
@@ -65,13 +65,13 @@ class ReadingCaller(cores.FakeCall):
         super().on_message(compressed, message)
         assert self.stream is not None
         self._delivered.append((self.stream.id, message))
-        assert self.inbox is not None
-        _read(self.inbox)
+        assert self.request_queue is not None
+        _read(self.request_queue)
 
 
-def _read(inbox: MessageQueue) -> None:
-    while not inbox.is_empty:
-        reading = inbox.get()
+def _read(request_queue: MessageQueue) -> None:
+    while not request_queue.is_empty:
+        reading = request_queue.get()
         try:
             reading.send(None)
             reading.send(None)  # The first step may only have yielded to other tasks.

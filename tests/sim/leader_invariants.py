@@ -40,7 +40,7 @@ class LeaderInvariants:
         on_heartbeat = raft.on_heartbeat
         ready = replica.ready
 
-        def on_lead_and_note(
+        def on_heartbeat_and_note(
             sender: NodeName, lead: failure_detection_pb2.ShardHeartbeat, now: Seconds
         ) -> Any:
             self._heard_at[replica.shard, lead.term, sim.name] = self._world.loop.now
@@ -52,7 +52,7 @@ class LeaderInvariants:
             self._check_accepts_leader(sim, replica)
             return ready(now)
 
-        raft.on_heartbeat = on_lead_and_note
+        raft.on_heartbeat = on_heartbeat_and_note
         replica.ready = ready_and_check  # type: ignore[method-assign]
 
     def _check_lease(self, sim: SimNode, replica: Replica, now: Seconds) -> None:

@@ -174,4 +174,4 @@ class LockAge:
 
     def _has_good_link(self, one: NodeName, other: NodeName) -> bool:
         links = [self._world.network._link(*ends) for ends in ((one, other), (other, one))]
-        return all(not link.is_cut and not link.flapping and link.quality == GOOD for link in links)
+        return all(not link.is_partitioned and not link.flapping and link.quality == GOOD for link in links)

@@ -93,7 +93,7 @@ class _Link:
 
     def __init__(self, quality: LinkQuality) -> None:
         self.quality = quality
-        self.is_cut = False
+        self.is_partitioned = False
         self.flapping = 0
         """The id of the active flapping fault, or 0."""
         self.last_arrival = 0.0
@@ -239,7 +239,7 @@ class Network:
 
     def cut(self, source: str, target: str) -> None:
         """Cut one direction. Messages are dropped silently, including those in flight."""
-        self._link(source, target).is_cut = True
+        self._link(source, target).is_partitioned = True
         self.faults["cut"] += 1
         self._note("", f"network: cut {source} -> {target}")
 
@@ -278,21 +278,21 @@ class Network:
     def heal(self, source: str | None = None, target: str | None = None) -> None:
         """Restore the matching links and reset them to the network's default quality."""
         for link in self._matching(source, target):
-            link.is_cut = False
+            link.is_partitioned = False
             link.flapping = 0
             link.quality = self.quality
         self._note("", f"network: heal {source or 'all'} -> {target or 'all'}")
 
-    def is_cut(self, source: str, target: str) -> bool:
+    def is_partitioned(self, source: str, target: str) -> bool:
         """Return True if messages in this direction are being dropped."""
-        return self._link(source, target).is_cut
+        return self._link(source, target).is_partitioned
 
     def _flap(self, link: _Link, number: int, up_s_mean: float, down_s_mean: float) -> None:
         if link.flapping != number:
             return
-        link.is_cut = not link.is_cut
+        link.is_partitioned = not link.is_partitioned
         self.faults["flap"] += 1
-        mean = down_s_mean if link.is_cut else up_s_mean
+        mean = down_s_mean if link.is_partitioned else up_s_mean
         self._later(self._rng.expovariate(1 / mean), self._flap, link, number, up_s_mean, down_s_mean)
 
     # ---- Messages ----
@@ -355,7 +355,7 @@ class Network:
 
     def _is_lost(self, link: _Link) -> bool:
         """Return True if a cut drops a message now. This is checked both on sending and on arrival."""
-        if link.is_cut:
+        if link.is_partitioned:
             self.faults["cut message"] += 1
             return True
         return False

@@ -49,7 +49,7 @@ class ReplicaInvariants:
         on_request_vote = raft.on_request_vote
         promised_until = -math.inf
 
-        def on_lead_and_note(
+        def on_heartbeat_and_note(
             sender: NodeName, lead: failure_detection_pb2.ShardHeartbeat, now: Seconds
         ) -> Any:
             nonlocal promised_until
@@ -79,7 +79,7 @@ class ReplicaInvariants:
             elif now < promised_until and not request.leadership_transfer:
                 self._world.violate("no vote while a leader's lease relies on the voter", message)
 
-        raft.on_heartbeat = on_lead_and_note
+        raft.on_heartbeat = on_heartbeat_and_note
         raft.on_request_vote = on_request_vote_and_check
 
     def _watch_proposals(self, where: str, replica: Any) -> None:

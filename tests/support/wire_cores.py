@@ -49,14 +49,14 @@ def take_output(connection: Connection[Any]) -> bytes:
     return b"".join(connection.take_parts())
 
 
-def read_now(inbox: MessageQueue) -> bytes | None:
+def read_now(request_queue: MessageQueue) -> bytes | None:
     """Return the next queued message, or None if there is none, without an event loop.
 
     `MessageQueue.get()` may yield once for fairness, so its coroutine is stepped up to twice.
     """
-    if inbox.is_empty:
+    if request_queue.is_empty:
         return None
-    reading = inbox.get()
+    reading = request_queue.get()
     for _ in range(2):
         try:
             reading.send(None)
@@ -70,7 +70,7 @@ class ServedStream(Stream):
 
     def __init__(self, connection: ServerConnection, stream_id: int, message_size_max: int) -> None:
         super().__init__(connection, stream_id, message_size_max)
-        self.inbox = MessageQueue(self)
+        self.request_queue = MessageQueue(self)
         self.head: RequestHeaders | None = None
         self.ended = False
         self.refused: MessageRejected | None = None
@@ -88,7 +88,7 @@ class ServedStream(Stream):
 
     def on_message(self, compressed: int, message: bytes) -> None:
         if not self.local_ended:
-            self.inbox.put(compressed, message)
+            self.request_queue.put(compressed, message)
 
     def on_end(self) -> None:
         assert not self.ended, "a stream ended twice"
@@ -125,7 +125,7 @@ class ServedStream(Stream):
         was_closed = self.is_closed
         super().close()
         if not was_closed:
-            self.inbox.clear()
+            self.request_queue.clear()
 
 
 class FakeCall:
@@ -135,7 +135,7 @@ class FakeCall:
 
     def __init__(self) -> None:
         self.stream: ClientStream | None = None
-        self.inbox: MessageQueue | None = None
+        self.request_queue: MessageQueue | None = None
         self.initial: ResponseHeaders | None = None
         self.status: Status | None = None
         self.unprocessed = False
@@ -143,7 +143,7 @@ class FakeCall:
     def begin(self, connection: ClientConnection, message_size_max: int = 4 << 20) -> ClientStream:
         """Open the stream and send the request headers."""
         stream = self.stream = ClientStream(connection, self, message_size_max)  # type: ignore[arg-type]
-        self.inbox = MessageQueue(stream)
+        self.request_queue = MessageQueue(stream)
         connection.put(connection.header_frames(stream.id, REQUEST, 0))
         return stream
 
@@ -156,8 +156,8 @@ class FakeCall:
 
     def on_message(self, compressed: int, message: bytes) -> None:
         assert self.status is None, "a message arrived after the status"
-        assert self.inbox is not None
-        self.inbox.put(compressed, message)
+        assert self.request_queue is not None
+        self.request_queue.put(compressed, message)
 
     def on_status(self, status: Status) -> None:
         assert self.status is None, "a call ended twice"

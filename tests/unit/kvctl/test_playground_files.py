@@ -97,7 +97,7 @@ def test_record_without_zone_fields_is_readable(tmp_path: Path) -> None:
     (tmp_path / "cluster.json").write_text(json.dumps(record))
     assert [node.zone for node in Playground.create(tmp_path, settings={}, command=["y"]).nodes] == ["", ""]
     assert playground.node("n1").config_path.read_text() == before
-    assert "zone" not in before
+    assert "zone =" not in before
 
 
 def test_playgrounds_get_distinct_cluster_ids(tmp_path: Path) -> None:

@@ -130,7 +130,7 @@ class FlowModel:
         elif action == "end" and not stream.local_ended:
             if isinstance(stream, cores.ServedStream):
                 # Ending the stream any earlier could drop unread requests.
-                if stream.remote_ended and stream.ended and stream.inbox.is_empty:
+                if stream.remote_ended and stream.ended and stream.request_queue.is_empty:
                     if stream.id not in self.headers_sent:
                         self.headers_sent.add(stream.id)
                         stream.send_headers()
@@ -153,13 +153,13 @@ class FlowModel:
         other = "server" if side == "client" else "client"
         assert caller.stream is not None
         stream_id = caller.stream.id
-        inbox = caller.request_queue
+        request_queue = caller.request_queue
         if side == "server":
             served = self.pair.server.streams.get(stream_id)
-            inbox = served.request_queue if isinstance(served, cores.ServedStream) else None
+            request_queue = served.request_queue if isinstance(served, cores.ServedStream) else None
         got = self.got.setdefault((side, stream_id), [])
         for _ in range(count):
-            message = None if inbox is None else cores.read_now(inbox)
+            message = None if request_queue is None else cores.read_now(request_queue)
             if message is None:
                 return
             got.append(message)

@@ -117,7 +117,7 @@ async def test_strong_page_is_a_consistent_snapshot_of_its_shard(
     await asyncio.sleep(1.0)
     assert not reading.done()
     end = await harness.decide(ONE)
-    assert end.end.committed
+    assert end.outcome.committed
     page = await reading
     expected = [(late, b"newer")] if remove else [(early, b"new"), (late, b"newer")]
     assert [(item.key, item.value) for item in page.items] == expected

@@ -11,17 +11,19 @@ from kvnode.errors import Unauthenticated
 
 
 @pytest.mark.interpreted
-@pytest.mark.parametrize("changed", ["link", "metadata", "received_at", "map"])
+@pytest.mark.parametrize("changed", ["protocol", "metadata", "received_at", "map"])
 def test_caller_is_authenticated_again_when_any_input_changes(changed: str) -> None:
     """The inputs are the connection, the token, the time of the socket read and the access rules."""
     call = Mock()
-    guard = Mock()
-    authorizer = MethodAuthorizer(guard, "/kvapi.v1.KV/Get", Mock())
+    authenticator = Mock()
+    authorizer = MethodAuthorizer(authenticator, "/kvapi.v1.KV/Get", Mock())
     first = authorizer.caller_of(call)
-    guard.authenticate.side_effect = Unauthenticated("no")
+    authenticator.authenticate.side_effect = Unauthenticated("no")
     assert authorizer.caller_of(call) is first
     setattr(
-        {"link": call, "metadata": call.head, "received_at": call.connection, "map": guard}[changed],
+        {"protocol": call, "metadata": call.head, "received_at": call.connection, "map": authenticator}[
+            changed
+        ],
         changed,
         Mock(),
     )

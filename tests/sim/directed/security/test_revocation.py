@@ -225,7 +225,7 @@ async def test_rules_reach_a_node_through_any_peer(
         cluster.network.cut(source, target)
     unconfirmed = await admin.change(revoke_token=token.id)
     knows = cluster.node("n4").map.access.epoch == cluster.node("n1").map.access.epoch
-    assert knows == any(not cluster.network.is_cut(name, "n4") for name in ("n2", "n3"))
+    assert knows == any(not cluster.network.is_partitioned(name, "n4") for name in ("n2", "n3"))
     assert unconfirmed == ["n4"]
 
 

@@ -154,7 +154,7 @@ class DrivenRaft:
     ) -> None:
         """Deliver a follower's response to a heartbeat."""
         ack = failure_detection_pb2.ShardAck(term=self.term if term is None else term, accepted=accepted)
-        self.on_lead_ack(peer, ack, round_, sent_at, now)
+        self.on_heartbeat_ack(peer, ack, round_, sent_at, now)
 
     def log_terms(self) -> list[int]:
         """Return the terms of the log's entries."""
