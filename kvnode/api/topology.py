@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from kvapi.v1 import cluster_pb2
+from kvnode import limits
 from kvnode.errors import InvalidRequest
 from kvnode.peer.header import PeerHeaders
 from kvnode.protocol.failure_detection import FailureDetector
@@ -39,7 +40,9 @@ class TopologyHandlers:
         """
         key = request.key or request.key_text.encode()
         if not key:
-            raise InvalidRequest("key", "must not be empty; a key has 1 to 400 bytes")
+            raise InvalidRequest(
+                "key", f"must not be empty; a key has 1 to {limits.KEY_SIZE_BYTES_MAX} bytes"
+            )
         shard_map = self.shard_map
         shard = shard_map.shard_of(key)
         return cluster_pb2.LocateResponse(

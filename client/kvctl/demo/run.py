@@ -34,6 +34,7 @@ from kvctl.demo.load import BUSY_TAG, Load, longest_gap_s
 from kvctl.demo.narrator import Narrator, format_seconds
 from kvctl.demo.transfers import SUCCESS, TELLERS, Transfers
 from kvctl.playground.cluster import Playground, PlaygroundError, free_base_port
+from kvctl.playground.files import PlaygroundFiles
 
 NODES = 3
 SHARDS = 8
@@ -441,6 +442,13 @@ def state_name(status: kvclient.WriteStatus | None) -> str:
     return status.state.name if status is not None else "UNKNOWN"
 
 
+def create_playground(directory: Path, base_port: int | None, transport: str) -> Playground:
+    """Create or open the demo's cluster. A new cluster gets free ports unless `base_port` is given."""
+    if base_port is None and not PlaygroundFiles(directory).exists():
+        base_port = free_base_port(NODES)
+    return Playground.create(directory, NODES, base_port, shards=SHARDS, transport=transport or None)
+
+
 def run_demo(
     *,
     json_path: Path | None = None,
@@ -455,8 +463,8 @@ def run_demo(
         transport: The gRPC implementation of the nodes and clients. Empty selects the default.
         directory: The directory for the cluster's files, which are then kept. By default, the demo uses a
             temporary directory and keeps it only after a failure.
-        base_port: The port of the first node. By default, the demo picks free ports, or uses the playground's
-            default if `directory` is given.
+        base_port: The port of the first node. By default, the demo picks free ports. A cluster that already
+            exists in `directory` keeps its ports.
 
     Raises:
         CliError: A claim failed.
@@ -467,13 +475,7 @@ def run_demo(
         f"{NODES} nodes run as separate processes on this machine. All numbers are measured during this run.",
     )
     cluster_dir = directory or Path(tempfile.mkdtemp(prefix="kvctl-demo-"))
-    playground = Playground.create(
-        cluster_dir,
-        NODES,
-        base_port or (None if directory else free_base_port(NODES)),
-        shards=SHARDS,
-        transport=transport or None,
-    )
+    playground = create_playground(cluster_dir, base_port, transport)
     demo = Demo(playground, narrator, transport)
     is_interrupted = False
     try:

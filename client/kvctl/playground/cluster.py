@@ -282,11 +282,18 @@ class Playground:
         return self._wait(check, timeout_s, "the cluster is not ready")
 
     def wait_caught_up(self, name: str, timeout_s: float = UP_TIMEOUT_S) -> float:
-        """Wait until a node has applied as much as the leader in every shard. Return the seconds waited."""
+        """Wait until a node has applied as much as the leader in every shard. Return the seconds waited.
+
+        Other nodes may be down, as long as every shard has a leader.
+
+        Raises:
+            PlaygroundError: The node died, or the timeout expired.
+        """
         from kvctl.remote.probe import lagging_shards
 
         def check(probe: ClusterProbe) -> list[str]:
-            others = [node.name for node in self._running_nodes() if node.name != name]
+            self._running_nodes([name])  # Raises if the node has died.
+            others = [node.name for node in self.nodes if node.name != name and node.state == "running"]
             # Query the other nodes first, because their positions keep advancing under load.
             statuses = probe.status(others) | probe.status([name])
             if name not in statuses:

@@ -221,7 +221,7 @@ def decode_text_fields(request: object, name: str, text_name: str) -> None:
 def check_key(key: bytes) -> None:
     """Check that a key is neither empty nor too long."""
     if not key:
-        raise InvalidRequest("key", "must not be empty; a key has 1 to 400 bytes")
+        raise InvalidRequest("key", f"must not be empty; a key has 1 to {limits.KEY_SIZE_BYTES_MAX} bytes")
     if len(key) > limits.KEY_SIZE_BYTES_MAX:
         raise InvalidRequest("key", f"has {len(key)} bytes, but the limit is {limits.KEY_SIZE_BYTES_MAX}")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -183,3 +184,13 @@ def test_demo_fails_if_a_transfer_is_not_atomic(
     assert not demo.narrator.passed
     assert "1 saw a wrong total, such as 7" in text
     assert "1 ended with COMPARE_FAILED" in text
+
+
+def test_demo_picks_free_ports_for_a_new_directory_and_keeps_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    free_ports = iter((18_001, 18_101))
+    monkeypatch.setattr(demo_module, "free_base_port", lambda nodes: next(free_ports))
+    for _ in range(2):
+        created = demo_module.create_playground(tmp_path / "demo", None, "")
+        assert created.node("n1").address == "127.0.0.1:18001"

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
 import socket
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -76,6 +79,18 @@ def test_up_after_down_keeps_the_cluster_id(directory: Path) -> None:
     with Playground(directory) as playground:
         assert playground.cluster_id == identity
         assert playground.node("n1").pid != pid
+
+
+def test_wait_caught_up_fails_only_if_that_node_has_died(directory: Path) -> None:
+    with Playground.create(directory, 2, free_base_port(2), shards=2) as playground:
+        pid = playground.node("n2").pid
+        assert pid is not None
+        os.kill(pid, signal.SIGKILL)
+        while playground.node("n2").state != "died":
+            time.sleep(0.01)
+        assert playground.wait_caught_up("n1", 5.0) < 5.0
+        with pytest.raises(PlaygroundError, match=r"n2 .* exited unexpectedly"):
+            playground.wait_caught_up("n2", 5.0)
 
 
 def test_up_timeout_names_the_unresponsive_node_and_its_log(

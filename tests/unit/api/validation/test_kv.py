@@ -154,3 +154,10 @@ def test_text_fields_replace_undecodable_bytes() -> None:
     response = kv_pb2.GetResponse(value=b"\xffv")
     kv.encode_text_fields(response, b"k\xfe")
     assert (response.key_text, response.value_text) == ("k\ufffd", "\ufffdv")
+
+
+@pytest.mark.interpreted
+def test_empty_key_error_names_the_current_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "KEY_SIZE_BYTES_MAX", 123)
+    with pytest.raises(InvalidRequest, match="1 to 123 bytes"):
+        kv.check_key(b"")
