@@ -231,7 +231,7 @@ class WrongCluster(KvnodeError):
 class StaleDataDir(WrongCluster):
     """A node was started from a stale copy of its data directory, which lacks data it has acknowledged."""
 
-    reason = "OLD_COPY"
+    reason = "STALE_DATA_DIR"
 
 
 class StaleShardMap(KvnodeError):

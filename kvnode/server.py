@@ -110,7 +110,7 @@ def build_cluster_service(node: Node, authenticator: Authenticator, metrics: Met
         status=storage.status,
     )
     return ClusterService(
-        calls=serving.calls,
+        instrumentation=serving.instrumentation,
         topology=topology,
         status=StatusHandlers(
             me=node.me,
@@ -189,11 +189,11 @@ def add_services(
     access_pb2_grpc.add_AccessServicer_to_server(access, safe)
     backup_pb2_grpc.add_BackupServicer_to_server(BackupService(node.serving.backups), safe)
     peer.add_to(safe)
-    for service, prompts in (
+    for service, handlers in (
         *peer.inline_handlers().items(),
         (KV_SERVICE, FastPath(node.kv).inline_handlers()),
     ):
-        server.add_inline_handlers(service, prompts)
+        server.add_inline_handlers(service, handlers)
 
 
 class Server:
@@ -201,25 +201,25 @@ class Server:
 
     def __init__(
         self,
-        port: Listener,
+        listener: Listener,
         node: Node,
         peer: PeerService,
         authenticator: Authenticator,
         metrics: Metrics,
         faults: fault_pb2_grpc.FaultServicer | None = None,
     ) -> None:
-        self.port = port
+        self.listener = listener
         self._peer = peer
         self.health = HealthService()
-        health_pb2_grpc.add_HealthServicer_to_server(self.health, port.services)
-        add_services(port.interceptor, node, peer, authenticator, metrics)
+        health_pb2_grpc.add_HealthServicer_to_server(self.health, listener.services)
+        add_services(listener.interceptor, node, peer, authenticator, metrics)
         if faults is not None:
-            fault_pb2_grpc.add_FaultServicer_to_server(faults, port.services)
+            fault_pb2_grpc.add_FaultServicer_to_server(faults, listener.services)
         files = (kv_pb2, cluster_pb2, access_pb2, backup_pb2, *((fault_pb2,) if faults is not None else ()))
         names = [service.full_name for file in files for service in file.DESCRIPTOR.services_by_name.values()]
         names.extend(dict.fromkeys(rpc.service for rpc in PEER_RPCS.values()))
         self._reflection = Reflection([*names, health.SERVICE_NAME, reflection.SERVICE_NAME])
-        self._reflection.add_to(port.services)
+        self._reflection.add_to(listener.services)
 
     def set_health(self, states: Mapping[str, bool]) -> None:
         """Set the health of services by name. The name "" stands for the whole server."""
@@ -232,4 +232,4 @@ class Server:
         self._peer.end_streams()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(grace + CLOSE_MAX):
-                await self.port.server.stop(grace)
+                await self.listener.server.stop(grace)

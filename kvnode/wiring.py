@@ -387,7 +387,7 @@ class Serving:
     lessor: Lessor
     backup_participant: BackupParticipant
     backups: BackupCoordinator
-    calls: RpcInstrumentation
+    instrumentation: RpcInstrumentation
     kv: KvService
 
 
@@ -431,7 +431,7 @@ def build_serving(
     router = Router(me, core.shard_map, local, transport, detector.routable)
     push_after = config.transactions.push_after_ms / 1000
     two_phase: TwoPhaseCommit = TwoPhaseCommit(router, local, transport, now, push_after, env.rng, recorder)
-    calls = RpcInstrumentation(recorder, env.telemetry.tracing)
+    instrumentation = RpcInstrumentation(recorder, env.telemetry.tracing)
     watches = WatchManager(
         router, transport, recorder, config.watch.history_size_bytes, env.rng, core.tracer.on_delivered
     )
@@ -460,7 +460,7 @@ def build_serving(
             wall_ms=env.wall_ms,
             rng=env.rng,
         ),
-        calls=calls,
+        instrumentation=instrumentation,
         kv=KvService(
             router,
             local,
@@ -469,7 +469,7 @@ def build_serving(
             two_phase.router,
             leases,
             watches,
-            calls,
+            instrumentation,
             admission,
         ),
     )

@@ -35,7 +35,7 @@ T = TypeVar("T")
 _ROLES = {int(role): role for role in ReplicaRole}
 _STATES = {int(state): state for state in WriteState}
 _REASONS = {int(reason): reason for reason in SupersededReason}
-_LEVELS = {int(level): level for level in Consistency}
+_CONSISTENCIES = {int(consistency): consistency for consistency in Consistency}
 _KINDS = dict(enumerate(ChangeKind, 1))
 _CAUSES = dict(enumerate(ChangeCause))
 
@@ -72,7 +72,9 @@ _latency = _fast_constructor(DeliveryLatency)
 def served_from(pb: kv_pb2.Served) -> Served:
     staleness = pb.staleness_ms / 1e3 if pb.HasField("staleness_ms") else None
     role = _ROLES.get(pb.role, ReplicaRole.UNSPECIFIED)
-    return _served(pb.node, role, _LEVELS.get(pb.consistency), pb.shard, pb.revision, pb.hlc, staleness)
+    return _served(
+        pb.node, role, _CONSISTENCIES.get(pb.consistency), pb.shard, pb.revision, pb.hlc, staleness
+    )
 
 
 def get_result_from(pb: kv_pb2.GetResponse, key: bytes) -> GetResult:

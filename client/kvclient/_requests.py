@@ -28,7 +28,7 @@ TXN_OPERATIONS_MAX = 128
 """The limit on the comparisons and the operations of both branches together."""
 TIMEOUT_S_MAX = 86_400
 STALENESS_S_MAX = 1_000_000_000
-_LEVELS_BY_NAME = {level.name.lower(): level for level in Consistency}
+_CONSISTENCIES_BY_NAME = {consistency.name.lower(): consistency for consistency in Consistency}
 
 
 class _Missing:
@@ -246,7 +246,7 @@ def watch_request(
     prefix: StrOrBytes | None,
     start: StrOrBytes | None,
     end: StrOrBytes | None,
-    level: Consistency,
+    consistency: Consistency,
     max_staleness: Duration | None,
 ) -> kv_pb2.WatchRequest:
     """Build a watch request with its keys and its consistency level."""
@@ -255,8 +255,8 @@ def watch_request(
     if (key is None) == (not given):
         raise invalid("key", 'give either a key, or prefix, start or end; prefix="" selects all keys')
     request = kv_pb2.WatchRequest(key=b"" if key is None else key_bytes(key), **given)
-    request.consistency = int(level)  # type: ignore[assignment]
-    if max_staleness is not None or level is Consistency.BOUNDED:
+    request.consistency = int(consistency)  # type: ignore[assignment]
+    if max_staleness is not None or consistency is Consistency.BOUNDED:
         request.max_staleness_ms = staleness_ms(Consistency.BOUNDED, max_staleness)
     return request
 
@@ -364,13 +364,13 @@ def staleness_ms(consistency: Consistency, max_staleness: Duration | None) -> in
     return int(seconds("max_staleness", max_staleness, (0.001, STALENESS_S_MAX)) * 1e3 + 1e-6)
 
 
-def consistency_of(level: ConsistencyLike) -> Consistency:
+def consistency_of(consistency: ConsistencyLike) -> Consistency:
     """Return the consistency level for a member of the enum or its name."""
-    if isinstance(level, Consistency):
-        return level
-    found = _LEVELS_BY_NAME.get(level.lower()) if isinstance(level, str) else None
+    if isinstance(consistency, Consistency):
+        return consistency
+    found = _CONSISTENCIES_BY_NAME.get(consistency.lower()) if isinstance(consistency, str) else None
     if found is None:
-        message = f"{level!r} is not a consistency level; expected strong, eventual, session or bounded"
+        message = f"{consistency!r} is not a consistency level; expected strong, eventual, session or bounded"
         raise invalid("consistency", message)
     return found
 
@@ -384,13 +384,13 @@ def read_consistency(
     """
     if requested is None:
         return default if max_staleness is None else Consistency.BOUNDED
-    level = consistency_of(requested)
-    if level is Consistency.SESSION and default is not Consistency.SESSION:
+    consistency = consistency_of(requested)
+    if consistency is Consistency.SESSION and default is not Consistency.SESSION:
         raise invalid(
             "consistency",
             "session consistency requires a session; create one with kv.session() and read through it",
         )
-    return level
+    return consistency
 
 
 def seconds(field: str, duration: Duration, bounds: tuple[float, float]) -> float:

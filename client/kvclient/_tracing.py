@@ -98,8 +98,10 @@ class Tracing:
         tracer = self._tracer()
         if tracer is None or not calls:
             return None
-        levels = {call.consistency for call in calls}
-        operation = self._record(tracer, BATCH, levels.pop() if len(levels) == 1 else None, started)
+        consistencies = {call.consistency for call in calls}
+        operation = self._record(
+            tracer, BATCH, consistencies.pop() if len(consistencies) == 1 else None, started
+        )
         if operation is not None and len(calls) > 1:
             operation.attributes["db.operation.batch.size"] = len(calls)
         return operation

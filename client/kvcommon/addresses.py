@@ -55,7 +55,7 @@ def redact_message(message: str) -> str:
 
 
 class InvalidAddress(ValueError):
-    """A text is not a valid address. `why` describes the mistake, and `instead` suggests a correction."""
+    """A text is not a valid address. `reason` describes the mistake, and `instead` suggests a correction."""
 
     def __init__(self, text: str, port_min: int) -> None:
         text = redact_address(text)
@@ -63,9 +63,9 @@ class InvalidAddress(ValueError):
         description = next(
             description for mistake, description in _MISTAKES if re.fullmatch(mistake, text, re.DOTALL)
         )
-        self.why = f"{shown} {description.format(port_min=port_min)}"
+        self.reason = f"{shown} {description.format(port_min=port_min)}"
         self.instead = f"write {suggest_addresses(text)}"
-        super().__init__(f"{self.why}; {self.instead}")
+        super().__init__(f"{self.reason}; {self.instead}")
 
 
 def host_and_port(text: str, port_min: int = 1) -> str:

@@ -26,30 +26,30 @@ class Urgency(IntEnum):
 class Expiry(NamedTuple):
     """The expiry time of a credential in Unix seconds, and its lifetime, which is infinite if unknown."""
 
-    ends: float
+    expires_at: float
     lifetime_s: float = math.inf
 
     @property
     def warning_s(self) -> float:
-        """The number of seconds before the end at which the warning begins."""
+        """The number of seconds before expiry at which the warning begins."""
         return min(self.lifetime_s * WARNING_SHARE, WARNING_S_MAX)
 
     def urgency(self, now: float) -> Urgency:
         """Return the urgency at `now`, in Unix seconds."""
-        left_s = self.ends - now
+        left_s = self.expires_at - now
         if left_s <= min(self.lifetime_s * CRITICAL_SHARE, CRITICAL_S_MAX):
             return Urgency.CRITICAL
         return Urgency.WARNING if left_s < self.warning_s else Urgency.OK
 
     def describe(self, now: float) -> str:
-        """Return a predicate such as "ends in 5 hours" or "expired 3 days ago"."""
-        left_s = self.ends - now
-        return f"ends in {_rounded(left_s)}" if left_s > 0 else f"expired {_rounded(-left_s)} ago"
+        """Describe the expiry relative to `now`, for example "expires in 5 hours" or "expired 3 days ago"."""
+        left_s = self.expires_at - now
+        return f"expires in {_rounded(left_s)}" if left_s > 0 else f"expired {_rounded(-left_s)} ago"
 
 
 def most_urgent(expiries: Iterable[Expiry], now: float) -> Expiry:
-    """Return the expiry with the highest urgency at `now`, and of several the earliest."""
-    return min(expiries, key=lambda expiry: (-expiry.urgency(now), expiry.ends))
+    """Return the expiry with the highest urgency at `now`. Ties go to the one that expires first."""
+    return min(expiries, key=lambda expiry: (-expiry.urgency(now), expiry.expires_at))
 
 
 def _rounded(seconds: float) -> str:

@@ -118,12 +118,12 @@ class Credentials:
         try:
             kvwire.ssl_channel_credentials(self.ca_certs, self.private_key or None, self.cert_chain or None)
         except ssl.SSLError as error:
-            why = f"OpenSSL cannot use {CA_CERTS_FILE}, {CERTIFICATE} or {KEY}: {error}"
+            reason = f"OpenSSL cannot use {CA_CERTS_FILE}, {CERTIFICATE} or {KEY}: {error}"
             if "MISMATCH" in str(error) or "NO_CERTIFICATE_ASSIGNED" in str(error):
-                why = (
+                reason = (
                     f"{KEY} is not the key of {CERTIFICATE}, whose first certificate must be the holder's own"
                 )
-            raise _unusable(self.directory, why) from None
+            raise _unusable(self.directory, reason) from None
 
     def check_transport(self, transport: str) -> None:
         """Verify that a transport supports the type of the private key.
@@ -246,9 +246,9 @@ def _content(directory: Path, name: str) -> bytes:
         raise _unusable(directory, f"{name} cannot be read: {error.strerror}") from None
 
 
-def _unusable(directory: Path | None, why: str) -> InvalidArgument:
+def _unusable(directory: Path | None, reason: str) -> InvalidArgument:
     where = TOKEN_FORM.sub("(a token)", f" in {redact_message(str(directory))}") if directory else ""
-    return InvalidArgument(f"credentials{where}: {why}", metadata={"field": "credentials"})
+    return InvalidArgument(f"credentials{where}: {reason}", metadata={"field": "credentials"})
 
 
 NO_CREDENTIALS = Credentials()

@@ -307,7 +307,7 @@ class WatchMultiplexer:
                 PAUSE_S_MAX, STEP_S * watch.rounds
             ) * self._rng.uniform(0.5, 1.0)
         else:
-            why = failed[-1].message if failed else "there is no other replica"
+            reason = failed[-1].message if failed else "there is no other replica"
             watch.sink.on_error(
-                errors.Unavailable(f"no replica of shard {watch.shard} serves the watch: {why}")
+                errors.Unavailable(f"no replica of shard {watch.shard} serves the watch: {reason}")
             )

@@ -1,4 +1,8 @@
-"""Implements `WatchStream` for asyncio and for threads. A stream owns its channel and is always read."""
+"""The client side of one `Watch` RPC, as a `WatchStream` for asyncio and one for threads.
+
+A background reader passes each response to a callback as soon as it arrives. When the RPC ends, the stream
+closes its channel.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,7 @@ class AsyncWatchStream:
         """Cancel the RPC, which also ends the tasks and closes the channel."""
         self._call.cancel()
 
-    async def ended(self) -> None:
+    async def wait_closed(self) -> None:
         """Wait until the stream has ended."""
         await asyncio.wait((self._reader,))
 
@@ -78,7 +82,7 @@ class BlockingWatchStream:
         """Cancel the RPC, which also ends the thread and closes the channel."""
         self._call.cancel()
 
-    def ended(self) -> None:
+    def wait_closed(self) -> None:
         """Wait until the stream has ended."""
         self._reader.join()
 

@@ -53,5 +53,5 @@ class AccessService(access_pb2_grpc.AccessServicer):
         return await await_or_abort(context, self._change(request))
 
     async def _change(self, request: access_pb2.ChangeAccessRequest) -> access_pb2.ChangeAccessResponse:
-        self._proposer.check_not_split()
+        self._proposer.check_no_split_restore()
         return (await self._changes.request(members_pb2.ChangeRequest(access=request))).access

@@ -19,7 +19,7 @@ import kvwire
 from kvnode import limits
 from kvnode.errors import Overloaded
 from kvnode.grpc_status import DETAILS_KEY, to_status
-from kvnode.runtime.request_context import Parking
+from kvnode.runtime.request_context import LongWait
 from kvnode.types import NodeName, Seconds
 
 WAIT_S_MAX: Seconds = 0.4
@@ -144,7 +144,7 @@ class AdmissionController:
         return True
 
 
-class Admitted(Parking):
+class Admitted(LongWait):
     """The accounting of one request from its admission until `end`.
 
     The request is parked while any of its operations is inside a `with` block on this object.

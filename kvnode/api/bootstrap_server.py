@@ -28,27 +28,27 @@ class BootstrapServer(grpc.GenericRpcHandler):
     """Serves the node's address until the node has bootstrapped or joined a cluster."""
 
     def __init__(
-        self, port: Listener, introduce: Callable[[Any], Awaitable[Any]], why: Callable[[], str]
+        self, listener: Listener, introduce: Callable[[Any], Awaitable[Any]], wait_reason: Callable[[], str]
     ) -> None:
         """Register the services.
 
-        `introduce` handles introductions, and `why` returns what the node waits for.
+        `introduce` handles introductions, and `wait_reason` returns what the node waits for.
         """
-        self.port = port
+        self.listener = listener
         self._introduce = introduce
-        self._why = why
+        self._wait_reason = wait_reason
         self._health = HealthService()
         self._health.set({"": False, KV_SERVICE: False, LEADER_SERVICE: False})
-        health_pb2_grpc.add_HealthServicer_to_server(self._health, port.services)
-        port.services.add_registered_method_handlers(
+        health_pb2_grpc.add_HealthServicer_to_server(self._health, listener.services)
+        listener.services.add_registered_method_handlers(
             JOIN.service, {JOIN.name: JOIN.handler(self._on_introduce)}
         )
-        port.server.add_generic_rpc_handlers((self,))
+        listener.server.add_generic_rpc_handlers((self,))
 
     async def stop(self) -> None:
         """Stop the server and free its address."""
         self._health.end()
-        await self.port.server.stop(STOP_GRACE)
+        await self.listener.server.stop(STOP_GRACE)
 
     def service(
         self, handler_call_details: grpc.HandlerCallDetails
@@ -64,16 +64,16 @@ class BootstrapServer(grpc.GenericRpcHandler):
 
     async def _reject(self, request: bytes, context: Any) -> bytes:
         try:
-            self.port.authenticator.authenticate(
+            self.listener.authenticator.authenticate(
                 context.auth_context(), context.invocation_metadata() or (), context.peer()
             )
-            why = self._why()
+            reason = self._wait_reason()
         except KvnodeError:  # The node has no users yet, and unauthenticated clients get no details.
-            why = "it is waiting to join a cluster"
+            reason = "it is waiting to join a cluster"
         await abort(
             context,
-            NotAMember(f"this node is not serving yet: {why}")
-            if why
+            NotAMember(f"this node is not serving yet: {reason}")
+            if reason
             else Unavailable("this node is starting"),
         )
         return b""

@@ -27,7 +27,7 @@ Response = TypeVar("Response")
 class ClusterService(cluster_pb2_grpc.ClusterServicer):
     """Instruments each call, passes it to its handler, and translates errors into gRPC statuses."""
 
-    calls: RpcInstrumentation
+    instrumentation: RpcInstrumentation
     topology: TopologyHandlers
     status: StatusHandlers
     shards: ShardAdmin
@@ -125,19 +125,19 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
         request: Request,
         context: grpc.aio.ServicerContext[Any, Any],
     ) -> Response:
-        calls = self.calls
+        instrumentation = self.instrumentation
         headers = headers_of(context.invocation_metadata())  # type: ignore[arg-type]
-        timeline = calls.start(
+        timeline = instrumentation.start(
             "cluster." + type(request).__name__.removesuffix("Request"), 0, headers, context
         )
         try:
             response = await operation(request)
         except KvnodeError as error:
-            await abort(context, error, calls.finish(timeline, error, headers))
+            await abort(context, error, instrumentation.finish(timeline, error, headers))
             raise
         except BaseException as error:
-            calls.finish(timeline, error, headers)
+            instrumentation.finish(timeline, error, headers)
             raise
-        if trailing := calls.finish(timeline, None, headers):
+        if trailing := instrumentation.finish(timeline, None, headers):
             context.set_trailing_metadata(trailing)
         return response

@@ -64,7 +64,7 @@ class FastPath:
     def __init__(self, service: KvService) -> None:
         self._service = service
         self._router = service.router
-        self._calls = service.calls
+        self._instrumentation = service.instrumentation
         self._admission = service.admission
         self.local = self._router.local
         self._driver = self.local.driver
@@ -105,9 +105,9 @@ class FastPath:
             error = self._admission.error
             call.finish(error.code, error.message, self._admission.trailers)
             # Never shed a peer's connection, which carries the forwarded requests of all its clients.
-            if self._calls.has_default_headers(call.head.metadata):
+            if self._instrumentation.has_default_headers(call.head.metadata):
                 call.shed_connection(self._admission.trailers, partial(self._should_shed, name))
-            self._calls.count_rejected(name, error)
+            self._instrumentation.count_rejected(name, error)
             return True
         until = self._deadline_of(call, now)
         if until is None:
@@ -124,7 +124,7 @@ class FastPath:
     def _should_shed(self, name: str, now: Seconds) -> bool:
         if not self._admission.should_reject(now, len(self._queue), is_flood=True):
             return False
-        self._calls.count_rejected(name, self._admission.error)
+        self._instrumentation.count_rejected(name, self._admission.error)
         return True
 
     def _start_queued(self) -> None:
@@ -211,7 +211,7 @@ class FastPath:
         if request.consistency == EVENTUAL:
             timeline = self._timeline("get", EVENTUAL, caller)
             caller.respond(self.responses.encode_get(replica, request.session, request.key, EVENTUAL))
-            self._calls.finish_fast(timeline)
+            self._instrumentation.finish_fast(timeline)
             return True
         if not replica.is_leader or (
             turn is not None and self.local.contention.applies_to(request.key, turn)
@@ -236,7 +236,7 @@ class FastPath:
     def _batch(self, message: bytes, caller: Responder) -> bool:
         request = kv_pb2.BatchRequest.FromString(message)
         validation_kv.check_batch(request)
-        timeline = self._backdate(caller, self._calls.start_fast("batch", 0, caller.call))
+        timeline = self._backdate(caller, self._instrumentation.start_fast("batch", 0, caller.call))
         timeline.set_attribute("db.operation.batch.size", len(request.operations))
         timeline.enter(BATCH_OPS)
         batch = BatchCollector(self._service, caller, timeline, len(request.operations), len(message))
@@ -254,10 +254,10 @@ class FastPath:
 
     def _timeline(self, operation: str, consistency: int, caller: Responder) -> Timeline:
         if isinstance(caller, BatchItemResponder):
-            return self._calls.start_operation(
+            return self._instrumentation.start_operation(
                 operation, consistency, caller.batch.timeline, caller.operation.traceparent, caller.number
             )
-        return self._backdate(caller, self._calls.start_fast(operation, consistency, caller.call))
+        return self._backdate(caller, self._instrumentation.start_fast(operation, consistency, caller.call))
 
     @staticmethod
     def _backdate(caller: Responder, timeline: Timeline) -> Timeline:
@@ -268,7 +268,7 @@ class FastPath:
 
     def _deadline_of(self, call: kvwire.ServerCall, now: Seconds) -> Seconds | None:
         """Return the loop time by which to respond, or None if the headers or timeout need the slow path."""
-        if not self._calls.has_default_headers(call.head.metadata):
+        if not self._instrumentation.has_default_headers(call.head.metadata):
             return None
         remaining = limits.REQUEST_TIMEOUT_S_DEFAULT if call.deadline is None else call.deadline - now
         if not REMAINING_MIN <= remaining <= limits.DEADLINE_S_MAX:
@@ -314,7 +314,7 @@ class FastPath:
         caller = request.caller
         timeline = request.timeline
         if caller.call.done:  # The call was cancelled or has timed out.
-            self._calls.finish_fast(
+            self._instrumentation.finish_fast(
                 timeline, self._service.classify_cancellation(asyncio.CancelledError(), caller.until)
             )
             return
@@ -322,7 +322,7 @@ class FastPath:
             caller.respond(response)
         else:
             caller.fail(error)
-        self._calls.finish_fast(timeline, error)
+        self._instrumentation.finish_fast(timeline, error)
 
     def fall_back(self, request: _Request) -> None:
         """Restart a request on the slow path, because it must wait for a lock or another leader."""
@@ -394,7 +394,7 @@ class _Put(_Request):
 
     def _response(self, outcome: Any) -> bytes | None:
         """Encode the response to an applied put. Return None if a transaction had locked the key."""
-        self.timeline.proposed(self.path.times, self.replica.shard, self.index)
+        self.timeline.record_proposal(self.path.times, self.replica.shard, self.index)
         if type(outcome) is Locked:
             return None
         prefix = self.request.key if self.is_sequential else b""
@@ -404,14 +404,14 @@ class _Put(_Request):
 
     def set_exception(self, error: KvnodeError, /) -> None:
         """Record the proposal's stages and send the error."""
-        self.timeline.proposed(self.path.times, self.replica.shard, self.index)
+        self.timeline.record_proposal(self.path.times, self.replica.shard, self.index)
         super().set_exception(error)
 
 
 class _EventualPut(_Request):
     def _response(self, outcome: Any) -> bytes | None:
         """Encode the response to an eventual put that is durable on this node."""
-        self.timeline.accepted(self.path.times, self.replica.shard, outcome.sequence)
+        self.timeline.record_eventual_write(self.path.times, self.replica.shard, outcome.sequence)
         return self.path.responses.encode_eventual_put(self.replica, self.request.session, outcome, 1)
 
 

@@ -31,7 +31,7 @@ from kvnode.routing.local_replicas import LocalReplicas
 from kvnode.routing.proposer import Proposer
 from kvnode.routing.range_router import RangeRouter
 from kvnode.routing.router import Router
-from kvnode.runtime.request_context import HOPS_MAX, UNACCOUNTED, Parking, RequestContext, time_to_serve
+from kvnode.runtime.request_context import HOPS_MAX, UNACCOUNTED, LongWait, RequestContext, time_to_serve
 from kvnode.security.principal import CALLER
 from kvnode.transactions.router import TransactionRouter
 from kvnode.types import Seconds
@@ -50,8 +50,8 @@ Response = TypeVar("Response")
 class ReadBudget:
     """Limits the total size of the read results in one batch. Each result is counted when it arrives."""
 
-    def __init__(self, parking: Parking) -> None:
-        self._parking = parking
+    def __init__(self, long_wait: LongWait) -> None:
+        self._long_wait = long_wait
         self._size_bytes = 0
 
     def spend(self, size_bytes: int) -> None:
@@ -61,7 +61,7 @@ class ReadBudget:
                 f"the batch's response exceeds the limit of {limits.BATCH_RESPONSE_SIZE_BYTES_MAX} bytes; "
                 "read the rest in another batch"
             )
-        self._parking.hold(size_bytes)
+        self._long_wait.hold(size_bytes)
         self._size_bytes += size_bytes
 
 
@@ -77,19 +77,19 @@ class KvService(kv_pb2_grpc.KVServicer):
         transactions: TransactionRouter,
         leases: LeaseRouter,
         watches: WatchManager,
-        calls: RpcInstrumentation,
-        overload: AdmissionController,
+        instrumentation: RpcInstrumentation,
+        admission: AdmissionController,
     ) -> None:
         self.router = router
         self._local = local
         self._proposer = proposer
         self._ranges = ranges
         self._transactions = transactions
-        self.calls = calls
+        self.instrumentation = instrumentation
         self._leases = leases
         self._watches = watches
         self._loop = local.driver.loop
-        self.admission = overload
+        self.admission = admission
 
     @property
     def in_flight(self) -> int:
@@ -176,26 +176,28 @@ class KvService(kv_pb2_grpc.KVServicer):
         user = CALLER.get().user
         is_renewal = name == "renew"
         if not is_renewal and self.admission.should_reject(self._loop.time(), user=user):
-            self.calls.count_rejected(name, self.admission.error)
+            self.instrumentation.count_rejected(name, self.admission.error)
             await abort(call, self.admission.error)
         headers = headers_of(call.invocation_metadata())  # type: ignore[arg-type]
-        timeline = self.calls.start(name, consistency, headers, call)
+        timeline = self.instrumentation.start(name, consistency, headers, call)
         admitted = None if is_renewal else Admitted(self.admission, user, request.ByteSize())
         context = self._context_of(headers, timeline, call, admitted or UNACCOUNTED, user)
         try:
             response = await operation(request, context)
         except KvnodeError as error:
-            await abort(call, error, self.calls.finish(timeline, error, headers))
+            await abort(call, error, self.instrumentation.finish(timeline, error, headers))
             raise
         except BaseException as error:
             if isinstance(error, InvariantViolated):
                 self._local.driver.fatal(error)
-            self.calls.finish(timeline, self.classify_cancellation(error, context.deadline), headers)
+            self.instrumentation.finish(
+                timeline, self.classify_cancellation(error, context.deadline), headers
+            )
             raise
         finally:
             if admitted is not None:
                 admitted.end()
-        if trailing := self.calls.finish(timeline, None, headers):
+        if trailing := self.instrumentation.finish(timeline, None, headers):
             call.set_trailing_metadata(trailing)
         return response
 
@@ -209,7 +211,7 @@ class KvService(kv_pb2_grpc.KVServicer):
         return error
 
     def _context_of(
-        self, headers: Headers, timeline: Timeline, call: Any, parked: Parking, user: str
+        self, headers: Headers, timeline: Timeline, call: Any, long_wait: LongWait, user: str
     ) -> RequestContext:
         remaining = call.time_remaining()
         if remaining is None or remaining > limits.DEADLINE_S_MAX:
@@ -221,7 +223,7 @@ class KvService(kv_pb2_grpc.KVServicer):
         now = self._loop.time()
         deadline = now + time_to_serve(remaining)
         return RequestContext(
-            min(deadline, now + limits.REQUEST_WAIT_S_MAX), hops, timeline, parked, deadline, user
+            min(deadline, now + limits.REQUEST_WAIT_S_MAX), hops, timeline, long_wait, deadline, user
         )
 
     # ---- operations, which the simulator also calls directly -----------------------------------------------
@@ -282,13 +284,13 @@ class KvService(kv_pb2_grpc.KVServicer):
     def grant(self, request: kv_pb2.GrantRequest, context: RequestContext) -> Awaitable[kv_pb2.GrantResponse]:
         """Validate and serve a lease grant."""
         lease.check_grant(request, self.router.map)
-        self._proposer.check_not_split()
+        self._proposer.check_no_split_restore()
         return self._leases.grant(request, context)
 
     def renew(self, request: kv_pb2.RenewRequest, context: RequestContext) -> Awaitable[kv_pb2.RenewResponse]:
         """Validate and serve a lease renewal."""
         lease.check_leases("leases", request.leases, self.router.map)
-        self._proposer.check_not_split()
+        self._proposer.check_no_split_restore()
         return self._leases.renew(request, context)
 
     def revoke(
@@ -296,7 +298,7 @@ class KvService(kv_pb2_grpc.KVServicer):
     ) -> Awaitable[kv_pb2.RevokeResponse]:
         """Validate and serve a lease revocation."""
         lease.check_leases("lease", [request.lease], self.router.map)
-        self._proposer.check_not_split()
+        self._proposer.check_no_split_restore()
         return self._leases.revoke(request, context)
 
     def leases(
@@ -304,7 +306,7 @@ class KvService(kv_pb2_grpc.KVServicer):
     ) -> Awaitable[kv_pb2.LeasesResponse]:
         """Validate and serve one page of the lease list."""
         kv.check_shard(request.shard, self.router.map.shards)
-        self._proposer.check_not_split()
+        self._proposer.check_no_split_restore()
         return self._leases.leases(request, context)
 
     async def batch(self, request: kv_pb2.BatchRequest, context: RequestContext) -> kv_pb2.BatchResponse:
@@ -312,7 +314,7 @@ class KvService(kv_pb2_grpc.KVServicer):
         kv.check_batch(request)
         context.timeline.set_attribute("db.operation.batch.size", len(request.operations))
         context.timeline.enter(BATCH_OPS)
-        budget = ReadBudget(context.parked)
+        budget = ReadBudget(context.long_wait)
         results = await asyncio.gather(
             *(
                 self._run_batch_item(operation, context, number, budget)
@@ -367,18 +369,18 @@ class KvService(kv_pb2_grpc.KVServicer):
         if not kind or not context.timeline.is_recorded:
             return await self._run(kind, operation, context, budget)
         consistency = getattr(operation, kind).consistency or STRONG
-        timeline = self.calls.start_operation_task(
+        timeline = self.instrumentation.start_operation_task(
             kind, consistency, context.timeline, operation.traceparent, number
         )
         try:
             result = await self._run(kind, operation, context.with_timeline(timeline), budget)
         except BaseException as error:
-            self.calls.fail_operation(timeline, self.classify_cancellation(error, context.deadline))
+            self.instrumentation.fail_operation(timeline, self.classify_cancellation(error, context.deadline))
             raise
         if result.HasField("error"):
-            self.calls.finish_operation(timeline, result.error.reason, result.error.code)
+            self.instrumentation.finish_operation(timeline, result.error.reason, result.error.code)
         else:
-            self.calls.finish_operation(timeline)
+            self.instrumentation.finish_operation(timeline)
         return result
 
     async def _run(

@@ -55,7 +55,8 @@ class Listener:
         self._tls = authenticator.tls
         self.interceptor = AuthInterceptor(self.server, authenticator)
         self.services: Any = DecodingServer(self.interceptor)
-        # Always accept plaintext connections, for health checks and to tell clients that they need TLS.
+        # Only kvwire uses these credentials. It accepts plaintext connections even if TLS is configured, for
+        # health checks and to tell clients that they need TLS. grpcio cannot serve both on one port.
         self._credentials = kvwire.ServerCredentials(None, allow_plaintext=True)
 
     async def start(self) -> int:
@@ -65,19 +66,19 @@ class Listener:
         try:
             if self.wire is not None:
                 self.reload_tls()
-                number = self.wire.add_secure_port(target, self._credentials)
+                port = self.wire.add_secure_port(target, self._credentials)
             elif tls is None:
-                number = self.server.add_insecure_port(target)
+                port = self.server.add_insecure_port(target)
             else:  # grpcio cannot ask for a certificate without requiring one.
                 own = tls.credentials
                 required = grpc.ssl_server_credentials(
                     [(own.private_key, own.cert_chain)], own.ca_certs, require_client_auth=True
                 )
-                number = self.server.add_secure_port(target, required)
+                port = self.server.add_secure_port(target, required)
         except RuntimeError as error:
             raise cannot_listen(self._listen, "node.listen", error) from error
         await self.server.start()
-        return int(number)
+        return int(port)
 
     def reload_tls(self) -> None:
         """Use the authenticator's current TLS settings for new connections. This works only with kvwire."""

@@ -1,4 +1,7 @@
-"""Serves the heartbeat and append streams on kvwire without tasks."""
+"""Serves the heartbeat and append streams that peers open to this node, if the transport is kvwire.
+
+Each message is handled in a callback as it arrives, which avoids the cost of an asyncio task.
+"""
 
 from __future__ import annotations
 

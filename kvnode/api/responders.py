@@ -118,12 +118,12 @@ class BatchCollector:
         for result in self._results:
             protobuf.write_message(out, 1, result)
         self.caller.respond(out.getvalue())
-        self.service.calls.finish_fast(self.timeline)
+        self.service.instrumentation.finish_fast(self.timeline)
 
     def _on_call_done(self, _: object) -> None:
         if self._missing:
             self.admitted.end()
             self._missing = -1  # Ignore any results that arrive later.
-            self.service.calls.finish_fast(
+            self.service.instrumentation.finish_fast(
                 self.timeline, self.service.classify_cancellation(asyncio.CancelledError(), self.caller.until)
             )

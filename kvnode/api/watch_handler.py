@@ -14,7 +14,7 @@ from kvnode.watch.manager import WatchManager
 from kvnode.watch.stream import Stream
 
 REQUESTS_PER_ITERATION = 16
-ENDS_UNREAD_MAX = 10_000
+UNREAD_ERRORS_MAX = 10_000
 """A stream is closed when its client keeps starting watches while this many final responses are unread."""
 
 
@@ -78,9 +78,9 @@ def _handle(stream: Stream, shards: int, request: kv_pb2.WatchRequest | DeniedWa
         raise InvalidRequest(
             "watch", f"id {request.watch} is already in use on this stream; give each watch its own id"
         )
-    elif stream.ends_unread >= ENDS_UNREAD_MAX:
+    elif stream.unread_errors >= UNREAD_ERRORS_MAX:
         raise Overloaded(
-            f"the client has not read the final responses of {stream.ends_unread} watches on this stream; "
+            f"the client has not read the final responses of {stream.unread_errors} watches on this stream; "
             "read the responses before starting more watches"
         )
     elif isinstance(request, DeniedWatch):

@@ -110,7 +110,7 @@ class BackupCoordinator(Subsystem):
     async def begin(self, request: backup_pb2.BeginBackupRequest) -> backup_pb2.BeginBackupResponse:
         """Make one attempt to snapshot all shards. Raises `Unavailable` if a retry may succeed."""
         self._proposer.check_serving()
-        self._proposer.check_not_split()
+        self._proposer.check_no_split_restore()
         if request.hold_ms > HOLD_MS_MAX:
             raise InvalidRequest("hold_ms", f"is {request.hold_ms}, must be at most {HOLD_MS_MAX}")
         if len(request.prefix) > limits.KEY_SIZE_BYTES_MAX:

@@ -1,4 +1,6 @@
-"""Restores a backup into the data directory of a new single-node cluster that invites the other nodes.
+"""Restores a backup into an empty data directory.
+
+The restored node starts as a single-node cluster, which the other configured nodes then join.
 
 No revision, clock or fencing token goes backward (invariant 25). Keys keep their revisions, and every log
 continues at `generation.first_index`. The logs start after the restored data, so a joining node receives a
@@ -18,7 +20,7 @@ from kvnode.config.settings import Config, ConfigError
 from kvnode.membership import generation
 from kvnode.membership.bootstrap import single_node_map
 from kvnode.protocol.lease_clock import expiry
-from kvnode.protocol.placement.cluster_map import ClusterMap, take_name
+from kvnode.protocol.placement.cluster_map import ClusterMap, record_member_name
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.runtime.wal_replay import IDENTITY_RECORD, MAP_RECORD, Identity, clock_record
 from kvnode.shard.expiry import EXPIRING, LEASED
@@ -85,9 +87,9 @@ def first_map(
     for name, address in sorted(config.cluster.members.items()):
         if name != config.node.name and name not in barred:
             cluster_map.members.add(name=name, address=address)
-            take_name(cluster_map, name)
+            record_member_name(cluster_map, name)
     for name in header.nodes:  # A name that is taken but does not belong to a member counts as removed.
-        take_name(cluster_map, name)
+        record_member_name(cluster_map, name)
     cluster_map.restored_members.extend(member.name for member in cluster_map.members)
     cluster_map.has_lost_history = True
     cluster_map.epoch = now_ms  # Clients must see this map as newer than the one that they have cached.

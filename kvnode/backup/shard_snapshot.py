@@ -44,7 +44,7 @@ class ShardSnapshot:
     def __init__(self, state: StateMachine, table: Table, prefix: bytes = b"") -> None:
         """Capture the current state of `state` and its `table`. Raises `CorruptRow`."""
         self._prefix = prefix
-        self._age_ms = state.expiry.age_ms
+        self._lease_time_ms = state.expiry.lease_time_ms
         self._leases = dict(state.expiry.leases.active)
         self._rows = table.view(DATA + prefix, successor(DATA + prefix) or b"")
         self.missing = 0 if prefix else state.keys
@@ -117,7 +117,7 @@ class ShardSnapshot:
         """Return the remaining TTL. A leased key gets the lease's full TTL, which its holder may rely on."""
         if version.lease:
             return self._leases[version.lease].ttl_ms if version.lease in self._leases else 1
-        return max(1, version.expires - 1 - self._age_ms) if version.expires else 0
+        return max(1, version.expires - 1 - self._lease_time_ms) if version.expires else 0
 
 
 def _row(effect: Write, revision: int, hlc: int) -> bytes:

@@ -104,7 +104,7 @@ class ContentionQueue:
                 raise self._conflict(replica, key)
             context.timeline.enter(LOCK_WAIT)
             context.timeline.wait_for_key(key, len(queue.waiters))
-            with context.parked:
+            with context.long_wait:
                 await self._wait(queue, replica, key, turn, context)
             context.timeline.enter(ADMISSION)
         elif turn.wait:

@@ -328,7 +328,7 @@ class LockWaitQueue:
         self._check_serving()
         shard_queue.waiters.acquire(context.user, limits.LOCK_WAITERS_PER_SHARD_MAX)
         try:
-            with context.parked:
+            with context.long_wait:
                 yield
         finally:
             shard_queue.waiters.release(context.user)

@@ -1,8 +1,9 @@
 """Runs the checks of `kvnode doctor` in order, and prints the report.
 
-Local checks run first, while the process has a single thread, because some of them fork to act as the service
-user. The network probes and the disk measurement then run concurrently, with timeouts. The WAL is checked
-last, and only if the probes found that the node is not running.
+The checks of the configuration, certificates and file system run first, while the process has a single
+thread, because some of them fork to act as the service user. The network probes and the fsync measurement
+then run concurrently, with timeouts. The remaining checks follow. Among them is the check of the WAL, which
+needs the probes' results because it is skipped while the node is running.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ def run_doctor(load: Callable[[], Config], config_path: str, uid: int | None, ou
 def check(target: Target) -> list[Finding]:
     """Run all checks and return their findings in the order of the report."""
     config = target.config
-    local = [
+    local_findings = [
         *check_settings(config, target.config_path),
         *run_check("configuration", check_readable, target),
         *run_check("certificates", check_certificates, target),
@@ -77,16 +78,16 @@ def check(target: Target) -> list[Finding]:
         *run_check("disk space", check_space, target),
         *run_check("file system", check_file_system, target),
     ]
-    own, answers, others, sync_time = asyncio.run(_probe_all(target))
-    is_running = bool(target.pid) or is_member(config, config.node.name, own)
-    cluster = cluster_of(config, answers)
+    own_probe, peer_probes, network_findings, fsync_findings = asyncio.run(_probe_all(target))
+    is_running = bool(target.pid) or is_member(config, config.node.name, own_probe)
+    cluster = cluster_of(config, peer_probes)
     return [
-        *local,
+        *local_findings,
         *run_check("data format", check_contents, target, is_running, cluster),
-        *check_running(target, own, cluster),
-        *check_reachability(config, {config.node.name: own, **answers}),
-        *sync_time,
-        *others,
+        *check_running(target, own_probe, cluster),
+        *check_reachability(config, {config.node.name: own_probe, **peer_probes}),
+        *fsync_findings,
+        *network_findings,
         *check_kernel_clock(config.clock.skew_ms_max),
         *run_check("open files", check_files, target),
         *run_check("memory", check_memory, target),
@@ -104,20 +105,20 @@ async def _probe_all(
         findings about fsync latency.
     """
     config = target.config
-    asked = {**config.cluster.members, config.node.name: reachable(config.node.listen)}
-    with _progress(f"probing {len(asked) - 1} peers and measuring fsync latency …"):
+    addresses = {**config.cluster.members, config.node.name: reachable(config.node.listen)}
+    with _progress(f"probing {len(addresses) - 1} peers and measuring fsync latency …"):
         fsync_check = asyncio.create_task(check_fsync_latency_with_timeout(target))
         credentials = credentials_of(config)
-        answers = await asyncio.gather(
+        probes = await asyncio.gather(
             *(
                 probe_node(address, config.node.transport, credentials=credentials)
-                for address in asked.values()
+                for address in addresses.values()
             )
         )
-        named = dict(zip(asked, answers, strict=True))
-        own = named.pop(config.node.name)
-        others = [*await check_ports(target, own), *check_peers(config, named)]
-        return own, named, others, await fsync_check
+        peer_probes = dict(zip(addresses, probes, strict=True))
+        own_probe = peer_probes.pop(config.node.name)
+        network_findings = [*await check_ports(target, own_probe), *check_peers(config, peer_probes)]
+        return own_probe, peer_probes, network_findings, await fsync_check
 
 
 @contextmanager

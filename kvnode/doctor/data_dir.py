@@ -98,7 +98,7 @@ def _check_log(
     is_new = recovered.identity is not None and not recovered.identity.node
     return [
         *_check_identity(target, recovered),
-        *_check_wal_and_store(target, log, recovered, records.exhausted),
+        *_check_wal_and_store(target, log, recovered, records.is_complete),
         *(check_can_join(target.config, cluster) if is_new else ()),
         *check_seed_addresses(target.config, members_of(recovered.cluster_map)),
         *(
@@ -115,7 +115,7 @@ class _TimeLimitedRecords:
     def __init__(self, records: Iterable[Record], clock: Callable[[], float]) -> None:
         self._records = records
         self._clock = clock
-        self.exhausted = False
+        self.is_complete = False
         """True if all records were read within the time limit."""
 
     def __iter__(self) -> Iterator[Record]:
@@ -124,7 +124,7 @@ class _TimeLimitedRecords:
             yield record
             if self._clock() > until:
                 return
-        self.exhausted = True
+        self.is_complete = True
 
 
 def _check_identity(target: Target, recovered: Recovered) -> list[Finding]:

@@ -1,4 +1,4 @@
-"""Checks that the required libraries are installed and use their compiled implementations."""
+"""Checks that uvloop is installed, and that protobuf and google-crc32c use their compiled implementations."""
 
 from __future__ import annotations
 

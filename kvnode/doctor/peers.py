@@ -94,7 +94,7 @@ def assess_peer(config: Config, name: str, answer: ProbeResult | ProbeFailure) -
                 where + answer.reason,
                 f"Start {name}. If it is already running, correct cluster.members.{name}",
             )
-        if answer.is_other:
+        if answer.is_not_kvnode:
             advice = (
                 "Check whether the node hangs or another service uses that port, or correct "
                 f"cluster.members.{name}"

@@ -65,7 +65,7 @@ class ProbeFailure(NamedTuple):
     reason: str
     is_refused: bool = False
     """True if the host is reachable but nothing listens on the port."""
-    is_other: bool = False
+    is_not_kvnode: bool = False
     """True if the connection succeeded but no kvnode responded."""
     is_new: bool = False
     """True if a kvnode responded that has not joined a cluster yet."""
@@ -96,7 +96,9 @@ async def probe_node(
                 step += " over TLS with the same CA"
             return await _query_node(address, transport, wall, credentials)
     except TimeoutError:
-        return ProbeFailure(f"{step} within {PROBE_TIMEOUT:.0f} s", is_other=step.startswith("connected"))
+        return ProbeFailure(
+            f"{step} within {PROBE_TIMEOUT:.0f} s", is_not_kvnode=step.startswith("connected")
+        )
     except ConnectionRefusedError:
         return ProbeFailure("connection refused: nothing listens there", is_refused=True)
     except grpc.RpcError as error:
@@ -112,7 +114,7 @@ async def probe_node(
             return ProbeFailure(
                 f"TLS fails: {problem.cause}", advice=problem.advice[0].upper() + problem.advice[1:]
             )
-        return ProbeFailure(f"{step} ({_describe_rpc_error(error)})", is_other=True)
+        return ProbeFailure(f"{step} ({_describe_rpc_error(error)})", is_not_kvnode=True)
     except OSError as error:
         return ProbeFailure(f"{step}: {error.strerror or error}")
 

@@ -92,27 +92,30 @@ class Lessor(Subsystem):
             and not expiry.is_idle
             and replica.applied >= raft.term_start_index
         ):
-            replica.lease_clock.start(raft.term, expiry.age_ms, self._monotonic)
-        age_ms = replica.age_ms()
+            replica.lease_clock.start(raft.term, expiry.lease_time_ms, self._monotonic)
+        lease_time_ms = replica.lease_time_ms()
         is_busy = shard in self._last and not self._last[shard].is_done
         if is_busy or not replica.takes_proposals or self._local.driver.out_of_space:
             return
         if shard not in self._next and not expiry.is_idle and self._space.is_flush_behind():
             return  # Expiring many keys at once could make the next flush too large to fit.
-        is_clock_running = age_ms > 0 and not expiry.is_idle
+        is_clock_running = lease_time_ms > 0 and not expiry.is_idle
         if shard in self._next or (
             is_clock_running
-            and (age_ms >= expiry.age_ms + LEASE_TIME_LOG_INTERVAL_MS or expiry.has_due(age_ms))
+            and (
+                lease_time_ms >= expiry.lease_time_ms + LEASE_TIME_LOG_INTERVAL_MS
+                or expiry.has_due(lease_time_ms)
+            )
         ):
-            self._propose(replica, age_ms)
+            self._propose(replica, lease_time_ms)
 
-    def _propose(self, replica: Replica, age_ms: int) -> None:
+    def _propose(self, replica: Replica, lease_time_ms: int) -> None:
         shard = replica.shard
         tick = self._next.pop(shard, RenewalBatch())
         self._last[shard] = tick
         # Capture only the shard: this object outlives a replica that moves away, and must not keep it alive.
         tick.on_full = lambda: self._step(shard)
         expire = replication_pb2.ExpireCommand(renew=list(tick.leases))
-        command = replication_pb2.Command(hlc=replica.clock(), age_ms=age_ms, expire=expire)
+        command = replication_pb2.Command(hlc=replica.clock(), age_ms=lease_time_ms, expire=expire)
         replica.propose([(tick, command.SerializeToString())], self._loop.time())
         self._local.driver.wake(shard)

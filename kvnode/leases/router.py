@@ -182,13 +182,13 @@ class LeaseRouter:
         await self._router.read_index(replica, context)
         expiry = replica.machine.expiry
         ids = sorted(expiry.leases.active)
-        age_ms = max(replica.age_ms(), expiry.age_ms)
+        lease_time_ms = max(replica.lease_time_ms(), expiry.lease_time_ms)
         response = kv_pb2.LeasesResponse(count=len(ids))
         first = bisect_right(ids, request.after)
         for lease in ids[first : first + limits.LEASES_PAGE_MAX]:
             state = expiry.leases.active[lease]
             keys = list(islice(expiry.keys_of(lease), KEYS_LISTED))
             response.leases.add(
-                lease=lease, ttl_ms=state.ttl_ms, left_ms=max(0, state.expires - 1 - age_ms), keys=keys
+                lease=lease, ttl_ms=state.ttl_ms, left_ms=max(0, state.expires - 1 - lease_time_ms), keys=keys
             )
         return response

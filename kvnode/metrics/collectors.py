@@ -255,7 +255,7 @@ def collect_security(authenticator: Authenticator) -> Iterator[Sample]:
     """Yield the remaining lifetimes of certificates, and the audit counters."""
     now = time.time()
     for labels, expiry in authenticator.expiries(now).items():
-        yield Sample(families.CERTIFICATE_EXPIRES, labels, expiry.ends - now)
+        yield Sample(families.CERTIFICATE_EXPIRES, labels, expiry.expires_at - now)
         yield Sample(families.CERTIFICATE_WARNING, labels, expiry.warning_s)
     yield Sample(families.PLAINTEXT_CALLS, (), authenticator.plaintext_calls)
     for family, counts in (

@@ -37,9 +37,9 @@ SCRAPES_MAX = 4
 CONNECTION_TIME_MAX: Seconds = 10.0
 """The time after which the server closes a connection, whatever its state."""
 STOP_MAX: Seconds = 0.3
-"""How long `stop` waits for the thread. It is a daemon thread, so it cannot keep the process alive."""
+"""The longest time that `stop` waits for the thread. A daemon thread cannot keep the process alive."""
 LOOP_WAIT_MAX: Seconds = 2.0
-"""How long a scrape waits for the node's event loop. Prometheus's default timeout is 10 seconds."""
+"""The longest time that a scrape waits for the event loop. Prometheus's default timeout is 10 seconds."""
 REQUEST_SIZE_BYTES_MAX = 16 * 1024
 TEXT = "text/plain; charset=utf-8"
 

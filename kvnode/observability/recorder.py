@@ -196,7 +196,7 @@ class Recorder:
     def _make_spans(self) -> None:
         timeline, outcome, status, reason = self._pending.popleft()
         self.spans.request(timeline, outcome, status, reason)
-        write = self._times.write_of(*timeline.log) if timeline.log else None
+        write = self._times.write_of(*timeline.log_position) if timeline.log_position else None
         if write is not None and write.done and timeline.span is not None:
             self._batches.setdefault(write.number, (write, []))[1].append(timeline.span)
 

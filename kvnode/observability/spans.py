@@ -77,8 +77,8 @@ class Spans:
                     parallel_attributes,
                 )
             )
-        if timeline.log is not None:
-            shard, index = timeline.log
+        if timeline.log_position is not None:
+            shard, index = timeline.log_position
             commit = self._times.commit_of(shard, index)
             appends = self._times.appends_of(shard, index)
             spans += [

@@ -26,7 +26,7 @@ ADMISSION: Final = "admission"
 LEADER_WAIT: Final = "leader_wait"
 """The request waits because no leader is known or leadership is being transferred."""
 LOCK_WAIT: Final = "lock_wait"
-"""The request waits for a key that a transaction has locked."""
+"""The request waits for a key that a transaction has locked, or for a reservation of a contended key."""
 FORWARD: Final = "forward"
 """Another node serves the request."""
 WAL_QUEUE: Final = "wal_queue"
@@ -98,7 +98,7 @@ class Timeline:
         "consistency",
         "ended",
         "hops",
-        "log",
+        "log_position",
         "operation",
         "parallel_spans",
         "parent",
@@ -135,7 +135,7 @@ class Timeline:
         """Additional attributes for the request's span."""
         self.peer: str | None = None
         """The caller's address in gRPC's format, or None if the request is not a call of its own."""
-        self.log: tuple[Shard, Index] | None = None
+        self.log_position: tuple[Shard, Index] | None = None
         """The shard and log index of the request's entry."""
 
     def enter(
@@ -147,7 +147,7 @@ class Timeline:
         self._attributes = attributes
         self._span = span
 
-    def proposed(self, times: WalTimings, shard: Shard, index: Index) -> None:
+    def record_proposal(self, times: WalTimings, shard: Shard, index: Index) -> None:
         """Split the wait for a proposal into its WAL, quorum and apply stages, and enter `REPLY`.
 
         Call this in the stage `WAL_QUEUE`, when the proposal has succeeded or failed.
@@ -155,7 +155,7 @@ class Timeline:
         now = self._clock()
         began = self._stages[-1][1] if self._stages else self.began
         self.shard = shard
-        self.log = (shard, index)
+        self.log_position = (shard, index)
         write = times.write_of(shard, index)
         commit = times.commit_of(shard, index)
         # If the entry was not committed, its last stage lasts until now.
@@ -181,7 +181,7 @@ class Timeline:
         self._attributes = None
         self._span = None
 
-    def accepted(self, times: WalTimings, shard: Shard, sequence: int) -> None:
+    def record_eventual_write(self, times: WalTimings, shard: Shard, sequence: int) -> None:
         """Split the wait for a durable eventual write into `WAL_QUEUE` and `WAL_WRITE`, and enter `REPLY`."""
         now = self._clock()
         self.shard = shard
@@ -273,10 +273,10 @@ class _Untimed(Timeline):
     ) -> None:
         """Do nothing."""
 
-    def proposed(self, times: WalTimings, shard: Shard, index: Index) -> None:
+    def record_proposal(self, times: WalTimings, shard: Shard, index: Index) -> None:
         """Do nothing."""
 
-    def accepted(self, times: WalTimings, shard: Shard, sequence: int) -> None:
+    def record_eventual_write(self, times: WalTimings, shard: Shard, sequence: int) -> None:
         """Do nothing."""
 
     def set_attribute(self, name: str, value: Any) -> None:

@@ -1,8 +1,8 @@
 """Remembers when recent log entries were written, replicated, committed and applied.
 
 The driver and the peer clients report these events once per batch, not once per request. When a request
-completes, `Timeline.proposed` looks up its entry by shard and index. Only recent events are kept, and a
-missing event merely makes a timeline coarser.
+completes, `Timeline.record_proposal` looks up its entry by shard and index. Only recent events are kept, and
+a missing event merely makes a timeline coarser.
 """
 
 from __future__ import annotations

@@ -57,7 +57,7 @@ class PeerHeaders:
     def apply_cluster_map(self, cluster_map: ClusterMap) -> None:
         """Use the members, cluster version and generation of `cluster_map` from now on."""
         self.map = cluster_map
-        self.level = cluster_map.level
+        self.cluster_version = cluster_map.level
         self.generation = cluster_map.history
         self._constant_fields: dict[tuple[NodeName, type], bytes] = {}
         """The serialized header fields that are constant for a receiver and a message class."""
@@ -82,7 +82,7 @@ class PeerHeaders:
     def _encode_constant_fields(self, to: NodeName, kind: message_pb2.MessageType) -> bytes:
         header = message_pb2.Message(from_node=self.me, to_node=to, type=kind, history=self.generation)
         header.cluster_id = self.cluster_id
-        header.protocol_version = self.level
+        header.protocol_version = self.cluster_version
         header.from_incarnation = self.incarnation
         header.from_uid = self.uid
         header.map_epoch = self.map.epoch
@@ -140,7 +140,7 @@ class PeerHeaders:
             or sender == self.me
             or header.to_node != self.me
             or header.history != self.generation
-            or header.protocol_version != self.level
+            or header.protocol_version != self.cluster_version
             or header.cluster_id != self.cluster_id
         ):
             self._diagnose_mismatch(message, known_uid)

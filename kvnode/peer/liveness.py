@@ -135,7 +135,7 @@ class Liveness(Subsystem):
             peer=transition.node,
             was=message_pb2.NodeState.Name(transition.from_state),
             now=message_pb2.NodeState.Name(transition.to_state),
-            why=transition.why,
+            why=transition.reason,
         )
 
     # ---- gossip --------------------------------------------------------------------------------------------

@@ -88,16 +88,16 @@ class Scrubber(Subsystem):
         if self._loop.time() >= self._scrub_at and self._bytes_per_s:
             self._scrub_at = float("inf")
             self._tasks.start(self._scrub(), "scrub")
-        for shard, why in list(self._store.corrupt_shards.items()):
+        for shard, reason in list(self._store.corrupt_shards.items()):
             replica = self._replicas.get(shard)
             if replica is None:
                 logger.error(
                     "a stored row that belongs to no shard is corrupt: check the disk and replace this node",
-                    why=why,
+                    why=reason,
                 )
                 self._store.corrupt_shards.pop(shard, None)
             elif replica.machine.corruption is not None and _is_sole_voter(replica):
-                raise Corrupt(f"shard {shard}: {why}, and {NO_REPLICA_ADVICE}")
+                raise Corrupt(f"shard {shard}: {reason}, and {NO_REPLICA_ADVICE}")
             elif (
                 replica.machine.corruption is not None
                 and replica.takes_proposals
@@ -106,7 +106,7 @@ class Scrubber(Subsystem):
                 self._transfer.offer(replica)
             elif shard not in self._repairing:
                 advice = NO_REPLICA_ADVICE if _is_sole_voter(replica) else "repairing it from another replica"
-                logger.error(f"a stored row is corrupt: check the disk; {advice}", shard=shard, why=why)
+                logger.error(f"a stored row is corrupt: check the disk; {advice}", shard=shard, why=reason)
                 self._repairing[shard] = None
                 self._tasks.start(self._repair(replica), f"repair shard {shard}")
 

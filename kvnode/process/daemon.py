@@ -204,7 +204,7 @@ class Process:
         loop.add_signal_handler(signal.SIGTERM, self._end, OK)
         loop.add_signal_handler(signal.SIGINT, self._end, OK)
         node.start()
-        port = await self._server.port.start()
+        port = await self._server.listener.start()
         self._tasks.start(self._fetch_access_rules(), "rules")
         # A rolling restart may stop the next node as soon as this one is ready, so the peers must already
         # know that this node is catching up.
@@ -255,7 +255,7 @@ class Process:
             config, uid, env.transport, self._loop, _new_generation, self._report_waiting
         )
         server = BootstrapServer(self._new_listener(), bootstrapper.handle, lambda: bootstrapper.wait_reason)
-        await server.port.start()
+        await server.listener.start()
         try:
             return await bootstrapper.run()
         finally:

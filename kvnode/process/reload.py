@@ -1,7 +1,7 @@
 """Applies a reloaded configuration to a running node, and reports the settings that require a restart.
 
-A setting is reloadable if no guarantee depends on its old value and a single component reads it on each use.
-An invalid configuration file changes nothing.
+Only the settings in `RELOADABLE` take effect without a restart. No guarantee depends on their old values, and
+the components that use them read them again on each use. An invalid configuration file changes nothing.
 """
 
 from __future__ import annotations

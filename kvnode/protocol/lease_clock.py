@@ -1,4 +1,4 @@
-"""A shard's lease time (`age_ms`): the replicated clock by which its keys and leases expire.
+"""A shard's lease time (`Command.age_ms`): the replicated clock by which its keys and leases expire.
 
 Lease time is counted in milliseconds and is independent of wall clocks. Each entry carries the lease time at
 which it was proposed, and the shard's lease time is the highest one applied. A leader continues from there
@@ -36,18 +36,18 @@ class LeaseClock:
 
     def __init__(self) -> None:
         self.term: Term = -1
-        self._age_ms = 0.0
+        self._lease_time_ms = 0.0
         self._read_at = 0.0
         self._monotonic: Callable[[], Seconds] = float
 
-    def start(self, term: Term, age_ms: int, monotonic: Callable[[], Seconds]) -> None:
-        """Start the clock at `age_ms`, once the leader of `term` has applied an entry of that term.
+    def start(self, term: Term, lease_time_ms: int, monotonic: Callable[[], Seconds]) -> None:
+        """Start the clock at `lease_time_ms`, once the leader of `term` has applied an entry of that term.
 
         `monotonic` must not return a cached time. A reading from before a request was sent would shorten its
         TTL.
         """
         self.term = term
-        self._age_ms = float(age_ms)
+        self._lease_time_ms = float(lease_time_ms)
         self._monotonic = monotonic
         self._read_at = monotonic()
 
@@ -56,11 +56,11 @@ class LeaseClock:
         if term != self.term:
             return 0
         now = self._monotonic()
-        self._age_ms += min(now - self._read_at, STEP_MAX) * 1000
+        self._lease_time_ms += min(now - self._read_at, STEP_MAX) * 1000
         self._read_at = now
-        return int(self._age_ms)
+        return int(self._lease_time_ms)
 
 
-def expiry(age_ms: int, ttl_ms: int) -> int:
-    """Return the lease time at which a TTL set at `age_ms` expires. The extra 1 ms offsets rounding down."""
-    return age_ms + ttl_ms + 1
+def expiry(lease_time_ms: int, ttl_ms: int) -> int:
+    """Return when a TTL set at `lease_time_ms` expires, in lease time. The extra 1 ms offsets rounding."""
+    return lease_time_ms + ttl_ms + 1

@@ -141,7 +141,7 @@ class LocalReplicas(Subsystem):
             )
             return result
         finally:
-            context.timeline.proposed(self._times, replica.shard, index)
+            context.timeline.record_proposal(self._times, replica.shard, index)
 
     def unreachable_voters(self, replica: Replica) -> list[NodeName]:
         """Return the shard's other voters that the failure detector suspects."""
@@ -241,7 +241,7 @@ class LocalReplicas(Subsystem):
         timeline = context.timeline
         self.proposer.accept_eventual(replica, key, change, acks, token, future, timeline, ttl)
         write = await wait_for_outcome(future, context.deadline, lambda: self.write_timeout_error(replica))
-        timeline.accepted(self._times, replica.shard, write.sequence)
+        timeline.record_eventual_write(self._times, replica.shard, write.sequence)
         if acks <= 1:
             return write, 1
         timeline.enter(ACK_WAIT)
@@ -265,7 +265,7 @@ class LocalReplicas(Subsystem):
                 lambda: resolve(future, self._acks_timeout_error(replica, sequence, acks)),
             ):
                 await asyncio.wait((future,), timeout=ACKS_PARKED_AFTER)
-                with nullcontext() if future.done() else context.parked:
+                with nullcontext() if future.done() else context.long_wait:
                     return await future
         except Overloaded:  # Overloaded is a definite error, but the write is already stored.
             raise self._acks_timeout_error(replica, sequence, acks) from None
@@ -323,16 +323,9 @@ class LocalReplicas(Subsystem):
             SessionLost: The token is from another generation of the cluster.
             Unavailable: Another cluster may have the same id. See `membership.split_restore`.
         """
-        self.proposer.check_not_split()
-        if not token:
-            return
-        decoded = session.decode(token)
-        if session.is_of_other_generation(decoded, self.map):
+        self.proposer.check_no_split_restore()
+        if token and session.is_of_other_generation(session.decode(token), self.map):
             raise session.session_lost()
-        # A position without a generation is identified only by its shard's `history`.
-        for seen in decoded.positions:
-            if (replica := self.replicas.get(seen.shard)) is not None:
-                session.check_history(replica, seen)
 
     async def wait_session(
         self, replica: Replica, seen: kv_pb2.SessionPosition | None, until: Seconds, context: RequestContext
@@ -348,7 +341,7 @@ class LocalReplicas(Subsystem):
             return True
         context.timeline.enter(SESSION_WAIT)
         began = self._loop.time()
-        with context.parked:
+        with context.long_wait:
             while not session.is_served_by(replica, seen):
                 self.proposer.check_serving()
                 now = self._loop.time()

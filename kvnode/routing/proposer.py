@@ -75,7 +75,7 @@ class Proposer:
         if not self.serving:
             raise self.stopping_error()
 
-    def check_not_split(self) -> None:
+    def check_no_split_restore(self) -> None:
         """Raise `Unavailable` if another cluster may have the same id, which makes the data unsafe."""
         if self.refusal:
             raise Unavailable(self.refusal)
@@ -131,8 +131,8 @@ class Proposer:
         if self._may_be_only_copy(replica):
             _verify_rows(replica, command)
         command.hlc = self._clock()
-        if age_ms := replica.age_ms():
-            command.age_ms = age_ms
+        if lease_time_ms := replica.lease_time_ms():
+            command.age_ms = lease_time_ms
         if traceparent := timeline.traceparent:
             command.traceparent = traceparent
         return self._propose(
@@ -144,7 +144,7 @@ class Proposer:
         self._admit(replica, is_map=False)
         if self._may_be_only_copy(replica):
             replica.machine.version(put.key)
-        data = kv.encode_command(put, self._clock(), timeline.traceparent, replica.age_ms())
+        data = kv.encode_command(put, self._clock(), timeline.traceparent, replica.lease_time_ms())
         return self._propose(replica, data, ADDS, waiter, timeline)
 
     def _admit(self, replica: Replica, is_map: bool) -> None:

@@ -192,7 +192,7 @@ class Router:
         A read that may wait on the peer for a session or a reservation counts as parked, not as forwarded.
         """
         if request.consistency == SESSION or (isinstance(request, kv_pb2.GetRequest) and request.turn.wait):
-            with context.parked:
+            with context.long_wait:
                 return await self._send(to, request, context, is_write=False)
         return await self.forward(to, request, context, is_write=False)
 

@@ -77,14 +77,12 @@ def _merge_positions(positions: list[kv_pb2.SessionPosition]) -> kv_pb2.SessionP
 
 
 def is_of_other_generation(token: kv_pb2.SessionToken, shard_map: ShardMap) -> bool:
-    """Return True if any position is from another generation, whose log indexes do not apply here."""
-    for position in token.positions:
-        if position.generation not in (0, shard_map.generation):
-            return True
-        # A position without a generation cannot come from a cluster that was restored or force-recovered.
-        if position.history and not position.generation and shard_map.has_lost_history:
-            return True
-    return False
+    """Return True if any position is from another generation, whose log indexes do not apply here.
+
+    Every position that a node issues has a generation. The SDK appends positions without one, which only tell
+    a session's watch where to start.
+    """
+    return any(position.generation not in (0, shard_map.generation) for position in token.positions)
 
 
 def session_lost() -> SessionLost:

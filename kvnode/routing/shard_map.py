@@ -30,7 +30,6 @@ class ShardMap:
     is_restoring: bool = False
     generation: int = 0
     """A short form of `ClusterMap.history`. Every session token and resume token carries it."""
-    has_lost_history: bool = False
     operation_suffix: str = ""
     """The suffix of operation ids in a restored cluster.
 
@@ -49,7 +48,6 @@ class ShardMap:
         self.epoch = cluster_map.epoch
         self.is_restoring = cluster_map.restoring
         self.generation = cluster_map.history % GENERATION_MAX + 1
-        self.has_lost_history = cluster_map.has_lost_history
         self.operation_suffix = f"@{self.generation:x}" if cluster_map.restored_members else ""
         self.members = {member.name: member.address for member in cluster_map.members}
         self.replicas = tuple((*shard.now.voters, *shard.now.followers) for shard in cluster_map.shards)

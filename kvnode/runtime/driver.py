@@ -406,7 +406,7 @@ class Driver:
         if not self._stopped:
             self._submit(batch)
 
-    def set_out_of_space(self, full: bool, why: str = "") -> None:
+    def set_out_of_space(self, full: bool, reason: str = "") -> None:
         """Start or stop rejecting writes because the disk is full. See `Raft.on_disk_full`."""
         if full == self.out_of_space:
             return
@@ -414,7 +414,7 @@ class Driver:
         for replica in self.replicas.values():
             replica.raft.on_disk_full(full)
         if full:
-            logger.error("out of space: writes are rejected, reads are still served", error=why)
+            logger.error("out of space: writes are rejected, reads are still served", error=reason)
         else:
             logger.info("disk space is available again: writes are accepted")
 

@@ -83,7 +83,7 @@ class ClusterEventLog:
             node=transition.node,
             to=transition.to_state,
             at_ms=self._wall_ms_at(transition.at),
-            why=transition.why,
+            why=transition.reason,
             incarnation=self._me.incarnation if is_own else transition.incarnation,
             silent_ms=transition.silent_ms,
             **{"from": transition.from_state},

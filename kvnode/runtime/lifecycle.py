@@ -27,7 +27,7 @@ class Subsystem:
         """Do periodic work, every `TICK` seconds. An exception is fatal to the node."""
 
     def every_second(self) -> None:
-        """Do less urgent periodic work, after all subsystems have had the tick that completes a second."""
+        """Do less urgent periodic work. This runs once a second, after `tick` has run on all subsystems."""
 
     def on_cluster_map(self, cluster_map: ClusterMap) -> None:
         """Follow a newer cluster map in which this node is still a member."""

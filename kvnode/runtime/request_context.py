@@ -10,9 +10,9 @@ from kvnode.types import Seconds
 
 HOPS_MAX: Final = 2
 """The most times that a request is forwarded: once to a replica, and from there to the leader."""
-ANSWER_SHARE: Final = 0.1
-ANSWER_S_MAX: Final[Seconds] = 0.1
-"""The margin before a client's deadline, as a share of the remaining time and as an upper bound.
+RESPONSE_MARGIN_FRACTION: Final = 0.1
+RESPONSE_MARGIN_S_MAX: Final[Seconds] = 0.1
+"""The response margin before a client's deadline, as a share of the remaining time and as an upper bound.
 
 A node stops waiting this much earlier, so that its error, which names what it waited for, arrives in time.
 """
@@ -20,10 +20,10 @@ A node stops waiting this much earlier, so that its error, which names what it w
 
 def time_to_serve(remaining: Seconds) -> Seconds:
     """Return the seconds that a node may spend on a request whose client waits `remaining` seconds."""
-    return remaining - min(ANSWER_S_MAX, ANSWER_SHARE * max(0.0, remaining))
+    return remaining - min(RESPONSE_MARGIN_S_MAX, RESPONSE_MARGIN_FRACTION * max(0.0, remaining))
 
 
-class Parking:
+class LongWait:
     """A context manager around a potentially long wait for a session, a lock or a reservation.
 
     This base class does no accounting. A subclass raises `Overloaded` on entry if too many operations wait.
@@ -39,7 +39,7 @@ class Parking:
         """Count bytes that the request retains. Raise `Overloaded` if it is parked and they do not fit."""
 
 
-UNACCOUNTED: Final = Parking()
+UNACCOUNTED: Final = LongWait()
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,13 +47,17 @@ class RequestContext:
     """The deadline, hop count, timeline and user of a request."""
 
     deadline: Seconds
-    """The event loop time by which the response must be sent."""
+    """The event loop time at which waits end.
+
+    For a client's request, this is `caller_deadline`, but at most `limits.REQUEST_WAIT_S_MAX` after arrival.
+    """
     hops: int = 0
     timeline: Timeline = UNTIMED
     """Records the stages in which the request spends its time."""
-    parked: Parking = UNACCOUNTED
+    long_wait: LongWait = UNACCOUNTED
+    """Enter this around a long wait, so that admission control counts the request as parked."""
     caller_deadline: Seconds = 0.0
-    """The client's own deadline, if it is later than `deadline`. Work may last until then, waits may not."""
+    """The client's deadline minus the response margin, or 0. Work may last until then, but waits may not."""
     user: str = ""
     """Empty for an anonymous caller, and for a request that another node has forwarded."""
     is_renewal: bool = False
@@ -66,7 +70,13 @@ class RequestContext:
     def with_timeline(self, timeline: Timeline) -> RequestContext:
         """Return the context of a part of the request that has its own timeline."""
         return RequestContext(
-            self.deadline, self.hops, timeline, self.parked, self.caller_deadline, self.user, self.is_renewal
+            self.deadline,
+            self.hops,
+            timeline,
+            self.long_wait,
+            self.caller_deadline,
+            self.user,
+            self.is_renewal,
         )
 
     @property

@@ -1,4 +1,7 @@
-"""Decides when the leaders on this node propose garbage collection, and which followers it waits for."""
+"""Schedules the garbage collection of tombstones and eventual-write watermarks in the shards led here.
+
+`kvnode.shard.gc` decides what can be collected. This module decides when, and which followers count as live.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,10 @@ class ShardGc(Subsystem):
         self._ticks = 0
 
     def tick(self) -> None:
-        """Collect once a second, and on every tick while a shard has more tombstones than one entry takes."""
+        """Propose garbage collection once a second.
+
+        A shard that has more tombstones than one log entry can remove gets a proposal on every tick.
+        """
         driver = self._driver
         detector = self._detector
         space = self._space

@@ -252,9 +252,7 @@ class Space(Subsystem):
             self._stuck_since[peer] = self._driver.time()
         self._peers[peer] = report
         # Use only half, because other leaders get the same report, and it omits the entries in flight.
-        self._peer_room_bytes[peer] = (
-            report.eventual_room_bytes // 2 if report.HasField("eventual_room_bytes") else UNLIMITED
-        )
+        self._peer_room_bytes[peer] = report.eventual_room_bytes // 2
 
     def has_room(self, name: NodeName) -> bool:
         """Return False if this node, or that peer, is full or cannot take entries."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvapi.v1 import election_pb2
-from kvnode.protocol.raft.messages import Answer
+from kvnode.protocol.raft.messages import OutgoingResponse
 from kvnode.shard.ready import DurablePosition, Reply
 from kvnode.shard.replica import Replica
 from kvnode.storage.records import EntryRecord, EventualRecord, Record
@@ -24,7 +24,7 @@ class WalBatch:
     def __init__(self) -> None:
         self.records: list[Record] = []
         self.positions: list[tuple[Replica, DurablePosition]] = []
-        self.answers: list[Answer] = []
+        self.answers: list[OutgoingResponse] = []
         self.accepted: list[Reply] = []
         self.waiters: list[tuple[Record, Any]] = []
         """The waiters for individual records."""

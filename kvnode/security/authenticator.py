@@ -193,9 +193,9 @@ class Authenticator:
         tls = self.tls
         if tls is None:
             raise Unauthenticated("this node no longer uses TLS; reconnect without credentials")
-        if name and (why := tls.rejection_reason(certificate)):
+        if name and (reason := tls.rejection_reason(certificate)):
             raise Unauthenticated(
-                f"{credential} of {certificate.kind} {name} does not belong to this cluster: {why}"
+                f"{credential} of {certificate.kind} {name} does not belong to this cluster: {reason}"
             )
         expiries = tls.expiries_of(certificate)
         if certificate.kind == "node":
@@ -205,7 +205,7 @@ class Authenticator:
                 name,
                 Permissions(keys, keys, operate=not self.is_removed(name), peer=True),
                 credential,
-                min(expiries).ends,
+                min(expiries).expires_at,
             )
         if not name:
             raise Unauthenticated(
@@ -232,7 +232,7 @@ class Authenticator:
             name,
             permissions_of(self.rules, user),
             credential,
-            min(expiries).ends,
+            min(expiries).expires_at,
             token,
             user.number,
             tuple(expiries),

@@ -105,7 +105,9 @@ def check_puts(operations: Operations, state: State) -> None:
         state.expiry.check_lease(put.key, put.lease)
         if put.sequential and list(written_keys(operations)).count(put.key) > 1:
             raise InvalidRequest(
-                "then", f"key {put.key!r} is written twice in one branch, once as a sequential one"
+                "then",
+                f"a sequential put was assigned the key {put.key!r}, which another operation in the same "
+                "branch also writes; use a different key for that operation",
             )
 
 

@@ -19,11 +19,11 @@ from kvnode.shard.leases import Leases
 from kvnode.shard.placement import Table
 from kvnode.shard.version import Version
 
-AGE = b"a"
+LEASE_TIME_ROW = b"a"
 EXPIRING = b"x"
 LEASED = b"k"
 LEASES = b"q"
-AGE_FIELDS: Final = struct.Struct(">QQQ")
+LEASE_TIME_FIELDS: Final = struct.Struct(">QQQ")
 EXPIRED: Final[int] = kv_pb2.EVENT_CAUSE_EXPIRED
 REVOKED: Final[int] = kv_pb2.EVENT_CAUSE_REVOKED
 OVERDUE_MS: Final = 200
@@ -38,22 +38,24 @@ class Expiry:
     def __init__(self, table: Table) -> None:
         """Load the state that was written at the table's last freeze."""
         self._table = table
-        self.age_ms = 0
+        self.lease_time_ms = 0
         """The shard's lease time, as defined in `protocol.lease_clock`."""
         self.keys = 0
         """The number of keys with a TTL."""
         self.expired_total = 0
         """The number of keys ever deleted because of a TTL or a lease."""
-        if row := table.get(AGE):
-            self.age_ms, self.keys, self.expired_total = AGE_FIELDS.unpack(row)
+        if row := table.get(LEASE_TIME_ROW):
+            self.lease_time_ms, self.keys, self.expired_total = LEASE_TIME_FIELDS.unpack(row)
         self.leases = Leases([row for _, row in table.scan(LEASES, b"r")])
         self._none_before = 0
         """No key expires before this lease time. Scans start here to skip deleted rows."""
 
     def before_freeze(self) -> None:
         """Write the in-memory state to the table. A shard that has never used expiry writes nothing."""
-        if self.age_ms or self.keys or self.expired_total or self._table.get(AGE):
-            self._table.put(AGE, AGE_FIELDS.pack(self.age_ms, self.keys, self.expired_total))
+        if self.lease_time_ms or self.keys or self.expired_total or self._table.get(LEASE_TIME_ROW):
+            self._table.put(
+                LEASE_TIME_ROW, LEASE_TIME_FIELDS.pack(self.lease_time_ms, self.keys, self.expired_total)
+            )
         for number, row in self.leases.rows_due():
             if row is None:
                 self._table.delete(LEASES + _U64.pack(number))
@@ -67,16 +69,16 @@ class Expiry:
         """True if no key or lease is waiting to expire."""
         return not (self.keys or self.leases.active or self.leases.ending)
 
-    def left_ms(self, version: Version, age_ms: int = 0) -> int | None:
+    def left_ms(self, version: Version, lease_time_ms: int = 0) -> int | None:
         """Return a key's remaining TTL, or None if it does not expire.
 
-        The TTL is measured from `age_ms` or from the applied lease time, whichever is later.
+        The TTL is measured from `lease_time_ms` or from the applied lease time, whichever is later.
         """
         expires = version.expires
         if version.lease:
             lease = self.leases.active.get(version.lease)
             expires = lease.expires if lease is not None else 1
-        return max(0, expires - 1 - max(age_ms, self.age_ms)) if expires else None
+        return max(0, expires - 1 - max(lease_time_ms, self.lease_time_ms)) if expires else None
 
     def keys_of(self, lease: int) -> Iterator[bytes]:
         """Yield the keys that are attached to a lease, in order."""
@@ -95,33 +97,35 @@ class Expiry:
         """
         if kept is not None and (kept.expires or kept.lease):
             return kept.expires, kept.lease
-        return expiry(self.age_ms, ttl_ms) if ttl_ms else 0, lease
+        return expiry(self.lease_time_ms, ttl_ms) if ttl_ms else 0, lease
 
-    def has_due(self, age_ms: int) -> bool:
-        """Return True if an entry with lease time `age_ms` would end a lease or delete a key."""
+    def has_due(self, lease_time_ms: int) -> bool:
+        """Return True if an entry with lease time `lease_time_ms` would end a lease or delete a key."""
         return (
-            bool(self.leases.ending or self.leases.first_due(age_ms))
-            or next(self._due_keys(age_ms), None) is not None
+            bool(self.leases.ending or self.leases.first_due(lease_time_ms))
+            or next(self._due_keys(lease_time_ms), None) is not None
         )
 
     def overdue(self) -> Iterator[bytes]:
         """Yield the first keys that should already have been deleted."""
-        yield from islice(self._due_keys(self.age_ms - OVERDUE_MS), limits.EXPIRE_MAX)
+        yield from islice(self._due_keys(self.lease_time_ms - OVERDUE_MS), limits.EXPIRE_MAX)
         yield from islice(
             chain.from_iterable(map(self.keys_of, sorted(self.leases.ending))), limits.EXPIRE_MAX
         )
 
-    def _due_keys(self, age_ms: int) -> Iterator[bytes]:
+    def _due_keys(self, lease_time_ms: int) -> Iterator[bytes]:
         since = self._none_before
         is_first = True
-        if self.keys and since <= age_ms:
-            for row_key, _ in self._table.scan(EXPIRING + _U64.pack(since), EXPIRING + _U64.pack(age_ms + 1)):
+        if self.keys and since <= lease_time_ms:
+            for row_key, _ in self._table.scan(
+                EXPIRING + _U64.pack(since), EXPIRING + _U64.pack(lease_time_ms + 1)
+            ):
                 if is_first:
                     self._none_before = _U64.unpack_from(row_key, 1)[0]
                     is_first = False
                 yield row_key[9:]
         if is_first:  # Advance only after the scan, because the scan may fail on a corrupt row.
-            self._none_before = max(since, age_ms + 1)
+            self._none_before = max(since, lease_time_ms + 1)
 
     # ---- applying ------------------------------------------------------------------------------------------
 
@@ -148,12 +152,12 @@ class Expiry:
         While leases are ending, keys with a TTL get at most half of the batch. Keys of leases fill the rest.
         """
         for _ in range(limits.EXPIRE_MAX):
-            if not (lease := self.leases.first_due(self.age_ms)):
+            if not (lease := self.leases.first_due(self.lease_time_ms)):
                 break
             self.leases.end(lease, EXPIRED)
         due: Due = []
         count_max = limits.EXPIRE_MAX // 2 if self.leases.ending else limits.EXPIRE_MAX
-        for key in self._due_keys(self.age_ms):
+        for key in self._due_keys(self.lease_time_ms):
             if len(due) == count_max:
                 break
             if not is_locked(key):

@@ -73,19 +73,19 @@ class Leases:
         self._rows.setdefault(lease >> _ROW_BITS, {})[lease] = None
         self._changed[lease >> _ROW_BITS] = None
 
-    def grant(self, lease: int, ttl_ms: int, age_ms: int) -> None:
-        """Add a new lease that expires `ttl_ms` after the lease time `age_ms`."""
+    def grant(self, lease: int, ttl_ms: int, lease_time_ms: int) -> None:
+        """Add a new lease that expires `ttl_ms` after the lease time `lease_time_ms`."""
         if len(self._by_expiry) > 2 * len(self.active) + 1_024:
             self._sort()
-        granted = self.active[lease] = Lease(ttl_ms, expiry(age_ms, ttl_ms))
+        granted = self.active[lease] = Lease(ttl_ms, expiry(lease_time_ms, ttl_ms))
         heapq.heappush(self._by_expiry, (granted.expires, lease))
         self._touch(lease)
 
-    def renew(self, lease: int, age_ms: int) -> None:
+    def renew(self, lease: int, lease_time_ms: int) -> None:
         """Renew a lease if it is active, even if it is past its expiry time and no entry has ended it yet."""
         state = self.active.get(lease)
         if state is not None:
-            state.expires = expiry(age_ms, state.ttl_ms)
+            state.expires = expiry(lease_time_ms, state.ttl_ms)
             self._changed[lease >> _ROW_BITS] = None
 
     def end(self, lease: int, cause: int) -> None:
@@ -100,13 +100,13 @@ class Leases:
         del self._rows[lease >> _ROW_BITS][lease]
         self._changed[lease >> _ROW_BITS] = None
 
-    def first_due(self, age_ms: int) -> int:
-        """Return the first lease that has expired at lease time `age_ms`, or 0 if there is none.
+    def first_due(self, lease_time_ms: int) -> int:
+        """Return the first lease that has expired at lease time `lease_time_ms`, or 0 if there is none.
 
         Leases are ordered by expiry time and id, so all replicas choose the same one.
         """
         heap = self._by_expiry
-        while heap and heap[0][0] <= age_ms:
+        while heap and heap[0][0] <= lease_time_ms:
             expires, lease = heap[0]
             state = self.active.get(lease)
             if state is None:

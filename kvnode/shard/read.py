@@ -48,7 +48,7 @@ def read_key(replica: Replica, key: bytes, tentative: bool) -> VisibleVersion | 
 def _stored(replica: Replica, version: Version) -> VisibleVersion:
     is_timed = version.expires or version.lease
     return VisibleVersion(
-        version, None, replica.machine.expiry.left_ms(version, replica.age_ms()) if is_timed else None
+        version, None, replica.machine.expiry.left_ms(version, replica.lease_time_ms()) if is_timed else None
     )
 
 

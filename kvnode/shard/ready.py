@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvnode.protocol.raft.messages import Answer, Send
+from kvnode.protocol.raft.messages import OutgoingRequest, OutgoingResponse
 from kvnode.types import Entry, HardState, Index, NodeName, Seconds, Term, Value
 
 
@@ -59,8 +59,8 @@ class Ready:
         self.eventual: tuple[bytes, ...] = ()
         self.durable: DurablePosition | None = None
         """None if there is nothing to write."""
-        self.send: tuple[Send, ...] = ()
-        self.answers: tuple[Answer, ...] = ()
+        self.send: tuple[OutgoingRequest, ...] = ()
+        self.answers: tuple[OutgoingResponse, ...] = ()
         self.accepted: tuple[Reply, ...] = ()
         self.replies: tuple[Reply, ...] = ()
         self.append_to: tuple[NodeName, ...] = ()

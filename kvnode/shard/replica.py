@@ -23,7 +23,7 @@ from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuration
 from kvnode.protocol.raft.core import Raft, RaftSettings
 from kvnode.protocol.raft.log import RaftLog
-from kvnode.protocol.raft.messages import Answer
+from kvnode.protocol.raft.messages import OutgoingResponse
 from kvnode.protocol.raft.role import Role
 from kvnode.shard import gc
 from kvnode.shard.apply_result import ApplyResult, Retired, Sequenced
@@ -170,7 +170,7 @@ class Replica:
         """The size of the eventual writes that this leader has proposed and not yet applied."""
         return self._sequencer.in_flight_bytes
 
-    def age_ms(self) -> int:
+    def lease_time_ms(self) -> int:
         """Return the lease time for an entry proposed now. Every entry that sets a TTL must carry it."""
         return self.lease_clock.read(self.raft.term)
 
@@ -209,12 +209,12 @@ class Replica:
             return
         leader.on_read(self.raft, token, now)
 
-    def fail_waiters(self, why: KvnodeError, is_last_word: bool) -> None:
+    def fail_waiters(self, error: KvnodeError, is_last_word: bool) -> None:
         """Fail the requests that wait for peers, because this node is stopping.
 
         A leader still learns the outcome of its proposals, so it keeps them unless `is_last_word` is set.
         """
-        self._replies.extend(self.waiters.released_by_stop(why))
+        self._replies.extend(self.waiters.released_by_stop(error))
         if is_last_word or not self.is_leader:
             self._fail_proposals(lambda index, proposal: True)
 
@@ -268,7 +268,7 @@ class Replica:
             result = replication_pb2.ShardAppendResult(
                 shard=self.shard, term=self.raft.term, out_of_space=True
             )
-            self.raft.out_answers.append(Answer(token, result))
+            self.raft.out_answers.append(OutgoingResponse(token, result))
             return
         is_shortened = self._shorten(append)
         self.raft.on_append(sender, append, token, now)
@@ -325,7 +325,7 @@ class Replica:
         answer = replication_pb2.EventualHeld(
             shard=self.shard, node=origin.node, incarnation=origin.incarnation, held=held
         )
-        self.raft.out_answers.append(Answer(token, answer))
+        self.raft.out_answers.append(OutgoingResponse(token, answer))
 
     def make_heartbeat(self, peer: NodeName, now: Seconds) -> failure_detection_pb2.ShardHeartbeat:
         """Return this leader's heartbeat for a follower."""
@@ -466,7 +466,7 @@ class Replica:
         if self._applied_term_start and self.applied >= raft.commit:
             self._all_applied = (raft.term, now)
         while self.takes_proposals and (writes := self._sequencer.next(now, self.room)):
-            leader.propose(raft, [Sequencing(self.clock(), writes, self.age_ms()).encode()], now)
+            leader.propose(raft, [Sequencing(self.clock(), writes, self.lease_time_ms()).encode()], now)
         for read in raft.out_reads:
             if read.index is None:
                 self._replies.append(Reply(read.token, self._no_leader()))
@@ -508,7 +508,7 @@ class Replica:
             raft.append_wanted.clear()
         return ready
 
-    def _complete(self, answer: Answer) -> Answer:
+    def _complete(self, answer: OutgoingResponse) -> OutgoingResponse:
         if isinstance(answer.message, replication_pb2.ShardAppendResult):
             answer.message.applied = self.applied
             answer.message.watched = self.machine.events.is_watched

@@ -17,7 +17,7 @@ from kvapi.v1 import members_pb2, replication_pb2
 from kvnode import limits
 from kvnode.errors import Corrupt
 from kvnode.protocol.eventual.watermarks import decode_watermarks
-from kvnode.shard.expiry import AGE_FIELDS
+from kvnode.shard.expiry import LEASE_TIME_FIELDS
 from kvnode.shard.leases import LEASE_FIELDS
 from kvnode.shard.row_layout import Position
 from kvnode.shard.superseded import decode_superseded
@@ -123,7 +123,7 @@ def _is_row(key: bytes, row: bytes, counts: _Counts) -> bool:
     if prefix == b"q":
         return len(rest) == _NUMBER.size and len(row) > 0 and len(row) % LEASE_FIELDS.size == 0
     if prefix == b"a":
-        return not rest and len(row) == AGE_FIELDS.size
+        return not rest and len(row) == LEASE_TIME_FIELDS.size
     if prefix in (b"h", b"o"):
         return not rest and len(row) == _NUMBER.size
     if prefix == b"n":

@@ -20,7 +20,7 @@ from kvnode.shard.placement import Table
 from kvnode.types import Index
 
 OFFSET_ROW: Final = b"o"
-FOLLOWED_NUMBER_MAX: Final = (1 << 56) - 1
+REACHABLE_NUMBER_MAX: Final = (1 << 56) - 1
 """No cluster reaches a higher number, so a key with a higher one was named by the user.
 
 Raising the offset to such a number could exhaust the number space.
@@ -53,9 +53,9 @@ class Sequences:
         """Return the number that a sequential put of `key` gets at `revision`. May raise `CorruptRow`."""
         prefix = self._data_space + key
         number = revision + self.offset
-        if number <= FOLLOWED_NUMBER_MAX:
+        if number <= REACHABLE_NUMBER_MAX:
             newer = self._table.scan(
-                sequential_key(prefix, FOLLOWED_NUMBER_MAX), sequential_key(prefix, number) + b"\0"
+                sequential_key(prefix, REACHABLE_NUMBER_MAX), sequential_key(prefix, number) + b"\0"
             )
             for row_key, _ in islice(newer, SCAN_ROWS_MAX):
                 if _SUFFIX.fullmatch(row_key, len(prefix)):

@@ -339,7 +339,7 @@ class StateMachine:
         return result
 
     def _execute_once(self, index: Index, command: Command, request: RequestId | None) -> ApplyResult:
-        self.expiry.age_ms = max(self.expiry.age_ms, command.age_ms)
+        self.expiry.lease_time_ms = max(self.expiry.lease_time_ms, command.age_ms)
         if request is None:
             return self._execute(index, command)
         known = self.clients.find(request, command.hlc)
@@ -472,7 +472,7 @@ class StateMachine:
     def _on_grant(self, index: Index, command: replication_pb2.Command) -> Granted:
         grant = command.grant
         lease = lease_id(self.generation, index, grant.shard, grant.owner & OWNER_MAX)
-        self.expiry.leases.grant(lease, grant.ttl_ms, self.expiry.age_ms)
+        self.expiry.leases.grant(lease, grant.ttl_ms, self.expiry.lease_time_ms)
         return Granted(lease)
 
     def _on_revoke(self, index: Index, command: replication_pb2.Command) -> Expired:
@@ -486,7 +486,7 @@ class StateMachine:
         """Renew leases before expiring any, so that a renewal that reached the leader in time counts."""
         renewed = list(command.expire.renew)
         for lease in renewed:
-            self.expiry.leases.renew(lease, self.expiry.age_ms)
+            self.expiry.leases.renew(lease, self.expiry.lease_time_ms)
         is_full = self._delete_due(index, self.expiry.expire(self.transactions.locks.is_locked))
         return Expired(self._unknown_of(renewed), is_full)
 
@@ -503,7 +503,7 @@ class StateMachine:
             # that version is then not superseded by the expiry.
             self._write(index, key, None, old, old.hlc + 1, old.strong_index, old.node, old.incarnation)
         self.expiry.expired_total += len(due)
-        self._mix(_U64.pack(self.expiry.age_ms) + _U64.pack(len(self.expiry.leases.active)))
+        self._mix(_U64.pack(self.expiry.lease_time_ms) + _U64.pack(len(self.expiry.leases.active)))
         return len(due) == limits.EXPIRE_MAX
 
     # ---- transactions --------------------------------------------------------------------------------------

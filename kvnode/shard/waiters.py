@@ -27,9 +27,9 @@ class ShardWaiters:
         self._last_view: LeaderView = ("", 0, False)
         self._closed: KvnodeError | None = None
 
-    def close(self, why: KvnodeError) -> None:
+    def close(self, error: KvnodeError) -> None:
         """Make every later attempt to wait raise `why`, because the node is removing its replica."""
-        self._closed = why
+        self._closed = error
 
     def _check_open(self) -> None:
         if self._closed is not None:
@@ -96,10 +96,10 @@ class ShardWaiters:
         self._for_leader.clear()
         return released
 
-    def released_by_stop(self, why: KvnodeError) -> list[Reply]:
+    def released_by_stop(self, error: KvnodeError) -> list[Reply]:
         """Remove all waiters and return replies that fail them with `why`."""
         waiting = (self._for_applied, self._for_change, self._for_end, self._for_leader)
-        released = [Reply(waiter, why) for waiters in waiting for waiter in waiters]
+        released = [Reply(waiter, error) for waiters in waiting for waiter in waiters]
         for waiters in waiting:
             waiters.clear()
         return released

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from kvnode.errors import UnusableDirectory
 from kvnode.storage import data_format
-from kvnode.storage.disk import BALLAST_NAME, RealDisk, lock_directory, sync_entries
+from kvnode.storage.disk import BALLAST_NAME, RealDisk, fsync_directory, lock_directory
 
 STORE_NAME = "store"
 """The subdirectory that holds the LMDB environment."""
@@ -98,7 +98,7 @@ def _create(path: str) -> None:
     for entry in reversed(missing):
         try:
             os.mkdir(entry, 0o700 if entry == missing[0] else 0o755)
-            sync_entries(os.path.dirname(entry))
+            fsync_directory(os.path.dirname(entry))
         except FileExistsError:
             continue  # Another process created it first.
         except OSError as error:

@@ -12,7 +12,8 @@ Invariants:
 - Preallocated space is reserved on the disk and reads as zeros until it is written.
 
 The WAL relies on this failure model: after a power failure, each sector of `SECTOR_SIZE_BYTES` that was being
-written holds either its old or its new content. The sectors of one write may differ in this.
+written holds either its old or its new content. A write that spans several sectors may therefore be torn: any
+subset of its sectors may have reached the disk.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ def lock_directory(directory: str | Path) -> int:
     return descriptor
 
 
-def sync_entries(directory: str) -> None:
+def fsync_directory(directory: str) -> None:
     """Fsync a directory, so that the names of new files survive a power failure. Raises OSError."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
@@ -80,8 +81,10 @@ def sync_entries(directory: str) -> None:
 class Disk(Protocol):
     """The file operations that the WAL and snapshot staging need.
 
-    Names are file names within one directory. Different threads may use different files concurrently. Any I/O
-    error raises `DiskFailed`.
+    Names are file names within one directory. Different threads may use different files concurrently.
+
+    An I/O error while reading or modifying a file raises `DiskFailed`, except that `preallocate` raises
+    `OutOfSpace` on a full disk. Listing or measuring files, and opening one to read it, can raise `OSError`.
     """
 
     def names(self) -> list[str]:

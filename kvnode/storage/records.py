@@ -102,21 +102,9 @@ def encode(record: Record) -> bytes:
     raise TypeError(f"{type(record).__name__} is not a WAL record type")
 
 
-def decode(body: bytes) -> Record:
-    """Decode a record without its length prefix. Raises `Corrupt` if it is malformed."""
-    try:
-        return _decode(body)
-    except (struct.error, UnicodeDecodeError, IndexError) as error:
-        raise Corrupt(f"cannot decode a WAL record of {len(body)} bytes: {error}") from error
-
-
 def _decode(body: bytes) -> Record:
+    """Decode a record of a type that `decode_all` does not inline."""
     tag = body[0]
-    if tag == ENTRY:
-        _, shard, index, term, kind = _ENTRY.unpack_from(body)
-        return EntryRecord(shard, index, term, kind, body[_ENTRY.size :])
-    if tag == EVENTUAL:
-        return EventualRecord(_EVENTUAL.unpack_from(body)[1], body[_EVENTUAL.size :])
     if tag == HARD_STATE:
         _, shard, term, commit = _HARD_STATE.unpack_from(body)
         return HardStateRecord(shard, term, body[_HARD_STATE.size :].decode(), commit)
@@ -158,7 +146,10 @@ def decode_all(data: bytes, offset: int, end: int) -> list[Record]:
             body = offset + 4
             offset = body + size
             if offset > end or not size:
-                raise Corrupt(f"a WAL record of {size} bytes does not fit into its frame")
+                raise Corrupt(
+                    f"the WAL record at byte {body - 4} is corrupt: its length field is {size}, "
+                    f"but a record cannot be empty or extend past the end of its frame at byte {end}"
+                )
             tag = data[body]
             if tag == ENTRY:
                 shard, index, term, kind = fields_of(data, body + 1)

@@ -31,7 +31,7 @@ import lmdb
 
 from kvnode.errors import RESTORE_ADVICE, Corrupt, CorruptRow
 from kvnode.storage import checksums
-from kvnode.storage.disk import DiskFailed, OutOfSpace, sync_entries
+from kvnode.storage.disk import DiskFailed, OutOfSpace, fsync_directory
 from kvnode.storage.store_copy import DATA_NAME, CopyFailed, Pace, StoreCopy, remove_copies, used_bytes
 from kvnode.types import Shard
 
@@ -203,7 +203,7 @@ class LmdbStore:
         self._deleted_rows: int = self._env.stat()["entries"]
         if not is_read_only:
             # LMDB syncs its files but not their directory entries, and WAL truncation relies on both.
-            sync_entries(self._directory)
+            fsync_directory(self._directory)
 
     def get(self, shard: Shard, key: bytes) -> bytes | None:
         full_key = (self._prefixes.get(shard) or self._prefix(shard)) + key
@@ -473,7 +473,7 @@ class LmdbStore:
             ) from error
         try:
             copy.install()
-            sync_entries(self._directory)
+            fsync_directory(self._directory)
         except OSError as error:
             self._failed = (
                 f"cannot replace the store in {self._directory}: {error}. Stop the node and check the disk"

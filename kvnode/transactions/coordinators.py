@@ -124,7 +124,9 @@ class Coordinators:
             with ChildSpan(context.timeline, SHARD_READS, REPLY):
                 replies = await asyncio.gather(*calls)
         except NotSent as error:
-            raise DeadlineExpired(f"the deadline expired before all shards were read: {error.why}") from error
+            raise DeadlineExpired(
+                f"the deadline expired before all shards were read: {error.reason}"
+            ) from error
         return dict(zip(parts.parts, replies, strict=True))
 
     @staticmethod
@@ -173,7 +175,7 @@ class Coordinators:
                 backoff = min(BACKOFF_MAX, BACKOFF_MIN * 2 ** min(attempt, 6)) * self._rng.uniform(0.5, 1.0)
                 if self._loop.time() + backoff >= context.deadline:
                     times = "once" if attempt == 1 else f"{attempt} times, most recently"
-                    raise Conflict(f"the transaction was aborted {times}: {outcome.why}")
+                    raise Conflict(f"the transaction was aborted {times}: {outcome.reason}")
                 context.timeline.enter(BACKOFF)
                 await asyncio.sleep(backoff)
         finally:

@@ -157,7 +157,8 @@ class Pushes:
             return await self._resolve(txn, anchor, tuple(shards))
         except NotSent as error:
             raise Unavailable(
-                f"cannot resolve transaction {txn}, whose anchor is shard {anchor}: {error.why}", shard=anchor
+                f"cannot resolve transaction {txn}, whose anchor is shard {anchor}: {error.reason}",
+                shard=anchor,
             ) from error
 
     async def _resolve(self, txn: Txn, anchor: Shard, shards: tuple[Shard, ...]) -> bool:

@@ -172,7 +172,7 @@ class WatchManager(Subsystem):
             subscription.wake()
         except KvnodeError as error:
             subscription.opening = None
-            subscription.stream.end(subscription.number, error)
+            subscription.stream.end(subscription.watch_id, error)
         except Exception as error:
             subscription.opening = None
             _abort_stream(subscription.stream, error)

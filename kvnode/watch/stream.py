@@ -35,7 +35,7 @@ class Subscription:
     def __init__(self, stream: Stream, request: kv_pb2.WatchRequest, shard: Shard, size_bytes: int) -> None:
         self.stream = stream
         self.request = request
-        self.number = request.watch
+        self.watch_id = request.watch
         self.shard = shard
         self.size_bytes = size_bytes
         """This subscription's share of the request's size."""
@@ -45,8 +45,10 @@ class Subscription:
         self.credited_at = 0.0
         """The time at which the subscription last received credit after running out."""
         self.is_progress_due = False
-        self.kind: object = (request.consistency, bool(request.credit)) if request.combine else self.number
-        """Subscriptions of the same kind share one response when they receive the same batch."""
+        self.combine_key: object = (
+            (request.consistency, bool(request.credit)) if request.combine else self.watch_id
+        )
+        """Subscriptions with equal keys share one response when they receive the same batch."""
 
     def wake(self) -> None:
         """Tell the stream that this subscription has something to send."""
@@ -60,13 +62,13 @@ class Stream:
         self._manager = manager
         self.user = user
         self.running: dict[int, dict[Shard, Subscription]] = {}
-        """The subscriptions, by watch number and shard."""
+        """The subscriptions, by watch id and shard."""
         self.error: KvnodeError | None = None
         """The error with which the call ends, if any."""
         self._due: OrderedDict[Subscription, None] = OrderedDict()
         self._progress_timers: dict[int, tuple[asyncio.TimerHandle, dict[Subscription, None]]] = {}
         """The timer and the subscriptions for each progress notification interval, in milliseconds."""
-        self._ends: list[bytes] = []
+        self._error_responses: list[bytes] = []
         self._waiter: asyncio.Future[list[bytes]] | None = None
         self._waiting_since = 0.0
         self._is_half_closed = False
@@ -74,7 +76,7 @@ class Stream:
     # ---- requests ------------------------------------------------------------------------------------------
 
     def begin(self, request: kv_pb2.WatchRequest) -> None:
-        """Start a validated watch whose number is unused. Raise `Overloaded` or `Unavailable`."""
+        """Start a validated watch whose id is unused. Raise `Overloaded` or `Unavailable`."""
         shards = self._manager.admit(request, self.user)
         data = request.SerializeToString()
         # Parse a fresh copy, because a message retains the memory of fields that were overwritten.
@@ -91,18 +93,18 @@ class Stream:
         for subscription in subscriptions.values():
             self._manager.open(subscription)
 
-    def grant(self, number: int, shard: Shard, credit: int) -> None:
+    def grant(self, watch_id: int, shard: Shard, credit: int) -> None:
         """Add credit to a subscription. Do nothing if its watch has ended."""
-        subscription = self.running.get(number, {}).get(shard)
+        subscription = self.running.get(watch_id, {}).get(shard)
         if subscription is not None:
             if subscription.credit <= 0:
                 subscription.credited_at = self._manager.clock()
                 subscription.wake()
             subscription.credit += credit
 
-    def end(self, number: int, error: KvnodeError | None = None) -> None:
+    def end(self, watch_id: int, error: KvnodeError | None = None) -> None:
         """End a watch. If there is an error, send it to the client."""
-        for subscription in self.running.pop(number, {}).values():
+        for subscription in self.running.pop(watch_id, {}).values():
             self._due.pop(subscription, None)
             self._manager.close(subscription)
             if interval := subscription.request.mark_ms:
@@ -115,15 +117,15 @@ class Stream:
         if error is not None:
             self._manager.ended[error.reason] += 1
             ended = kv_pb2.WatchResponse(
-                watch=number, state=kv_pb2.WATCH_STATE_ENDED, error=to_operation_error(error)
+                watch=watch_id, state=kv_pb2.WATCH_STATE_ENDED, error=to_operation_error(error)
             )
-            self._ends.append(ended.SerializeToString())
+            self._error_responses.append(ended.SerializeToString())
         self._maybe_schedule()
 
     @property
-    def ends_unread(self) -> int:
+    def unread_errors(self) -> int:
         """The number of watch errors that the client has not read yet."""
-        return len(self._ends)
+        return len(self._error_responses)
 
     def half_close(self) -> None:
         """Record that no more requests will arrive, so the stream ends with its last watch."""
@@ -132,8 +134,8 @@ class Stream:
 
     def close(self, error: KvnodeError | None = None) -> None:
         """End all watches and the stream."""
-        for number in list(self.running):
-            self.end(number)
+        for watch_id in list(self.running):
+            self.end(watch_id)
         self.error = error
         self._manager.streams.pop(self, None)
         self.half_close()
@@ -169,7 +171,7 @@ class Stream:
         return self._is_half_closed and not self.running
 
     def _maybe_schedule(self) -> None:
-        if self._waiter is not None and (self._due or self._ends or self._is_finished):
+        if self._waiter is not None and (self._due or self._error_responses or self._is_finished):
             self._manager.on_ready(self)
 
     def serve(self, budget: Budget) -> None:
@@ -186,14 +188,14 @@ class Stream:
             if subscription.reader is None:
                 continue
             if batch is not None:
-                header = headers.get((batch, subscription.kind))
+                header = headers.get((batch, subscription.combine_key))
                 if header is None:
                     header = self._make_header(subscription, subscription.reader, batch)
-                    headers[batch, subscription.kind] = header
+                    headers[batch, subscription.combine_key] = header
                     size = size + len(batch.data)
                     budget.left_us = budget.left_us - RESPONSE_US
                 else:
-                    header.also.append(subscription.number)
+                    header.also.append(subscription.watch_id)
                 subscription.credit -= header.cost
                 self._manager.events_sent += batch.count
             if subscription.credit > 0 and subscription.reader.is_readable:
@@ -201,12 +203,12 @@ class Stream:
         self._due.update(dict.fromkeys(requeue))
         responses = [
             *(batch.data + header.SerializeToString() for (batch, _), header in headers.items()),
-            *self._ends,
+            *self._error_responses,
         ]
         if responses or self._is_finished:
             resolve(self._waiter, responses)
             self._waiter = None
-            self._ends = []
+            self._error_responses = []
         self._maybe_schedule()
 
     def _next_batch(self, subscription: Subscription, budget: Budget) -> EventBatch | None:
@@ -219,14 +221,14 @@ class Stream:
             batch = reader.read(budget) if subscription.credit > 0 and reader.is_readable else None
         except KvnodeError as error:
             if not (isinstance(error, StaleShardMap) and self._manager.reopen(subscription)):
-                self.end(subscription.number, error)
+                self.end(subscription.watch_id, error)
             return None
         return reader.progress() if batch is None and is_progress_due else batch
 
     def _make_header(
         self, subscription: Subscription, reader: Reader, batch: EventBatch
     ) -> kv_pb2.WatchResponse:
-        header = kv_pb2.WatchResponse(watch=subscription.number)
+        header = kv_pb2.WatchResponse(watch=subscription.watch_id)
         reader.describe(batch, header)
         if batch.count and subscription.credit < math.inf:
             header.cost = len(batch.data) + RESPONSE_COST

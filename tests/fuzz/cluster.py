@@ -68,7 +68,7 @@ class Cluster:
             to_node=to,
             sent_at=peer.core.clock.hlc.last,
             cluster_id=peer.config.cluster.id,
-            protocol_version=peer.peers.headers.level,
+            protocol_version=peer.peers.headers.cluster_version,
             history=peer.peers.headers.generation,
             from_incarnation=peer.me.incarnation,
             from_uid=peer.core.identity.uid,

@@ -224,17 +224,15 @@ def test_wal_with_reordered_or_foreign_segments_is_corrupt(names: list[str], for
 @given(data=st.binary(max_size=600), offset=st.integers(0, 3))
 @fuzz(200)
 def test_arbitrary_record_bytes_round_trip_or_raise_corrupt(data: bytes, offset: int) -> None:
-    for decode in (records.decode, lambda body: records.decode_all(body, min(offset, len(body)), len(body))):
+    with_length = len(data).to_bytes(4, "little") + data
+    for payload, start in ((with_length, 0), (data, min(offset, len(data)))):
         try:
-            found = decode(data)
+            found = records.decode_all(payload, start, len(payload))
         except Corrupt:
             continue
         parts: list[bytes] = []
-        if isinstance(found, list):
-            records.encode_into(parts, found)
-            assert b"".join(parts) == data[min(offset, len(data)) :]
-        else:
-            assert records.encode(found) == data
+        records.encode_into(parts, found)
+        assert b"".join(parts) == payload[start:]
 
 
 @given(data=st.binary(max_size=4096), prefix=st.sampled_from((b"", frame.MAGIC)))

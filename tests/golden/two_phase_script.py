@@ -84,7 +84,7 @@ class ScriptShards(PureShards):
 
     def on_state_change(self, attempt: PureAttempt) -> None:
         """Print the coordinator's new state."""
-        why = f" ({attempt.machine.why})" if attempt.machine.why else ""
+        why = f" ({attempt.machine.reason})" if attempt.machine.reason else ""
         self.say(f"{attempt.name}: {attempt.machine.state}{why}")
 
     # ---- transactions ------------------------------------------------------------------------------------

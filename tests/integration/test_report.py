@@ -264,7 +264,7 @@ def test_page_shows_recorded_crash_in_timeline(page: Page, generated: GeneratedR
         if item.cause == "NODE_FAILED"
     ]
     assert failed_over
-    assert page.evaluate("document.querySelectorAll('table.lines .mark.election.bad').length") >= len(
+    assert page.evaluate("document.querySelectorAll('table.lines .mark.election.error').length") >= len(
         failed_over
     )
     assert f"{generated.killed} failed at" in page.locator("header .findings li").all_text_contents()[0]

@@ -56,14 +56,14 @@ async def test_range_over_all_shards_is_paginated_and_ordered(client: kvclient.A
     assert bounded == keys[10:20]
 
 
-@pytest.mark.parametrize("level", ["strong", "session", "bounded", "eventual"])
+@pytest.mark.parametrize("consistency", ["strong", "session", "bounded", "eventual"])
 async def test_reverse_range_over_all_shards_at_every_consistency(
-    client: kvclient.AsyncClient, level: str
+    client: kvclient.AsyncClient, consistency: str
 ) -> None:
-    prefix = f"back/{level}/"
+    prefix = f"back/{consistency}/"
     session = client.session()
     keys = [f"{prefix}{number:03}" for number in range(90)]
-    how: dict[str, Any] = {"max_staleness": 0.2} if level == "bounded" else {"consistency": level}
+    how: dict[str, Any] = {"max_staleness": 0.2} if consistency == "bounded" else {"consistency": consistency}
 
     async def backwards() -> list[str]:
         found = list[str]()
@@ -76,7 +76,7 @@ async def test_reverse_range_over_all_shards_at_every_consistency(
 
     assert await session.put_many((key, "x") for key in keys) == 90
     while len(found := await backwards()) < 90:
-        assert level in ("bounded", "eventual"), "a write that was acknowledged is missing"
+        assert consistency in ("bounded", "eventual"), "a write that was acknowledged is missing"
         await asyncio.sleep(0.01)
     assert found == keys[::-1]
 

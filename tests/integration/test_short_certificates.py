@@ -31,8 +31,8 @@ def test_health_depends_on_remaining_certificate_lifetime(
     with cluster:
         assert kvctl(cluster, "health", "--wait", 30)["warnings"] == []
         issue(1 / 10)
-        harness.await_log(cluster, "n1", "ends in 2 hours")
-        assert "n1: the node certificate ends in 2 hours" in kvctl(cluster, "health")["warnings"][0]
+        harness.await_log(cluster, "n1", "expires in 2 hours")
+        assert "n1: the node certificate expires in 2 hours" in kvctl(cluster, "health")["warnings"][0]
         issue(1 / 50)
         harness.await_log(cluster, "n1", " minutes: kvctl cert renew")
         assert " minutes: kvctl cert renew" in kvctl(cluster, "health", exit_code=4)["problems"][0]

@@ -278,7 +278,7 @@ class EventualState(StrEnum):
     APPLIED = "applied"
     SUPERSEDED = "superseded"
     SETTLED = "settled"
-    """The write was sequenced so long ago that its result is no longer known."""
+    """The write was sequenced, but its result is no longer retained."""
     UNKNOWN = "unknown"
 
 

@@ -458,7 +458,7 @@ class Network:
         call.handlers.append(self._loop.create_task(coro, name=name, context=node.context.copy()))
 
     def _refuse(self, call: _Call) -> None:
-        self.faults["nobody there"] += 1
+        self.faults["no listener"] += 1
         if self._rng.random() < self._link(call.target, call.source).quality.reset_probability:
             self._send(call.target, call.source, 0, self._reset, call, "connection refused", True)
         else:

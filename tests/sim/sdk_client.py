@@ -196,11 +196,13 @@ class SdkClient(Client):
         return SdkError(error)
 
     async def _get(self, request: kv_pb2.GetRequest, timeout: float) -> kv_pb2.GetResponse:
-        level = Consistency(request.consistency)
-        session = self.session(request.session) if request.session or level is Consistency.SESSION else None
-        staleness = request.max_staleness_ms / 1000 if level is Consistency.BOUNDED else None
+        consistency = Consistency(request.consistency)
+        session = (
+            self.session(request.session) if request.session or consistency is Consistency.SESSION else None
+        )
+        staleness = request.max_staleness_ms / 1000 if consistency is Consistency.BOUNDED else None
         result = await (session or self.kv).get_result(
-            request.key, consistency=level, max_staleness=staleness, timeout=timeout
+            request.key, consistency=consistency, max_staleness=staleness, timeout=timeout
         )
         return get_response(result.value, result.served, self._keep(session) if session else b"")
 
@@ -250,8 +252,13 @@ class SdkClient(Client):
 
 def served(source: sdk.Served, token: bytes = b"") -> kv_pb2.Served:
     """Convert the SDK's `Served` into its protobuf message."""
-    level = 0 if source.consistency is None else int(source.consistency)
-    fields = {"node": source.node, "role": int(source.role), "consistency": level, "shard": source.shard}
+    consistency = 0 if source.consistency is None else int(source.consistency)
+    fields = {
+        "node": source.node,
+        "role": int(source.role),
+        "consistency": consistency,
+        "shard": source.shard,
+    }
     return kv_pb2.Served(**fields, revision=source.revision, hlc=source.hlc, session=token)  # type: ignore[arg-type]
 
 

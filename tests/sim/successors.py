@@ -222,13 +222,14 @@ class Successor:
             await world.sleep(self._rng.expovariate(1 / 0.1))
             stub = self._rng.choice(stubs)
             key = CHAIN + b"%d" % self._rng.randrange(20)
-            level = self._rng.choice(
+            consistency = self._rng.choice(
                 (kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_SESSION, kv_pb2.CONSISTENCY_EVENTUAL)
             )
             where = f"{key!r} in shard {shard_of(key, world.config.cluster.shards)}"
             with contextlib.suppress(grpc.RpcError):
                 await stub.Get(
-                    kv_pb2.GetRequest(key=key, consistency=level, session=legacy.session_token), timeout=0.3
+                    kv_pb2.GetRequest(key=key, consistency=consistency, session=legacy.session_token),
+                    timeout=0.3,
                 )
                 world.violate(OLD_SESSIONS_REJECTED, f"a read of {where} was answered")
             with contextlib.suppress(grpc.RpcError):
@@ -238,7 +239,7 @@ class Successor:
                 world.violate(OLD_SESSIONS_REJECTED, f"a write of {where} was answered")
             with contextlib.suppress(grpc.RpcError):
                 await stub.Get(
-                    kv_pb2.GetRequest(key=key, consistency=level), metadata=credentials, timeout=0.3
+                    kv_pb2.GetRequest(key=key, consistency=consistency), metadata=credentials, timeout=0.3
                 )
                 world.violate(REVOKED_RIGHTS, "a token of the lost cluster was accepted")
             world.counts["tokens of a lost cluster presented"] += 3

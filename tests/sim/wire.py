@@ -419,7 +419,7 @@ class _Connection:
     def _on_syn(self) -> None:
         node = self.network._node(self.target)
         if node.server is None or node.context is None or not node.is_callable:
-            self.network.faults["nobody there"] += 1
+            self.network.faults["no listener"] += 1
             if (
                 self.network._rng.random()
                 < self.network._link(self.target, self.source).quality.reset_probability

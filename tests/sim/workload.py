@@ -245,16 +245,16 @@ class Workload:
             await self._query_status(client, timeout)
             return
         if rng.random() < 0.3:
-            level = rng.choice((EVENTUAL, BOUNDED))
-            request = kv_pb2.GetRequest(key=key, consistency=level)
-            if level == BOUNDED:
+            consistency = rng.choice((EVENTUAL, BOUNDED))
+            request = kv_pb2.GetRequest(key=key, consistency=consistency)
+            if consistency == BOUNDED:
                 request.max_staleness_ms = rng.choice((1, 50, 1000))
             asked_at = self.world.loop.now
             try:
                 response = await client.ask(request, timeout)
             except KvnodeError:
                 return
-            if level == BOUNDED:
+            if consistency == BOUNDED:
                 self.world.checker.staleness.check(request, response, asked_at)
                 if response.tentative:
                     self.world.violate("a bounded read shows nothing tentative", str(response))

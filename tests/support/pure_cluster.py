@@ -17,7 +17,7 @@ from typing import Any
 from kvapi.v1 import failure_detection_pb2, replication_pb2
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.core import RaftSettings
-from kvnode.protocol.raft.messages import Answer
+from kvnode.protocol.raft.messages import OutgoingResponse
 from kvnode.protocol.raft.role import Role
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK, replay
 from kvnode.shard.pending_rows import LOCAL
@@ -61,7 +61,7 @@ class Write:
 
     records: list[Record]
     mark: DurablePosition | None
-    answers: Sequence[Answer] = ()
+    answers: Sequence[OutgoingResponse] = ()
     accepted: Sequence[Reply] = ()
     then: Callable[[], None] | None = None
 

@@ -118,8 +118,8 @@ class AsyncBatch:
         Raises:
             InvalidArgument: An argument is invalid.
         """
-        level = requests.read_consistency(consistency, max_staleness, self._default_read)
-        call = requests.get_call(key, level, max_staleness)
+        resolved = requests.read_consistency(consistency, max_staleness, self._default_read)
+        call = requests.get_call(key, resolved, max_staleness)
         return self._add(call, partial(decoding.value_from, key=call.request.key))
 
     def delete(

@@ -91,7 +91,7 @@ async def read_range(
 async def delete_range(
     read_page: Callable[..., Awaitable[RangePage]],
     execute_many: ExecuteMany,
-    level: Consistency,
+    consistency: Consistency,
     timeout: Duration | None,
 ) -> int:
     """Delete the keys of a range page by page, and return their number. Raise the first error."""
@@ -99,12 +99,12 @@ async def delete_range(
     token = b""
     while True:
         page = await read_page(page_token=token)
-        calls = [delete_call(item.key, level, None, None) for item in page.items]
+        calls = [delete_call(item.key, consistency, None, None) for item in page.items]
         for result in await execute_many(calls, timeout):
             if isinstance(result, KvError):
                 raise result
             # An eventual delete does not report whether it found the key.
-            deleted += result.found or level is Consistency.EVENTUAL
+            deleted += result.found or consistency is Consistency.EVENTUAL
         token = page.next_page_token
         if not token:
             return deleted

@@ -71,8 +71,8 @@ class AsyncKeyspace(AsyncOperations):
                 async for change in changes:
                     print(change)
         """
-        level = read_consistency(consistency, max_staleness, self._default_read)
-        request = watch_request(key, prefix, start, end, level, max_staleness)
+        resolved = read_consistency(consistency, max_staleness, self._default_read)
+        request = watch_request(key, prefix, start, end, resolved, max_staleness)
         request.snapshot = bool(snapshot)
         request.resume = token_bytes("resume_token", resume_token or b"")
         request.resync = bool(resync)
@@ -112,8 +112,8 @@ class AsyncKeyspace(AsyncOperations):
             async with kv.mirror("flag/") as flags:
                 is_enabled = "flag/new-checkout" in flags
         """
-        level = read_consistency(consistency, max_staleness, self._default_read)
-        request = watch_request(None, prefix, None, None, level, max_staleness)
+        resolved = read_consistency(consistency, max_staleness, self._default_read)
+        request = watch_request(None, prefix, None, None, resolved, max_staleness)
         request.snapshot = True
         request.resync = True
         request.keys_only = bool(keys_only)

@@ -160,8 +160,8 @@ class AsyncOperations:
             raise invalid(
                 "keys", f"expected several keys, got the single key {quoted(keys)}; use get for one key"
             )
-        level = read_consistency(consistency, max_staleness, self._default_read)
-        calls = {key: requests.get_call(key, level, max_staleness) for key in keys}
+        resolved = read_consistency(consistency, max_staleness, self._default_read)
+        calls = {key: requests.get_call(key, resolved, max_staleness) for key in keys}
         found: dict[StrOrBytes, types.Value | None] = {}
         outcomes = await self._execute_many(list(calls.values()), timeout)
         for (key, call), outcome in zip(calls.items(), outcomes, strict=True):
@@ -285,11 +285,11 @@ class AsyncOperations:
                 a new call can resume: all items before it are written, and some after it may be. An exception
                 from `items` is raised unchanged, after all earlier items are written.
         """
-        level = consistency_of(consistency)
+        resolved = consistency_of(consistency)
 
         def encode(key: StrOrBytes, value: Any, ttl: Duration | None = ttl) -> Call:
             content = requests.content(requests.MISSING, value) if as_json else value
-            return expiring(requests.put_call(key, content, level, None, None), ttl, None, keep_ttl)
+            return expiring(requests.put_call(key, content, resolved, None, None), ttl, None, keep_ttl)
 
         return await bulk.put_many(self._execute_many, items, encode, timeout)
 
@@ -386,7 +386,7 @@ class AsyncOperations:
         Raises:
             KvError: The first error of a read or a delete.
         """
-        level = consistency_of(consistency)
+        resolved = consistency_of(consistency)
         if not isinstance(prefix, (str, bytes, bytearray, memoryview)):
             raise invalid("prefix", f"expected bytes or str, got {type(prefix).__name__}")
         if prefix and all_keys:
@@ -401,10 +401,10 @@ class AsyncOperations:
             prefix=prefix,
             limit=requests.RANGE_LIMIT_MAX,
             keys_only=True,
-            consistency=Consistency.SESSION if is_session and level is Consistency.EVENTUAL else level,
+            consistency=Consistency.SESSION if is_session and resolved is Consistency.EVENTUAL else resolved,
             timeout=timeout,
         )
-        return await bulk.delete_range(read_page, self._execute_many, level, timeout)
+        return await bulk.delete_range(read_page, self._execute_many, resolved, timeout)
 
     async def increment(
         self,
@@ -498,9 +498,9 @@ class AsyncOperations:
             raise invalid("limit", f"{quoted(limit)} is not a whole number, 0 or more")
         if timeout is not None:
             requests.timeout_seconds(timeout)
-        level = read_consistency(consistency, max_staleness, self._default_read)
+        resolved = read_consistency(consistency, max_staleness, self._default_read)
         # Build a request now, so that an invalid argument is reported here and not by the iteration.
-        requests.range_call(prefix, start, end, level, max_staleness, keys_only=keys_only, reverse=reverse)
+        requests.range_call(prefix, start, end, resolved, max_staleness, keys_only=keys_only, reverse=reverse)
         read_page = partial(
             self.range_page,
             prefix=prefix,
@@ -508,7 +508,7 @@ class AsyncOperations:
             end=end,
             reverse=reverse,
             keys_only=keys_only,
-            consistency=level,
+            consistency=resolved,
             max_staleness=max_staleness,
             timeout=timeout,
         )
@@ -546,12 +546,12 @@ class AsyncOperations:
         Returns:
             The page. Its `next_page_token` is empty if it is the last one.
         """
-        level = read_consistency(consistency, max_staleness, self._default_read)
+        resolved = read_consistency(consistency, max_staleness, self._default_read)
         call = requests.range_call(
             prefix,
             start,
             end,
-            level,
+            resolved,
             max_staleness,
             limit=limit,
             page_token=page_token,
@@ -584,8 +584,8 @@ class AsyncOperations:
         Returns:
             The number of keys.
         """
-        level = read_consistency(consistency, max_staleness, self._default_read)
-        call = requests.range_call(prefix, start, end, level, max_staleness, count_only=True)
+        resolved = read_consistency(consistency, max_staleness, self._default_read)
+        call = requests.range_call(prefix, start, end, resolved, max_staleness, count_only=True)
         response = await self._execute(call, timeout)
         return int(response.count)
 

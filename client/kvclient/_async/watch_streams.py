@@ -77,7 +77,7 @@ class WatchStreams:
             streams = list(self._open)
             task = self._task
         for stream in streams:
-            await stream.ended()
+            await stream.wait_closed()
         if task is not None:
             await task.ended()
 

@@ -89,7 +89,7 @@ def read_range(read_page: Callable[..., RangePage], limit: int | None, page_item
 def delete_range(
     read_page: Callable[..., RangePage],
     execute_many: ExecuteMany,
-    level: Consistency,
+    consistency: Consistency,
     timeout: Duration | None,
 ) -> int:
     """Delete the keys of a range page by page, and return their number. Raise the first error."""
@@ -97,12 +97,12 @@ def delete_range(
     token = b""
     while True:
         page = read_page(page_token=token)
-        calls = [delete_call(item.key, level, None, None) for item in page.items]
+        calls = [delete_call(item.key, consistency, None, None) for item in page.items]
         for result in execute_many(calls, timeout):
             if isinstance(result, KvError):
                 raise result
             # An eventual delete does not report whether it found the key.
-            deleted += result.found or level is Consistency.EVENTUAL
+            deleted += result.found or consistency is Consistency.EVENTUAL
         token = page.next_page_token
         if not token:
             return deleted

@@ -72,8 +72,8 @@ class Keyspace(Operations):
                 for change in changes:
                     print(change)
         """
-        level = read_consistency(consistency, max_staleness, self._default_read)
-        request = watch_request(key, prefix, start, end, level, max_staleness)
+        resolved = read_consistency(consistency, max_staleness, self._default_read)
+        request = watch_request(key, prefix, start, end, resolved, max_staleness)
         request.snapshot = bool(snapshot)
         request.resume = token_bytes("resume_token", resume_token or b"")
         request.resync = bool(resync)
@@ -113,8 +113,8 @@ class Keyspace(Operations):
             with kv.mirror("flag/") as flags:
                 is_enabled = "flag/new-checkout" in flags
         """
-        level = read_consistency(consistency, max_staleness, self._default_read)
-        request = watch_request(None, prefix, None, None, level, max_staleness)
+        resolved = read_consistency(consistency, max_staleness, self._default_read)
+        request = watch_request(None, prefix, None, None, resolved, max_staleness)
         request.snapshot = True
         request.resync = True
         request.keys_only = bool(keys_only)

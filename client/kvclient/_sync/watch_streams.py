@@ -78,7 +78,7 @@ class WatchStreams:
             streams = list(self._open)
             task = self._task
         for stream in streams:
-            stream.ended()
+            stream.wait_closed()
         if task is not None:
             task.ended()
 

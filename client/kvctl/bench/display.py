@@ -8,7 +8,7 @@ import time
 from types import TracebackType
 from typing import TYPE_CHECKING
 
-from kvctl.bench.format import rate_text, span_text
+from kvctl.bench.format import duration_ms_text, rate_text
 from kvctl.bench.plan import Plan
 from kvctl.bench.results import Live
 from kvctl.cli.format import count_text
@@ -68,7 +68,7 @@ class Display:
         latencies = (
             "no responses"
             if math.isnan(live.p50_ms)
-            else f"p50 {span_text(live.p50_ms)}  p99 {span_text(live.p99_ms)}"
+            else f"p50 {duration_ms_text(live.p50_ms)}  p99 {duration_ms_text(live.p99_ms)}"
         )
         text = f"[bold]{rate_text(live.per_second)}[/]/s  {latencies}{errors}"
         self.show(None if plan.operations is None else live.ended, text)

@@ -19,7 +19,7 @@ def ms_text(milliseconds: float) -> str:
     return f"{milliseconds:.1f}" if milliseconds >= 9.995 else f"{milliseconds:.2f}"
 
 
-def span_text(milliseconds: float) -> str:
+def duration_ms_text(milliseconds: float) -> str:
     """Format milliseconds with a unit, such as 0.85 ms, 432 ms or 1.24 s."""
     return f"{ms_text(milliseconds)} ms" if milliseconds < 999.5 else f"{ms_text(milliseconds / 1e3)} s"
 
@@ -64,15 +64,15 @@ def data_text(plan: Plan) -> str:
     size_max = plan.value_size_bytes_max
     sizes = size_text(size_min) if size_min == size_max else f"{size_text(size_min)} to {size_text(size_max)}"
     theta = f" {plan.zipf_theta:g}" if plan.distribution == "zipf" else ""
-    levels = []
+    consistencies = []
     if plan.mix.keys() & {"read", "range"}:
-        levels.append(f"{plan.read_consistency} reads")
+        consistencies.append(f"{plan.read_consistency} reads")
     if plan.mix.keys() & {"write", "delete"}:
         acks = f" (acks {plan.acks})" if plan.acks else ""
-        levels.append(f"{plan.write_consistency} writes{acks}")
+        consistencies.append(f"{plan.write_consistency} writes{acks}")
     prefix = plan.prefix.decode("utf-8", "backslashreplace")
     keys = f"{count_text(plan.keys, 'key')} {prefix}… ({plan.distribution}{theta}), values of {sizes}"
-    return ", ".join([keys, *levels])
+    return ", ".join([keys, *consistencies])
 
 
 def sparkline(values: Sequence[float]) -> str:

@@ -13,6 +13,7 @@ from typing import Any
 
 from kvctl.bench.format import (
     data_text,
+    duration_ms_text,
     ms_text,
     number_text,
     percent_text,
@@ -20,7 +21,6 @@ from kvctl.bench.format import (
     rate_text,
     round_rate,
     seconds_text,
-    span_text,
     sparkline,
 )
 from kvctl.bench.latency import Latency
@@ -172,8 +172,8 @@ class Report:
             and (total.unstarted or waited.p99 > QUEUEING_FACTOR * served.p99)
         ):
             notes.append(
-                f"Once started, operations took {span_text(served.p50)} (p50) and {span_text(served.p99)} "
-                "(p99). The rest of the latency is queueing, because at most "
+                f"Once started, operations took {duration_ms_text(served.p50)} (p50) and "
+                f"{duration_ms_text(served.p99)} (p99). The rest of the latency is queueing, because at most "
                 f"{self.plan.concurrency:,} can be in flight (--concurrency)."
             )
         return notes
@@ -188,7 +188,7 @@ class Report:
             return []
         at_s = self.recorder.timeline[p99s.index(max(p99s))].at_s
         when = f"after {seconds_text(at_s)}" if at_s else "at the beginning"
-        return [f"p99 over the run {sparkline(p99s)} : {span_text(max(p99s))} at worst, {when}."]
+        return [f"p99 over the run {sparkline(p99s)} : {duration_ms_text(max(p99s))} at worst, {when}."]
 
     def _error_notes(self) -> list[str]:
         total = self.total
@@ -226,7 +226,7 @@ class Report:
         late = self._wakeup_delays().summary()
         if late is not None and late.p99 > LATE_MS_MAX:
             return [
-                f"This machine was busy: the load generator woke up {span_text(late.p99)} late (p99), "
+                f"This machine was busy: the load generator woke up {duration_ms_text(late.p99)} late (p99), "
                 "which is included in the latencies."
             ]
         return []

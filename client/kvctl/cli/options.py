@@ -197,7 +197,7 @@ def parse_endpoints(text: str, source: str) -> list[str]:
         reject_password(text)
         endpoints = [host_and_port(part) for part in endpoints]
     except InvalidAddress as error:
-        raise usage(f"{source}: {error.why}", error.instead) from None
+        raise usage(f"{source}: {error.reason}", error.instead) from None
     if not endpoints:
         raise usage(f"{source} contains no endpoint", "for example --endpoints 127.0.0.1:7401,127.0.0.1:7402")
     return endpoints
@@ -335,8 +335,8 @@ def report_error(error: BaseException, as_json: bool) -> ExitCode:
         return ExitCode.INTERRUPTED
     if isinstance(error, OSError) and error.filename == STANDARD_OUTPUT:
         discard_output()
-        why = (error.strerror or str(error)).lower()
-        error = CliError(ExitCode.OUTPUT, "OUTPUT", f"cannot write to standard output: {why}")
+        reason = (error.strerror or str(error)).lower()
+        error = CliError(ExitCode.OUTPUT, "OUTPUT", f"cannot write to standard output: {reason}")
     if isinstance(error, PlaygroundError):
         code = ExitCode.USAGE if error.usage else ExitCode.PLAYGROUND
         error = CliError(code, code.name, error.message, error.hint, log_tail=error.log_tail)

@@ -28,7 +28,7 @@ from kvctl.cli.table import ELLIPSIS, HEADER, Table, layout
 LINE_PART_WIDTH_MAX = 60
 """The maximum width in characters of a key or value inside a line of terminal output."""
 
-wide_output: ContextVar[bool] = ContextVar("everything", default=False)
+wide_output: ContextVar[bool] = ContextVar("wide_output", default=False)
 """True with `-o wide`, which shows all columns and truncates nothing."""
 
 
@@ -196,7 +196,7 @@ def _print_table(table: Table) -> None:
     """Print a table. On a terminal, fit it to the width unless `-o wide` was given."""
     width = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
     paint = _paint if has_colours(sys.stdout) else lambda text, _: text
-    lines, was_truncated = layout(table, width, everything=wide_output.get(), paint=paint, clean=_sanitize)
+    lines, was_truncated = layout(table, width, is_wide=wide_output.get(), paint=paint, clean=_sanitize)
     print("\n".join(lines))
     if was_truncated:
         print(

@@ -47,7 +47,7 @@ class Table:
     names: str = ""
     """The columns whose header is a name, such as a node's, and is not converted to uppercase."""
 
-    def columns(self, *, everything: bool, clean: Callable[[str], str]) -> list[Column]:
+    def columns(self, *, is_wide: bool, clean: Callable[[str], str]) -> list[Column]:
         """Return the columns to show. `clean` converts each text to its displayed form."""
         return [
             Column(
@@ -57,7 +57,7 @@ class Table:
                 is_data=_has(self.data, header),
             )
             for index, header in enumerate(self.headers)
-            if everything or not _has(self.wide, header)
+            if is_wide or not _has(self.wide, header)
         ]
 
 
@@ -145,18 +145,18 @@ def layout(
     table: Table,
     width: int | None = None,
     *,
-    everything: bool = False,
+    is_wide: bool = False,
     paint: Paint = lambda text, _: text,
     clean: Callable[[str], str] = printable,
 ) -> Layout:
     """Render a table for a terminal that is `width` characters wide.
 
-    Nothing is wrapped or truncated if `width` is None or `everything` is set. `clean` converts each text to
+    Nothing is wrapped or truncated if `width` is None or `is_wide` is set. `clean` converts each text to
     its displayed form.
     """
-    columns = table.columns(everything=everything, clean=clean)
+    columns = table.columns(is_wide=is_wide, clean=clean)
     title = [clean(table.title)] if table.title else []
-    if width is None or everything:
+    if width is None or is_wide:
         for column in columns:
             column.width = min(column.width, PADDED_WIDTH_MAX)
         lines = _lines(columns, paint, is_whole=True)

@@ -89,7 +89,7 @@ def _certificates_result(authority: CertificateAuthority, names: list[str] | Non
         if names and name not in names:
             continue
         earliest = min(expiries)
-        left_s = int(earliest.ends - now)
+        left_s = int(earliest.expires_at - now)
         state = most_urgent(expiries, now).urgency(now).name.lower()
         directory = str(authority.directory / name)
         rows.append([name, kind, earliest.describe(now), state, directory])

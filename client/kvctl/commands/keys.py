@@ -361,7 +361,7 @@ def range_(
     limit: Annotated[
         int, typer.Option("--limit", "-n", min=1, help="Maximum number of keys to show.")
     ] = PAGE_LIMIT,
-    everything: Annotated[bool, typer.Option("--all", "-a", help="Show all keys, ignoring --limit.")] = False,
+    show_all: Annotated[bool, typer.Option("--all", "-a", help="Show all keys, ignoring --limit.")] = False,
     reverse: Annotated[bool, typer.Option("--reverse", "-r", help="Sort in descending order.")] = False,
     keys_only: Annotated[bool, typer.Option("--keys-only", "-k", help="Omit the values.")] = False,
     count: Annotated[bool, typer.Option("--count", help="Print only the number of keys.")] = False,
@@ -386,13 +386,13 @@ def range_(
         token = _page_token(page)
         items: list[KeyValue] = []
         while True:
-            size = PAGE_LIMIT_MAX if everything else min(PAGE_LIMIT_MAX, limit - len(items))
+            size = PAGE_LIMIT_MAX if show_all else min(PAGE_LIMIT_MAX, limit - len(items))
             response = client.range_page(
                 **where, limit=size, page_token=token, reverse=reverse, keys_only=keys_only
             )
             items += response.items
             token = response.next_page_token
-            if not token or (not everything and len(items) >= limit):
+            if not token or (not show_all and len(items) >= limit):
                 break
     return _range_result(context, items, token, keys_only)
 

@@ -89,7 +89,7 @@ class Narrator:
         """
         table = Table(headers, rows, right=" ".join(headers[left:]), wide=wide)
         width = self._console.width - INDENT
-        lines = layout(table, everything=True).lines
+        lines = layout(table, is_wide=True).lines
         if max(map(cell_len, lines)) > width:
             lines = layout(table, width).lines
         for number, line in enumerate(lines):

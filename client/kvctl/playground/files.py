@@ -77,13 +77,13 @@ class NodeRecord:
     """A node's entry in `cluster.json`. `process` is None after the node was stopped or killed."""
 
     address: str
+    zone: str
+    """The node's simulated zone, or an empty string if it has none."""
     process: ProcessId | None = None
     config_digest: str = ""
     """The hash of the last generated configuration. Manual edits are kept until this hash changes."""
     log_offset: int = 0
     """The size of the log in bytes when the current process was started."""
-    zone: str = ""
-    """The node's simulated zone, or an empty string if it has none."""
 
 
 @dataclass
@@ -96,12 +96,12 @@ class ClusterRecord:
     transport: str
     """The gRPC implementation, or an empty string for kvnode's default."""
     nodes: dict[str, NodeRecord]
+    zones: int
+    """The number of zones (z1, z2, ...) that the nodes are spread over, or 0 for no zones."""
     settings: dict[str, Any] = field(default_factory=dict)
     """Extra settings for all nodes, keyed by "section.field"."""
     command: list[str] | None = None
     """The command to run instead of the installed kvnode. `{config}` stands for the configuration file."""
-    zones: int = 0
-    """The number of zones (z1, z2, ...) that the nodes are spread over, or 0 for no zones."""
 
 
 def flatten(settings: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from kvctl.availability.model import Availability, Election, Figures, Outage
 from kvctl.report import charts, timeline
-from kvctl.report.format import NONE, count, plural, share_text, span_text
+from kvctl.report.format import NONE, count, duration_ms_text, percent_text, plural
 from kvctl.report.markup import NOTHING, Markup, join, tag
 from kvctl.report.model import Event, Report
 from kvctl.report.sections import at, missing, section
@@ -20,7 +20,7 @@ LEGEND = (
     ("failed", "down: failed"),
     ("planned", "down: planned"),
     ("recovering", "recovering"),
-    ("ground", "unknown"),
+    ("track", "unknown"),
 )
 
 
@@ -85,7 +85,7 @@ def _timelines(found: Availability) -> Markup:
     ]
     election = tag(
         "svg",
-        tag("svg", tag("path", d="M0 -5L5 0L0 5L-5 0z"), class_="mark election bad", x="7", y="7"),
+        tag("svg", tag("path", d="M0 -5L5 0L0 5L-5 0z"), class_="mark election error", x="7", y="7"),
         class_="key",
     )
     return tag(
@@ -96,13 +96,17 @@ def _timelines(found: Availability) -> Markup:
 
 
 def _figures(figures: Figures) -> list[str]:
-    longest = NONE if figures.longest is None else span_text(figures.longest.interval.ms)
-    mttf = span_text(figures.mttf_ms) if figures.mttf_ms is not None else f"> {span_text(figures.up_ms)}"
+    longest = NONE if figures.longest is None else duration_ms_text(figures.longest.interval.ms)
+    mttf = (
+        duration_ms_text(figures.mttf_ms)
+        if figures.mttf_ms is not None
+        else f"> {duration_ms_text(figures.up_ms)}"
+    )
     return [
-        share_text(figures.uptime_share),
+        percent_text(figures.uptime_share),
         count(figures.failures),
         mttf,
-        span_text(figures.mttr_ms),
+        duration_ms_text(figures.mttr_ms),
         longest,
     ]
 
@@ -117,7 +121,7 @@ def _outages(found: Availability) -> Markup:
             at(outage.interval.from_ms),
             name,
             _length(outage),
-            "planned" if outage.planned else tag("strong", "failure", class_="bad"),
+            "planned" if outage.planned else tag("strong", "failure", class_="error"),
             outage.reason,
         ]
         for outage, name in named[-LISTED_MAX:]
@@ -129,7 +133,7 @@ def _outages(found: Availability) -> Markup:
 def _length(outage: Outage) -> str:
     before = "began earlier, " if outage.began_before else ""
     after = ", ongoing" if outage.ongoing else ""
-    return f"{before}{span_text(outage.interval.ms)}{after}"
+    return f"{before}{duration_ms_text(outage.interval.ms)}{after}"
 
 
 def _elections(found: Availability) -> Markup:
@@ -150,7 +154,7 @@ def _elections(found: Availability) -> Markup:
 def _election_rows(elections: Iterable[Election]) -> Iterator[list[str]]:
     for election in elections:
         reason = timeline.CAUSES.get(election.cause, election.cause.lower())
-        gap = span_text(election.leaderless_ms)
+        gap = duration_ms_text(election.leaderless_ms)
         yield [
             at(election.at_ms),
             str(election.shard),
@@ -173,7 +177,7 @@ def _list(title: str, number: int, content: Markup) -> Markup:
 
 def _caveats(found: Availability) -> Markup:
     """Render the footnote on clock skew, missing records and the meaning of the figures."""
-    text = [f"The observers' clocks are at most {span_text(found.clock_spread_ms)} apart."]
+    text = [f"The observers' clocks are at most {duration_ms_text(found.clock_spread_ms)} apart."]
     for node, reason in sorted(found.missing.items()):
         text.append(f"The record of {node} is missing: {reason}.")
     text.append(

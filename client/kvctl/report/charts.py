@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from kvcommon.histogram import Histogram, lower_bound
 from kvctl.report import palette
-from kvctl.report.format import clock, count, plural, tick_duration, tick_time
+from kvctl.report.format import count, plural, tick_duration, tick_time, time_of_day_text
 from kvctl.report.markup import NOTHING, Markup, join, number, percent, tag, tip
 from kvctl.report.model import Kind, OverTime
 from kvctl.report.scales import Linear, Log, Nines, log_around, ticks, time_step_ms, time_ticks
@@ -291,7 +291,7 @@ def stages_chart(over_time: OverTime, name: str, above: Markup = NOTHING) -> Mar
             below += ns
             lines.append((palette.stage_class(stage), stage or "other stages", format_duration(ns)))
         requests = plural(interval.requests, "request")
-        title = f"{clock(interval.start_ms)} · {requests} · mean {format_duration(below)}"
+        title = f"{time_of_day_text(interval.start_ms)} · {requests} · mean {format_duration(below)}"
         hits.append(_hit(begin, end, tip(title, reversed(lines))))
     areas = (
         tag("path", d="".join(d), class_=f"area {palette.stage_class(stage)}")

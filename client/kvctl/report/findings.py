@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 
 from kvctl.availability.model import Availability, NodeAvailability, SuccessRate
 from kvctl.cli.format import time_text
-from kvctl.report.format import count, plural, share_text, span_text
+from kvctl.report.format import count, duration_ms_text, percent_text, plural
 from kvctl.report.model import Kind, OverTime, Report
 from kvctl.report.outcomes import client_operations, unanswered_counts
 from kvctl.traces.format import format_duration, join_names, times
@@ -65,12 +65,12 @@ def _failures(node: NodeAvailability) -> str:
     if figures.failures == 1 and longest is not None:
         since = f" at {time_text(longest.interval.from_ms)}"
         end = (
-            f"has been down for {span_text(longest.interval.ms)}"
+            f"has been down for {duration_ms_text(longest.interval.ms)}"
             if longest.ongoing
-            else f"was down for {span_text(longest.interval.ms)}"
+            else f"was down for {duration_ms_text(longest.interval.ms)}"
         )
         return f"{node.name} failed{since} and {end}"
-    downtime = span_text(figures.failed_ms)
+    downtime = duration_ms_text(figures.failed_ms)
     return f"{node.name} failed {times(figures.failures)} and was down for {downtime} in total"
 
 
@@ -88,7 +88,7 @@ def _leaderless(found: Availability) -> str:
         if len(shards) <= 6
         else f"{len(shards)} shards"
     )
-    return f"; {named} had no leader for {'' if len(shards) == 1 else 'up to '}{span_text(longest)}"
+    return f"; {named} had no leader for {'' if len(shards) == 1 else 'up to '}{duration_ms_text(longest)}"
 
 
 def _unanswered(report: Report) -> Iterator[str]:
@@ -112,7 +112,7 @@ def _unanswered(report: Report) -> Iterator[str]:
         reasons.update(unanswered_counts(rate))
     named = join_names([f"{reason} ({count(number)})" for reason, number in reasons.most_common(3)])
     of = (
-        f"of {count(total)} requests ({share_text(missing / total)}) were"
+        f"of {count(total)} requests ({percent_text(missing / total)}) were"
         if measured
         else "traced requests were"
     )
@@ -174,7 +174,8 @@ def _no_outage(found: Availability | None) -> Iterator[str]:
         and not any(node.figures.failures for node in found.nodes)
         and not found.system.figures.failures
     ):
-        yield f"No node failed and no shard lost its leader in the {span_text(found.window.ms)} on record."
+        window = duration_ms_text(found.window.ms)
+        yield f"No node failed and no shard lost its leader in the {window} on record."
 
 
 def _all_answered(report: Report) -> Iterator[str]:

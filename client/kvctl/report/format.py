@@ -13,7 +13,7 @@ def count(number: int) -> str:
     return f"{number:,}"
 
 
-def share_text(share: float | None) -> str:
+def percent_text(share: float | None) -> str:
     """Format a fraction as a percentage, such as "12 %" or "99.982 %".
 
     Digits are added as needed, so that only exact values show as 0 % or 100 %.
@@ -29,12 +29,12 @@ def share_text(share: float | None) -> str:
     return "> 99.9999 %" if share > 0.5 else "< 0.0001 %"
 
 
-def span_text(ms: float | None) -> str:
+def duration_ms_text(ms: float | None) -> str:
     """Format a duration in milliseconds, or return the placeholder for None."""
     return NONE if ms is None else duration_text(ms / 1000)
 
 
-def clock(unix_ms: int) -> str:
+def time_of_day_text(unix_ms: int) -> str:
     """Format the time of day, such as "12:00:00.123Z"."""
     return time_text(unix_ms).partition("T")[2]
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from kvctl.availability.model import SuccessRate
 from kvctl.availability.outcomes import ANSWERS, NOT_COUNTED, is_unanswered, lost_counts_text
-from kvctl.report.format import count, share_text
+from kvctl.report.format import count, percent_text
 from kvctl.report.markup import Markup, join, tag
 from kvctl.report.model import Report
 from kvctl.report.sections import missing, section
@@ -80,9 +80,9 @@ def _rates(rates: Iterable[SuccessRate], *, exact: bool) -> Markup:
         [
             rate.operation,
             _consistency(rate),
-            *([share_text(rate.share)] if exact else []),
+            *([percent_text(rate.share)] if exact else []),
             count(rate.answered),
-            tag("strong", count(rate.unanswered), class_="bad") if rate.unanswered else "0",
+            tag("strong", count(rate.unanswered), class_="error") if rate.unanswered else "0",
             _outcome_badges(rate),
         ]
         for rate in sorted(rates, key=lambda rate: ("/" in rate.operation, rate.operation, rate.consistency))
@@ -110,9 +110,9 @@ def _outcome_badges(rate: SuccessRate) -> Markup:
                 f"{outcome} {count(number)}",
                 class_="ending"
                 if outcome in ANSWERS
-                else "ending calm"
+                else "ending expected"
                 if outcome in NOT_COUNTED
-                else "ending bad",
+                else "ending error",
             )
             for outcome, number in ranked
         ),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvctl.report.findings import findings
-from kvctl.report.format import count, plural, share_text, span_text
+from kvctl.report.format import count, duration_ms_text, percent_text, plural
 from kvctl.report.markup import NOTHING, Markup, join, tag
 from kvctl.report.model import Report
 from kvctl.report.outcomes import client_operations
@@ -49,7 +49,7 @@ def _period(report: Report) -> Iterator[str]:
         yield "No data was recorded."
         return
     from_ms, to_ms = report.window
-    yield from (at(from_ms), " – ", at(to_ms), f" · {span_text(to_ms - from_ms)} · all times are UTC")
+    yield from (at(from_ms), " – ", at(to_ms), f" · {duration_ms_text(to_ms - from_ms)} · all times are UTC")
 
 
 def _tiles(report: Report) -> Iterator[Markup]:
@@ -63,7 +63,7 @@ def _tiles(report: Report) -> Iterator[Markup]:
             count(answered + unanswered),
             "counted by the nodes" if is_complete else "since the last restart",
         )
-        share = share_text(answered / (answered + unanswered))
+        share = percent_text(answered / (answered + unanswered))
         yield _tile(
             "answered" if is_complete else "answered since restart", share, f"{count(unanswered)} unanswered"
         )
@@ -82,8 +82,8 @@ def _tiles(report: Report) -> Iterator[Markup]:
         failures = sum(node.figures.failures for node in report.availability.nodes)
         yield _tile(
             "all shards available",
-            share_text(system.uptime_share),
-            f"of {span_text(system.up_ms + system.down_ms)}",
+            percent_text(system.uptime_share),
+            f"of {duration_ms_text(system.up_ms + system.down_ms)}",
         )
         yield _tile(
             "node failures",
@@ -108,7 +108,7 @@ def _members(report: Report) -> Markup:
     rows = [
         [
             tag("b", member.name),
-            tag("span", member.state, class_=f"state {'good' if member.state == 'ACTIVE' else 'bad'}"),
+            tag("span", member.state, class_=f"state {'good' if member.state == 'ACTIVE' else 'error'}"),
             member.address,
             str(member.incarnation) if member.incarnation else "",
             plural(member.shards, "shard"),

@@ -81,7 +81,7 @@ def _card(slow: SlowRequest, position: int, longest_ns: int) -> Markup:
         tag("span", tag("b", request.operation), f" {request.consistency}", class_="what"),
         tag("span", where, class_="where"),
         at(request.start_ns // 1_000_000),
-        *([tag("span", request.error, class_="ending bad")] if request.error else []),
+        *([tag("span", request.error, class_="ending error")] if request.error else []),
         tag("b", format_duration(request.duration_ns), class_="took"),
     ]
     summary = tag(
@@ -147,7 +147,7 @@ def _row(row: Row, whole_ns: int, on_path: bool) -> Markup:
         "whole" if _stage(row) in ENCLOSING else "",
     )
     marker = "∥ " if row.concurrent else ""
-    error = [" ", tag("i", row.error, class_="bad")] if row.error else []
+    error = [" ", tag("i", row.error, class_="error")] if row.error else []
     bar = tag(
         "rect",
         class_=palette.stage_class(_stage(row)),

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from kvcommon.histogram import Histogram
 from kvctl.report import charts, palette
-from kvctl.report.format import count, plural, share_text
+from kvctl.report.format import count, percent_text, plural
 from kvctl.report.latency import FIGURES, figures, no_requests_message
 from kvctl.report.markup import NOTHING, Markup, join, tag
 from kvctl.report.model import Kind, Latency, OverTime, Report
@@ -132,7 +132,7 @@ def _rows(rows: Sequence[StageRow], whole: Histogram) -> Iterator[list[str]]:
         class_ = palette.stage_class(row.stage)
         yield [
             join([chip(class_), tag("span", row.stage, class_="stage"), tag("small", style.description)]),
-            share_text(share),
+            percent_text(share),
             charts.share_bar(share, class_),
             count(row.summary.count),
             *figures(row.summary),

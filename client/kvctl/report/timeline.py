@@ -15,7 +15,7 @@ from kvctl.availability.model import (
 )
 from kvctl.cli.format import time_text
 from kvctl.report import palette
-from kvctl.report.format import clock, plural, span_text
+from kvctl.report.format import duration_ms_text, plural, time_of_day_text
 from kvctl.report.markup import NOTHING, Markup, join, percent, tag, tip
 from kvctl.report.scales import Linear
 
@@ -111,8 +111,8 @@ def events_strip(found: Availability | None, from_ms: int, to_ms: int) -> Markup
 
 
 def _line(shapes: Iterable[str], label: str) -> Markup:
-    ground = tag("rect", class_="ground", x="0", y="3", width="100%", height=HEIGHT - 6)
-    return tag("svg", ground, join(shapes), class_="lane", height=HEIGHT, role="img", aria_label=label)
+    track = tag("rect", class_="track", x="0", y="3", width="100%", height=HEIGHT - 6)
+    return tag("svg", track, join(shapes), class_="lane", height=HEIGHT, role="img", aria_label=label)
 
 
 def _block(scale: Linear, interval: Interval, class_: str, tooltip: str) -> Markup:
@@ -160,13 +160,13 @@ def _election(scale: Linear, election: Election, middle: float = HEIGHT / 2) -> 
         ("", "", time_text(election.at_ms)),
         ("", "", f"term {election.term}{previous}"),
         ("", "", CAUSES.get(election.cause, election.cause.lower())),
-        ("", "", f"{span_text(election.leaderless_ms)} without a leader"),
+        ("", "", f"{duration_ms_text(election.leaderless_ms)} without a leader"),
     ]
     tooltip = tip(f"{election.leader} became the leader of shard {election.shard}", lines)
     return _mark(
         scale,
         election.at_ms,
-        f"election {'calm' if election.cause in ('TRANSFER', 'START') else 'bad'}",
+        f"election {'expected' if election.cause in ('TRANSFER', 'START') else 'error'}",
         tooltip,
         middle,
     )
@@ -182,10 +182,14 @@ def _mark(scale: Linear, at_ms: int, class_: str, tooltip: str, middle: float = 
 
 
 def _when(interval: Interval) -> tuple[str, str, str]:
-    return "", f"{clock(interval.from_ms)} – {clock(interval.to_ms)}", span_text(interval.ms)
+    return (
+        "",
+        f"{time_of_day_text(interval.from_ms)} – {time_of_day_text(interval.to_ms)}",
+        duration_ms_text(interval.ms),
+    )
 
 
 def _failure_summary(outages: Iterable[Outage]) -> str:
     failed = [outage for outage in outages if not outage.planned]
-    total = span_text(sum(outage.interval.ms for outage in failed))
+    total = duration_ms_text(sum(outage.interval.ms for outage in failed))
     return f"{plural(len(failed), 'failure')}, {total} in total" if failed else "no failure"

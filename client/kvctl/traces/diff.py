@@ -240,8 +240,8 @@ def tail_test(before: Sequence[float], after: Sequence[float]) -> SignificanceTe
     """Run a two-sided Fisher's exact test on how the slowest 5 % of all values split between the sides."""
     n = len(before)
     m = len(after)
-    everything = sorted([*before, *after])
-    bound = everything[math.ceil((1 - TAIL) * (n + m)) - 1]
+    combined = sorted([*before, *after])
+    bound = combined[math.ceil((1 - TAIL) * (n + m)) - 1]
     slow_before, slow_after = (sum(1 for value in side if value > bound) for side in (before, after))
     slow = slow_before + slow_after
 

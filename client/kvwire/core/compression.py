@@ -1,7 +1,8 @@
 """Compresses and decompresses gRPC messages with gzip and deflate (RFC 1952 and RFC 1950).
 
-Compressed messages from a peer are always accepted. Outgoing messages are compressed only on request.
-Decompression stops at the message size limit, which protects against decompression bombs.
+A peer may use either encoding, whatever this side has configured. Outgoing messages are compressed only if
+the application asks for it. Decompression stops at the message size limit, which protects against
+decompression bombs.
 """
 
 from __future__ import annotations

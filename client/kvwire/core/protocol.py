@@ -47,7 +47,8 @@ class H2Protocol(asyncio.Protocol):
         self._time = loop.time
         self.made_at = loop.time()
         self._closing: asyncio.TimerHandle | None = None
-        self._is_reading_paused = self._has_ended = False
+        self._is_reading_paused = False
+        self._is_half_closed = False
         self._write_buffer_size = 0
         self._pinged_at: float | None = None
         self._is_final_check = False
@@ -71,7 +72,7 @@ class H2Protocol(asyncio.Protocol):
         ) and not self._is_reading_paused:
             self._defer_input()
         if connection.closed is not None:
-            self.end(GOAWAY_LINGER_SECONDS)
+            self.half_close(GOAWAY_LINGER_SECONDS)
 
     def _defer_input(self) -> None:
         """Pause reading, so that other connections run before the remaining input is processed."""
@@ -99,7 +100,7 @@ class H2Protocol(asyncio.Protocol):
         if transport is not None and not transport.is_closing():
             transport.resume_reading()
             if connection.closed is not None:
-                self.end(GOAWAY_LINGER_SECONDS)
+                self.half_close(GOAWAY_LINGER_SECONDS)
 
     def eof_received(self) -> None:
         """Process the remaining input and close the connection."""
@@ -150,14 +151,14 @@ class H2Protocol(asyncio.Protocol):
         if transport is None or not connection.output_size:
             return
         parts = connection.take_parts()
-        if transport.is_closing() or self._has_ended:
+        if transport.is_closing() or self._is_half_closed:
             return
         if len(parts) == 1:
             transport.write(parts[0])
         else:
             transport.writelines(parts)
         if connection.closed is not None:
-            self.end(GOAWAY_LINGER_SECONDS)
+            self.half_close(GOAWAY_LINGER_SECONDS)
         elif not connection.is_writable:
             self._charge_write_buffer(transport.get_write_buffer_size())
             if self._write_buffer_size > limits.CONTROL_OUTPUT_BYTES_MAX:
@@ -173,7 +174,7 @@ class H2Protocol(asyncio.Protocol):
         self.flush()
         transport.close()
 
-    def end(self, timeout: float = limits.CLOSE_SECONDS_MAX) -> None:
+    def half_close(self, timeout: float = limits.CLOSE_SECONDS_MAX) -> None:
         """Half-close the socket, and keep reading until the peer closes or `timeout` seconds pass.
 
         Data that arrives at a closed socket triggers a TCP reset, which could destroy our final frames.
@@ -186,13 +187,16 @@ class H2Protocol(asyncio.Protocol):
             return
         self._closing = self._loop.call_later(timeout, transport.abort)
         self.flush()
-        self._has_ended = True
+        self._is_half_closed = True
         if not transport.is_closing():
             with contextlib.suppress(OSError):  # The peer has disconnected, and `connection_lost` follows.
                 transport.write_eof()
 
     def abort(self, reason: str, limit: str = "") -> None:
-        """Close the transport immediately. `limit` names the exceeded limit, if there is one."""
+        """Close the transport immediately.
+
+        `limit` names the exceeded limit, if there is one. Only the server's subclass uses it, for statistics.
+        """
         self.connection.terminate(reason)
         if self.transport is not None:
             self.transport.abort()

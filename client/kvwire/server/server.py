@@ -196,7 +196,7 @@ class Server(grpc.aio.Server):
             self.options.ping_strikes_max,
         )
         protocol = ServerProtocol(self.loop, connection, self._on_made, self._on_lost)
-        connection.on_drained = protocol.end
+        connection.on_drained = protocol.half_close
         connection.on_limit = self.on_limit
         return protocol
 

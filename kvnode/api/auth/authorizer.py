@@ -88,7 +88,9 @@ class MethodAuthorizer:
         if type(request) is members_pb2.JoinRequest and self._authenticator.is_removed(caller.name):
             if request.map.epoch > self._authenticator.map.epoch or request.prepare_level:
                 raise PermissionDenied(
-                    f"{caller} is not a member of the cluster, and may not change the cluster map"
+                    f"{caller} is no longer a member, so its join request may not carry a newer cluster map "
+                    "or prepare an upgrade; to rejoin, start it with an empty data directory and run "
+                    "`kvctl node add`"
                 )
 
     def reauthorize(

@@ -191,7 +191,7 @@ AUTHENTICATED = MethodPolicy()
 OPERATE = MethodPolicy("operate")
 READ_ALL = MethodPolicy(rule=_read_all)
 ADMINISTER = MethodPolicy("admin", audited=CHANGE)
-DENY_ALL = MethodPolicy("nobody")
+DENY_ALL = MethodPolicy("denied")
 POLICIES: Mapping[str, MethodPolicy] = {
     **_service(
         "kvapi.v1.KV",
@@ -241,5 +241,5 @@ REQUIREMENTS = {
     "operate": "this requires a role with --operator",
     "admin": "this requires the role admin",
     "peer": "only nodes may call it",
-    "nobody": "the method has no access policy",
+    "denied": "the method has no access policy",
 }

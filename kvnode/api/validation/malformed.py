@@ -22,7 +22,7 @@ Behavior = Callable[[Any, Any], Any]
 class MalformedRequest(NamedTuple):
     """A placeholder for a request that could not be parsed."""
 
-    why: str
+    reason: str
 
 
 class DecodingServer:
@@ -101,7 +101,7 @@ def _serializer(inner: Callable[[Any], bytes]) -> Callable[[Any], bytes]:
 
 
 def _parse_error(request: MalformedRequest) -> InvalidRequest:
-    return InvalidRequest("request", f"cannot be parsed: {request.why}")
+    return InvalidRequest("request", f"cannot be parsed: {request.reason}")
 
 
 async def _raise_on_malformed(requests: AsyncIterator[Any]) -> AsyncIterator[Any]:

@@ -27,7 +27,7 @@ class Transition:
     node: NodeName
     from_state: NodeState
     to_state: NodeState
-    why: str
+    reason: str
     incarnation: int
     at: Seconds | None = None
     """The monotonic time in seconds at which the change was noticed, if known."""
@@ -41,7 +41,7 @@ class SuspicionChange:
 
     node: NodeName
     suspected: bool
-    why: str
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,4 +73,4 @@ class MemberView:
     """
     suspected: bool
     healthy: bool
-    why: str
+    reason: str

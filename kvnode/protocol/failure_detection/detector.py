@@ -67,7 +67,7 @@ class _Peer:
     """True if the peer itself reported a change from serving to INACTIVE. Its silence is then not a failure.
     """
     refusals: int = 0
-    why: str = ""
+    reason: str = ""
     confirmation: Confirmation | None = None
     vouched_until: Seconds = 0.0
     reported_suspected: bool = False
@@ -147,7 +147,7 @@ class FailureDetector:
         known.health.on_progress(progress, now)
         was_failed = known.phase is Phase.FAILED
         known.phase = Phase.TRUSTED
-        known.why = known.health.why
+        known.reason = known.health.reason
         self._adopt_reported_state(
             known, state, f"heard again after {silence * 1000:.0f} ms" if was_failed else "self-reported"
         )
@@ -174,10 +174,12 @@ class FailureDetector:
         if known is not None and known.confirmation is not None:
             known.confirmation.on_answer(helper, alive)
 
-    def set_own_state(self, state: NodeState, now: Seconds | None = None, why: str = "self-reported") -> None:
+    def set_own_state(
+        self, state: NodeState, now: Seconds | None = None, reason: str = "self-reported"
+    ) -> None:
         """Set this node's own state. The next `step` reports the change as a transition at `now`."""
         if state != self._own_state:
-            self._transitions.append(Transition(self._me, self._own_state, state, why, 0, now))
+            self._transitions.append(Transition(self._me, self._own_state, state, reason, 0, now))
             self._own_state = state
 
     # Evaluation.
@@ -204,9 +206,9 @@ class FailureDetector:
         elif peer.phase is Phase.VOUCHED and now >= peer.vouched_until:
             self._suspect(peer, "still no heartbeat here")
 
-    def _suspect(self, peer: _Peer, why: str) -> None:
+    def _suspect(self, peer: _Peer, reason: str) -> None:
         peer.phase = Phase.SUSPECTED
-        peer.why = why
+        peer.reason = reason
         peer.confirmation = None
 
     def _open_confirmation(self, peer: _Peer, now: Seconds) -> tuple[tuple[NodeName, NodeName], ...]:
@@ -230,7 +232,7 @@ class FailureDetector:
             # Keep this short, because a peer that dies in this phase is detected only afterwards.
             peer.vouched_until = now + self._ceiling / 2.0
             reached_by = peer.confirmation.helpers_reporting(alive=True)
-            peer.why = f"{peer.why}, but {reached_by} reached it: the link from here is bad"
+            peer.reason = f"{peer.reason}, but {reached_by} reached it: the link from here is bad"
             peer.confirmation = None
         elif verdict is Verdict.DEAD:
             self._fail(peer, now, f"confirmed by {peer.confirmation.helpers_reporting(alive=False)}")
@@ -244,12 +246,12 @@ class FailureDetector:
 
     def _fail(self, peer: _Peer, now: Seconds, confirmed: str) -> None:
         silence_ms = (now - peer.silent_since) * 1000.0
-        peer.why = (
-            f"{peer.why}; silent for {silence_ms:.0f} ms, phi {self._phi_of(peer, now):.1f}; {confirmed}"
+        peer.reason = (
+            f"{peer.reason}; silent for {silence_ms:.0f} ms, phi {self._phi_of(peer, now):.1f}; {confirmed}"
         )
         peer.phase = Phase.FAILED
         peer.confirmation = None
-        self._change_state(peer, NODE_STATE_FAILED, peer.why, round(silence_ms))
+        self._change_state(peer, NODE_STATE_FAILED, peer.reason, round(silence_ms))
 
     # Deadlines.
 
@@ -317,19 +319,19 @@ class FailureDetector:
 
     # State changes.
 
-    def _adopt_reported_state(self, peer: _Peer, state: NodeState, why: str) -> None:
+    def _adopt_reported_state(self, peer: _Peer, state: NodeState, reason: str) -> None:
         """Adopt the state that a peer reports. Anything but ACTIVE or RECOVERING counts as INACTIVE."""
         serving = state in (NODE_STATE_ACTIVE, NODE_STATE_RECOVERING)
         if serving:
             peer.left = False
         elif peer.state in (NODE_STATE_ACTIVE, NODE_STATE_RECOVERING):
             peer.left = True
-        self._change_state(peer, state if serving else NODE_STATE_INACTIVE, why)
+        self._change_state(peer, state if serving else NODE_STATE_INACTIVE, reason)
 
-    def _change_state(self, peer: _Peer, state: NodeState, why: str, silent_ms: int = 0) -> None:
+    def _change_state(self, peer: _Peer, state: NodeState, reason: str, silent_ms: int = 0) -> None:
         if state != peer.state:
             self._transitions.append(
-                Transition(peer.name, peer.state, state, why, peer.incarnation, self._now, silent_ms)
+                Transition(peer.name, peer.state, state, reason, peer.incarnation, self._now, silent_ms)
             )
             peer.state = state
 
@@ -339,7 +341,7 @@ class FailureDetector:
             suspected = self.suspected(peer.name)
             if suspected != peer.reported_suspected:
                 peer.reported_suspected = suspected
-                changes.append(SuspicionChange(peer.name, suspected, peer.why or "heard again"))
+                changes.append(SuspicionChange(peer.name, suspected, peer.reason or "heard again"))
         return tuple(changes)
 
     # Queries.
@@ -361,12 +363,12 @@ class FailureDetector:
         Silence does not count while a helper can reach the peer.
         """
         known = self._peers.get(peer)
-        return known is None or known.phase in (Phase.SUSPECTED, Phase.FAILED) or bool(known.health.why)
+        return known is None or known.phase in (Phase.SUSPECTED, Phase.FAILED) or bool(known.health.reason)
 
     def healthy(self, peer: NodeName) -> bool:
         """Return True if the peer is fit to lead: it is not stalled and can be called. Silence is ignored."""
         known = self._peers.get(peer)
-        if known is None or known.health.why:
+        if known is None or known.health.reason:
             return False
         return not self.reachability.links[peer].avoids_leading and not self._cannot_call(peer)
 
@@ -380,7 +382,7 @@ class FailureDetector:
         if peer == self._me:
             return self._own_state == NODE_STATE_ACTIVE
         known = self._peers.get(peer)
-        if known is None or known.health.why or self._cannot_call(peer):
+        if known is None or known.health.reason or self._cannot_call(peer):
             return False
         return known.state == NODE_STATE_ACTIVE and known.phase is Phase.TRUSTED
 
@@ -394,8 +396,8 @@ class FailureDetector:
                 self._phi_of(peer, now),
                 peer.heard_at,
                 self.suspected(peer.name),
-                not peer.health.why,
-                peer.why,
+                not peer.health.reason,
+                peer.reason,
             )
             for peer in self._peers.values()
         )

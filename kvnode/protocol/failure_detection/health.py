@@ -43,7 +43,7 @@ class Health:
         self._event_loop_moved_at: Seconds = 0.0
         self._event_loop_repeats = 0
         self._disk = -1
-        self.why = ""
+        self.reason = ""
         """The reason why the peer is unhealthy, or empty if it is healthy."""
 
     def on_progress(self, progress: Progress | failure_detection_pb2.Progress, now: Seconds) -> None:
@@ -52,11 +52,11 @@ class Health:
         self._disk = max(self._disk, progress.disk)
         event_loop_wait_ms = self._event_loop_wait_ms(progress.event_loop, now)
         if not disk_moved and progress.disk_wait_ms > DISK_WAIT_MS_MAX:
-            self.why = f"its disk is stalled: the oldest write has waited for {progress.disk_wait_ms} ms"
+            self.reason = f"its disk is stalled: the oldest write has waited for {progress.disk_wait_ms} ms"
         elif event_loop_wait_ms > EVENT_LOOP_WAIT_MS_MAX:
-            self.why = f"its event loop has been stalled for {event_loop_wait_ms:.0f} ms"
+            self.reason = f"its event loop has been stalled for {event_loop_wait_ms:.0f} ms"
         else:
-            self.why = ""
+            self.reason = ""
 
     def _event_loop_wait_ms(self, event_loop: int, now: Seconds) -> float:
         """Return the milliseconds since the event loop last advanced, or 0 until enough reports confirm a

@@ -22,8 +22,8 @@ from kvnode.protocol.placement.cluster_map import (
     member_of,
     next_name,
     node_of,
+    record_member_name,
     successor,
-    take_name,
 )
 from kvnode.protocol.raft.quorum import majority
 from kvnode.types import NodeName
@@ -48,7 +48,7 @@ class LivenessView(NamedTuple):
     """The members that respond, including this one."""
     waiting: Mapping[str, JoinCandidate]
     """The nodes that are waiting to join, by name."""
-    level_max: int = 0
+    version_max: int = 0
     """The highest cluster version that all members support."""
 
 
@@ -76,7 +76,7 @@ def decide(
     if kind == "copies":
         return _set_replication_factor(cluster_map, request.copies)
     if kind == "finish_upgrade":
-        return _finish_upgrade(cluster_map, view.level_max)
+        return _finish_upgrade(cluster_map, view.version_max)
     raise InvalidRequest(
         "change", "missing; set one of add, replace, drain, remove, copies or finish_upgrade"
     )
@@ -212,7 +212,7 @@ def _invite(
 ) -> tuple[ClusterMap, NodeName]:
     next_map = successor(cluster_map)
     name = next_name(next_map, node)
-    take_name(next_map, name)
+    record_member_name(next_map, name)
     candidate = waiting or JoinCandidate("", address)
     next_map.members.add(name=name, address=address, uid=candidate.uid, zone=candidate.zone)
     return next_map, name
@@ -311,8 +311,8 @@ def _set_replication_factor(cluster_map: ClusterMap, wanted: int) -> MapUpdate:
     )
 
 
-def _finish_upgrade(cluster_map: ClusterMap, level_max: int) -> MapUpdate:
-    if cluster_map.level >= level_max:
+def _finish_upgrade(cluster_map: ClusterMap, version_max: int) -> MapUpdate:
+    if cluster_map.level >= version_max:
         return MapUpdate(
             cluster_map, f"there is no upgrade to finish: the cluster version is {cluster_map.level}"
         )

@@ -26,10 +26,12 @@ class InitialMember(NamedTuple):
 
 
 def initial_map(
-    founders: Mapping[NodeName, InitialMember], shards: int, copies: int, history: int, level: int
+    founders: Mapping[NodeName, InitialMember], shards: int, copies: int, history: int, version: int
 ) -> ClusterMap:
     """Return a new cluster's map. `history` is its generation: 64 random bits that identify the cluster."""
-    first = ClusterMap(epoch=FIRST_EPOCH, history=history, copies=copies, level=level, taken=sorted(founders))
+    first = ClusterMap(
+        epoch=FIRST_EPOCH, history=history, copies=copies, level=version, taken=sorted(founders)
+    )
     for name, founder in sorted(founders.items()):
         first.members.add(name=name, address=founder.address, uid=founder.uid, zone=founder.zone)
     for voters, followers in allocate(
@@ -66,7 +68,7 @@ def next_name(cluster_map: ClusterMap, node: str) -> NodeName:
     return f"{node}{MEMBER_SEPARATOR}{int(latest.partition(MEMBER_SEPARATOR)[2] or 1) + 1}"
 
 
-def take_name(cluster_map: ClusterMap, name: NodeName) -> None:
+def record_member_name(cluster_map: ClusterMap, name: NodeName) -> None:
     """Record `name` as the latest member name of its node."""
     names = [other for other in cluster_map.taken if node_of(other) != node_of(name)]
     del cluster_map.taken[:]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from kvapi.v1 import election_pb2
 from kvnode.protocol.raft import leader, leader_history
-from kvnode.protocol.raft.messages import Answer, Send
+from kvnode.protocol.raft.messages import OutgoingRequest, OutgoingResponse
 from kvnode.protocol.raft.role import Role
 from kvnode.types import Seconds
 
@@ -53,7 +53,7 @@ def _request_votes(r: Raft, now: Seconds, term: int, pre_vote: bool, transfer: b
                 pre_vote=pre_vote,
                 leadership_transfer=transfer,
             )
-            r.out_send.append(Send(voter, request))
+            r.out_send.append(OutgoingRequest(voter, request))
     r.votes[r.me] = True
     _maybe_win(r, now)
 
@@ -84,7 +84,7 @@ def on_request_vote(r: Raft, request: election_pb2.RequestVoteRequest, token: ob
     else:
         # A voter that still hears its leader does not even adopt the higher term (section 4.2.3).
         answer.term = r.term
-    r.out_answers.append(Answer(token, answer))
+    r.out_answers.append(OutgoingResponse(token, answer))
 
 
 def on_vote(r: Raft, voter: str, answer: election_pb2.RequestVoteResponse, now: Seconds) -> None:

@@ -26,7 +26,7 @@ from kvnode.invariant import InvariantViolated, invariant
 from kvnode.protocol.raft import candidate, follower, leader, leader_history
 from kvnode.protocol.raft.configuration import Configuration, Configurations
 from kvnode.protocol.raft.log import RaftLog
-from kvnode.protocol.raft.messages import Answer, Send
+from kvnode.protocol.raft.messages import OutgoingRequest, OutgoingResponse
 from kvnode.protocol.raft.progress import Mode, Progress
 from kvnode.protocol.raft.role import Role
 from kvnode.types import Entry, HardState, Index, NodeName, Seconds, Shard, Term
@@ -139,8 +139,8 @@ class Raft:
         self.wins = 0
         """The number of elections won since startup."""
         self.commit_broadcast_at: Seconds | None = None
-        self.out_send: list[Send] = []
-        self.out_answers: list[Answer] = []
+        self.out_send: list[OutgoingRequest] = []
+        self.out_answers: list[OutgoingResponse] = []
         self.out_reads: list[leader.ReadReady] = []
         self.out_snapshot_to: list[NodeName] = []
         self.out_leaderships: list[leader_history.Leadership] = []
@@ -358,7 +358,7 @@ class Raft:
             # Omit the index, because this rejection says nothing about the logs. By the time it arrives, its
             # receiver may be leader again in the very term that it carries.
             self.out_answers.append(
-                Answer(token, replication_pb2.ShardAppendResult(shard=self.shard, term=self.term))
+                OutgoingResponse(token, replication_pb2.ShardAppendResult(shard=self.shard, term=self.term))
             )
             return
         self._follow(sender, append.term, now)

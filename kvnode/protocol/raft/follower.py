@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from kvapi.v1 import replication_pb2
-from kvnode.protocol.raft.messages import Answer
+from kvnode.protocol.raft.messages import OutgoingResponse
 from kvnode.types import Entry, Index, NodeName, Seconds
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ def on_append(r: Raft, append: replication_pb2.ShardAppend, token: object) -> No
         on_commit(r, min(append.commit, last))
         result.success = True
         result.index = max(last, min(log.offset, r.commit))
-    r.out_answers.append(Answer(token, result))
+    r.out_answers.append(OutgoingResponse(token, result))
 
 
 def _adopt(r: Raft, previous: Index, append: replication_pb2.ShardAppend, skip: int) -> None:

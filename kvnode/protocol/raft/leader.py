@@ -15,7 +15,7 @@ from kvnode.invariant import invariant
 from kvnode.protocol.raft import leader_history
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION
 from kvnode.protocol.raft.encoding import shard_append
-from kvnode.protocol.raft.messages import Send
+from kvnode.protocol.raft.messages import OutgoingRequest
 from kvnode.protocol.raft.progress import Mode, Progress
 from kvnode.protocol.raft.quorum import reached_by_majority
 from kvnode.protocol.raft.role import ENTRY_COMMAND, Role
@@ -433,7 +433,9 @@ def _maybe_send_timeout_now(r: Raft, now: Seconds) -> None:
         transfer.timeout_now_sent = True
         r.timeout_now_sent = True
         transfer.until = now + r.settings.election_timeout_min
-        r.out_send.append(Send(transfer.to, election_pb2.TimeoutNowRequest(shard=r.shard, term=r.term)))
+        r.out_send.append(
+            OutgoingRequest(transfer.to, election_pb2.TimeoutNowRequest(shard=r.shard, term=r.term))
+        )
 
 
 def on_time(r: Raft, now: Seconds) -> None:

@@ -1,4 +1,4 @@
-"""Outgoing Raft messages: requests to peers and responses to their requests."""
+"""Envelopes that pair an outgoing Raft message with its destination. The messages are protobufs."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from typing import Any, NamedTuple
 from kvnode.types import NodeName
 
 
-class Send(NamedTuple):
-    """A request to a peer. It is safe to lose."""
+class OutgoingRequest(NamedTuple):
+    """A request and the peer to send it to. It is safe to lose."""
 
     to: NodeName
     message: Any
 
 
-class Answer:
-    """The response to the peer request that is identified by `token`."""
+class OutgoingResponse:
+    """A response, and the `token` that identifies the peer request that it answers."""
 
     # This is a plain class because mypyc does not compile the construction of named tuples.
     def __init__(self, token: Any, message: Any) -> None:

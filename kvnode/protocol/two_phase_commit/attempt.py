@@ -40,7 +40,7 @@ Votes = Mapping[Shard, PrepareResponse]
 class Aborted(NamedTuple):
     """An aborted attempt. A retry must start above `horizon`, up to which a shard has evicted outcomes."""
 
-    why: str
+    reason: str
     horizon: Hlc = 0
 
 
@@ -90,16 +90,16 @@ class Attempt:
         # A participant that misses the outcome asks the anchor for it, or the anchor resends it (`push.py`).
         return () if isinstance(answer, Exception) else self._requests(self.machine.on_resolved(sent.shard))
 
-    def abort(self, why: str, outcome: Outcome | None = None) -> tuple[ShardRequest, ...]:
+    def abort(self, reason: str, outcome: Outcome | None = None) -> tuple[ShardRequest, ...]:
         """Abort the attempt. Call this only if no COMMIT has reached the anchor's log or still can."""
-        self.outcome = outcome or Aborted(why)
-        return self._requests(self.machine.on_out_of_time(why))
+        self.outcome = outcome or Aborted(reason)
+        return self._requests(self.machine.on_out_of_time(reason))
 
     def _on_vote(
         self, shard: Shard, answer: PrepareResponse | KvnodeError | NotSent
     ) -> tuple[ShardRequest, ...]:
         if isinstance(answer, NotSent):
-            return self.abort(f"not all votes came in time: {answer.why}")
+            return self.abort(f"not all votes came in time: {answer.reason}")
         if isinstance(answer, KvnodeError):
             self.outcome = answer
             return self._requests(self.machine.on_no(answer.message))
@@ -117,11 +117,11 @@ class Attempt:
         if isinstance(answer, InDoubt):
             return self._lose_decision(
                 f"transaction {txn}: the anchor shard did not answer the commit request in time "
-                f"({answer.why}); it may or may not take effect"
+                f"({answer.reason}); it may or may not take effect"
             )
         if isinstance(answer, NotSent):
-            late = f"transaction {txn}: the deadline passed before it was decided: {answer.why}"
-            return self.abort(answer.why, DeadlineExpired(late))
+            late = f"transaction {txn}: the deadline passed before it was decided: {answer.reason}"
+            return self.abort(answer.reason, DeadlineExpired(late))
         if isinstance(answer, KvnodeError):
             return self.abort(answer.message, answer)
         if answer.state == FAILED:
@@ -130,7 +130,7 @@ class Attempt:
                 "it may or may not have taken effect"
             )
         committed = answer.state == COMMITTED
-        why = "aborted by another transaction that was waiting for its locks"
+        reason = "aborted by another transaction that was waiting for its locks"
         if answer.HasField("expired_clock"):
             self.outcome = SessionExpired(
                 "cannot tell whether the request was already executed: it is too old, or the client's clock "
@@ -145,11 +145,11 @@ class Attempt:
             # Use the anchor's position from the decide response, which includes the decision.
             response.served.append(answer.served)
         else:
-            self.outcome = Aborted(why)
-        return self._requests(self.machine.on_decided(committed, answer.committed_at, why))
+            self.outcome = Aborted(reason)
+        return self._requests(self.machine.on_decided(committed, answer.committed_at, reason))
 
-    def _lose_decision(self, why: str) -> tuple[ShardRequest, ...]:
-        self.outcome = OutcomeUnknown(why, transaction_id=self.machine.txn)
+    def _lose_decision(self, reason: str) -> tuple[ShardRequest, ...]:
+        self.outcome = OutcomeUnknown(reason, transaction_id=self.machine.txn)
         return self._requests(self.machine.on_decision_lost())
 
     def _requests(self, actions: Iterable[Action]) -> tuple[ShardRequest, ...]:

@@ -94,7 +94,7 @@ class Coordinator:
         self.anchor = anchor
         self.participants = tuple(participants)
         self.state = State.INIT
-        self.why = ""
+        self.reason = ""
         """The reason for an abort, as text for people."""
         self._matched: dict[Shard, bool] = {}
         self._resolved: dict[Shard, None] = {}
@@ -129,27 +129,27 @@ class Coordinator:
         self._transition(Event.ALL_VOTED_YES)
         return (Decide(self.succeeded),)
 
-    def on_no(self, why: str) -> tuple[Action, ...]:
+    def on_no(self, reason: str) -> tuple[Action, ...]:
         """Handle a no vote by aborting."""
         if self.state is not State.PREPARING:
             return ()
         self._transition(Event.VOTED_NO)
-        return self._abort(why)
+        return self._abort(reason)
 
-    def on_out_of_time(self, why: str) -> tuple[Action, ...]:
+    def on_out_of_time(self, reason: str) -> tuple[Action, ...]:
         """Abort after a timeout. Call this only if no COMMIT can be in the anchor's log."""
         if self.state not in (State.PREPARING, State.PREPARED):
             return ()
         self._transition(Event.OUT_OF_TIME)
-        return self._abort(why)
+        return self._abort(reason)
 
-    def on_decided(self, committed: bool, committed_at: Hlc, why: str = "") -> tuple[Action, ...]:
+    def on_decided(self, committed: bool, committed_at: Hlc, reason: str = "") -> tuple[Action, ...]:
         """Handle the decision that the anchor's log has recorded."""
         if self.state is not State.PREPARED:
             return ()
         if not committed:
             self._transition(Event.ANCHOR_ABORTED)
-            return self._abort(why)
+            return self._abort(reason)
         self._transition(Event.ANCHOR_COMMITTED)
         others = [shard for shard in self.participants if shard != self.anchor]
         # The entry that recorded the decision also applied the anchor's own part.
@@ -173,7 +173,7 @@ class Coordinator:
         self._transition(Event.ALL_RESOLVED)
         return (Forget(),)
 
-    def _abort(self, why: str) -> tuple[Action, ...]:
+    def _abort(self, reason: str) -> tuple[Action, ...]:
         # Also notify the shards that have not voted, so that their tombstones reject a delayed PREPARE.
-        self.why = why
+        self.reason = reason
         return tuple(Resolve(shard, False, False, 0) for shard in self.participants)

@@ -31,9 +31,9 @@ class ShardRequest(NamedTuple):
 class NotSent(Exception):
     """The request timed out, and no attempt can have reached a log."""
 
-    def __init__(self, why: str) -> None:
-        super().__init__(why)
-        self.why = why
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason)
+        self.reason = reason
 
 
 class InDoubt(NotSent):

@@ -79,7 +79,7 @@ def test_free_port_of_a_running_node_gets_a_warning(tmp_path: Path) -> None:
 
 def test_port_used_by_another_process_is_a_problem_that_names_it(taken: str, tmp_path: Path) -> None:
     """The doctor finds the listener in /proc. Here it is the test process."""
-    found = check_port(target_at(taken, tmp_path), ProbeFailure("says nothing", is_other=True))
+    found = check_port(target_at(taken, tmp_path), ProbeFailure("says nothing", is_not_kvnode=True))
     assert found.severity == Severity.PROBLEM
     assert f"{taken} is in use by process {os.getpid()} (" in found.found
     assert describe_listener(free_address()) == ""

@@ -112,7 +112,7 @@ async def test_probe_of_an_unresponsive_listener_times_out(
     answer = await probe_node(f"127.0.0.1:{listening.getsockname()[1]}", "kvwire")
     assert isinstance(answer, ProbeFailure)
     assert answer.reason.startswith("connected, but got no kvnode response within")
-    assert answer.is_other
+    assert answer.is_not_kvnode
 
 
 async def test_other_grpc_server_is_reported_with_its_status_code() -> None:
@@ -120,7 +120,7 @@ async def test_other_grpc_server_is_reported_with_its_status_code() -> None:
         answer = await probe_node(address, "kvwire")
     assert isinstance(answer, ProbeFailure)
     assert answer.reason.startswith("connected, but got no kvnode response (UNIMPLEMENTED")
-    assert answer.is_other
+    assert answer.is_not_kvnode
 
 
 async def test_http1_server_is_reported_as_another_service() -> None:
@@ -134,7 +134,7 @@ async def test_http1_server_is_reported_as_another_service() -> None:
     async with server:
         answer = await probe_node(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", "kvwire")
     assert isinstance(answer, ProbeFailure)
-    assert answer.is_other
+    assert answer.is_not_kvnode
     assert "got no kvnode response (UNAVAILABLE" in answer.reason
 
 

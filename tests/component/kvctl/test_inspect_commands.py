@@ -86,7 +86,7 @@ def test_status_fits_80_columns_and_wide_has_the_rest() -> None:
     lines, _ = layout(table)
     assert max(map(len, lines)) <= 80
     assert "TRANSPORT" not in lines[0]
-    assert "TRANSPORT" in layout(table, 80, everything=True).lines[0]
+    assert "TRANSPORT" in layout(table, 80, is_wide=True).lines[0]
 
 
 def test_status_truncates_long_node_names_only_on_terminal() -> None:

@@ -322,6 +322,6 @@ async def test_watch_delivers_responses_in_order_and_reports_its_end(
             stream.cancel()
         else:
             await remote.server.stop(None)
-        await stream.ended()
+        await stream.wait_closed()
         assert isinstance(received.get_nowait(), KvError)
         assert received.empty()

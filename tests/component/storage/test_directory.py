@@ -73,7 +73,7 @@ def test_missing_directory_is_created_private_with_format_file(
 def test_parents_of_new_directories_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a power failure could lose a directory entry and all data below it."""
     synced: list[str] = []
-    monkeypatch.setattr(directory, "sync_entries", synced.append)
+    monkeypatch.setattr(directory, "fsync_directory", synced.append)
     os.close(lock_data_dir(tmp_path / "a" / "b" / "n1"))
     assert synced == [str(tmp_path), str(tmp_path / "a"), str(tmp_path / "a" / "b")]
 

@@ -13,10 +13,10 @@ def _mutant(name: str, description: str, module: str, old: str, new: str, scenar
 
 MUTANTS = (
     _mutant(
-        "ttl-anew-with-leader",
+        "ttl-restarts-with-leader",
         "Each new leader restarts the shard's lease time from zero (etcd issue 13294).",
         "kvnode.leases.lessor",
-        "start(raft.term, expiry.age_ms,",
+        "start(raft.term, expiry.lease_time_ms,",
         "start(raft.term, 0,",
     ),
     _mutant(
@@ -60,7 +60,7 @@ MUTANTS = (
         "put-without-age",
         "A put does not carry the lease time, so its TTL counts from the last entry that did.",
         "kvnode.routing.proposer",
-        "command.age_ms = age_ms",
+        "command.age_ms = lease_time_ms",
         "pass",
     ),
     _mutant(

@@ -48,8 +48,12 @@ MUTANTS = (
         (
             Change(
                 "kvnode.routing.local_replicas",
-                "if session.is_of_other_generation(decoded, self.map):",
-                "if False:",
+                "if token and session.is_of_other_generation(session.decode(token), self.map):",
+                "if any(\n"
+                "            seen.shard in self.replicas\n"
+                "            and seen.generation not in (0, self.map.generation)\n"
+                "            for seen in session.decode(token).positions\n"
+                "        ):",
             ),
         ),
     ),
@@ -76,6 +80,6 @@ MUTANTS = (
         "sequence-ignores-imported-keys",
         "A sequential put takes its number from the revision alone, so it sorts before imported keys.",
         ("import",),
-        (Change("kvnode.shard.sequences", "if number <= FOLLOWED_NUMBER_MAX:", "if False:"),),
+        (Change("kvnode.shard.sequences", "if number <= REACHABLE_NUMBER_MAX:", "if False:"),),
     ),
 )

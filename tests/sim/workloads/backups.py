@@ -150,7 +150,7 @@ class BackupWorkload:
             await self._take(self._stubs[node])
             self._world.counts["backups"] += 1
         except grpc.RpcError as error:
-            self._world.counts[f"backups given up: {error.code().name}"] += 1
+            self._world.counts[f"backups aborted: {error.code().name}"] += 1
             if error.code() is grpc.StatusCode.DATA_LOSS:
                 self._world.violate("a backup finds all keys of an undamaged store", str(error.details()))
 

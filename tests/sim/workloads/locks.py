@@ -260,20 +260,20 @@ class LockWorkload:
         last = dict[Term, int]()
 
         def read_and_check(term: Term) -> int:
-            age_ms = read(term)
-            applied = replica.machine.expiry.age_ms
+            lease_time_ms = read(term)
+            applied = replica.machine.expiry.lease_time_ms
             if (
-                age_ms
+                lease_time_ms
                 and replica.is_leader
-                and not applied <= age_ms <= last.get(term, applied) + STEP_MS_MAX
+                and not applied <= lease_time_ms <= last.get(term, applied) + STEP_MS_MAX
             ):
                 self._world.violate(
-                    "the age goes on, and does not leap",
-                    f"{age_ms} after {last.get(term)}, applied {applied}",
+                    "lease time is monotonic and never jumps",
+                    f"{lease_time_ms} after {last.get(term)}, applied {applied}",
                 )
-            if age_ms:
-                last[term] = age_ms
-            return age_ms
+            if lease_time_ms:
+                last[term] = lease_time_ms
+            return lease_time_ms
 
         replica.lease_clock.read = read_and_check  # type: ignore[method-assign]
 

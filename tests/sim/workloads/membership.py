@@ -184,8 +184,8 @@ class Operators:
             steps -= bool(known.outgoing) == is_joint
             if steps or begun or is_uninterrupted:
                 return
-            newcomers = [name for name in known.voters if known.outgoing and name not in known.outgoing]
-            isolated = rng.choice(newcomers if newcomers and rng.random() < 0.5 else known.replicas)
+            new_voters = [name for name in known.voters if known.outgoing and name not in known.outgoing]
+            isolated = rng.choice(new_voters if new_voters and rng.random() < 0.5 else known.replicas)
             world.network.partition([isolated], [name for name in world.nodes if name != isolated])
             begun.append((sim, replica, isolated))
 

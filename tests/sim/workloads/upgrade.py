@@ -102,7 +102,7 @@ class UpgradeWorkload:
             self._newest[sim.name] = newest
         else:
             self._world.counts["the release before refuses a directory"] += 1
-        self._world.note(sim.name, f"understands level {self._newest[sim.name]}")
+        self._world.note(sim.name, f"supports cluster version {self._newest[sim.name]}")
         sim.start()
 
     async def _request_finish(self) -> None:
@@ -114,6 +114,6 @@ class UpgradeWorkload:
         while self._is_running and not self._world.violations:
             if self._cluster_version == NEXT and (old := self._old()):
                 self._world.violate(
-                    "all members understand the cluster's level", f"{old[0].name} runs the previous release"
+                    "all members support the cluster version", f"{old[0].name} runs the previous release"
                 )
             await self._world.sleep(0.02)

@@ -33,7 +33,7 @@ GOOD = ProbeResult("orders", "n2", __version__, MEMBERS, 8, 100.0, 0.002, 0.010)
         ),
         (ProbeFailure("no connection within 2 s"), Severity.PROBLEM, "no connection within 2 s", "firewalls"),
         (
-            ProbeFailure("connected, but", is_other=True),
+            ProbeFailure("connected, but", is_not_kvnode=True),
             Severity.PROBLEM,
             "connected, but",
             "Check whether the node hangs",

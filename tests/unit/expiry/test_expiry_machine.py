@@ -34,9 +34,9 @@ class Shard:
         index = self.machine.applied + 1
         return self.machine.apply(Entry(index, 1, 1, Command(hlc=index << 16, **fields).SerializeToString()))
 
-    def keys_at(self, age_ms: int) -> list[bytes]:
-        """Apply an expire command at lease time `age_ms` and return the keys that still exist."""
-        self.apply(expire={}, age_ms=age_ms)
+    def keys_at(self, lease_time_ms: int) -> list[bytes]:
+        """Apply an expire command at lease time `lease_time_ms` and return the keys that still exist."""
+        self.apply(expire={}, age_ms=lease_time_ms)
         return [key for key, version in self.machine.scan(b"", None) if version.value is not None]
 
     def prepare(self, **part: Any) -> Any:
@@ -122,8 +122,8 @@ def test_keep_ttl_on_expired_key_uses_new_ttl() -> None:
     shard.apply(put={"key": b"k", "ttl_ms": 100})
     assert shard.keys_at(200) == []
     request = {"session": bytes(16), "sequence": 1, "started": 2 << 16}
-    for age_ms in (200, 600):
-        shard.apply(put={"key": b"k", "ttl_ms": 500, "keep_ttl": True}, request=request, age_ms=age_ms)
+    for lease_time_ms in (200, 600):
+        shard.apply(put={"key": b"k", "ttl_ms": 500, "keep_ttl": True}, request=request, age_ms=lease_time_ms)
     assert (shard.keys_at(700), shard.keys_at(701)) == ([b"k"], [])
 
 
@@ -164,10 +164,10 @@ def test_expiry_is_deterministic_across_restarts_and_leader_lookahead(
     rng = random.Random(seed)
     leader = Shard()
     other = Shard()
-    age_ms = 0
+    lease_time_ms = 0
     leases = [1 << 40]
     for _ in range(600):
-        age_ms = age_ms + rng.choice((0, 0, 0, 10, 100))
+        lease_time_ms = lease_time_ms + rng.choice((0, 0, 0, 10, 100))
         key = b"%d" % rng.randrange(30)
         lease = rng.choice(leases[-6:])
         commands = (
@@ -178,14 +178,14 @@ def test_expiry_is_deterministic_across_restarts_and_leader_lookahead(
             rng.choice(({"revoke": {"lease": lease}}, {"delete": {"key": key}})),
         )
         command = rng.choice(commands)
-        outcome = leader.apply(**command, age_ms=age_ms)
-        other.apply(**command, age_ms=age_ms)
+        outcome = leader.apply(**command, age_ms=lease_time_ms)
+        other.apply(**command, age_ms=lease_time_ms)
         leases += [outcome] * ("grant" in command)
-        leader.machine.expiry.has_due(age_ms + rng.randrange(500))
+        leader.machine.expiry.has_due(lease_time_ms + rng.randrange(500))
         if rng.random() < 0.1:
             other.restart()
         assert leader.machine.state_hash == other.machine.state_hash
     assert leader.restart() == other.restart()
     for _ in range(100):
-        leader.keys_at(age_ms + 1_000)
+        leader.keys_at(lease_time_ms + 1_000)
     assert not [key for key, _ in leader.restart() if key[:1] in b"xkq"]

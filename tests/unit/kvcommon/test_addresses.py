@@ -56,7 +56,7 @@ def test_invalid_address_gets_the_same_message_from_server_sdk_and_kvctl(text: s
     with pytest.raises(CliError) as failure:
         parse_endpoints(text, "--endpoints")
     assert (failure.value.message, failure.value.hint) == (
-        f"--endpoints: {caught.value.why}",
+        f"--endpoints: {caught.value.reason}",
         caught.value.instead,
     )
 

@@ -41,7 +41,7 @@ TABLE = [
     (C.OUT_OF_RANGE, "COMPACTED", errors.Compacted, errors.Compacted, True),
     (C.DATA_LOSS, "CORRUPT", errors.DataLoss, errors.DataLoss, True),
     (C.PERMISSION_DENIED, "WRONG_CLUSTER", errors.WrongCluster, errors.WrongCluster, True),
-    (C.PERMISSION_DENIED, "OLD_COPY", errors.WrongCluster, errors.WrongCluster, True),
+    (C.PERMISSION_DENIED, "STALE_DATA_DIR", errors.WrongCluster, errors.WrongCluster, True),
     (C.INTERNAL, "INTERNAL", errors.InternalError, errors.OutcomeUnknown, False),
     (C.ABORTED, "A_REASON_OF_THE_FUTURE", errors.InternalError, errors.OutcomeUnknown, False),
     # Statuses without ErrorInfo, which come from gRPC itself or from a proxy.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import tomllib
 from pathlib import Path
 
@@ -84,20 +83,6 @@ def test_next_node_gets_the_requested_zone_or_the_least_used_one() -> None:
     assert next_node(plain)[1].zone == ""
     with pytest.raises(PlaygroundError, match="longer than 63"):
         next_node(plain, "z" * 64)
-
-
-def test_record_without_zone_fields_is_readable(tmp_path: Path) -> None:
-    """The nodes of such a record have no zone, and their configs stay unchanged."""
-    playground = Playground.create(tmp_path, 2, 17401, command=["x"])
-    before = playground.node("n1").config_path.read_text()
-    record = json.loads((tmp_path / "cluster.json").read_text())
-    del record["zones"]
-    for node in record["nodes"].values():
-        del node["zone"]
-    (tmp_path / "cluster.json").write_text(json.dumps(record))
-    assert [node.zone for node in Playground.create(tmp_path, settings={}, command=["y"]).nodes] == ["", ""]
-    assert playground.node("n1").config_path.read_text() == before
-    assert "zone =" not in before
 
 
 def test_playgrounds_get_distinct_cluster_ids(tmp_path: Path) -> None:

@@ -53,7 +53,7 @@ def test_data_is_truncated_to_one_line_on_narrow_terminal() -> None:
 def test_wide_output_shows_all_columns_untruncated() -> None:
     table = Table(["node", "last heard", "uid"], [["n1", "1 ms", "a" * 90]], wide="last heard uid")
     assert layout(table, 80).lines == ["NODE", "n1"]
-    assert layout(table, 80, everything=True).lines[1] == f"n1    1 ms        {'a' * 90}"
+    assert layout(table, 80, is_wide=True).lines[1] == f"n1    1 ms        {'a' * 90}"
 
 
 def test_long_value_does_not_widen_the_other_rows() -> None:

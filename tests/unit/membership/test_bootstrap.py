@@ -217,7 +217,7 @@ async def test_wait_reason_quotes_the_peers_error(hosts: Hosts) -> None:
 
 
 @pytest.mark.parametrize(
-    ("shards", "cluster_level", "words"),
+    ("shards", "version", "words"),
     [
         (4, cluster_version.MAX_SUPPORTED + 1, "install the release that the other nodes run"),
         (4, cluster_version.MIN_SUPPORTED - 1, "install the release that the other nodes run"),
@@ -229,13 +229,13 @@ async def test_wait_reason_quotes_the_peers_error(hosts: Hosts) -> None:
     ],
 )
 def test_node_that_is_incompatible_with_the_cluster_fails_instead_of_waiting(
-    shards: int, cluster_level: int, words: str
+    shards: int, version: int, words: str
 ) -> None:
 
     @on_hosts
     async def test(hosts: Hosts) -> None:
         known = bootstrap_map(make_config("n1"))
-        known.level = cluster_level
+        known.level = version
         hosts.set_member("n1", known)
         with pytest.raises(WrongCluster) as refused:
             await hosts.start(make_config("n3", shards))

@@ -49,7 +49,7 @@ class Harness:
         self.telemetry = Telemetry(self.tracing, lambda: self.now)
         self.telemetry.times.process = "n1/1"
         self.recorder = self.telemetry.recorder
-        self.calls = RpcInstrumentation(self.recorder, self.tracing)
+        self.instrumentation = RpcInstrumentation(self.recorder, self.tracing)
 
     def request(
         self, seconds: float, outcome: str = "OK", status: str = "OK", sampled: bool = False
@@ -182,7 +182,7 @@ def test_write_has_spans_for_its_stages_followers_and_wal_batch() -> None:
         times.on_append(shard, peer, index, harness.now - 1, timing)
         times.on_commit(shard, index, peer)
     times.on_apply(shard, index)
-    timeline.proposed(times, shard, index)
+    timeline.record_proposal(times, shard, index)
     harness.recorder.end(timeline)
     spans = harness.spans()
     *children, request, batch = spans
@@ -210,9 +210,9 @@ def test_call_continues_the_callers_trace_with_semantic_convention_attributes() 
     """The attributes follow OpenTelemetry's current conventions for RPC and databases."""
     harness = Harness()
     headers = headers_of((("user-agent", "grpcurl"), ("traceparent", f"00-{TRACE}-{PARENT}-01")))
-    timeline = harness.calls.start("put", STRONG, headers, FakeContext())
+    timeline = harness.instrumentation.start("put", STRONG, headers, FakeContext())
     assert current() == timeline.span
-    harness.calls.finish(timeline, None, headers)
+    harness.instrumentation.finish(timeline, None, headers)
     (_, span) = harness.spans()
     assert (span["name"], span["kind"], span["traceId"], span["parentSpanId"]) == (
         "kvapi.v1.KV/Put",
@@ -239,11 +239,11 @@ def test_call_in_an_unsampled_trace_keeps_the_trace_id_and_emits_no_span() -> No
     """The caller's sampling decision wins, and the id still correlates log lines."""
     harness = Harness(sample_ratio=1.0)
     headers = Headers(traceparent=NOT_SAMPLED)
-    timeline = harness.calls.start("put", STRONG, headers, FakeContext())
+    timeline = harness.instrumentation.start("put", STRONG, headers, FakeContext())
     span = current()
     assert span is not None
     assert f"{span.trace_id:032x}" == TRACE
-    harness.calls.finish(timeline, None, headers)
+    harness.instrumentation.finish(timeline, None, headers)
     assert harness.spans() == []
 
 
@@ -273,21 +273,21 @@ def test_timing_trailer_is_sent_only_on_request() -> None:
         ("0", ()),
     ):
         headers = headers_of((("x-kvnode-timing", value),))
-        timeline = harness.calls.start("put", STRONG, headers, FakeContext())
+        timeline = harness.instrumentation.start("put", STRONG, headers, FakeContext())
         harness.now += 2
-        assert harness.calls.finish(timeline, None, headers) == expected
+        assert harness.instrumentation.finish(timeline, None, headers) == expected
 
 
 def test_batch_operation_with_its_own_traceparent_joins_that_trace() -> None:
     """Operations without a traceparent are children of the batch."""
     harness = Harness()
     headers = Headers(traceparent=f"00-{'1' * 32}-{'2' * 16}-01")
-    batch = harness.calls.start("batch", 0, headers, FakeContext())
+    batch = harness.instrumentation.start("batch", 0, headers, FakeContext())
     for number, traceparent in enumerate((f"00-{TRACE}-{PARENT}-01", "")):
-        harness.calls.finish_fast(
-            harness.calls.start_operation_task("put", STRONG, batch, traceparent, number)
+        harness.instrumentation.finish_fast(
+            harness.instrumentation.start_operation_task("put", STRONG, batch, traceparent, number)
         )
-    harness.calls.finish(batch, None, headers)
+    harness.instrumentation.finish(batch, None, headers)
     _, own, _, other, _, call = harness.spans()
     assert (own["name"], own["kind"], own["traceId"], own["parentSpanId"]) == ("Put", 1, TRACE, PARENT)
     assert (other["traceId"], other["parentSpanId"]) == (call["traceId"], call["spanId"])
@@ -299,11 +299,11 @@ def test_child_span_is_current_while_a_request_is_forwarded() -> None:
     """The remote node's spans thereby become children of the forward stage."""
     harness = Harness()
     headers = Headers(traceparent=f"00-{TRACE}-{PARENT}-01")
-    timeline = harness.calls.start("put", STRONG, headers, FakeContext())
+    timeline = harness.instrumentation.start("put", STRONG, headers, FakeContext())
     with ChildSpan(timeline, FORWARD, REPLY, {"kvnode.node": "n2"}):
         during = current()
     assert current() == timeline.span
-    harness.calls.finish(timeline, None, headers)
+    harness.instrumentation.finish(timeline, None, headers)
     stage = next(span for span in harness.spans() if span["name"] == "forward")
     assert during is not None
     assert stage["spanId"] == f"{during.span_id:016x}"

@@ -69,7 +69,7 @@ def proposal(
         if moment == applied:
             clock.at(moment).on_apply(SHARD, INDEX)
     clock.at(12)
-    timeline.proposed(clock.times, SHARD, INDEX)
+    timeline.record_proposal(clock.times, SHARD, INDEX)
     clock.at(13)
     timeline.finish()
     return timeline
@@ -100,7 +100,7 @@ def test_timed_out_proposal_ends_in_the_stage_it_had_reached(clock: ManualClock)
     timeline = clock.timeline()
     timeline.enter(WAL_QUEUE)
     clock.at(5)
-    timeline.proposed(clock.times, SHARD, INDEX)
+    timeline.record_proposal(clock.times, SHARD, INDEX)
     timeline.finish()
     assert durations(timeline) == {"admission": 0, WAL_QUEUE: 5, REPLY: 0}
 
@@ -109,7 +109,7 @@ def test_timed_out_proposal_ends_in_the_stage_it_had_reached(clock: ManualClock)
     timeline.enter(WAL_QUEUE)
     write = clock.at(1).on_submit(1, [(SHARD, INDEX, 0)])
     clock.at(5)
-    timeline.proposed(clock.times, SHARD, INDEX)
+    timeline.record_proposal(clock.times, SHARD, INDEX)
     timeline.finish()
     assert durations(timeline) == {"admission": 0, WAL_QUEUE: 1, WAL_WRITE: 4, REPLY: 0}
 
@@ -118,7 +118,7 @@ def test_timed_out_proposal_ends_in_the_stage_it_had_reached(clock: ManualClock)
     timeline.enter(WAL_QUEUE)
     clock.at(2).on_written(write)
     clock.at(9)
-    timeline.proposed(clock.times, SHARD, INDEX)
+    timeline.record_proposal(clock.times, SHARD, INDEX)
     timeline.finish()
     assert durations(timeline) == {"admission": 0, WAL_QUEUE: 1, WAL_WRITE: 1, QUORUM: 7, REPLY: 0}
 
@@ -130,7 +130,7 @@ def test_eventual_write_is_accepted_once_its_batch_is_durable(clock: ManualClock
     write = clock.at(1).on_submit(4, [(SHARD, 0, 11)])
     clock.at(3).on_written(write)
     clock.at(4)
-    timeline.accepted(clock.times, SHARD, 10)
+    timeline.record_eventual_write(clock.times, SHARD, 10)
     timeline.finish()
     assert durations(timeline) == {"admission": 0, WAL_QUEUE: 1, WAL_WRITE: 2, REPLY: 1}
 
@@ -151,8 +151,8 @@ def test_repeated_stage_is_reported_as_a_sum(clock: ManualClock) -> None:
 def test_untimed_timeline_records_nothing(clock: ManualClock) -> None:
     """All work outside a request shares this timeline."""
     UNTIMED.enter("leader_wait")
-    UNTIMED.proposed(clock.times, SHARD, INDEX)
-    UNTIMED.accepted(clock.times, SHARD, 1)
+    UNTIMED.record_proposal(clock.times, SHARD, INDEX)
+    UNTIMED.record_eventual_write(clock.times, SHARD, 1)
     UNTIMED.set_attribute("a", 1)
     assert not UNTIMED.is_recorded
     assert (list(UNTIMED.stages()), UNTIMED.attributes) == ([], None)

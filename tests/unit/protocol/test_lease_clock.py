@@ -25,7 +25,7 @@ STEPS = 150
 class Entry:
     """A log entry, which renews the lease if `promised` is set and otherwise may expire it."""
 
-    age_ms: int
+    lease_time_ms: int
     proposed: float
     promised: float | None
     """The holder's deadline if it learns of this renewal. Like `proposed`, it is on the holder's clock."""
@@ -59,25 +59,27 @@ class Model:
 
     def propose(self, sent: float | None = None) -> None:
         """Append an entry, which is a renewal if `sent` gives the time at which the holder sent it."""
-        age_ms = self.clocks[self.leader].read(self.term)
+        lease_time_ms = self.clocks[self.leader].read(self.term)
         promised = None
         if sent is not None:
-            age_ms *= self.flaw != "renewals carry no lease time"
+            lease_time_ms *= self.flaw != "renewals carry no lease time"
             sent = self.times[3] + 0.1 if self.flaw == "counted from the response" else sent
             promised = holds_until(sent, TTL_MS / 1000, 0.0 if self.flaw == "no drift" else self.drift)
-        self.log.append(Entry(age_ms, self.times[3], promised))
+        self.log.append(Entry(lease_time_ms, self.times[3], promised))
 
     def start_clock(self) -> None:
         """Start the leader's lease clock, as happens once it has applied the first entry of its term."""
         leader = self.leader
         clock = self.clocks[self.leader]
         self.committed = len(self.log)
-        age_ms = max((entry.age_ms for entry in self.log), default=0)
+        lease_time_ms = max((entry.lease_time_ms for entry in self.log), default=0)
         if clock.term != self.term:
             if self.flaw == "continues from its own last term":
-                age_ms = max(age_ms, clock.read(clock.term))
+                lease_time_ms = max(lease_time_ms, clock.read(clock.term))
             clock.start(
-                self.term, age_ms, lambda: (self.cached if self.flaw == "cached time" else self.times)[leader]
+                self.term,
+                lease_time_ms,
+                lambda: (self.cached if self.flaw == "cached time" else self.times)[leader],
             )
 
     def step(self) -> None:
@@ -103,16 +105,16 @@ class Model:
         """Run the model, and return for each expiry how long after the holder's deadline it was proposed."""
         for _ in range(STEPS):
             self.step()
-        age_ms = 0
+        lease_time_ms = 0
         expires = None
         deadline = 0.0
         margins = []
         for entry in self.log:
-            age_ms = max(age_ms, entry.age_ms)
+            lease_time_ms = max(lease_time_ms, entry.lease_time_ms)
             if entry.promised is not None:
-                expires = expiry(age_ms, TTL_MS)
+                expires = expiry(lease_time_ms, TTL_MS)
                 deadline = max(deadline, entry.promised)
-            elif expires is not None and expires <= age_ms:
+            elif expires is not None and expires <= lease_time_ms:
                 margins.append(entry.proposed - deadline)
                 expires = None
         return margins

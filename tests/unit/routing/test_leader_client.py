@@ -30,7 +30,7 @@ NODES = ("1", "2", "3")
 REQUEST = two_phase_commit_pb2.ResolveRequest
 RESPONSE = two_phase_commit_pb2.ResolveResponse()
 LOST = PeerUnreachable("lost")
-REFUSED = PeerUnreachable("nobody listens", refused=True)
+REFUSED = PeerUnreachable("connection refused", refused=True)
 
 
 class Harness:
@@ -145,7 +145,7 @@ def test_failed_request_is_in_doubt_if_any_attempt_may_have_been_logged(
     harness = Harness(*errors)
     outcome = harness.ask()
     assert type(outcome) is kind
-    assert outcome.why.startswith("shard 0: ")
+    assert outcome.reason.startswith("shard 0: ")
 
 
 def test_response_after_an_attempt_in_doubt_is_returned() -> None:

@@ -49,12 +49,12 @@ def context(harness: RouterHarness, seconds: float = 0.2, hops: int = 0) -> Requ
     return RequestContext(harness.loop.time() + seconds, hops)
 
 
-def put(key: bytes = b"k", level: kv_pb2.Consistency = STRONG, **fields: Any) -> kv_pb2.PutRequest:
-    return kv_pb2.PutRequest(key=key, value=b"v", consistency=level, **fields)
+def put(key: bytes = b"k", consistency: kv_pb2.Consistency = STRONG, **fields: Any) -> kv_pb2.PutRequest:
+    return kv_pb2.PutRequest(key=key, value=b"v", consistency=consistency, **fields)
 
 
-def get(key: bytes = b"k", level: kv_pb2.Consistency = STRONG, **fields: Any) -> kv_pb2.GetRequest:
-    return kv_pb2.GetRequest(key=key, consistency=level, **fields)
+def get(key: bytes = b"k", consistency: kv_pb2.Consistency = STRONG, **fields: Any) -> kv_pb2.GetRequest:
+    return kv_pb2.GetRequest(key=key, consistency=consistency, **fields)
 
 
 def token(revision: int = 0, **origins: int) -> bytes:
@@ -112,7 +112,7 @@ async def test_write_past_its_deadline_is_not_proposed(harness: RouterHarness) -
 async def test_eventual_write_with_more_acks_than_replicas_is_rejected(harness: RouterHarness) -> None:
     """Otherwise the write would be stored and then always time out."""
     with pytest.raises(InvalidRequest) as error:
-        await harness.router.put(put(level=EVENTUAL, acks=4), context(harness))
+        await harness.router.put(put(consistency=EVENTUAL, acks=4), context(harness))
     assert (error.value.field, harness.replica.pending_writes.size) == ("acks", 0)
 
 
@@ -121,7 +121,9 @@ async def test_acks_are_counted_by_a_replica_that_no_longer_serves(harness: Rout
     harness.follow("2")
     local = harness.router.local
     holder = harness.replica.pending_writes
-    writing = asyncio.ensure_future(harness.router.put(put(level=EVENTUAL, acks=2), context(harness, 10.0)))
+    writing = asyncio.ensure_future(
+        harness.router.put(put(consistency=EVENTUAL, acks=2), context(harness, 10.0))
+    )
     while not holder.ack_wanted and not writing.done():
         await asyncio.sleep(0)
     local.replicas = {}
@@ -135,9 +137,11 @@ async def test_pending_eventual_write_is_visible_to_its_session_but_not_to_stron
     harness: RouterHarness,
 ) -> None:
     harness.follow("2")
-    written = await harness.router.put(put(level=EVENTUAL), context(harness))
+    written = await harness.router.put(put(consistency=EVENTUAL), context(harness))
     assert written.operation_id == "0.1.1.1"
-    found = await harness.router.get(get(level=SESSION, session=written.served.session), context(harness))
+    found = await harness.router.get(
+        get(consistency=SESSION, session=written.served.session), context(harness)
+    )
     assert (found.value, found.tentative, found.revision) == (b"v", True, 0)
     harness.index = 1
     assert not (await harness.router.get(get(), context(harness))).found
@@ -152,14 +156,14 @@ async def test_token_covers_an_observed_tentative_delete(harness: RouterHarness)
     harness.follow("2")
     delete = kv_pb2.DeleteRequest(key=b"k", consistency=EVENTUAL)
     await harness.router.delete(delete, context(harness))
-    seen = await harness.router.get(get(level=EVENTUAL), context(harness))
+    seen = await harness.router.get(get(consistency=EVENTUAL), context(harness))
     position = kv_pb2.SessionToken.FromString(seen.served.session).positions[0]
     assert (seen.found, [(o.node, o.sequence) for o in position.origins]) == (False, [("1", 1)])
 
 
 async def test_token_covers_tentative_keys_of_a_range(harness: RouterHarness) -> None:
     harness.follow("2")
-    await harness.router.put(put(level=EVENTUAL), context(harness))
+    await harness.router.put(put(consistency=EVENTUAL), context(harness))
     found = await harness.ranges.range(kv_pb2.RangeRequest(consistency=SESSION), context(harness))
     position = kv_pb2.SessionToken.FromString(found.served[0].session).positions[0]
     assert ([item.key for item in found.items], [o.sequence for o in position.origins]) == ([b"k"], [1])
@@ -172,20 +176,22 @@ async def test_lagging_follower_forwards_session_read_to_the_leader(harness: Rou
     """The follower first waits for part of the timeout, in case it catches up."""
     harness.follow("2")
     harness.answer = kv_pb2.GetResponse(found=True)
-    assert (await harness.router.get(get(level=SESSION, session=token(revision=9)), context(harness))).found
+    assert (
+        await harness.router.get(get(consistency=SESSION, session=token(revision=9)), context(harness))
+    ).found
     assert harness.forwarded == [("2", 1)]
 
 
 async def test_session_read_fails_if_the_leader_lacks_an_eventual_write(harness: RouterHarness) -> None:
     """Only another replica has the write, so a read index cannot make it visible here."""
     with pytest.raises(Unavailable):
-        await harness.router.get(get(level=SESSION, session=token(n2=5)), context(harness, 0.05))
+        await harness.router.get(get(consistency=SESSION, session=token(n2=5)), context(harness, 0.05))
 
 
 async def test_session_read_waits_until_the_eventual_write_arrives(harness: RouterHarness) -> None:
     """The write only has to be pending on the replica, not applied."""
     reading = asyncio.ensure_future(
-        harness.router.get(get(level=SESSION, session=token(n2=1)), context(harness))
+        harness.router.get(get(consistency=SESSION, session=token(n2=1)), context(harness))
     )
     await asyncio.sleep(0)
     batch = replication_pb2.EventualBatch(node="2", incarnation=1)
@@ -204,7 +210,7 @@ async def test_session_of_another_generation_fails_at_the_first_entry(harness: R
         positions=[{"shard": 0, "revision": 99, "history": history + 1}]
     ).SerializeToString()
     reading = asyncio.ensure_future(
-        harness.router.get(get(level=SESSION, session=lost), context(harness, 5.0))
+        harness.router.get(get(consistency=SESSION, session=lost), context(harness, 5.0))
     )
     await asyncio.sleep(0)
     machine.generation = history
@@ -215,7 +221,7 @@ async def test_session_of_another_generation_fails_at_the_first_entry(harness: R
 
 async def test_bounded_read_within_its_bound_is_served_locally(harness: RouterHarness) -> None:
     """The leader's staleness is the age of its last quorum acknowledgement."""
-    found = await harness.router.get(get(level=BOUNDED, max_staleness_ms=10_000), context(harness))
+    found = await harness.router.get(get(consistency=BOUNDED, max_staleness_ms=10_000), context(harness))
     assert (found.served.consistency, found.served.node) == (BOUNDED, "1")
     assert found.served.staleness_ms <= 10_000
 
@@ -229,7 +235,9 @@ async def test_stale_leader_confirms_with_a_quorum_for_a_bounded_read(
         harness.loop.time() - 1.0
     )
     harness.answers_rounds = True
-    found = await harness.router.get(get(level=BOUNDED, max_staleness_ms=100), context(harness, hops=hops))
+    found = await harness.router.get(
+        get(consistency=BOUNDED, max_staleness_ms=100), context(harness, hops=hops)
+    )
     assert found.served.node == "1"
 
 
@@ -269,9 +277,9 @@ async def test_follower_with_unknown_staleness_forwards_or_rejects_a_bounded_rea
 ) -> None:
     harness.follow("2")
     harness.answer = kv_pb2.GetResponse(found=True)
-    assert (await harness.router.get(get(level=BOUNDED, max_staleness_ms=10), context(harness))).found
+    assert (await harness.router.get(get(consistency=BOUNDED, max_staleness_ms=10), context(harness))).found
     with pytest.raises(Unavailable):
-        await harness.router.get(get(level=BOUNDED, max_staleness_ms=10), context(harness, hops=2))
+        await harness.router.get(get(consistency=BOUNDED, max_staleness_ms=10), context(harness, hops=2))
 
 
 async def test_strong_read_on_a_follower_waits_for_the_leaders_read_index(harness: RouterHarness) -> None:
@@ -443,7 +451,7 @@ async def test_state_of_a_locally_pending_operation_is_fetched_from_the_leader(
 ) -> None:
     """The leader has applied the most, so the state does not regress when a client switches nodes."""
     harness.follow("2")
-    written = await harness.router.put(put(level=EVENTUAL), context(harness))
+    written = await harness.router.put(put(consistency=EVENTUAL), context(harness))
     harness.answer = kv_pb2.OperationResponse(state=kv_pb2.OPERATION_STATE_APPLIED, revision=9)
     request = kv_pb2.OperationRequest(operation_id=written.operation_id)
     assert (await harness.router.operation(request, context(harness))).revision == 9

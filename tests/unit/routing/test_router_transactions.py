@@ -24,22 +24,22 @@ CLIENT = bytes(16)
 
 
 def write(
-    harness: TwoPhaseHarness, key: bytes, value: bytes = b"v", level: int = STRONG, **fields: Any
+    harness: TwoPhaseHarness, key: bytes, value: bytes = b"v", consistency: int = STRONG, **fields: Any
 ) -> asyncio.Task[Any]:
     """Start a put."""
-    message = kv_pb2.PutRequest(key=key, value=value, consistency=level, **fields)  # type: ignore[arg-type]
+    message = kv_pb2.PutRequest(key=key, value=value, consistency=consistency, **fields)  # type: ignore[arg-type]
     return asyncio.ensure_future(harness.router.put(message, harness.context()))
 
 
-def read(harness: TwoPhaseHarness, key: bytes, level: int = STRONG, **fields: Any) -> asyncio.Task[Any]:
+def read(harness: TwoPhaseHarness, key: bytes, consistency: int = STRONG, **fields: Any) -> asyncio.Task[Any]:
     """Start a get."""
-    message = kv_pb2.GetRequest(key=key, consistency=level, **fields)  # type: ignore[arg-type]
+    message = kv_pb2.GetRequest(key=key, consistency=consistency, **fields)  # type: ignore[arg-type]
     return asyncio.ensure_future(harness.router.get(message, harness.context()))
 
 
-def scan(harness: TwoPhaseHarness, level: int = STRONG, **fields: Any) -> asyncio.Task[Any]:
+def scan(harness: TwoPhaseHarness, consistency: int = STRONG, **fields: Any) -> asyncio.Task[Any]:
     """Start a range read on shard 0."""
-    message = kv_pb2.RangeRequest(shard=0, consistency=level, **fields)  # type: ignore[arg-type]
+    message = kv_pb2.RangeRequest(shard=0, consistency=consistency, **fields)  # type: ignore[arg-type]
     return asyncio.ensure_future(harness.ranges.range(message, harness.context()))
 
 
@@ -192,15 +192,15 @@ async def test_session_read_waits_only_for_prepares_that_its_token_covers(harnes
     assert (found.value, page.items[0].value) == (b"new", b"new")
 
 
-@pytest.mark.parametrize(("level", "waits"), [(BOUNDED, True), (EVENTUAL, False)])
+@pytest.mark.parametrize(("consistency", "waits"), [(BOUNDED, True), (EVENTUAL, False)])
 @simulated
 async def test_bounded_read_waits_for_a_lock_and_eventual_read_does_not(
-    harness: TwoPhaseHarness, level: int, waits: bool
+    harness: TwoPhaseHarness, consistency: int, waits: bool
 ) -> None:
     key = harness.key(0)
     await harness.lock(ONE, put(key, b"new"))
-    bound = {"max_staleness_ms": 60_000} if level == BOUNDED else {}
-    reading = read(harness, key, level, **bound)
+    bound = {"max_staleness_ms": 60_000} if consistency == BOUNDED else {}
+    reading = read(harness, key, consistency, **bound)
     await asyncio.sleep(0.5)
     assert reading.done() is not waits
     await harness.decide(ONE)
@@ -238,14 +238,14 @@ async def test_blocked_eventual_write_is_visible_as_tentative(harness: TwoPhaseH
     await harness.lock(ONE, get(key))
     written = await write(harness, key, b"waiting", EVENTUAL)
     await yield_to_loop()
-    for level in (EVENTUAL, SESSION):
-        fields = {"session": written.served.session} if level == SESSION else {}
-        found = await read(harness, key, level, **fields)
+    for consistency in (EVENTUAL, SESSION):
+        fields = {"session": written.served.session} if consistency == SESSION else {}
+        found = await read(harness, key, consistency, **fields)
         assert (found.value, found.tentative) == (b"waiting", True)
         seen = session.position(session.decode(found.served.session), 0)
         assert seen is not None
         assert (seen.revision >= harness.replica.applied, list(seen.origins)) == (True, [])
-        page = await scan(harness, level, **fields)
+        page = await scan(harness, consistency, **fields)
         assert [(item.value, item.tentative) for item in page.items] == [(b"waiting", True)]
     strong = await read(harness, key)
     assert (strong.value, strong.tentative) == (b"old", False)

@@ -11,7 +11,7 @@ import pytest
 
 from kvapi.v1 import election_pb2, replication_pb2
 from kvnode.invariant import InvariantViolated
-from kvnode.protocol.raft.messages import Answer, Send
+from kvnode.protocol.raft.messages import OutgoingRequest, OutgoingResponse
 from kvnode.protocol.raft.role import Role
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK
 from kvnode.shard.event_buffer import EventBuffer
@@ -164,8 +164,8 @@ async def test_requests_are_sent_immediately_and_responses_after_the_write(harne
     accepted = harness.future()
     due = ready(
         1,
-        send=(Send("b", "vote?"),),
-        answers=(Answer(answer, "yes"),),
+        send=(OutgoingRequest("b", "vote?"),),
+        answers=(OutgoingResponse(answer, "yes"),),
         accepted=(Reply(accepted, "held"),),
         round_wanted=True,
     )
@@ -185,7 +185,7 @@ async def test_response_without_a_write_waits_for_earlier_writes(harness: Harnes
     answer = harness.future()
     await harness.turn(ready(1))
     await harness.turn(ready(2))
-    await harness.turn(ready(answers=(Answer(answer, "yes"),)))
+    await harness.turn(ready(answers=(OutgoingResponse(answer, "yes"),)))
     await harness.written()
     assert not answer.done()
     await harness.written()
@@ -194,7 +194,7 @@ async def test_response_without_a_write_waits_for_earlier_writes(harness: Harnes
 
 async def test_response_is_sent_immediately_if_no_write_is_pending(harness: Harness) -> None:
     answer = harness.future()
-    await harness.turn(ready(answers=(Answer(answer, "no"),)))
+    await harness.turn(ready(answers=(OutgoingResponse(answer, "no"),)))
     assert answer.result() == "no"
 
 
@@ -224,9 +224,9 @@ async def test_failed_write_withholds_all_later_responses(harness: Harness) -> N
     """This covers step 6 (invariant 8)."""
     answer = harness.future()
     later = harness.future()
-    await harness.turn(ready(1, answers=(Answer(answer, "yes"),)))
+    await harness.turn(ready(1, answers=(OutgoingResponse(answer, "yes"),)))
     await harness.written(DiskFailed("broken"))
-    await harness.turn(ready(answers=(Answer(later, "yes"),)))
+    await harness.turn(ready(answers=(OutgoingResponse(later, "yes"),)))
     assert (answer.done(), later.done(), harness.replica.durable, len(harness.fatal)) == (False, False, [], 1)
 
 
@@ -239,9 +239,9 @@ async def test_full_disk_defers_entries_but_persists_votes(harness: Harness) -> 
             hard_state=HardState(4, "b", 0),
             durable=DurablePosition(1, 1, 4, ()),
             answers=(
-                Answer(append, replication_pb2.ShardAppendResult(shard=0)),
-                Answer(vote, election_pb2.RequestVoteResponse(shard=0)),
-                Answer(other, replication_pb2.ShardAppendResult(shard=5)),
+                OutgoingResponse(append, replication_pb2.ShardAppendResult(shard=0)),
+                OutgoingResponse(vote, election_pb2.RequestVoteResponse(shard=0)),
+                OutgoingResponse(other, replication_pb2.ShardAppendResult(shard=5)),
             ),
         )
     )
@@ -252,7 +252,7 @@ async def test_full_disk_defers_entries_but_persists_votes(harness: Harness) -> 
     await harness.written()
     assert (append.done(), vote.done(), other.done()) == (False, True, True)
     assert harness.replica.durable == [DurablePosition(0, 0, 4, ())]
-    await harness.turn(ready(answers=(Answer(later, replication_pb2.ShardAppendResult(shard=0)),)))
+    await harness.turn(ready(answers=(OutgoingResponse(later, replication_pb2.ShardAppendResult(shard=0)),)))
     assert not later.done()
     harness.driver._retry()
     await harness.written()
@@ -264,7 +264,7 @@ async def test_full_disk_defers_entries_but_persists_votes(harness: Harness) -> 
 
 async def test_full_disk_without_reserve_withholds_votes_until_space_returns(harness: Harness) -> None:
     vote = harness.future()
-    answers = (Answer(vote, election_pb2.RequestVoteResponse(shard=0)),)
+    answers = (OutgoingResponse(vote, election_pb2.RequestVoteResponse(shard=0)),)
     await harness.turn(
         ready(hard_state=HardState(4, "b", 0), durable=DurablePosition(0, 0, 4, ()), answers=answers)
     )

@@ -25,13 +25,13 @@ ROOT = Issued("root", ends=3650 * DAY)
     [
         (HOUR, HOUR, ""),
         (HOUR, HOUR / 3, ""),
-        (HOUR, HOUR / 6, "warning: the node certificate ends in 10 minutes Run: kvctl cert renew"),
+        (HOUR, HOUR / 6, "warning: the node certificate expires in 10 minutes Run: kvctl cert renew"),
         (DAY, DAY / 3, ""),
-        (DAY, 3 * HOUR, "warning: the node certificate ends in 3 hours"),
-        (DAY, HOUR, "problem: the node certificate ends in 60 minutes"),
+        (DAY, 3 * HOUR, "warning: the node certificate expires in 3 hours"),
+        (DAY, HOUR, "problem: the node certificate expires in 60 minutes"),
         (365 * DAY, 31 * DAY, ""),
-        (365 * DAY, 20 * DAY, "warning: the node certificate ends in 20 days"),
-        (365 * DAY, DAY, "problem: the node certificate ends in 24 hours"),
+        (365 * DAY, 20 * DAY, "warning: the node certificate expires in 20 days"),
+        (365 * DAY, DAY, "problem: the node certificate expires in 24 hours"),
         (DAY, -HOUR, "has expired"),
     ],
 )
@@ -52,7 +52,7 @@ def test_intermediate_that_expires_before_the_node_is_reported(
     """The intermediate is reported even if it was issued recently."""
     ending = Issued("ending", ROOT, begins=-age, ends=DAY, is_intermediate=True)
     found = diagnosis(Issued("n1", ending).write(tmp_path, ending if is_anchor else ROOT))
-    assert "problem: the CA certificate ends in 24 hours" in found
+    assert "problem: the CA certificate expires in 24 hours" in found
 
 
 def test_cas_outside_the_chain_are_ignored(tmp_path: Path) -> None:
@@ -71,6 +71,6 @@ async def test_node_logs_each_level_of_urgency_once(tmp_path: Path) -> None:
         for hours in (0, 16, 20, 21, 22.5, 22.6):
             certificates.log_expiry(time.time() + hours * 3600)
     assert [(line["log_level"], line["reason"].partition(":")[0]) for line in lines] == [
-        ("warning", "the node certificate ends in 3 hours"),
-        ("error", "the node certificate ends in 30 minutes"),
+        ("warning", "the node certificate expires in 3 hours"),
+        ("error", "the node certificate expires in 30 minutes"),
     ]

@@ -120,7 +120,7 @@ async def test_plaintext_token_is_accepted_only_on_loopback_and_until_it_expires
         authenticator.authenticate({}, METADATA, LOOPBACK_PEER).name,
         authenticator.authenticate({}, [], LOOPBACK_PEER),
     ) == ("alice", ANONYMOUS)
-    assert 0 < authenticator.expiries(time.time())["token", "alice"].ends - time.time() <= 60
+    assert 0 < authenticator.expiries(time.time())["token", "alice"].expires_at - time.time() <= 60
     with pytest.raises(Unauthenticated, match="sent in plaintext"):
         authenticator.authenticate({}, METADATA, "ipv4:10.0.0.9:5000")
     with pytest.raises(Unauthenticated, match="has expired; to replace it, run: kvctl token new alice"):
@@ -133,7 +133,7 @@ async def test_plaintext_token_is_accepted_only_on_loopback_and_until_it_expires
 async def test_token_urgency_depends_on_the_remaining_share_of_its_lifetime(
     age_s: int | None, urgency: Urgency
 ) -> None:
-    """Each token has one day left. A token from an older kvctl has no age and counts as long-lived."""
+    """Each token has one day left. A token without a creation time counts as long-lived."""
     now = time.time()
     rules = with_token(DAY_S)
     rules.tokens[0].created_ms = 0 if age_s is None else int((now - age_s) * 1000)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from kvapi.v1 import replication_pb2
 from kvnode.protocol.eventual.watermarks import EVERYTHING
-from kvnode.protocol.raft.messages import Answer
+from kvnode.protocol.raft.messages import OutgoingResponse
 from kvnode.types import Origin
 from tests.support.pure_cluster import PureCluster
 from tests.unit.shard.test_replica import cluster_with_leader, put
@@ -84,7 +84,9 @@ def test_duplicate_from_retired_incarnation_is_ignored() -> None:
     batch = replication_pb2.EventualBatch(node="3", incarnation=2, writes=[write])
     before = replica.machine.state_hash
     replica.on_eventual(batch, "token", cluster.now("2"))
-    (answer,) = (a for a in replica.raft.out_answers if isinstance(a, Answer) and a.token == "token")
+    (answer,) = (
+        a for a in replica.raft.out_answers if isinstance(a, OutgoingResponse) and a.token == "token"
+    )
     assert isinstance(answer.message, replication_pb2.EventualHeld)
     assert (answer.message.held, replica.pending_writes.size, replica.machine.state_hash) == (
         EVERYTHING,

@@ -34,7 +34,7 @@ def put(disk: Disk, name: str, data: bytes) -> None:
 
 
 def write_log(disk: Disk) -> None:
-    """Write a WAL with one record, as a release that predates the FORMAT file would."""
+    """Write a WAL with one record, but no FORMAT file."""
     log = Wal(disk, SEGMENT_SIZE_BYTES)
     list(log.recover())
     log.write([HardStateRecord(1, 5, "a", 2)])
@@ -78,7 +78,7 @@ def test_new_directory_gets_format_file(machine: Machine) -> None:
 
 
 def test_directory_without_format_file_is_format_1(machine: Machine) -> None:
-    """Releases that predate the file had only one format. The file is added, and the data is unchanged."""
+    """The file may be lost, or the disk was too full to write it. It is added, and the data is unchanged."""
     write_log(machine.disk)
     before = machine.content()
     ensure_format(machine.restart(), WHERE)
@@ -185,7 +185,7 @@ def _stop_at(disk: SimulatedDisk, sync: int) -> Callable[[str], None]:
 
 
 @pytest.mark.parametrize("sync", [1, 2, 3, 4, 5])
-@pytest.mark.parametrize("old", [False, True], ids=["new", "earlier release"])
+@pytest.mark.parametrize("old", [False, True], ids=["new", "WAL without FORMAT"])
 def test_power_failure_at_any_moment_leaves_a_directory_that_starts(sync: int, old: bool) -> None:
     """Power fails at each sync of the FORMAT file and at the WAL's first syncs."""
     for seed in range(60):

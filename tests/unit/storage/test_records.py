@@ -13,7 +13,6 @@ from kvnode.storage.records import (
     HardStateRecord,
     NodeRecord,
     Record,
-    decode,
     decode_all,
     encode,
     encode_into,
@@ -30,16 +29,22 @@ RECORDS: st.SearchStrategy[Record] = st.one_of(
 )
 
 
+def decode(body: bytes) -> list[Record]:
+    """Decode a frame payload that holds one record with this body."""
+    data = len(body).to_bytes(4, "little") + body
+    return decode_all(data, 0, len(data))
+
+
 @given(RECORDS)
 @settings(max_examples=150)
 def test_record_round_trips(record: Record) -> None:
-    assert decode(encode(record)) == record
+    assert decode(encode(record)) == [record]
 
 
 @given(st.lists(RECORDS, max_size=8))
 @settings(max_examples=80)
 def test_records_of_a_frame_round_trip(records: list[Record]) -> None:
-    """The batch functions agree with `encode` and `decode`, also at a nonzero offset."""
+    """The batch functions agree with `encode`, also at a nonzero offset."""
     parts: list[bytes] = []
     size_bytes = encode_into(parts, records)
     data = b"".join(parts)

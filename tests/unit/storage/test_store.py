@@ -211,7 +211,7 @@ def test_store_lmdb_syncs_its_directory_entries(tmp_path: Path, monkeypatch: pyt
     """
     synced: list[tuple[str, list[str]]] = []
     monkeypatch.setattr(
-        store_module, "sync_entries", lambda path: synced.append((path, sorted(os.listdir(path))))
+        store_module, "fsync_directory", lambda path: synced.append((path, sorted(os.listdir(path))))
     )
     LmdbStore(tmp_path / "store", 1024**3).close()
     assert synced == [(str(tmp_path / "store"), ["data.mdb", "lock.mdb"])]

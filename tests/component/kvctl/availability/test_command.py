@@ -180,7 +180,6 @@ def test_availability_warns_of_missing_node_record(run: Run, cluster: AdminClust
 
 
 def test_availability_fails_if_no_node_implements_the_rpc(run: Run, cluster: AdminCluster) -> None:
-    """Nodes of older releases do not implement it."""
     for node in cluster.nodes.values():
         node.refuses_availability = True
     result = run("availability", "-o", "json")

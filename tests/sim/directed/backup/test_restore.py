@@ -39,16 +39,9 @@ async def filled_backup(cluster: SimulatedCluster, kv: AsyncClient) -> Backup:
     return await take_backup(cluster)
 
 
-@pytest.mark.parametrize(
-    ("old_shards", "new_shards", "is_older"), [(8, 3, False), (2, 7, False), (4, 4, False), (2, 7, True)]
-)
-def test_tokens_of_the_lost_cluster_are_rejected_in_every_shard(
-    old_shards: int, new_shards: int, is_older: bool
-) -> None:
-    """A token refers to a shard that may no longer exist or may now hold other keys.
-
-    Tokens in the older format have no generation.
-    """
+@pytest.mark.parametrize(("old_shards", "new_shards"), [(8, 3), (2, 7), (4, 4)])
+def test_tokens_of_the_lost_cluster_are_rejected_in_every_shard(old_shards: int, new_shards: int) -> None:
+    """A token refers to a shard that may no longer exist or may now hold other keys."""
 
     async def before(cluster: SimulatedCluster, kv: AsyncClient) -> Any:
         backup = await filled_backup(cluster, kv)
@@ -59,11 +52,6 @@ def test_tokens_of_the_lost_cluster_are_rejected_in_every_shard(
             return backup, {key: session.token for key, session in sessions.items()}, watch.resume_token
 
     backup, session_tokens, watch_token = in_cluster(before, shards=old_shards)
-    if is_older:
-        older = kv_pb2.SessionToken.FromString(watch_token)
-        for position in older.positions:
-            position.generation = 0
-        watch_token = older.SerializeToString()
 
     async def after(cluster: SimulatedCluster) -> None:
         async with await cluster.client() as kv:

@@ -12,7 +12,7 @@ import pytest
 from hdrh.histogram import HdrHistogram
 from hdrh.log import HistogramLogReader
 
-from kvctl.bench.format import ms_text, rate_text, round_rate, seconds_text, span_text, sparkline
+from kvctl.bench.format import duration_ms_text, ms_text, rate_text, round_rate, seconds_text, sparkline
 from kvctl.bench.hdr_log import HdrLog
 from kvctl.bench.latency import NS_MAX, NS_MIN, Latency
 from kvctl.bench.report import Report
@@ -375,7 +375,7 @@ def test_live_figures_reflect_recent_samples() -> None:
 def test_figures_are_formatted_compactly() -> None:
     values = (0.8512, 9.994, 12.34, 99.94, 432.1, 1_240.0)
     assert [ms_text(value) for value in values] == ["0.85", "9.99", "12.3", "99.9", "432", "1,240"]
-    assert [span_text(value) for value in (0.8512, 432.1, 1_240.0)] == ["0.85 ms", "432 ms", "1.24 s"]
+    assert [duration_ms_text(value) for value in (0.8512, 432.1, 1_240.0)] == ["0.85 ms", "432 ms", "1.24 s"]
     assert [rate_text(value) for value in (0.0, 0.39, 39.1, 3_912.4)] == ["0", "0.39", "39.1", "3,912"]
     assert [round_rate(value) for value in (0.4, 7.0, 98.0, 1_301.5, 45_678.0)] == [
         "1",

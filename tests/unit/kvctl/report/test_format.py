@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvctl.report.format import share_text, span_text, tick_duration, tick_time
+from kvctl.report.format import duration_ms_text, percent_text, tick_duration, tick_time
 from tests.support.reports import AT_MS
 
 
@@ -24,7 +24,7 @@ from tests.support.reports import AT_MS
     ],
 )
 def test_share_is_never_rounded_to_0_or_100_percent(share: float | None, words: str) -> None:
-    assert share_text(share) == words
+    assert percent_text(share) == words
 
 
 def test_tick_labels_are_short_and_have_units() -> None:
@@ -42,4 +42,4 @@ def test_tick_labels_are_short_and_have_units() -> None:
         "22:13",
         "2023-11-14",
     ]
-    assert span_text(None) == "–"
+    assert duration_ms_text(None) == "–"

@@ -63,12 +63,12 @@ def lab(colour: str, vision: str) -> list[float]:
 
 
 @pytest.mark.parametrize("vision", VISIONS)
-@pytest.mark.parametrize("ground", ["light", "dark"])
-def test_adjacent_stages_are_distinguishable_with_any_vision(vision: str, ground: str) -> None:
+@pytest.mark.parametrize("theme", ["light", "dark"])
+def test_adjacent_stages_are_distinguishable_with_any_vision(vision: str, theme: str) -> None:
     near = []
     for stages in TOGETHER.values():
         for one, other in itertools.pairwise(sorted(stages, key=palette.stage_order)):
-            seen = [lab(getattr(palette.STAGES[stage], ground), vision) for stage in (one, other)]
+            seen = [lab(getattr(palette.STAGES[stage], theme), vision) for stage in (one, other)]
             difference = sum((a - b) ** 2 for a, b in zip(*seen, strict=True)) ** 0.5
             near += [(one, other, round(difference, 1))] if difference < DIFFERENCE_MIN else []
     assert not near

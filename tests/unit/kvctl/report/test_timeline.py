@@ -53,7 +53,7 @@ def test_node_line_draws_zero_length_outage() -> None:
 
 
 def test_shard_line_shows_leaders_gaps_and_elections() -> None:
-    """An election after a failure is marked as bad, and one after a start is not."""
+    """An election after a failure is marked as an error, and one after a start is not."""
     found = availability()
     page = ParsedPage(timeline.shard_line(found.shards[0], WINDOW, ["n1", "n2", "n3"]))
     assert [(*position(rect), rect.attributes["class"]) for rect in page.all("rect", "led")] == [
@@ -62,9 +62,9 @@ def test_shard_line_shows_leaders_gaps_and_elections() -> None:
     ]
     assert [text.text for text in page.all("text")] == ["n2", "n1"]
     assert [position(rect) for rect in page.all("rect", "failed")] == [("25%", "1.67%")]
-    assert [mark.attributes["x"] for mark in page.all("svg", "calm")] == ["0%"]
-    assert [mark.attributes["x"] for mark in page.all("svg", "bad")] == ["26.67%"]
-    tooltip = page.all("svg", "bad")[0].attributes["data-tip"] or ""
+    assert [mark.attributes["x"] for mark in page.all("svg", "expected")] == ["0%"]
+    assert [mark.attributes["x"] for mark in page.all("svg", "error")] == ["26.67%"]
+    tooltip = page.all("svg", "error")[0].attributes["data-tip"] or ""
     assert tooltip.split("\n")[0] == "n1 became the leader of shard 0"
     assert "term 2, previous leader n2" in tooltip
     assert "1.0 s without a leader" in tooltip

@@ -235,7 +235,7 @@ def test_broken_link_between_two_of_three_nodes_fails_neither() -> None:
     world.cut = {("n1", "n2"): True, ("n2", "n1"): True}
     world.run(20.0)
     assert world.failed() == []
-    assert "n3 reached it" in world.nodes["n1"].detector.snapshot(world.now)[0].why
+    assert "n3 reached it" in world.nodes["n1"].detector.snapshot(world.now)[0].reason
     assert not world.nodes["n1"].detector.routable("n2")
     world.cut = {}
     world.run(2.0)
@@ -255,7 +255,7 @@ def test_isolated_node_reports_that_it_may_be_partitioned() -> None:
         ("n2", "n1"),
         ("n3", "n1"),
     ]
-    reasons = {node.name: node.transitions[-1][1].why for node in world.nodes.values()}
+    reasons = {node.name: node.transitions[-1][1].reason for node in world.nodes.values()}
     assert "may itself be cut off" in reasons["n1"]
     assert "confirmed by n3" in reasons["n2"]
     assert "confirmed by n2" in reasons["n3"]

@@ -119,7 +119,7 @@ def test_suspect_is_failed_once_all_helpers_confirm() -> None:
     n1.answer(alive=False, target="n2")
     assert n1.detector.state("n2") == NODE_STATE_FAILED
     failed = n1.transitions[-1]
-    assert "confirmed by" in failed.why
+    assert "confirmed by" in failed.reason
     assert (failed.incarnation, failed.silent_ms) == (1, 700), (
         "the last heartbeat was 100 ms before the 600 ms run"
     )
@@ -136,7 +136,7 @@ def test_suspect_is_failed_after_the_probe_timeout_if_one_helper_is_silent() -> 
     assert n1.detector.state("n2") == NODE_STATE_ACTIVE
     n1.run(0.3, "n3", "n4")
     assert n1.detector.state("n2") == NODE_STATE_FAILED
-    assert n1.transitions[-1].why.endswith("confirmed by n3")
+    assert n1.transitions[-1].reason.endswith("confirmed by n3")
 
 
 def test_suspect_reached_by_a_helper_is_not_failed_and_is_probed_again() -> None:
@@ -151,7 +151,7 @@ def test_suspect_reached_by_a_helper_is_not_failed_and_is_probed_again() -> None
     assert not n1.detector.routable("n2")
     assert not n1.detector.suspected("n2")
     assert not n1.detector.routable("n2")
-    assert "n3 reached it" in n1.detector.snapshot(n1.now)[0].why
+    assert "n3 reached it" in n1.detector.snapshot(n1.now)[0].reason
     asked = len(n1.probes)
     n1.run(1.4, "n3", "n4")
     assert len(n1.probes) == asked
@@ -172,7 +172,7 @@ def test_lost_connection_causes_immediate_suspicion_that_helpers_confirm() -> No
     assert n1.detector.suspected("n2")
     n1.answer(alive=False, target="n2")
     assert n1.detector.state("n2") == NODE_STATE_FAILED
-    assert "closed the connection" in n1.transitions[-1].why
+    assert "closed the connection" in n1.transitions[-1].reason
 
 
 def test_lost_connection_without_helpers_needs_two_refused_reconnects() -> None:
@@ -191,7 +191,7 @@ def test_lost_connection_without_helpers_needs_two_refused_reconnects() -> None:
     n1.detector.on_connection_lost("n2", n1.now, refused=True)
     n1.step()
     assert n1.detector.state("n2") == NODE_STATE_FAILED
-    assert "may itself be cut off" in n1.transitions[-1].why
+    assert "may itself be cut off" in n1.transitions[-1].reason
 
 
 def test_heartbeat_after_a_lost_connection_clears_suspicion_and_refusals() -> None:
@@ -218,7 +218,7 @@ def test_silent_peer_without_helpers_is_failed_at_the_higher_threshold() -> None
     assert n1.detector.state("n2") == NODE_STATE_ACTIVE
     n1.run(0.2)
     assert n1.detector.state("n2") == NODE_STATE_FAILED
-    assert n1.transitions[-1].why.endswith("no other node could be asked: this node may itself be cut off")
+    assert n1.transitions[-1].reason.endswith("no other node could be asked: this node may itself be cut off")
 
 
 def test_erratic_peer_is_failed_at_the_maximum_timeout() -> None:
@@ -244,7 +244,7 @@ def test_isolated_node_fails_all_peers_without_probes() -> None:
     n1.run(1.0)
     assert n1.probes == []
     assert [n1.detector.state(peer) for peer in n1.peers] == [NODE_STATE_FAILED] * 3
-    assert all("may itself be cut off" in transition.why for transition in n1.transitions[-3:])
+    assert all("may itself be cut off" in transition.reason for transition in n1.transitions[-3:])
 
 
 def test_failed_peer_recovers_on_its_next_heartbeat() -> None:
@@ -256,7 +256,7 @@ def test_failed_peer_recovers_on_its_next_heartbeat() -> None:
     n1.hear("n2", state=NODE_STATE_RECOVERING)
     n1.step()
     assert n1.to_states("n2") == [NODE_STATE_ACTIVE, NODE_STATE_FAILED, NODE_STATE_RECOVERING]
-    assert "heard again" in n1.transitions[-1].why
+    assert "heard again" in n1.transitions[-1].reason
     assert [change.suspected for change in n1.suspicions] == [True, False]
     n1.run(0.7)
     assert n1.detector.state("n2") == NODE_STATE_FAILED
@@ -286,7 +286,7 @@ def test_peer_with_a_stalled_disk_is_suspected_but_stays_active() -> None:
     assert n1.detector.suspected("n2")
     assert not n1.detector.healthy("n2")
     assert not n1.detector.routable("n2")
-    assert "disk" in n1.suspicions[-1].why
+    assert "disk" in n1.suspicions[-1].reason
     assert n1.probes == []
     n1.run(0.1, "n2", "n3")
     assert n1.detector.routable("n2")
@@ -353,7 +353,7 @@ def test_peer_never_heard_is_inactive_until_the_maximum_timeout() -> None:
     assert not n1.detector.suspected("n2")
     n1.run(0.7, "n3")
     assert n1.detector.state("n2") == NODE_STATE_FAILED
-    assert "never heard" in n1.transitions[-1].why
+    assert "never heard" in n1.transitions[-1].reason
 
 
 def test_peer_that_announced_its_shutdown_stays_inactive() -> None:

@@ -10,12 +10,12 @@ def test_peer_with_a_stalled_disk_is_unhealthy_until_a_write_completes() -> None
     health = Health()
     health.on_progress(Progress(1, 10, 0), now=0.0)
     health.on_progress(Progress(2, 10, 1_000), now=1.0)
-    assert health.why == ""
+    assert health.reason == ""
     health.on_progress(Progress(3, 10, 1_001), now=1.1)
-    assert "disk" in health.why
-    assert "1001 ms" in health.why
+    assert "disk" in health.reason
+    assert "1001 ms" in health.reason
     health.on_progress(Progress(4, 11, 900), now=1.2)
-    assert health.why == ""
+    assert health.reason == ""
 
 
 def test_peer_with_a_slow_disk_that_completes_writes_is_healthy() -> None:
@@ -23,7 +23,7 @@ def test_peer_with_a_slow_disk_that_completes_writes_is_healthy() -> None:
     health = Health()
     for step in range(20):
         health.on_progress(Progress(step + 1, step, 5_000), now=step / 10)
-        assert health.why == ""
+        assert health.reason == ""
 
 
 def test_reordered_report_does_not_count_as_progress() -> None:
@@ -31,9 +31,9 @@ def test_reordered_report_does_not_count_as_progress() -> None:
     health = Health()
     health.on_progress(Progress(1, 10, 0), now=0.0)
     health.on_progress(Progress(2, 9, 2_000), now=0.1)
-    assert health.why
+    assert health.reason
     health.on_progress(Progress(3, 10, 2_100), now=0.2)
-    assert health.why
+    assert health.reason
 
 
 def test_peer_with_a_stalled_event_loop_is_unhealthy() -> None:
@@ -41,11 +41,11 @@ def test_peer_with_a_stalled_event_loop_is_unhealthy() -> None:
     health = Health()
     for step in range(15):
         health.on_progress(Progress(7, step, 0), now=step / 10)
-    assert "event loop" in health.why
+    assert "event loop" in health.reason
     health.on_progress(Progress(8, 20, 0), now=1.6)
-    assert health.why == ""
+    assert health.reason == ""
     health.on_progress(Progress(8, 21, 0), now=9.0)
-    assert health.why == "", "a single report after a silence should not establish a stall"
+    assert health.reason == "", "a single report after a silence should not establish a stall"
 
 
 def test_report_without_an_event_loop_counter_is_healthy() -> None:
@@ -53,4 +53,4 @@ def test_report_without_an_event_loop_counter_is_healthy() -> None:
     health = Health()
     for step in range(30):
         health.on_progress(failure_detection_pb2.Progress(disk=step), now=step / 10)
-    assert health.why == ""
+    assert health.reason == ""

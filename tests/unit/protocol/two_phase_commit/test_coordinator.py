@@ -97,8 +97,8 @@ def test_one_no_vote_aborts_on_every_shard(voted: tuple[int, ...]) -> None:
     for shard in voted:
         machine.on_yes(shard, True)
     assert machine.on_no("locked") == ABORTS
-    assert (machine.state, machine.why) == (State.ABORTED, "locked")
-    assert (machine.on_no("again"), machine.on_yes(2, True), machine.why) == ((), (), "locked")
+    assert (machine.state, machine.reason) == (State.ABORTED, "locked")
+    assert (machine.on_no("again"), machine.on_yes(2, True), machine.reason) == ((), (), "locked")
 
 
 def test_duplicate_vote_counts_once() -> None:
@@ -113,7 +113,7 @@ def test_timeout_before_commit_is_sent_aborts(state: State) -> None:
     """The abort is safe because no COMMIT can be in the anchor's log."""
     machine = in_state(state)
     assert machine.on_out_of_time("late") == ABORTS
-    assert (machine.state, machine.why) == (State.ABORTED, "late")
+    assert (machine.state, machine.reason) == (State.ABORTED, "late")
 
 
 def test_coordinator_takes_no_action_after_the_decision_is_lost() -> None:
@@ -128,7 +128,7 @@ def test_abort_by_the_anchor_aborts_on_every_shard() -> None:
     """Another transaction pushed this one, and the other shards still hold its locks."""
     machine = coordinator(prepared=True)
     assert machine.on_decided(False, 0, "pushed") == ABORTS
-    assert (machine.state, machine.why) == (State.ABORTED, "pushed")
+    assert (machine.state, machine.reason) == (State.ABORTED, "pushed")
 
 
 EVENTS = {
@@ -149,9 +149,9 @@ def test_late_or_duplicate_event_changes_nothing(event: str, state: State) -> No
     if state in valid_in:
         return
     machine = in_state(state)
-    why = machine.why
+    why = machine.reason
     assert feed(machine) == ()
-    assert (machine.state, machine.why) == (state, why)
+    assert (machine.state, machine.reason) == (state, why)
 
 
 def test_beginning_twice_violates_an_invariant() -> None:
