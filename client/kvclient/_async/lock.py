@@ -56,7 +56,6 @@ class _Use:
         # keep failing.
         if self.is_done or self.pid != other.pid:
             return False
-            return False
         is_lost = self.entry is not None and bool(self.entry.state.end_reason or self.entry.state.is_late)
         return self.is_block or not is_lost or self.caller != other.caller
 
@@ -219,9 +218,8 @@ class AsyncLock:
         timeout_message = (
             f"{self._name} was not free within {timeout:g} s" if timeout else f"{self._name} is held"
         )
-        self._context.until(
-            None
-        )  # This rejects a wrong event loop, and replaces the state of a forked client.
+        # This rejects a wrong event loop, and replaces the state of a forked client.
+        self._context.until(None)
         until = math.inf if timeout is None else time.monotonic() + timeout
         try:
             if not await self._wait_for_earlier_uses(use, until):
@@ -320,3 +318,12 @@ class AsyncLock:
         if (left := entry.until - time.monotonic()) > 0:
             await _backend.sleep(min(left, POLL_S))
         return False
+
+
+async def acquired_lock(  # noqa: DOC101, DOC103, DOC201
+    context: ClientContext, options: LockOptions, wait_s: float | None
+) -> AsyncLock:
+    """Create a lock and acquire it. Unlike `acquire`, raise the `LockTimeout` that says what went wrong."""
+    lock = AsyncLock(context, options)
+    await lock._acquire(_Use(is_block=False), wait_s)
+    return lock

@@ -13,6 +13,7 @@ from kvclient import _retry, types
 from kvclient._async import bulk
 from kvclient._async.batch import AsyncBatch
 from kvclient._async.context import ClientContext
+from kvclient._async.put_leases import lease_id
 from kvclient._async.transaction import AsyncOptimisticTransaction
 from kvclient._async.txn import AsyncTxn
 from kvclient._backend import async_ as _backend
@@ -250,7 +251,7 @@ class AsyncOperations:
         if sequential:
             call.request.sequential = True
         if lease is not None and isinstance(lease, LeaseHandle):
-            lease = await lease.id_for(key, timeout=timeout)
+            lease = await lease_id(lease, call.request.key, timeout)
         return decoding.put_result_from(await self._execute(expiring(call, ttl, lease, keep_ttl), timeout))
 
     async def put_many(
@@ -389,6 +390,8 @@ class AsyncOperations:
         level = consistency_of(consistency)
         if not isinstance(prefix, (str, bytes, bytearray, memoryview)):
             raise invalid("prefix", f"expected bytes or str, got {type(prefix).__name__}")
+        if not isinstance(all_keys, bool):
+            raise invalid("all_keys", f"{quoted(all_keys)} is neither True nor False")
         if prefix and all_keys:
             raise invalid("prefix", "must be empty with all_keys=True")
         if not prefix and not all_keys:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from kvclient._async.put_leases import set_lease_ids
 from kvclient._decoding import txn_result_from
 from kvclient._lease_requests import LeaseHandle
 from kvclient._requests import Call, invalid, txn_call
@@ -91,7 +92,8 @@ class AsyncTxn:
         Raises:
             Conflict: The transaction lost against another one and changed nothing. Build a new one to retry.
             OutcomeUnknown: The transaction may or may not have committed.
-            LeaseExpired: The lease of a `Put` has expired or was revoked.
+            LeaseExpired: The lease of a `Put` has expired or was revoked. A lease object is checked in both
+                branches.
             InvalidArgument: The transaction is too large, writes a key twice, or was already committed.
         """
         if self._is_used:
@@ -104,9 +106,13 @@ class AsyncTxn:
         )
         self._is_used = True
         encoded = (*call.request.then, *call.request.otherwise)
-        for operation, message in zip((*self._then, *self._otherwise), encoded, strict=True):
-            if isinstance(operation, Put) and isinstance(operation.lease, LeaseHandle):
-                message.put.lease = await operation.lease.id_for(operation.key, timeout=timeout)
+        leased = [
+            (message.put, operation.lease)
+            for operation, message in zip((*self._then, *self._otherwise), encoded, strict=True)
+            if isinstance(operation, Put) and isinstance(operation.lease, LeaseHandle)
+        ]
+        if leased:
+            timeout = await set_lease_ids(leased, timeout)
         response = await self._execute(call, timeout)
         taken = self._then if response.succeeded else self._otherwise
         return txn_result_from(response, [getattr(operation, "key", b"") for operation in taken])

@@ -8,10 +8,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from kvapi.v1 import kv_pb2
 from kvclient import _decoding as decoding
 from kvclient import _requests as requests
 from kvclient._lease_requests import LeaseHandle, expiring
 from kvclient._requests import Call, consistency_of
+from kvclient._sync.put_leases import set_lease_ids
 from kvclient._write_order import RecentWrites, rounds_of
 from kvclient.errors import DeadlineExceeded, KvError, Overloaded, QueueTimeout, Unavailable
 from kvclient.types import (
@@ -49,7 +51,7 @@ class Batch:
         self._default_read = default_read
         self._calls: list[Call] = []
         self._decoders: list[Callable[[Any], Result]] = []
-        self._leases: list[tuple[Call, LeaseHandle]] = []
+        self._leases: list[tuple[kv_pb2.PutRequest, LeaseHandle]] = []
         self._ran = False
 
     def __len__(self) -> int:
@@ -95,7 +97,7 @@ class Batch:
         )
         self._add(expiring(call, ttl, lease, keep_ttl), decoding.put_result_from)
         if isinstance(lease, LeaseHandle):
-            self._leases.append((call, lease))
+            self._leases.append((call.request, lease))
         return self
 
     def get(
@@ -203,14 +205,14 @@ class Batch:
         Raises:
             InvalidArgument: The batch was already run.
             LeaseExpired: The lease object of a put is lost. No operation was sent.
+            KvError: The client could not connect to the cluster, or a lease could not be granted.
         """
         if self._ran:
             raise requests.invalid(
                 "batch", "was already run, and a second run would repeat its writes; build a new one"
             )
         self._ran = True
-        for call, lease in self._leases:
-            call.request.lease = lease.id_for(call.request.key, timeout=timeout)
+        timeout = set_lease_ids(self._leases, timeout)
         now = time.monotonic()
         for call in self._calls:
             call.started = now

@@ -9,12 +9,12 @@ from dataclasses import replace
 from types import TracebackType
 from typing import Self
 
-from kvclient._lock_options import LockOptions, queue_name
+from kvclient._lock_options import LockOptions
 from kvclient._requests import value_bytes, wait_seconds
 from kvclient._sync.context import ClientContext
 from kvclient._sync.keyspace import Keyspace
-from kvclient._sync.lock import Lock
-from kvclient.errors import InvalidArgument, LockTimeout
+from kvclient._sync.lock import Lock, acquired_lock
+from kvclient.errors import InvalidArgument
 from kvclient.types import Duration, KeyValue, StrOrBytes
 
 
@@ -59,18 +59,22 @@ class Election:
             The lock that represents the leadership, with `fencing_token`, `lost`, `check` and `is_owner`.
 
         Raises:
-            LockTimeout: Another candidate was still the leader after `wait_timeout`.
+            LockTimeout: After `wait_timeout`, another candidate was still the leader or the cluster was
+                unreachable.
+            KvError: The cluster rejected the caller, or was unreachable for a caller that does not wait.
         """
         wait_s = wait_seconds(wait_timeout)
         options = replace(self._options, value=None if value is None else value_bytes(value))
-        lock = Lock(self._context, options)
-        if not lock.acquire(wait_timeout=wait_s):
-            raise LockTimeout(f"{queue_name(options.prefix)}: not elected within {wait_s or 0:g} s")
+        lock = acquired_lock(self._context, options, wait_s)
         self._leadership = lock
         return lock
 
     def resign(self) -> None:
-        """Release the leadership. This does nothing if this candidate is not the leader."""
+        """Release the leadership. This does nothing if this candidate is not the leader.
+
+        A `campaign` that is still waiting is not withdrawn, and may be elected later. It ends when its
+        `wait_timeout` expires, its asyncio task is cancelled, or the client is closed.
+        """
         lock = self._leadership
         self._leadership = None
         if lock is not None:

@@ -57,7 +57,6 @@ class _Use:
         # keep failing.
         if self.is_done or self.pid != other.pid:
             return False
-            return False
         is_lost = self.entry is not None and bool(self.entry.state.end_reason or self.entry.state.is_late)
         return self.is_block or not is_lost or self.caller != other.caller
 
@@ -220,9 +219,8 @@ class Lock:
         timeout_message = (
             f"{self._name} was not free within {timeout:g} s" if timeout else f"{self._name} is held"
         )
-        self._context.until(
-            None
-        )  # This rejects a wrong event loop, and replaces the state of a forked client.
+        # This rejects a wrong event loop, and replaces the state of a forked client.
+        self._context.until(None)
         until = math.inf if timeout is None else time.monotonic() + timeout
         try:
             if not self._wait_for_earlier_uses(use, until):
@@ -321,3 +319,12 @@ class Lock:
         if (left := entry.until - time.monotonic()) > 0:
             _backend.sleep(min(left, POLL_S))
         return False
+
+
+def acquired_lock(  # noqa: DOC101, DOC103, DOC201
+    context: ClientContext, options: LockOptions, wait_s: float | None
+) -> Lock:
+    """Create a lock and acquire it. Unlike `acquire`, raise the `LockTimeout` that says what went wrong."""
+    lock = Lock(context, options)
+    lock._acquire(_Use(is_block=False), wait_s)
+    return lock

@@ -18,6 +18,7 @@ from kvclient._reservation import Reservation
 from kvclient._sync import bulk
 from kvclient._sync.batch import Batch
 from kvclient._sync.context import ClientContext
+from kvclient._sync.put_leases import lease_id
 from kvclient._sync.transaction import OptimisticTransaction
 from kvclient._sync.txn import Txn
 from kvclient.errors import Conflict, DeadlineExceeded, KvError
@@ -250,7 +251,7 @@ class Operations:
         if sequential:
             call.request.sequential = True
         if lease is not None and isinstance(lease, LeaseHandle):
-            lease = lease.id_for(key, timeout=timeout)
+            lease = lease_id(lease, call.request.key, timeout)
         return decoding.put_result_from(self._execute(expiring(call, ttl, lease, keep_ttl), timeout))
 
     def put_many(
@@ -389,6 +390,8 @@ class Operations:
         level = consistency_of(consistency)
         if not isinstance(prefix, (str, bytes, bytearray, memoryview)):
             raise invalid("prefix", f"expected bytes or str, got {type(prefix).__name__}")
+        if not isinstance(all_keys, bool):
+            raise invalid("all_keys", f"{quoted(all_keys)} is neither True nor False")
         if prefix and all_keys:
             raise invalid("prefix", "must be empty with all_keys=True")
         if not prefix and not all_keys:

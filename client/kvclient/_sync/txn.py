@@ -9,6 +9,7 @@ from typing import Any
 from kvclient._decoding import txn_result_from
 from kvclient._lease_requests import LeaseHandle
 from kvclient._requests import Call, invalid, txn_call
+from kvclient._sync.put_leases import set_lease_ids
 from kvclient._txn_encoding import checked_compares, checked_operations, encode_compare, encode_operation
 from kvclient.expressions import Compare, Operation, Put
 from kvclient.types import Duration, TxnResult
@@ -92,7 +93,8 @@ class Txn:
         Raises:
             Conflict: The transaction lost against another one and changed nothing. Build a new one to retry.
             OutcomeUnknown: The transaction may or may not have committed.
-            LeaseExpired: The lease of a `Put` has expired or was revoked.
+            LeaseExpired: The lease of a `Put` has expired or was revoked. A lease object is checked in both
+                branches.
             InvalidArgument: The transaction is too large, writes a key twice, or was already committed.
         """
         if self._is_used:
@@ -105,9 +107,13 @@ class Txn:
         )
         self._is_used = True
         encoded = (*call.request.then, *call.request.otherwise)
-        for operation, message in zip((*self._then, *self._otherwise), encoded, strict=True):
-            if isinstance(operation, Put) and isinstance(operation.lease, LeaseHandle):
-                message.put.lease = operation.lease.id_for(operation.key, timeout=timeout)
+        leased = [
+            (message.put, operation.lease)
+            for operation, message in zip((*self._then, *self._otherwise), encoded, strict=True)
+            if isinstance(operation, Put) and isinstance(operation.lease, LeaseHandle)
+        ]
+        if leased:
+            timeout = set_lease_ids(leased, timeout)
         response = self._execute(call, timeout)
         taken = self._then if response.succeeded else self._otherwise
         return txn_result_from(response, [getattr(operation, "key", b"") for operation in taken])

@@ -138,6 +138,8 @@ async def test_delete_prefix_deletes_matching_keys_and_returns_their_count(clust
                 await kv.delete_prefix(**wrong)
         with pytest.raises(errors.InvalidArgument, match="prefix"):
             await kv.delete_prefix(None, all_keys=True)  # type: ignore[arg-type]
+        with pytest.raises(errors.InvalidArgument, match="all_keys"):
+            await kv.delete_prefix("", all_keys="false")  # type: ignore[arg-type]
         assert await kv.delete_prefix("", all_keys=True) == 1
 
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from datetime import timedelta
 
 import pytest
 
-from kvclient import AsyncClient, Put, errors
+from kvclient import AsyncClient, Put, connect_sync, errors
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 
@@ -57,3 +58,48 @@ async def test_lease_object_works_in_batches_and_transactions(
             assert await kv.count() == 3
         assert await kv.count() == 0
         assert sorted([(await changes.next(5)).kind for _ in range(6)]) == ["delete"] * 3 + ["put"] * 3
+
+
+@on_simulated_cluster(nodes=1)
+async def test_campaign_that_times_out_during_an_outage_reports_the_outage(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    cluster.nodes["n1"].kill()
+    with pytest.raises(errors.LockTimeout, match="the cluster did not respond"):
+        await kv.election("job").campaign(wait_timeout=3)
+
+
+@pytest.mark.parametrize("kind", ["batch", "txn"])
+@on_simulated_cluster(nodes=1)
+async def test_timeout_includes_the_first_use_of_a_lease_object(
+    cluster: SimulatedCluster, kv: AsyncClient, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lease = kv.lease(60)
+    grant = lease.id_for
+
+    async def grant_slowly_then_kill(key: bytes, *, timeout: float) -> int:
+        await asyncio.sleep(3)
+        lease_id = await grant(key, timeout=timeout)
+        cluster.nodes["n1"].kill()
+        return lease_id
+
+    monkeypatch.setattr(lease, "id_for", grant_slowly_then_kill)
+    started = cluster.loop.now
+    with suppress(errors.KvError):
+        if kind == "batch":
+            await kv.batch().put("a", "1", lease=lease).run(timeout=4)
+        else:
+            await kv.txn().then(Put("a", "1", lease=lease)).commit(timeout=4)
+    assert 3 < cluster.loop.now - started < 4.1
+
+
+@on_simulated_cluster(nodes=1)
+async def test_lease_of_the_blocking_client_is_rejected(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    lease = connect_sync("kv://127.0.0.1:1?timeout=0.1").lease()
+    lease.revoke()
+    with pytest.raises(errors.InvalidArgument, match="lease"):
+        await kv.put("a", "1", lease=lease)
+    with pytest.raises(errors.InvalidArgument, match="lease"):
+        await kv.batch().put("a", "1", lease=lease).run()
+    with pytest.raises(errors.InvalidArgument, match="lease"):
+        await kv.txn().then(Put("a", "1", lease=lease)).commit()
