@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import Any
 
 import typer
@@ -37,15 +37,25 @@ class Command(TyperCommand):
         for argument in remaining:
             if argument == "--":
                 break
-            if argument in options_with_value:
-                options += [argument, *itertools.islice(remaining, 1)]
-            elif argument.startswith("-") and argument != "-" and not _NEGATIVE_NUMBER.match(argument):
-                options.append(argument)
-            else:
+            if not argument.startswith("-") or argument == "-" or _NEGATIVE_NUMBER.match(argument):
                 positional.append(argument)
+                continue
+            options.append(argument)
+            if _needs_next_argument(argument, options_with_value):
+                if (value := next(remaining, None)) is None:
+                    return options  # The parser reports the missing value.
+                options.append(value)
         if not any(map(_NEGATIVE_NUMBER.match, positional)):
             return args
         return [*options, "--", *positional, *remaining]
+
+
+def _needs_next_argument(option: str, options_with_value: Container[str]) -> bool:
+    """Return True if the option's value is the next argument, as for `--limit` and `-rn`, but not `-n5`."""
+    if option.startswith("--"):
+        return option in options_with_value
+    takes_value = [f"-{letter}" in options_with_value for letter in option[1:]]
+    return takes_value[-1] and not any(takes_value[:-1])
 
 
 class Program(TyperGroup):

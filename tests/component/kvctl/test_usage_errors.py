@@ -70,6 +70,20 @@ def test_negative_number_is_a_value(run: Run, cluster: AdminCluster) -> None:
     assert "--acks" in run("put", "t", "-5", "--akcs", "1").err
 
 
+@pytest.mark.parametrize("options", [("-rc", "strong"), ("-rcstrong",), ("-r", "--consistency=strong")])
+def test_negative_number_follows_combined_short_options(
+    run: Run, cluster: AdminCluster, options: tuple[str, ...]
+) -> None:
+    assert run("put", "-5", "v").code == 0
+    assert run("get", *options, "-5").out == "v"
+
+
+def test_missing_option_value_is_reported_after_a_negative_number(run: Run) -> None:
+    result = run("incr", "stock", "-1", "--min")
+    assert result.code == 2
+    assert "'--min' requires an argument" in result.err
+
+
 def test_value_that_looks_like_an_option_needs_a_double_dash(run: Run, cluster: AdminCluster) -> None:
     result = run("put", "t", "-x")
     assert result.code == 2
