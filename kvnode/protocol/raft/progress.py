@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import enum
 from dataclasses import dataclass
+from typing import Any
 
 from kvnode.types import Index, Seconds
 
@@ -43,7 +44,7 @@ class Progress:
     """The applied index that the follower last reported."""
     eager_commit: bool = False
     """If set, a new commit index is sent to this follower at once instead of waiting for the next append."""
-    context: object = None
+    context: Any = None
     """Data that the layer above keeps about this follower. Raft never reads it."""
 
     def probe(self, next_index: Index) -> None:
@@ -65,9 +66,7 @@ class Progress:
         return advanced
 
     def on_log_reached(self) -> None:
-        """Leave SNAPSHOT mode, because appends in flight have brought the follower up to the leader's first
-        entry.
-        """
+        """Leave SNAPSHOT mode, because appends in flight have brought the follower up to the leader's log."""
         self.mode = Mode.REPLICATE
         self.next = self.match + 1
         self.waiting = False
