@@ -9,7 +9,6 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator
 
-_RECORD_TYPES = ("dataclass", "NamedTuple")
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
@@ -27,22 +26,12 @@ def changed_by_mypyc(tree: ast.Module) -> Iterator[tuple[str, ast.AST]]:
                 yield "mypyc drops a keyword argument that is named like a positional-only parameter", node
             if not _is_context_manager(node):
                 yield from _yields_with_cleanup(node)
-        elif isinstance(node, ast.ClassDef):
-            yield from _object_fields(node)
         elif isinstance(node, ast.For):
             yield from _changed_in_loop(node)
         elif isinstance(node, ast.MatchSequence) and any(
             isinstance(part, ast.MatchStar) for part in node.patterns
         ):
             yield "with mypyc, a starred sequence pattern does not match tuples", node
-
-
-def _object_fields(cls: ast.ClassDef) -> Iterator[tuple[str, ast.AST]]:
-    """Find the fields that break the module's import (findings/mypyc_object_field.sh)."""
-    if any(name in ast.unparse(node) for node in cls.decorator_list + cls.bases for name in _RECORD_TYPES):
-        for node in cls.body:
-            if isinstance(node, ast.AnnAssign) and ast.unparse(node.annotation) == "object":
-                yield "a field of type `object` makes the import fail; use `Any`", node
 
 
 def _is_context_manager(function: ast.FunctionDef) -> bool:

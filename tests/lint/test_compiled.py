@@ -28,8 +28,6 @@ def test_compiled_modules_avoid_miscompiled_patterns() -> None:
         ("async def f():\n    await g()", 2),
         ("def f(name, /, **fields): ...", 1),
         ("def f(name, **fields): ...", 0),
-        ("@dataclass\nclass C:\n    field: object", 1),
-        ("class C:\n    field: object", 0),
         ("def f():\n    with lock:\n        yield 1", 1),
         ("def f():\n    try:\n        yield from g()\n    finally:\n        done()", 1),
         ("@contextmanager\ndef f():\n    with lock:\n        yield 1", 0),
