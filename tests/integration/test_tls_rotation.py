@@ -100,5 +100,5 @@ def test_certificate_of_removed_node_is_rejected(tmp_path: Path) -> None:
             with pytest.raises(grpc.RpcError, match="not a member of the cluster"):
                 kv_pb2_grpc.KVStub(channel).Get(kv_pb2.GetRequest(key=b"k"), timeout=10)
             later = members_pb2.JoinRequest(message={"from_node": "n3"}, map={"epoch": 1_000})
-            with pytest.raises(grpc.RpcError, match="is not a member"):
+            with pytest.raises(grpc.RpcError, match="is no longer a member"):
                 members_pb2_grpc.MembersStub(channel).Join(later, timeout=10)

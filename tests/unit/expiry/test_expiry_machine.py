@@ -180,7 +180,8 @@ def test_expiry_is_deterministic_across_restarts_and_leader_lookahead(
         command = rng.choice(commands)
         outcome = leader.apply(**command, age_ms=lease_time_ms)
         other.apply(**command, age_ms=lease_time_ms)
-        leases += [outcome] * ("grant" in command)
+        if "grant" in command:
+            leases.append(outcome.lease)
         leader.machine.expiry.has_due(lease_time_ms + rng.randrange(500))
         if rng.random() < 0.1:
             other.restart()

@@ -184,7 +184,7 @@ def test_report_of_files_queries_cluster_only_if_endpoints_are_passed(
     """The cluster in KVCTL_ENDPOINTS may not be the one that wrote the files."""
     target = tmp_path / "page.html"
     run("report", str(file), "-o", str(target))
-    assert "Left out" in target.read_text()
+    assert "Trace files do not record" in target.read_text()
     run("report", str(file), "-e", cluster.endpoints, "-o", str(target))
     text = ParsedPage(target.read_text()).all("main")[0].text
     assert "Trace files do not record" not in text
