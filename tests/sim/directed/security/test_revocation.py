@@ -276,7 +276,7 @@ async def test_strong_read_is_not_served_under_older_rules_than_its_quorum_knows
     cluster.network.cut("n1", node)
     if node == "n3":  # The map must arrive with the read, so heartbeats must not deliver it first.
         for name in ("n2", "n3"):
-            cluster.node(name).peers.heartbeats.on_response = lambda peer, response: None
+            cluster.node(name).peers.heartbeats._on_response = lambda peer, response: None
     assert (
         await outcome(stub.Get(kv_pb2.GetRequest(key=key), metadata=token.metadata, timeout=5))
         == "UNAUTHENTICATED"
