@@ -331,7 +331,7 @@ class SdkRecordedClient(SdkClient, RecordedClient):
             )
         except KvnodeError as error:
             if attempts and attempts[-1][0].outcome is Outcome.PENDING:
-                self._refused(attempts[-1][0], error, True)
+                self._record_error(attempts[-1][0], error, True)
             return
         if not attempts or attempts[-1][0].outcome is not Outcome.PENDING:
             return  # The last attempt had nothing to write.
