@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
-from kvnode.observability.telemetry import Telemetry
+from kvnode.observability.recorder import Later
+from kvnode.observability.stages import Clock
+from kvnode.observability.tracing import Tracing
 from kvnode.peer.transport import Transport
 from kvnode.runtime.worker import Worker
 from kvnode.storage.disk import Disk
@@ -40,7 +42,12 @@ class Environment:
     """Ends the process after an error. The node acknowledges nothing after this call."""
     on_removed: Callable[[], None]
     """Ends the process after the cluster has removed this node."""
-    telemetry: Telemetry = field(default_factory=Telemetry)
+    tracing: Tracing | None = None
+    """The exporter of spans, or None to export nothing."""
+    stage_clock: Clock = lambda: 0.0
+    """Returns the seconds with which request stages and disk writes are timed."""
+    call_later: Later | None = None
+    """Schedules the deferred work of the telemetry. The simulator schedules none."""
     watch_replay: Callable[[Iterator[Record]], Iterator[Record]] = iter
     """Wraps the records of the WAL during recovery, so that the process can report its progress."""
     monotonic: Callable[[], Seconds] | None = None

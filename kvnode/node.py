@@ -56,7 +56,7 @@ class Node:
         self._map_listeners: list[Callable[[ClusterMap], None]] = []
 
         # A lambda stands for a part that is built later. It is first called when the node runs.
-        core, recovered = wiring.recover(config, env, first_map)
+        core, recovered = wiring.recover(config, env, first_map, lambda: self.peers.liveness.failed_nodes())
         self.core: wiring.Core = core
         self.storage: wiring.Storage = wiring.build_storage(
             core,

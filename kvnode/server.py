@@ -58,7 +58,7 @@ def build_metrics(node: Node, process_collectors: Sequence[collectors.Collector]
     replica_set = core.replica_set
     node_collectors: list[collectors.Collector] = [
         partial(collectors.collect_node, node.me, node.config, storage.status),
-        partial(collectors.collect_requests, lambda: serving.kv.in_flight, env.telemetry.recorder),
+        partial(collectors.collect_requests, lambda: serving.kv.in_flight, node.core.telemetry.recorder),
         partial(
             collectors.collect_queues,
             node.replicas,
@@ -67,7 +67,7 @@ def build_metrics(node: Node, process_collectors: Sequence[collectors.Collector]
             serving.two_phase.coordinators,
             replica_set.proposal_bytes,
         ),
-        partial(collectors.collect_wal, storage.driver, env.telemetry.times),
+        partial(collectors.collect_wal, storage.driver, node.core.telemetry.times),
         partial(collectors.collect_shards, storage.driver, node.peers.snapshots),
         partial(collectors.collect_peers, core.detector, env.loop),
         partial(collectors.collect_clock, core.clock.hlc, env.wall_ms),
@@ -162,7 +162,7 @@ def build_cluster_service(node: Node, authenticator: Authenticator, metrics: Met
             shard_map=core.shard_map,
             replicas=node.replicas,
             event_log=storage.event_log,
-            telemetry=env.telemetry,
+            telemetry=node.core.telemetry,
             metrics=metrics,
         ),
     )

@@ -68,7 +68,7 @@ from kvnode.storage.records import NodeRecord
 from kvnode.storage.snapshot import remove_leftovers
 from kvnode.storage.wal import Wal
 from kvnode.transactions.two_phase_commit import TwoPhaseCommit
-from kvnode.types import Origin
+from kvnode.types import NodeName, Origin
 from kvnode.watch.manager import WatchManager
 
 
@@ -88,6 +88,7 @@ class Core:
     shard_map: ShardMap
     replica_set: ReplicaSet
     detector: FailureDetector
+    telemetry: Telemetry
     tracer: BackgroundTracer
 
     def on_cluster_map(self, cluster_map: ClusterMap) -> None:
@@ -96,13 +97,15 @@ class Core:
         self.wal.format_version = cluster_map.level
 
 
-def recover(config: Config, env: Environment, first_map: ClusterMap | None) -> tuple[Core, Recovered]:
+def recover(
+    config: Config, env: Environment, first_map: ClusterMap | None, failed_nodes: Callable[[], list[NodeName]]
+) -> tuple[Core, Recovered]:
     """Replay the WAL, begin a new incarnation and open the replicas.
 
     The replayed records are returned separately, so that they can be freed once the node is built.
     """
     remove_leftovers(env.disk)
-    wal = Wal(env.disk, config.storage.segment_size_bytes, env.telemetry.clock)
+    wal = Wal(env.disk, config.storage.segment_size_bytes, env.stage_clock)
     recovered = replay(env.watch_replay(wal.recover()))
     cluster_map = load_cluster_map(config, recovered, first_map, wal, env.disk, env.new_uid)
     identity = next_incarnation(config, recovered, cluster_map, wal, env.rng.getrandbits(63) or 1)
@@ -113,6 +116,8 @@ def recover(config: Config, env: Environment, first_map: ClusterMap | None) -> t
     wal.format_version = cluster_map.level
     replica_set.open_recovered(cluster_map, recovered, wal)
     detection = FailureDetectionSettings(**config.failure_detection.model_dump())
+    process = f"{me.node}/{me.incarnation}"
+    telemetry = Telemetry(env.tracing, env.stage_clock, env.call_later, env.wall_ms, process, failed_nodes)
     core = Core(
         config=config,
         env=env,
@@ -124,7 +129,8 @@ def recover(config: Config, env: Environment, first_map: ClusterMap | None) -> t
         shard_map=shard_map,
         replica_set=replica_set,
         detector=FailureDetector(me.node, list(peers_in(cluster_map, me.node)), detection, env.rng),
-        tracer=BackgroundTracer(me.node, env.telemetry, env.loop, replica_set.replicas),
+        telemetry=telemetry,
+        tracer=BackgroundTracer(me.node, telemetry, env.loop, replica_set.replicas),
     )
     return core, recovered
 
@@ -161,7 +167,7 @@ def build_storage(
         env.log_worker,
         env.loop,
         env.on_fatal,
-        env.telemetry.times,
+        core.telemetry.times,
         outbox=outbox,
         on_space_wanted=lambda: flusher.on_space_wanted(),
         on_watched=lambda shard: watches().on_watched(shard),
@@ -194,10 +200,10 @@ def build_storage(
         config.replication.entries_retained,
         event_log,
         core.shard_map.shards,
-        _pacer(env.telemetry, FLUSH_SHARE),
+        _pacer(core.telemetry, FLUSH_SHARE),
         space,
     )
-    pacer = _pacer(env.telemetry, COMPACTION_SHARE)
+    pacer = _pacer(core.telemetry, COMPACTION_SHARE)
     return Storage(
         driver=driver,
         event_log=event_log,
@@ -242,7 +248,7 @@ def build_peers(
     me = core.me.node
     driver = storage.driver
     replicas = core.replica_set.replicas
-    times = env.telemetry.times
+    times = core.telemetry.times
     peers = peers_in(core.first_map, me)
     headers = _build_headers(core, driver, recovered, membership)
     validator = PeerValidator(me, core.shard_map, replicas)
@@ -253,7 +259,6 @@ def build_peers(
         fetch_map=lambda peer, epoch: membership().controller.fetch(peer, epoch),
     )
     liveness = _build_liveness(core, storage, headers, transport)
-    env.telemetry.attach(core.me, liveness.failed_nodes)
     heartbeats = Heartbeats(
         driver,
         replicas,
@@ -278,7 +283,7 @@ def build_peers(
         storage.flusher,
         env.store_worker,
         transport,
-        _pacer(env.telemetry, SNAPSHOT_SHARE),
+        _pacer(core.telemetry, SNAPSHOT_SHARE),
         lambda peer: peer in liveness.failed_nodes(),
         storage.space,
         core.tracer,
@@ -406,7 +411,7 @@ def build_serving(
     now = core.clock.now
     detector = core.detector
     transport = peers.transport
-    recorder = env.telemetry.recorder
+    recorder = core.telemetry.recorder
     proposer = Proposer(
         me,
         storage.driver,
@@ -431,14 +436,14 @@ def build_serving(
     router = Router(me, core.shard_map, local, transport, detector.routable)
     push_after = config.transactions.push_after_ms / 1000
     two_phase: TwoPhaseCommit = TwoPhaseCommit(router, local, transport, now, push_after, env.rng, recorder)
-    instrumentation = RpcInstrumentation(recorder, env.telemetry.tracing)
+    instrumentation = RpcInstrumentation(recorder, core.telemetry.tracing)
     watches = WatchManager(
         router, transport, recorder, config.watch.history_size_bytes, env.rng, core.tracer.on_delivered
     )
     lessor = Lessor(local, storage.space, env.monotonic or env.loop.time)
     leases = LeaseRouter(router, local, lessor, storage.space, config.clock.drift_max)
     admission = AdmissionController(me, waiting_per_user_max)
-    participant = BackupParticipant(me, local, core.replica_set.tables, _pacer(env.telemetry, BACKUP_SHARE))
+    participant = BackupParticipant(me, local, core.replica_set.tables, _pacer(core.telemetry, BACKUP_SHARE))
     return Serving(
         proposer=proposer,
         local=local,
@@ -553,7 +558,7 @@ def build_peer_handler(
         peers.heartbeats,
         peers.liveness,
         peers.snapshots,
-        core.env.telemetry.times,
+        core.telemetry.times,
         others={
             **serving.two_phase.participants.handlers,
             **serving.backup_participant.handlers,

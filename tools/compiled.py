@@ -108,7 +108,6 @@ SERVER = (
     "kvnode/routing/shard_map.py",
     "kvnode/runtime/driver.py",
     "kvnode/runtime/incarnations.py",
-    "kvnode/runtime/proposal_bytes.py",
     "kvnode/runtime/request_context.py",
     "kvnode/runtime/waiters.py",
     "kvnode/runtime/wal_batch.py",

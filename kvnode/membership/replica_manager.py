@@ -29,11 +29,11 @@ from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import FULL_RETRY_INTERVAL, Flusher
 from kvnode.runtime.lifecycle import Subsystem
-from kvnode.runtime.proposal_bytes import ProposalBytes
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.wal_replay import FORMER_RECORD, Recovered, ShardRecovery, encode_floors
 from kvnode.runtime.worker import Worker
 from kvnode.shard.pending_rows import LOCAL
+from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import META
 from kvnode.shard.state_machine import StateMachine
@@ -126,9 +126,10 @@ class ReplicaSet:
             rng=self._rng,
             clock=self._clock,
             now=now,
+            proposal_bytes=self.proposal_bytes,
+            on_configured=self.maybe_serve,
             floor=self.floors.get(shard, (0, 0)),
         )
-        replica.on_configured = self.maybe_serve
         replica.restore_local_rows(self._store.scan(shard, LOCAL, bytes([LOCAL[0] + 1])), now)
         replica.restore_pending(recovery.eventual, now)
 
@@ -148,7 +149,6 @@ class ReplicaSet:
         shard = replica.shard
         if shard not in self.serving and (me in replica.raft.voters or me in self._map.replicas[shard]):
             self.serving[shard] = replica
-            self.proposal_bytes.track(replica)
 
     @property
     def is_empty(self) -> bool:

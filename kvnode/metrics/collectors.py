@@ -33,9 +33,9 @@ from kvnode.routing.router import Router
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import Flusher
 from kvnode.runtime.node_status import NodeStatus
-from kvnode.runtime.proposal_bytes import ProposalBytes
 from kvnode.runtime.space import Space
 from kvnode.security.authenticator import Authenticator
+from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
 from kvnode.storage.disk import Disk
 from kvnode.storage.memtable import Table

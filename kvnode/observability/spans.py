@@ -42,12 +42,16 @@ class Spans:
     """Builds a node's spans and emits them to `Tracing`."""
 
     def __init__(
-        self, tracing: Tracing, times: WalTimings, wall_ns: Callable[[], int] = time.time_ns
+        self,
+        tracing: Tracing,
+        times: WalTimings,
+        failed_nodes: Callable[[], Sequence[str]],
+        wall_ns: Callable[[], int] = time.time_ns,
     ) -> None:
         self._tracing = tracing
         self._times = times
         self._wall_ns = wall_ns
-        self.failed_nodes: Callable[[], Sequence[str]] = tuple
+        self._failed_nodes = failed_nodes
         """Returns the nodes that this node currently considers FAILED."""
         self._scope = InstrumentationScope("kvnode", tracing.version)
         self._offset_ns = 0
@@ -126,7 +130,7 @@ class Spans:
             attributes["db.response.status_code"] = outcome
             if status in SERVER_ERRORS:
                 attributes["error.type"] = outcome
-        failed = self.failed_nodes()
+        failed = self._failed_nodes()
         if failed:
             attributes["kvnode.nodes.failed"] = list(failed)
         return attributes

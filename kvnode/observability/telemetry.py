@@ -10,7 +10,7 @@ from kvnode.observability.spans import Spans
 from kvnode.observability.stages import Clock
 from kvnode.observability.tracing import Tracing
 from kvnode.observability.wal_timings import WalTimings
-from kvnode.types import NodeName, Origin
+from kvnode.types import NodeName
 
 
 class Telemetry:
@@ -18,6 +18,7 @@ class Telemetry:
 
     The defaults suit simulations: they export nothing, read no clock and draw no random ids. A real node
     passes `loop.call_later` as `later`, and a function that returns Unix milliseconds as `wall_ms`.
+    Spans name the node by `process`, such as "n1/3", and list the nodes that `failed_nodes` returns.
     """
 
     def __init__(
@@ -26,20 +27,17 @@ class Telemetry:
         clock: Clock = lambda: 0.0,
         later: Later | None = None,
         wall_ms: Callable[[], int] = lambda: 0,
+        process: str = "",
+        failed_nodes: Callable[[], Sequence[NodeName]] = tuple,
     ) -> None:
         self.clock = clock
         self.wall_ms = wall_ms
         self.tracing = tracing or Tracing(
             TracingSettings(sample_ratio=0, tail_samples_per_s_max=0), silent=True
         )
-        self.times = WalTimings(clock)
-        self.spans = Spans(self.tracing, self.times)
+        self.times = WalTimings(clock, process)
+        self.spans = Spans(self.tracing, self.times, failed_nodes)
         self.recorder = Recorder(clock, self.spans, self.tracing, self.times, later or _never)
-
-    def attach(self, me: Origin, failed_nodes: Callable[[], Sequence[NodeName]]) -> None:
-        """Identify the node in later spans. The process creates its telemetry before the node exists."""
-        self.times.process = f"{me.node}/{me.incarnation}"
-        self.spans.failed_nodes = failed_nodes
 
 
 def _never(_delay: float, _callback: Callable[[], None]) -> object:

@@ -101,9 +101,9 @@ class _Ring:
 class WalTimings:
     """The recent timings of a node's WAL and Raft logs, and statistics of its WAL writes."""
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, process: str = "") -> None:
         self.clock = clock
-        self.process = ""
+        self.process = process
         """The node's name and incarnation, such as "n1/3"."""
         self._submitted = 0
         self._writes: dict[Shard, _Ring] = {}

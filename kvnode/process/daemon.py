@@ -42,7 +42,6 @@ from kvnode.node import Node
 from kvnode.observability.gc_pauses import GcPauses
 from kvnode.observability.logging import configure_logging
 from kvnode.observability.loop_lag import LoopLag
-from kvnode.observability.telemetry import Telemetry
 from kvnode.observability.tracing import Tracing
 from kvnode.peer.grpc_transport import GrpcTransport
 from kvnode.process import reload
@@ -320,7 +319,9 @@ class Process:
             new_uid=lambda: uuid.uuid4().hex,
             on_fatal=self._on_fatal,
             on_removed=self._on_removed,
-            telemetry=Telemetry(tracing, time.perf_counter, loop.call_later, _wall_ms),
+            tracing=tracing,
+            stage_clock=time.perf_counter,
+            call_later=loop.call_later,
             watch_replay=partial(report_replay_progress, notifier=self._notifier),
             monotonic=time.monotonic,
         )
@@ -422,7 +423,7 @@ class Process:
         if error is not None:
             logger.critical("graceful shutdown failed; unacknowledged writes may be lost", error=str(error))
             return exit_code(error)
-        self._node.env.telemetry.recorder.flush()
+        self._node.core.telemetry.recorder.flush()
         self._authenticator.audit.flush()
         self._tracing.shutdown(SPANS_MAX)
         logger.info("stopped", seconds=round(self._loop.time() - began, 3))

@@ -27,8 +27,8 @@ class Running(NamedTuple):
 
 
 def _apply_tracing(running: Running, config: Config) -> None:
-    running.node.env.telemetry.tracing.settings = config.tracing
-    running.node.env.telemetry.recorder.configure(config.tracing)
+    running.node.core.telemetry.tracing.settings = config.tracing
+    running.node.core.telemetry.recorder.configure(config.tracing)
 
 
 def _apply_quota(running: Running, config: Config) -> None:

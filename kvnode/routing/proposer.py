@@ -23,10 +23,10 @@ from kvnode.protocol.eventual.write import NO_TTL, Ttl
 from kvnode.routing import session
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
-from kvnode.runtime.proposal_bytes import ProposalBytes
 from kvnode.runtime.space import Space
 from kvnode.shard.evaluate import locks_of
 from kvnode.shard.growth import Growth, growth_of
+from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
 from kvnode.types import Change, Hlc, Index, NodeName, Shard
 

@@ -17,13 +17,20 @@ class PendingProposal:
         self.size_bytes = size_bytes
 
 
+class ProposalBytes:
+    """The size of all unresolved proposals of a node, which its replicas maintain together."""
+
+    def __init__(self) -> None:
+        self.total = 0
+
+
 class Proposals:
     """The pending proposals of one replica, including those whose callers have stopped waiting."""
 
-    def __init__(self) -> None:
+    def __init__(self, node_bytes: ProposalBytes) -> None:
         self.by_index: dict[Index, PendingProposal] = {}
         self.size_bytes = 0
-        self.on_size: Callable[[int], None] = lambda change_bytes: None
+        self._node_bytes = node_bytes
 
     def __len__(self) -> int:
         return len(self.by_index)
@@ -50,4 +57,4 @@ class Proposals:
 
     def _count(self, change_bytes: int) -> None:
         self.size_bytes += change_bytes
-        self.on_size(change_bytes)
+        self._node_bytes.total += change_bytes

@@ -29,7 +29,7 @@ from kvnode.shard import gc
 from kvnode.shard.apply_result import ApplyResult, Retired, Sequenced
 from kvnode.shard.pending_rows import PendingWriteRows
 from kvnode.shard.placement import Table
-from kvnode.shard.proposals import PendingProposal, Proposals
+from kvnode.shard.proposals import PendingProposal, ProposalBytes, Proposals
 from kvnode.shard.ready import DurablePosition, Ready, Reply
 from kvnode.shard.sequencer import Sequencer
 from kvnode.shard.space_budget import Room
@@ -66,6 +66,8 @@ class Replica:
         rng: random.Random,
         clock: Callable[[], Hlc],
         now: Seconds,
+        proposal_bytes: ProposalBytes,
+        on_configured: Callable[[Replica], None],
         floor: tuple[Term, Index] = (0, 0),
     ) -> None:
         """Create a replica from its recovered state.
@@ -74,6 +76,8 @@ class Replica:
             voters: The shard's voters, unless its log or its table holds a configuration.
             handoff_after: Seconds after which other nodes' pending writes are forwarded to the peers.
             gather_for: Seconds for which the leader batches eventual writes into one entry.
+            proposal_bytes: The node's total, to which the replica adds the size of its proposals.
+            on_configured: Called with the replica when its configuration changes.
             floor: The end of the log of an earlier replica of this shard on this node, as in `Raft`.
         """
         self.shard = shard
@@ -98,9 +102,8 @@ class Replica:
         )
         self.pending_writes = PendingWrites(shard, me, limits.PENDING_EVENTUAL_PER_SHARD_MAX, handoff_after)
         self.flushed: Index = self.machine.applied
-        self.proposals = Proposals()
-        self.on_configured: Callable[[Replica], None] = lambda replica: None
-        """Called when this replica's configuration changes."""
+        self.proposals = Proposals(proposal_bytes)
+        self._on_configured = on_configured
         self._configured = self.raft.configuration
         self.installing = False
         """True while a snapshot is being installed. The log must not change during that time."""
@@ -461,7 +464,7 @@ class Replica:
         self._on_role_change(now)
         if raft.configuration is not self._configured:
             self._configured = raft.configuration
-            self.on_configured(self)
+            self._on_configured(self)
         more = self._apply()
         if self._applied_term_start and self.applied >= raft.commit:
             self._all_applied = (raft.term, now)

@@ -15,7 +15,7 @@ from kvnode.protocol.raft.configuration import Configuration
 from kvnode.protocol.raft.progress import Mode
 from kvnode.protocol.raft.role import Role
 from kvnode.routing import local_replicas
-from kvnode.shard.proposals import Proposals
+from kvnode.shard.proposals import ProposalBytes, Proposals
 from kvnode.shard.replica import Replica
 from kvnode.transactions.pushes import Pushes
 from kvnode.types import Txn
@@ -67,7 +67,7 @@ class FakeWorld:
         )
         machine = SimpleNamespace(transactions=SimpleNamespace(prepared=self.prepared))
         replica = SimpleNamespace(
-            shard=0, raft=raft, takes_proposals=True, machine=machine, proposals=Proposals()
+            shard=0, raft=raft, takes_proposals=True, machine=machine, proposals=Proposals(ProposalBytes())
         )
         worker = SimpleNamespace(_hung=False)
         return SimpleNamespace(
@@ -213,7 +213,11 @@ def test_lock_age_counts_from_when_the_leaders_reconnected() -> None:
         )
         empty_machine = SimpleNamespace(transactions=SimpleNamespace(prepared={}))
         sim.node.replicas[1] = SimpleNamespace(
-            shard=1, raft=raft, takes_proposals=True, machine=empty_machine, proposals=Proposals()
+            shard=1,
+            raft=raft,
+            takes_proposals=True,
+            machine=empty_machine,
+            proposals=Proposals(ProposalBytes()),
         )
     age = LockAge(world)  # type: ignore[arg-type]
     world.prepared[Txn(1, b"a")] = SimpleNamespace(command=SimpleNamespace(anchor=1, participants=[0, 1]))

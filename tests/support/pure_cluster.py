@@ -21,6 +21,7 @@ from kvnode.protocol.raft.messages import OutgoingResponse
 from kvnode.protocol.raft.role import Role
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK, replay
 from kvnode.shard.pending_rows import LOCAL
+from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.ready import DurablePosition, Ready, Reply
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import META
@@ -169,6 +170,8 @@ class PureCluster:
             rng=self.rng,
             clock=lambda: node.stamp(self.time),
             now=self.now(name),
+            proposal_bytes=ProposalBytes(),
+            on_configured=lambda replica: None,
         )
         now = self.now(name)
         node.replica.restore_local_rows(disk.store.scan(SHARD, LOCAL, bytes([LOCAL[0] + 1])), now)

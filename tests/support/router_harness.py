@@ -19,7 +19,7 @@ from kvnode.routing.range_router import RangeRouter
 from kvnode.routing.router import Router
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver, Outbox
-from kvnode.runtime.proposal_bytes import ProposalBytes
+from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
 from kvnode.storage.memtable import Table
 from kvnode.types import HardState, Origin, Txn
@@ -96,7 +96,8 @@ class RouterHarness:
         self.answers_rounds = True
         self._stamp = 1 << 16
         self._round = 0
-        self.replicas = {shard: self._replica(shard) for shard in range(shards)}
+        proposal_bytes = ProposalBytes()
+        self.replicas = {shard: self._replica(shard, proposal_bytes) for shard in range(shards)}
         self.replica = self.replicas[0]
         worker: Any = InlineWorker(loop)
         log: Any = InstantLog()
@@ -104,7 +105,6 @@ class RouterHarness:
         transport: Any = self
         self.map = ShardMap(1, dict.fromkeys(VOTERS, "h:1"), (VOTERS,) * shards)
         space: Any = SimpleNamespace(is_restricted=False, is_full=False, headroom_bytes=1 << 60)
-        proposal_bytes = ProposalBytes()
         proposer = Proposer("1", self.driver, self._clock, self.map, space, proposal_bytes, lambda: False, {})
         self.local = LocalReplicas(
             "1",
@@ -120,10 +120,9 @@ class RouterHarness:
         self.router = Router("1", self.map, self.local, transport, lambda node: True)
         self.ranges = RangeRouter(self.router, self.local)
         for replica in self.replicas.values():
-            proposal_bytes.track(replica)
             self._lead(replica)
 
-    def _replica(self, shard: int) -> Replica:
+    def _replica(self, shard: int, proposal_bytes: ProposalBytes) -> Replica:
         return Replica(
             shard=shard,
             me=Origin("1", 1),
@@ -137,6 +136,8 @@ class RouterHarness:
             rng=random.Random(0),
             clock=self._clock,
             now=self.loop.time(),
+            proposal_bytes=proposal_bytes,
+            on_configured=lambda replica: None,
         )
 
     def _push(self, shard: int, txn: Txn) -> None:

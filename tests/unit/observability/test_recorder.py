@@ -46,8 +46,10 @@ class Harness:
     def __init__(self, **settings: Any) -> None:
         self.now = 100.0
         self.tracing = Tracing(Settings(**{"sample_ratio": 0.0, **settings}), "n1", "127.0.0.1:7401")
-        self.telemetry = Telemetry(self.tracing, lambda: self.now)
-        self.telemetry.times.process = "n1/1"
+        self.failed: list[str] = []
+        self.telemetry = Telemetry(
+            self.tracing, lambda: self.now, process="n1/1", failed_nodes=lambda: self.failed
+        )
         self.recorder = self.telemetry.recorder
         self.instrumentation = RpcInstrumentation(self.recorder, self.tracing)
 
@@ -312,7 +314,7 @@ def test_child_span_is_current_while_a_request_is_forwarded() -> None:
 
 def test_span_lists_the_failed_nodes() -> None:
     harness = Harness()
-    harness.telemetry.spans.failed_nodes = lambda: ["n3"]
+    harness.failed = ["n3"]
     harness.request(0.0, sampled=True)
     values = next(
         each["value"] for each in harness.spans()[-1]["attributes"] if each["key"] == "kvnode.nodes.failed"
@@ -349,7 +351,7 @@ def test_span_times_follow_wall_clock_steps_but_ignore_jitter() -> None:
     """Otherwise timestamps would be hours old after the machine resumes from suspend."""
     harness = Harness()
     wall_ns = [1_000_000_000_000]
-    spans = Spans(harness.tracing, harness.telemetry.times, lambda: wall_ns[0])
+    spans = Spans(harness.tracing, harness.telemetry.times, tuple, lambda: wall_ns[0])
 
     def start_ns() -> int:
         spans.background("something", harness.now, harness.now, {})

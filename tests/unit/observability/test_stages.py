@@ -26,8 +26,7 @@ class ManualClock:
 
     def __init__(self) -> None:
         self.now = 0.0
-        self.times = WalTimings(lambda: self.now)
-        self.times.process = "n1/2"
+        self.times = WalTimings(lambda: self.now, "n1/2")
 
     def at(self, now: float) -> WalTimings:
         self.now = now

@@ -29,7 +29,7 @@ def make_process(drain: Any = done, stop: Any = done) -> Process:
     process._node = SimpleNamespace(
         drain=drain,
         stop=lambda within: stop(),
-        env=SimpleNamespace(telemetry=SimpleNamespace(recorder=recorder)),
+        core=SimpleNamespace(telemetry=SimpleNamespace(recorder=recorder)),
     )
     process._tracing = SimpleNamespace(shutdown=lambda within: None)
     return process  # type: ignore[no-any-return]

@@ -177,7 +177,7 @@ async def test_uncommitted_write_fails_with_unknown_outcome_at_its_deadline(node
     assert leader.loop.time() - began == pytest.approx(0.207, abs=0.006)
     code, _, details = call.ended.result()
     assert (code, "may or may not take effect" in details) == (14, True)
-    outcomes = leader.env.telemetry.recorder.outcomes
+    outcomes = leader.core.telemetry.recorder.outcomes
     assert outcomes["put", STRONG, "OUTCOME_UNKNOWN"] == 1
 
 
@@ -212,7 +212,7 @@ async def test_cancelled_put_is_counted_and_gets_no_response(nodes: InMemoryClus
     assert FastPath(leader.kv).put(call, kv_pb2.PutRequest(key=b"k", value=b"v").SerializeToString())  # type: ignore[arg-type]
     call.finish(1)
     await nodes.until(lambda: leader.kv.in_flight == 0)
-    assert leader.env.telemetry.recorder.outcomes["put", STRONG, "CANCELLED"] == 1
+    assert leader.core.telemetry.recorder.outcomes["put", STRONG, "CANCELLED"] == 1
     found = await leader.kv.get(kv_pb2.GetRequest(key=b"k"), RequestContext(leader.loop.time() + DEADLINE_S))
     assert found.value == b"v"
 
@@ -278,7 +278,7 @@ async def test_rejected_connection_is_shed_to_leave_capacity_for_others(nodes: I
     assert (await call_fast_path(node, get)).ended.result()[0] == 0
     node.kv.admission.in_flight = 0
     assert not rejected.sheds(node.loop.time())
-    assert node.env.telemetry.recorder.series["get", 0].outcomes == {"OVERLOADED": 2}
+    assert node.core.telemetry.recorder.series["get", 0].outcomes == {"OVERLOADED": 2}
 
 
 @on_in_memory_cluster

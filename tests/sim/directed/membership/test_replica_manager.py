@@ -169,8 +169,8 @@ async def test_removed_replica_is_garbage_collected(cluster: SimulatedCluster, k
         await read_backup(stub, await stub.BeginBackup(BeginBackupRequest()))
     # A compiled replica does not support weak references, so the test tracks a callback that only the replica
     # holds.
-    node.replicas[0].on_configured = lambda replica: None
-    alive = weakref.ref(node.replicas[0].on_configured)
+    node.replicas[0]._on_configured = lambda replica: None
+    alive = weakref.ref(node.replicas[0]._on_configured)
     node.membership.replica_manager.remove_replica(0)
     await asyncio.sleep(15)
     gc.collect()

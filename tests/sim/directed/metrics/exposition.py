@@ -77,7 +77,7 @@ def metrics_of(node: Node, recorded: FakeRecorder | None = None) -> Metrics:
         partial(collectors.collect_security, authenticator),
         partial(collectors.collect_process, LoopLag(asyncio.get_running_loop()), GcPauses()),
     ]
-    with patch.multiple(node.env.telemetry, recorder=recorded, times=recorded):
+    with patch.multiple(node.core.telemetry, recorder=recorded, times=recorded):
         return build_metrics(node, process_collectors)
 
 

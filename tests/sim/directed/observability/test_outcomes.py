@@ -41,7 +41,7 @@ async def outcomes(
     serving.cancel()
     await asyncio.wait([serving])
     assert serving.cancelled()
-    return node.env.telemetry.recorder.outcomes
+    return node.core.telemetry.recorder.outcomes
 
 
 @on_in_memory_cluster

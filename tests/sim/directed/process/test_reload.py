@@ -66,7 +66,7 @@ async def test_reload_applies_every_reloadable_setting(nodes: InMemoryCluster) -
     assert waiting == []
     assert target.disk.quota_bytes == 1 << 40
     assert (node.storage.flusher.memtable_size_bytes, node.storage.flusher.interval) == (1 << 20, 7.0)
-    assert node.env.telemetry.tracing.settings.sample_ratio == 0.5
+    assert node.core.telemetry.tracing.settings.sample_ratio == 0.5
     assert logging.getLogger().level == logging.ERROR
     assert reload.apply(target, wanted) == ([], [])
 

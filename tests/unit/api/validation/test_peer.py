@@ -21,6 +21,7 @@ from kvapi.v1 import (
 from kvnode.api.validation.peer import PeerValidator
 from kvnode.errors import InvalidRequest
 from kvnode.routing.shard_map import make_shard_map
+from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
 from kvnode.storage.memtable import Table
 from kvnode.types import HardState, Origin
@@ -50,6 +51,8 @@ def make_validator() -> PeerValidator:
         raft.rng,
         int,
         0.0,
+        ProposalBytes(),
+        lambda replica: None,
     )
     replica.raft = raft
     return PeerValidator("n1", MAP, {0: replica})
