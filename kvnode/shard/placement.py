@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from kvapi.v1 import members_pb2, replication_pb2
+from kvnode.protocol.placement.cluster_map import FIRST_EPOCH
 
 CONFIGURATION = b"v"
 CLUSTER_MAP = b"g"
-FIRST_EPOCH: Final = 1
-"""The epoch of the map that a cluster is bootstrapped with. That map is not in any log."""
 
 
 class Table(Protocol):

@@ -174,11 +174,10 @@ class PendingWrites:
     def _prove(self, queue: _Queue, applied: int) -> None:
         """Advance `proven` to `applied`, and then over the pending writes that follow without a gap."""
         queue.proven = max(queue.proven, applied)
-        if queue.writes and queue.writes[0].sequence == queue.proven + 1:
-            for write in queue.writes:
-                if write.sequence != queue.proven + 1:
-                    break
-                queue.proven = write.sequence
+        for write in queue.writes:
+            if write.sequence != queue.proven + 1:
+                break
+            queue.proven = write.sequence
 
     def on_durable(self, origin: Origin, sequence: int) -> None:
         """Record that the origin's writes up to `sequence` are on this node's disk."""
@@ -258,12 +257,18 @@ class PendingWrites:
                 size_bytes += queue.total_bytes - queue.writes[first].offset_bytes
         return size_bytes
 
+    def _oldest_own_writes(self) -> list[Write]:
+        """Return the oldest pending write of each incarnation of this node."""
+        return [
+            queue.writes[0].write
+            for origin, queue in self._queues.items()
+            if origin.node == self.me.node and queue.writes
+        ]
+
     @property
     def has_own_writes(self) -> bool:
         """True if a write that this node accepted, in any incarnation, is still pending."""
-        return any(
-            origin.node == self.me.node and len(queue.writes) > 0 for origin, queue in self._queues.items()
-        )
+        return bool(self._oldest_own_writes())
 
     def visible_after(self, sequences: dict[Origin, int]) -> list[Write]:
         """Return the visible pending writes above each origin's given sequence number, each origin's in
@@ -271,11 +276,9 @@ class PendingWrites:
         """
         found: list[Write] = []
         for origin, queue in self._queues.items():
-            known = sequences.get(origin, 0)
-            shown = self.visible_sequence(origin)
-            found += [
-                held.write for held in queue.writes[queue.offset_after(known) : queue.offset_after(shown)]
-            ]
+            first = queue.offset_after(sequences.get(origin, 0))
+            end = queue.offset_after(self.visible_sequence(origin))
+            found += [held.write for held in queue.writes[first:end]]
         return found
 
     def positions(self) -> dict[Origin, int]:
@@ -288,18 +291,12 @@ class PendingWrites:
 
     def own_floor(self, applied: Index) -> Index:
         """Return the lowest base index of this node's own pending writes, or `applied` if there are none."""
-        bases = [
-            q.writes[0].write.base
-            for origin, q in self._queues.items()
-            if origin.node == self.me.node and q.writes
-        ]
+        bases = [write.base for write in self._oldest_own_writes()]
         return min(bases) if bases else applied
 
     def oldest_pending_incarnation(self) -> int:
         """Return this node's oldest incarnation with pending writes, or the current one if there are none."""
-        waiting = [
-            o.incarnation for o, queue in self._queues.items() if o.node == self.me.node and queue.writes
-        ]
+        waiting = [write.origin.incarnation for write in self._oldest_own_writes()]
         return min(waiting) if waiting else self.me.incarnation
 
     # ---- to peers ------------------------------------------------------------------------------------------
@@ -323,14 +320,7 @@ class PendingWrites:
             known = self._peer_holds.get((peer, origin))
             if not queue.writes:
                 if origin == self.me and self.ack_wanted > (known or 0):
-                    batches.append(
-                        replication_pb2.EventualBatch(
-                            shard=self.shard,
-                            node=origin.node,
-                            incarnation=origin.incarnation,
-                            sequenced=queue.held,
-                        )
-                    )
+                    batches.append(self._empty_batch(origin, queue.held))
                 continue
             relayed = origin.node != self.me.node
             first = queue.writes[0]
@@ -347,24 +337,24 @@ class PendingWrites:
                 continue
             if known is not None and known >= queue.durable:
                 continue
-            batch = replication_pb2.EventualBatch(
-                shard=self.shard,
-                node=origin.node,
-                incarnation=origin.incarnation,
-                sequenced=queue.writes[0].sequence - 1,
-            )
+            batch = self._empty_batch(origin, first.sequence - 1)
             if known is not None or not relayed:
                 for at in range(queue.offset_after(known or 0), queue.offset_after(queue.durable)):
                     write = queue.writes[at].write
                     batch.writes.add().MergeFromString(write.encode())
-                    writes_max = writes_max - 1
-                    size_bytes_max = size_bytes_max - write.size_bytes
+                    writes_max -= 1
+                    size_bytes_max -= write.size_bytes
                     if writes_max <= 0 or size_bytes_max <= 0:
                         break
                 if not batch.writes:
                     continue
             batches.append(batch)
         return batches
+
+    def _empty_batch(self, origin: Origin, sequenced: int) -> replication_pb2.EventualBatch:
+        return replication_pb2.EventualBatch(
+            shard=self.shard, node=origin.node, incarnation=origin.incarnation, sequenced=sequenced
+        )
 
     def on_peer_holds(self, peer: NodeName, origin: Origin, held: int) -> bool:
         """Record how far a peer holds an origin's writes, and return True if that has increased.

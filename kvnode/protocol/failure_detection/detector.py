@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Final
 
-from kvapi.v1 import failure_detection_pb2
+from kvapi.v1.failure_detection_pb2 import Progress
 from kvapi.v1.message_pb2 import (
     NODE_STATE_ACTIVE,
     NODE_STATE_FAILED,
@@ -32,7 +32,7 @@ from kvapi.v1.message_pb2 import (
 )
 from kvnode.protocol.failure_detection.actions import Actions, MemberView, Phase, SuspicionChange, Transition
 from kvnode.protocol.failure_detection.confirmation import Confirmation, Verdict, choose_helpers
-from kvnode.protocol.failure_detection.health import Health, Progress
+from kvnode.protocol.failure_detection.health import Health
 from kvnode.protocol.failure_detection.phi import ArrivalWindow, deviations_at, phi
 from kvnode.protocol.failure_detection.reachability import Reachability
 from kvnode.protocol.failure_detection.settings import FailureDetectionSettings
@@ -113,12 +113,7 @@ class FailureDetector:
     # Events.
 
     def on_heard(
-        self,
-        peer: NodeName,
-        now: Seconds,
-        incarnation: int,
-        state: NodeState,
-        progress: Progress | failure_detection_pb2.Progress,
+        self, peer: NodeName, now: Seconds, incarnation: int, state: NodeState, progress: Progress
     ) -> None:
         """Handle a heartbeat or heartbeat response from `peer`, which reports its own `state`."""
         now = self._observe_time(now)
@@ -133,11 +128,8 @@ class FailureDetector:
             known.arrivals = self._new_window()
             known.health = Health()
         silence = now - known.silent_since
-        if (
-            known.heard_at is not None
-            and known.phase in (Phase.TRUSTED, Phase.SUSPECTED)
-            and silence <= self._ceiling
-        ):
+        was_outage = known.phase not in (Phase.TRUSTED, Phase.SUSPECTED) or silence > self._ceiling
+        if known.heard_at is not None and not was_outage:
             # Keep the intervals of false suspicions, so that the detector learns how slow this peer can be.
             # Skip outages, because a single one would slow down detection for the whole window.
             known.arrivals.add(silence)
@@ -148,9 +140,8 @@ class FailureDetector:
         was_failed = known.phase is Phase.FAILED
         known.phase = Phase.TRUSTED
         known.reason = known.health.reason
-        self._adopt_reported_state(
-            known, state, f"heard again after {silence * 1000:.0f} ms" if was_failed else "self-reported"
-        )
+        reason = f"heard again after {silence * 1000:.0f} ms" if was_failed else "self-reported"
+        self._adopt_reported_state(known, state, reason)
 
     def on_connection_lost(self, peer: NodeName, now: Seconds, refused: bool = False) -> None:
         """Handle a connection that the peer closed or, if `refused` is set, a refused connection attempt.
@@ -237,11 +228,8 @@ class FailureDetector:
         elif verdict is Verdict.DEAD:
             self._fail(peer, now, f"confirmed by {peer.confirmation.helpers_reporting(alive=False)}")
         elif verdict is Verdict.UNANSWERED and now >= self._failed_alone_at(peer):
-            detail = (
-                "the nodes asked did not answer"
-                if peer.confirmation.asked
-                else "no other node could be asked"
-            )
+            was_asked = bool(peer.confirmation.asked)
+            detail = "the nodes asked did not answer" if was_asked else "no other node could be asked"
             self._fail(peer, now, f"unconfirmed, as {detail}: this node may itself be cut off")
 
     def _fail(self, peer: _Peer, now: Seconds, confirmed: str) -> None:

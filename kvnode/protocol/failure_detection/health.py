@@ -10,9 +10,9 @@ completed since its last report. It is also unhealthy while its event loop's wat
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Final
 
-from kvapi.v1 import failure_detection_pb2
+from kvapi.v1.failure_detection_pb2 import Progress
 from kvnode.types import Seconds
 
 DISK_WAIT_MS_MAX: Final = 1_000
@@ -22,17 +22,6 @@ timeout.
 EVENT_LOOP_WAIT_MS_MAX: Final = 1_000
 EVENT_LOOP_REPORTS_MIN: Final = 5
 """The number of consecutive reports that must repeat the same count. One delayed report proves nothing."""
-
-
-class Progress(NamedTuple):
-    """A node's progress counters. The `Progress` message of failure_detection.proto can be used instead."""
-
-    event_loop: int
-    """The number of ticks of the event loop's watchdog, or 0 if it is not reported."""
-    disk: int
-    """The number of completed disk writes and checks of an idle disk."""
-    disk_wait_ms: int
-    """The age of the oldest pending disk write, in milliseconds."""
 
 
 class Health:
@@ -46,7 +35,7 @@ class Health:
         self.reason = ""
         """The reason why the peer is unhealthy, or empty if it is healthy."""
 
-    def on_progress(self, progress: Progress | failure_detection_pb2.Progress, now: Seconds) -> None:
+    def on_progress(self, progress: Progress, now: Seconds) -> None:
         """Evaluate a progress report. A report that arrives out of order counts as no progress."""
         disk_moved = progress.disk > self._disk
         self._disk = max(self._disk, progress.disk)

@@ -1,7 +1,7 @@
 """The gossip protocol, which spreads each member's state and load (docs/protocols/gossip.md)."""
 
-from kvnode.protocol.gossip.gossip import Gossip, GossipActions
+from kvnode.protocol.gossip.gossip import Gossip
 from kvnode.protocol.gossip.record import merge
 from kvnode.protocol.gossip.settings import GossipSettings
 
-__all__ = ["Gossip", "GossipActions", "GossipSettings", "merge"]
+__all__ = ["Gossip", "GossipSettings", "merge"]

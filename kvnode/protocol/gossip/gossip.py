@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
+from copy import deepcopy
 from dataclasses import dataclass
 from random import Random
 from typing import Final
@@ -59,8 +60,7 @@ class Gossip:
     def __init__(
         self, me: MemberRecord, peers: Sequence[NodeName], settings: GossipSettings, rng: Random
     ) -> None:
-        own = MemberRecord()
-        own.CopyFrom(me)
+        own = deepcopy(me)
         own.version = next_own_version(me.version)
         own.suspected_by = ""
         self._me: NodeName = me.name
@@ -154,10 +154,8 @@ class Gossip:
         return chosen
 
     def _request_to(self, peer: NodeName) -> ExchangeRequest:
-        names = [
-            *self._pushes_left,
-            *(n for n in self._replies_due.pop(peer, ()) if n not in self._pushes_left),
-        ]
+        requested = self._replies_due.pop(peer, ())
+        names = [*self._pushes_left, *(name for name in requested if name not in self._pushes_left)]
         for name in list(self._pushes_left):
             self._pushes_left[name] -= 1
             if self._pushes_left[name] <= 0:
@@ -182,10 +180,7 @@ class Gossip:
         wanted = [
             name
             for name, their_age in sorted(theirs.items())
-            if name not in received
-            and name != self._me
-            and self._age_of(name) < their_age
-            and self._admits(name)
+            if name in self._names and name not in received and self._age_of(name) < their_age
         ]
         newer = [
             record
@@ -207,16 +202,14 @@ class Gossip:
         for record in records:
             if record.name == self._me:
                 self._refute(age(record))
-            elif self._admits(record.name) and record.version < VERSION_MAX:
+            elif record.name in self._names and record.version < VERSION_MAX:
                 self._learn(record)
 
     def _learn(self, record: MemberRecord) -> None:
         known = self._records.get(record.name)
         if known is not None and merge(known, record) == known:
             return
-        kept = MemberRecord()
-        kept.CopyFrom(record)
-        self._records[record.name] = kept
+        self._records[record.name] = deepcopy(record)
         self._schedule_push(record.name)
 
     def _refute(self, heard: Age | None) -> None:
@@ -231,22 +224,9 @@ class Gossip:
 
     # Bookkeeping.
 
-    def _admits(self, name: NodeName) -> bool:
-        return name in self._names
-
     def _age_of(self, name: NodeName) -> Age:
         record = self._records.get(name)
         return (0, -1) if record is None else age(record)
 
     def _schedule_push(self, name: NodeName) -> None:
         self._pushes_left[name] = PUSH_FACTOR * math.ceil(math.log2(len(self._names) + 2))
-
-    # Queries.
-
-    def member(self, name: NodeName) -> MemberRecord | None:
-        """Return a copy of a member's record, or None if there is none."""
-        if name not in self._records:
-            return None
-        copy = MemberRecord()
-        copy.CopyFrom(self._records[name])
-        return copy

@@ -12,6 +12,7 @@ suspicion, and no other node ever produces a version that the member could use.
 
 from __future__ import annotations
 
+from copy import deepcopy
 from typing import Final
 
 from kvapi.v1.gossip_pb2 import MemberDigest, MemberRecord
@@ -79,8 +80,7 @@ def merge(mine: MemberRecord, theirs: MemberRecord) -> MemberRecord:
 
 def suspected(record: MemberRecord, suspected_by: NodeName) -> MemberRecord:
     """Return a copy of the record that is marked as suspected by `suspected_by`."""
-    suspicion = MemberRecord()
-    suspicion.CopyFrom(record)
+    suspicion = deepcopy(record)
     suspicion.version = record.version | 1
     suspicion.suspected_by = suspected_by
     return suspicion

@@ -16,6 +16,7 @@ from kvnode import limits
 from kvnode.errors import ChangeRefused, InvalidRequest
 from kvnode.protocol.placement.allocator import effective_replication
 from kvnode.protocol.placement.cluster_map import (
+    HOLDS,
     REMOVE,
     ClusterMap,
     held_by,
@@ -28,7 +29,6 @@ from kvnode.protocol.placement.cluster_map import (
 from kvnode.protocol.raft.quorum import majority
 from kvnode.types import NodeName
 
-HOLDS = cluster_pb2.MEMBER_PLAN_UNSPECIFIED
 DRAIN = cluster_pb2.MEMBER_PLAN_DRAIN
 SALVAGE = "start the nodes that hold the other replicas, or restore them from their disks"
 
@@ -156,9 +156,7 @@ def departed(cluster_map: ClusterMap, name: NodeName) -> ClusterMap:
     if name not in removable_members(cluster_map):
         return cluster_map
     next_map = successor(cluster_map)
-    kept = [other for other in next_map.members if other.name != name]
-    del next_map.members[:]
-    next_map.members.extend(kept)
+    next_map.members.remove(next(other for other in next_map.members if other.name == name))
     return next_map
 
 
@@ -176,7 +174,7 @@ def _add(cluster_map: ClusterMap, add: cluster_pb2.AddNode, view: LivenessView) 
         if member.plan == HOLDS:
             return MapUpdate(cluster_map, f"{member.name} is already a member")
         next_map = successor(cluster_map)
-        next(other for other in next_map.members if other.name == member.name).plan = HOLDS
+        _set_plan(next_map, member.name, HOLDS)
         return MapUpdate(next_map, f"{member.name} takes shards again")
     if not re.fullmatch(limits.NODE_NAME, add.name):
         raise InvalidRequest("add.name", f"{add.name[:64]!r} is not a valid node name")
@@ -196,15 +194,11 @@ def _add(cluster_map: ClusterMap, add: cluster_pb2.AddNode, view: LivenessView) 
             f"the cluster has {len(cluster_map.members)} members; the maximum is {limits.NODES_MAX}"
         )
     next_map, name = _invite(cluster_map, add.name, address, waiting)
-    said = f"{name} joins" if waiting else f"{name} is invited: it joins when it starts"
+    message = f"{name} joins" if waiting else f"{name} is invited: it joins when it starts"
     holders = sum(other.plan == HOLDS for other in next_map.members)
     shards = len(cluster_map.shards)
-    warnings = (
-        (f"{holders} nodes, {shards} shards: {holders - shards} will not lead any shard",)
-        if holders > shards
-        else ()
-    )
-    return MapUpdate(next_map, said, warnings)
+    warning = f"{holders} nodes, {shards} shards: {holders - shards} will not lead any shard"
+    return MapUpdate(next_map, message, (warning,) if holders > shards else ())
 
 
 def _invite(
@@ -234,18 +228,14 @@ def _replace(cluster_map: ClusterMap, replace: cluster_pb2.ReplaceNode, view: Li
     by = "" if replace.by == node_of(lost.name) else replace.by
     # The exception is a replacement that was itself lost before it received any shard, in which case another
     # empty data directory is waiting.
-    if (
-        former
-        and not held_by(cluster_map, lost.name)
-        and not by
-        and not (lost.uid and node_of(lost.name) in view.waiting)
-    ):
+    is_lost_again = lost.uid and node_of(lost.name) in view.waiting
+    if former and not held_by(cluster_map, lost.name) and not by and not is_lost_again:
         return MapUpdate(cluster_map, f"{former[-1].name} is already being replaced")
     _check_majorities(cluster_map, lost.name, view)
     if by and (replacement := member_of(cluster_map, by)) is not None and replacement.plan != REMOVE:
         next_map = successor(cluster_map)
-        said = f"{replacement.name} replaces {lost.name}"
-        next(other for other in next_map.members if other.name == replacement.name).plan = HOLDS
+        message = f"{replacement.name} replaces {lost.name}"
+        _set_plan(next_map, replacement.name, HOLDS)
     else:
         node = by or node_of(lost.name)
         waiting = view.waiting.get(node)
@@ -254,11 +244,11 @@ def _replace(cluster_map: ClusterMap, replace: cluster_pb2.ReplaceNode, view: Li
                 f"{node} is not a member and is not waiting to join: start it, or add it first"
             )
         next_map, name = _invite(cluster_map, node, waiting.address if waiting else lost.address, waiting)
-        said = f"{name} replaces {lost.name}"
+        message = f"{name} replaces {lost.name}"
         if waiting is None:
-            said += f": start {node} with an empty data directory"
-    next(other for other in next_map.members if other.name == lost.name).plan = REMOVE
-    return MapUpdate(next_map, said)
+            message += f": start {node} with an empty data directory"
+    _set_plan(next_map, lost.name, REMOVE)
+    return MapUpdate(next_map, message)
 
 
 def _drain_or_remove(
@@ -267,12 +257,8 @@ def _drain_or_remove(
     member = _require_member(cluster_map, "name", name)
     if member.plan in (plan, REMOVE):
         what = "removed" if member.plan == REMOVE else "drained"
-        return MapUpdate(
-            cluster_map,
-            f"{member.name} is already being {what}"
-            if held_by(cluster_map, member.name)
-            else f"{member.name} is {what}",
-        )
+        state = f"already being {what}" if held_by(cluster_map, member.name) else what
+        return MapUpdate(cluster_map, f"{member.name} is {state}")
     if wanted > limits.ACKS_MAX:
         raise InvalidRequest("copies", f"{wanted}; the replication factor must be 1 to {limits.ACKS_MAX}")
     next_map = successor(cluster_map)
@@ -289,8 +275,7 @@ def _drain_or_remove(
             f"add a node first, or pass --replication-factor {after.voters}"
         )
     _check_majorities(cluster_map, member.name, view)
-    changed = next(other for other in next_map.members if other.name == member.name)
-    changed.plan = plan
+    _set_plan(next_map, member.name, plan)
     verb = "will be removed" if plan == REMOVE else "will be empty, but still a member,"
     return MapUpdate(next_map, f"{member.name} {verb} as soon as its shards have moved")
 
@@ -303,12 +288,9 @@ def _set_replication_factor(cluster_map: ClusterMap, wanted: int) -> MapUpdate:
     next_map = successor(cluster_map)
     next_map.copies = wanted
     holders = sum(other.plan == HOLDS and bool(other.uid) for other in next_map.members)
-    warnings = (
-        (f"there are only {holders} nodes: add nodes to get more replicas",) if holders < wanted else ()
-    )
-    return MapUpdate(
-        next_map, f"each shard gets {wanted} {'replicas' if wanted > 1 else 'replica'}", warnings
-    )
+    message = f"each shard gets {wanted} {'replicas' if wanted > 1 else 'replica'}"
+    warning = f"there are only {holders} nodes: add nodes to get more replicas"
+    return MapUpdate(next_map, message, (warning,) if holders < wanted else ())
 
 
 def _finish_upgrade(cluster_map: ClusterMap, version_max: int) -> MapUpdate:
@@ -322,6 +304,10 @@ def _finish_upgrade(cluster_map: ClusterMap, version_max: int) -> MapUpdate:
         next_map,
         f"the cluster version is now {next_map.level}: nodes with the previous release can no longer join",
     )
+
+
+def _set_plan(next_map: ClusterMap, name: NodeName, plan: cluster_pb2.MemberPlan) -> None:
+    next(member for member in next_map.members if member.name == name).plan = plan
 
 
 def _require_member(cluster_map: ClusterMap, field: str, name: str) -> members_pb2.MapMember:

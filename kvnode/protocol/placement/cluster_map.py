@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from copy import deepcopy
 from typing import NamedTuple
 
 from kvapi.v1 import cluster_pb2, members_pb2
@@ -11,6 +12,7 @@ from kvnode.types import NodeName, Shard
 
 ClusterMap = members_pb2.ClusterMap
 FIRST_EPOCH = 1
+"""The epoch of the map that a cluster is bootstrapped with. That map is not in any log."""
 HOLDS = cluster_pb2.MEMBER_PLAN_UNSPECIFIED
 REMOVE = cluster_pb2.MEMBER_PLAN_REMOVE
 MEMBER_SEPARATOR = "~"
@@ -34,9 +36,8 @@ def initial_map(
     )
     for name, founder in sorted(founders.items()):
         first.members.add(name=name, address=founder.address, uid=founder.uid, zone=founder.zone)
-    for voters, followers in allocate(
-        {name: founder.zone for name, founder in founders.items()}, shards, copies
-    ):
+    zones = {name: founder.zone for name, founder in founders.items()}
+    for voters, followers in allocate(zones, shards, copies):
         first.shards.add(now=members_pb2.Replicas(voters=voters, followers=followers))
     return first
 
@@ -75,9 +76,14 @@ def record_member_name(cluster_map: ClusterMap, name: NodeName) -> None:
     cluster_map.taken.extend([*names, name])
 
 
+def names_in(replicas: members_pb2.Replicas) -> list[NodeName]:
+    """Return the voters, followed by the non-voters."""
+    return [*replicas.voters, *replicas.followers]
+
+
 def replicas_of(shard: members_pb2.MapShard) -> dict[NodeName, None]:
     """Return the members that host the shard now or will host it after its current move."""
-    return dict.fromkeys([*shard.now.voters, *shard.now.followers, *shard.next.voters, *shard.next.followers])
+    return dict.fromkeys(names_in(shard.now) + names_in(shard.next))
 
 
 def wanted(shard: members_pb2.MapShard) -> members_pb2.Replicas:
@@ -85,15 +91,17 @@ def wanted(shard: members_pb2.MapShard) -> members_pb2.Replicas:
     return shard.next if shard.HasField("next") else shard.now
 
 
+def added(before: members_pb2.Replicas, after: members_pb2.Replicas) -> list[NodeName]:
+    """Return the members that have a replica in `after` and none in `before`."""
+    existing = names_in(before)
+    return [name for name in names_in(after) if name not in existing]
+
+
 def is_move_obsolete(cluster_map: ClusterMap, shard: Shard) -> bool:
     """Return True if the shard is moving to a member that is now being drained or removed."""
     placement = cluster_map.shards[shard]
     staying = [other.name for other in cluster_map.members if other.plan == HOLDS]
-    here = [*placement.now.voters, *placement.now.followers]
-    return any(
-        name not in staying and name not in here
-        for name in [*placement.next.voters, *placement.next.followers]
-    )
+    return any(name not in staying for name in added(placement.now, placement.next))
 
 
 def held_by(cluster_map: ClusterMap, name: NodeName) -> list[Shard]:
@@ -103,8 +111,7 @@ def held_by(cluster_map: ClusterMap, name: NodeName) -> list[Shard]:
 
 def successor(cluster_map: ClusterMap) -> ClusterMap:
     """Return a copy of the map with the next epoch, for the caller to modify."""
-    next_map = ClusterMap()
-    next_map.CopyFrom(cluster_map)
+    next_map = deepcopy(cluster_map)
     next_map.epoch += 1
     return next_map
 
@@ -131,12 +138,7 @@ def validate_map(cluster_map: ClusterMap, shards: int) -> str | None:
 
 def receivers(cluster_map: ClusterMap) -> list[NodeName]:
     """Return the members that are receiving a new replica."""
-    return [
-        name
-        for placement in cluster_map.shards
-        for name in (*placement.next.voters, *placement.next.followers)
-        if name not in placement.now.voters and name not in placement.now.followers
-    ]
+    return [name for placement in cluster_map.shards for name in added(placement.now, placement.next)]
 
 
 def peers_in(cluster_map: ClusterMap, me: NodeName) -> dict[NodeName, str]:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from kvapi.v1 import members_pb2
 from kvnode.protocol.placement.allocator import choose, effective_replication, weight
-from kvnode.protocol.placement.cluster_map import HOLDS, ClusterMap, replicas_of, wanted
+from kvnode.protocol.placement.cluster_map import HOLDS, ClusterMap, added, names_in, replicas_of, wanted
 from kvnode.types import NodeName, Shard
 
 Replicas = members_pb2.Replicas
@@ -33,11 +33,8 @@ def next_moves(cluster_map: ClusterMap, healthy: Collection[NodeName]) -> list[M
         return []
     plan = _Plan(cluster_map, eligible, healthy)
     moves = plan.required_moves()
-    if (
-        moves
-        or any(shard.HasField("next") for shard in cluster_map.shards)
-        or not all(name in healthy for name in eligible)
-    ):
+    is_moving = any(shard.HasField("next") for shard in cluster_map.shards)
+    if moves or is_moving or not all(name in healthy for name in eligible):
         return moves
     better = plan.balance_replicas() or plan.balance_leaders()
     return [better] if better else []
@@ -63,17 +60,15 @@ class _Plan:
         self._leaving: dict[NodeName, None] = {}
         for shard in cluster_map.shards:
             goal = wanted(shard)
-            for name in [*goal.voters, *goal.followers]:
+            for name in names_in(goal):
                 self._load[name] = self._load.get(name, 0) + 1
             self._leads[goal.voters[0]] = self._leads.get(goal.voters[0], 0) + 1
             if shard.HasField("next"):
                 self._record_in_flight(shard.now, shard.next)
 
     def _record_in_flight(self, now: Replicas, following: Replicas) -> None:
-        before = [*now.voters, *now.followers]
-        after = [*following.voters, *following.followers]
-        self._arriving.update(dict.fromkeys(name for name in after if name not in before))
-        self._leaving.update(dict.fromkeys(name for name in before if name not in after))
+        self._arriving.update(dict.fromkeys(added(now, following)))
+        self._leaving.update(dict.fromkeys(added(following, now)))
 
     def required_moves(self) -> list[Move]:
         """Return the required moves: for lost replicas, drained nodes, and shards with too few or too many
@@ -91,17 +86,12 @@ class _Plan:
             chosen = self._chosen(number, now)
             if chosen is None:
                 continue
-            before = [*now.voters, *now.followers]
             if set(chosen.voters) == set(now.voters) and set(chosen.followers) == set(now.followers):
                 continue
-            after = [*chosen.voters, *chosen.followers]
-            arriving = [n for n in after if n not in before]
-            leaving = [n for n in before if n not in after]
+            arriving = added(now, chosen)
             if not all(name in self._healthy for name in arriving):
                 continue
-            if any(name in self._arriving for name in arriving) or any(
-                name in self._leaving for name in leaving
-            ):
+            if self._arriving.keys() & arriving or self._leaving.keys() & added(chosen, now):
                 continue
             self._record_in_flight(now, chosen)
             for name in arriving:
@@ -113,7 +103,7 @@ class _Plan:
         """Return the shard's target replicas, or None if too few nodes are healthy to reach the replica
         count.
         """
-        holders = [*now.voters, *now.followers]
+        holders = names_in(now)
         # Never move a replica to an unhealthy node. Do not move one away for that reason either, because the
         # node may recover soon.
         able = {
@@ -172,10 +162,8 @@ class _Plan:
                 voters = list(shard.now.voters)
                 if voters[0] != busiest:
                     continue
-                idlest = min(
-                    (name for name in voters if name in self._eligible),
-                    key=lambda name: (self._leads[name], name),
-                )
+                candidates = [name for name in voters if name in self._eligible]
+                idlest = min(candidates, key=lambda name: (self._leads[name], name))
                 if self._leads[busiest] - self._leads[idlest] > BALANCED:
                     order = [idlest, *(name for name in voters if name != idlest)]
                     return Move(number, Replicas(voters=order, followers=shard.now.followers))

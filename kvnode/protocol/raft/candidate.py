@@ -55,7 +55,7 @@ def _request_votes(r: Raft, now: Seconds, term: int, pre_vote: bool, transfer: b
             )
             r.out_send.append(OutgoingRequest(voter, request))
     r.votes[r.me] = True
-    _maybe_win(r, now)
+    maybe_win(r, now)
 
 
 def on_request_vote(r: Raft, request: election_pb2.RequestVoteRequest, token: object, now: Seconds) -> None:
@@ -95,15 +95,11 @@ def on_vote(r: Raft, voter: str, answer: election_pb2.RequestVoteResponse, now: 
         return
     # A grant is final, so a delayed rejection of an older request must not overwrite it.
     r.votes[voter] = answer.granted or r.votes.get(voter, False)
-    _maybe_win(r, now)
+    maybe_win(r, now)
 
 
-def on_own_vote_durable(r: Raft, now: Seconds) -> None:
-    """Check for a win now that the candidate's own vote is durable and therefore counts (invariant 1)."""
-    _maybe_win(r, now)
-
-
-def _maybe_win(r: Raft, now: Seconds) -> None:
+def maybe_win(r: Raft, now: Seconds) -> None:
+    """Count the votes, and end the pre-vote or election if its result is certain."""
     if r.configuration.has_won(r.votes):
         if r.role is Role.PRE_CANDIDATE:
             become_candidate(r, now)

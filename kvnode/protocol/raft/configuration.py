@@ -36,11 +36,9 @@ class Configuration(NamedTuple):
     @property
     def electorate(self) -> tuple[NodeName, ...]:
         """All voters of both groups, the new voters first."""
-        return (
-            (*self.voters, *(name for name in self.outgoing if name not in self.voters))
-            if self.outgoing
-            else self.voters
-        )
+        if not self.outgoing:
+            return self.voters
+        return (*self.voters, *(name for name in self.outgoing if name not in self.voters))
 
     @property
     def replicas(self) -> tuple[NodeName, ...]:

@@ -129,7 +129,6 @@ class Raft:
         self.progress: dict[NodeName, Progress] = {}
         self.reads: list[leader.PendingRead] = []
         self.term_start_index: Index = 0
-        self.led_since: Seconds = 0.0
         self.transfer: leader.Transfer | None = None
         self.timeout_now_sent = False
         """True once this leader has sent TimeoutNow in its current term."""
@@ -183,7 +182,8 @@ class Raft:
             if self.role is Role.LEADER:
                 leader.maybe_commit(self, now)
         if self.role is Role.CANDIDATE:
-            candidate.on_own_vote_durable(self, now)
+            # The candidate's own vote counts only once it is durable (invariant 1).
+            candidate.maybe_win(self, now)
 
     @property
     def applicable(self) -> Index:

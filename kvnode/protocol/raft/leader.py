@@ -77,7 +77,6 @@ def become_leader(r: Raft, now: Seconds) -> None:
     r.leader = r.me
     r.wins += 1
     r.votes.clear()
-    r.led_since = now
     r.transfer = None
     r.timeout_now_sent = False
     r.preferred_healthy_since = None
@@ -161,11 +160,10 @@ def quorum_value(r: Raft, own: T, by: Callable[[Progress], T]) -> T:
 def next_append(r: Raft, peer: NodeName, now: Seconds) -> replication_pb2.ShardAppend | None:
     """Return the next append for a peer whose pipeline has capacity, or None if there is nothing to send."""
     progress = r.progress.get(peer)
-    if (
-        progress is None
-        or progress.mode is Mode.SNAPSHOT
-        or (progress.mode is Mode.PROBE and progress.waiting and now < progress.retry_at)
-    ):
+    if progress is None or progress.mode is Mode.SNAPSHOT:
+        return None
+    is_repeated = progress.mode is Mode.PROBE and progress.waiting
+    if is_repeated and now < progress.retry_at:
         return None
     if progress.next <= r.log.offset:
         # The entries that the follower needs have been compacted, so it needs a snapshot (chapter 5).
@@ -179,7 +177,6 @@ def next_append(r: Raft, peer: NodeName, now: Seconds) -> replication_pb2.ShardA
     ):
         # A peer that is down is probed repeatedly and falls further behind. One entry is enough for a
         # repeated probe.
-        is_repeated = progress.mode is Mode.PROBE and progress.waiting
         entries = r.log.slice(progress.next, 0 if is_repeated else r.settings.append_size_bytes_max)
     if (
         progress.mode is Mode.REPLICATE
@@ -195,9 +192,7 @@ def next_append(r: Raft, peer: NodeName, now: Seconds) -> replication_pb2.ShardA
     ):
         r.commit_broadcast_at = None
     if progress.mode is Mode.PROBE:
-        progress.waiting = True
-        progress.retry_at = now + r.settings.probe_retry
-        r.deadline = min(r.deadline, progress.retry_at)
+        _probe_later(r, progress, now + r.settings.probe_retry)
     else:
         progress.next += len(entries)
         if progress.next <= r.log.last_index:
@@ -231,7 +226,7 @@ def on_append_result(
     if result.success:
         if progress.on_success(result.index):
             if progress.mode is Mode.SNAPSHOT and progress.match >= r.log.offset:
-                progress.on_log_reached()
+                progress.replicate()  # Appends in flight have made the snapshot unnecessary.
             maybe_commit(r, now)
             _maybe_send_timeout_now(r, now)
             _maybe_send_commit_eagerly(r)
@@ -250,11 +245,9 @@ def on_append_result(
         and (progress.mode is Mode.REPLICATE or result.index == progress.next - 1)
     ):
         # Back up a whole term at a time (section 3.5). The condition above ignores responses to older probes.
-        index, _ = (
-            r.log.conflict_hint(result.hint_index, result.hint_term)
-            if result.hint_index > r.log.offset
-            else (result.hint_index, 0)
-        )
+        index = result.hint_index
+        if index > r.log.offset:
+            index, _ = r.log.conflict_hint(index, result.hint_term)
         progress.probe(min(index, result.index - 1) + 1 if result.index else 1)
         r.append_wanted[peer] = None
 
@@ -284,9 +277,7 @@ def on_snapshot_done(r: Raft, peer: NodeName, index: Index, success: bool, now: 
         r.append_wanted[peer] = None
         maybe_commit(r, now)
     else:
-        progress.waiting = True
-        progress.retry_at = now + r.settings.probe_retry
-        r.deadline = min(r.deadline, progress.retry_at)
+        _probe_later(r, progress, now + r.settings.probe_retry)
 
 
 def maybe_commit(r: Raft, now: Seconds) -> None:
@@ -300,7 +291,7 @@ def maybe_commit(r: Raft, now: Seconds) -> None:
     quorum_index = quorum_value(r, r.log.stable, lambda progress: progress.match)
     if quorum_index > r.commit and r.log.term(quorum_index) == r.term:
         if not has_committed_in_term(r):
-            leader_history.on_serving(r, now)
+            leader_history.record(r, now)
         r.commit = quorum_index
         _maybe_send_commit_eagerly(r)
         if r.commit_broadcast_at is None:
@@ -475,14 +466,10 @@ def is_caught_up(r: Raft, peer: NodeName) -> bool:
     briefly.
     """
     progress = r.progress.get(peer)
-    if (
-        progress is None
-        or progress.mode is not Mode.REPLICATE
-        or r.log.last_index - progress.match >= CLOSE_ENTRIES_MAX
-    ):
+    if progress is None or progress.mode is not Mode.REPLICATE:
         return False
     # Large entries may be compacted while they are still in flight.
-    if progress.match < r.log.offset:
+    if r.log.last_index - progress.match >= CLOSE_ENTRIES_MAX or progress.match < r.log.offset:
         return False
     missing = r.log.slice(progress.match + 1, r.settings.append_size_bytes_max)
     return progress.match + len(missing) == r.log.last_index

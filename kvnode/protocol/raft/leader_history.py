@@ -86,18 +86,14 @@ def on_node_failed(r: Raft, node: NodeName) -> None:
         r.last_leader.failed = True
 
 
-def on_serving(r: Raft, now: Seconds) -> None:
-    """Record this replica's leadership when the first entry of its term commits."""
-    _record(r, now)
-
-
 def on_followed(r: Raft, now: Seconds) -> None:
     """Record another replica's leadership, once per term."""
     if r.term > r.last_leader.recorded_term:
-        _record(r, now)
+        record(r, now)
 
 
-def _record(r: Raft, now: Seconds) -> None:
+def record(r: Raft, now: Seconds) -> None:
+    """Record the current leadership. The leader calls this when the first entry of its term commits."""
     last = r.last_leader
     since = last.heard_at
     cause = LEADERSHIP_CAUSE_TIMEOUT

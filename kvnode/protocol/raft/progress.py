@@ -59,14 +59,12 @@ class Progress:
         advanced = index > self.match
         self.match = max(self.match, index)
         if self.mode is Mode.PROBE and index == self.match:
-            self.mode = Mode.REPLICATE
-            self.next = self.match + 1
-            self.waiting = False
+            self.replicate()
         self.next = max(self.next, self.match + 1)
         return advanced
 
-    def on_log_reached(self) -> None:
-        """Leave SNAPSHOT mode, because appends in flight have brought the follower up to the leader's log."""
+    def replicate(self) -> None:
+        """Switch to REPLICATE mode, because the follower's log is known to reach the leader's."""
         self.mode = Mode.REPLICATE
         self.next = self.match + 1
         self.waiting = False

@@ -18,7 +18,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from kvnode.invariant import invariant
-from kvnode.protocol.two_phase_commit.participant import State
+from kvnode.protocol.two_phase_commit.participant import State, next_state
 from kvnode.types import Hlc, Shard, Txn
 
 
@@ -100,10 +100,7 @@ class Coordinator:
         self._resolved: dict[Shard, None] = {}
 
     def _transition(self, event: Event) -> None:
-        following = TRANSITIONS.get((self.state, event))
-        invariant(following is not None, f"transaction {self.txn}: {event} is invalid in state {self.state}")
-        assert following is not None
-        self.state = following
+        self.state = next_state(TRANSITIONS, self.state, event, f"transaction {self.txn}")
 
     @property
     def succeeded(self) -> bool:

@@ -8,8 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import StrEnum
+from typing import TypeVar
 
 from kvnode.invariant import invariant
+
+E = TypeVar("E")
 
 
 class State(StrEnum):
@@ -63,7 +66,7 @@ ANCHOR: Table = {
 """The transitions of the anchor, whose log records the decision."""
 
 
-def next_state(table: Table, state: State, event: Event, what: str) -> State:
+def next_state(table: Mapping[tuple[State, E], State], state: State, event: E, what: str) -> State:
     """Return the state after `event`. `what` names the transaction in the error for an invalid transition."""
     following = table.get((state, event))
     invariant(following is not None, f"{what}: {event} is invalid in state {state}")

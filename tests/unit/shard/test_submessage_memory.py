@@ -22,6 +22,7 @@ from kvnode.runtime.durable_ring import NUMBER, DurableRing
 from kvnode.runtime.event_log import NODE_EVENTS
 from kvnode.shard.blocked_writes import BlockedWrites
 from kvnode.types import Origin
+from tests.support.gossip import known_record
 
 MESSAGES = 100
 SIZE_BYTES = 1 << 20
@@ -82,7 +83,7 @@ def members() -> Callable[[int], None]:
         exchange.records.add(name=f"n{number}", address="h:1", incarnation=1, version=1)
         exchange.digests.add(name="x" * SIZE_BYTES)
         gossip.on_exchange(gossip_pb2.ExchangeRequest.FromString(exchange.SerializeToString()), 0.0)
-        assert gossip.member(f"n{number}") is not None
+        assert known_record(gossip, f"n{number}") is not None
 
     return receive
 

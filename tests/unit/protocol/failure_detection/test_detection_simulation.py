@@ -13,8 +13,9 @@ from random import Random
 
 import pytest
 
+from kvapi.v1.failure_detection_pb2 import Progress
 from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE, NODE_STATE_FAILED
-from kvnode.protocol.failure_detection import FailureDetectionSettings, FailureDetector, Progress, Transition
+from kvnode.protocol.failure_detection import FailureDetectionSettings, FailureDetector, Transition
 
 HEARTBEAT_S = 0.1
 PROBE_TIMEOUT_S = 0.3
@@ -100,7 +101,7 @@ class World:
         self.send(receiver, sender, lambda: self.heard(sender, receiver))
 
     def heard(self, receiver: Node, sender: Node) -> None:
-        progress = Progress(sender.progress, sender.progress, 0)
+        progress = Progress(event_loop=sender.progress, disk=sender.progress, disk_wait_ms=0)
         receiver.detector.on_heard(sender.name, self.now, 1, NODE_STATE_ACTIVE, progress)
 
     def step(self, node: Node, again: bool = True) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
+from kvapi.v1.failure_detection_pb2 import Progress
 from kvapi.v1.message_pb2 import (
     NODE_STATE_ACTIVE,
     NODE_STATE_FAILED,
@@ -11,14 +12,8 @@ from kvapi.v1.message_pb2 import (
     NODE_STATE_RECOVERING,
     NodeState,
 )
-from kvnode.protocol.failure_detection import (
-    Actions,
-    FailureDetectionSettings,
-    FailureDetector,
-    Progress,
-    SuspicionChange,
-    Transition,
-)
+from kvnode.protocol.failure_detection import FailureDetectionSettings, FailureDetector
+from kvnode.protocol.failure_detection.actions import Actions, SuspicionChange, Transition
 
 
 class Observer:
@@ -49,7 +44,9 @@ class Observer:
     ) -> None:
         self.beats += 1
         for peer in peers:
-            progress = Progress(self.beats, 0 if wait_ms else self.beats, wait_ms)
+            progress = Progress(
+                event_loop=self.beats, disk=0 if wait_ms else self.beats, disk_wait_ms=wait_ms
+            )
             self.detector.on_heard(peer, self.now, incarnation, state, progress)
 
     def run(self, seconds: float, *beating: str) -> None:
@@ -380,7 +377,9 @@ def test_new_incarnation_resets_the_peers_history() -> None:
     n1.hear("n2", state=NODE_STATE_INACTIVE)
     n1.run(2.0, "n3")
     for disk in (1, 2):
-        n1.detector.on_heard("n2", n1.now, 2, NODE_STATE_INACTIVE, Progress(disk, disk, 5_000))
+        n1.detector.on_heard(
+            "n2", n1.now, 2, NODE_STATE_INACTIVE, Progress(event_loop=disk, disk=disk, disk_wait_ms=5_000)
+        )
         assert n1.detector.healthy("n2")
     n1.run(0.6, "n3")
     assert n1.detector.suspected("n2")

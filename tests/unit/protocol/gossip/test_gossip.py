@@ -8,6 +8,7 @@ from kvapi.v1.gossip_pb2 import ExchangeRequest, ExchangeResponse, MemberDigest,
 from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE, NODE_STATE_INACTIVE, NODE_STATE_RECOVERING
 from kvnode.limits import NODES_MAX
 from kvnode.protocol.gossip import Gossip, GossipSettings
+from tests.support.gossip import known_record
 
 NAMES = ("n1", "n2", "n3")
 
@@ -37,7 +38,7 @@ def exchange(sender: Gossip, sender_name: str, receiver: Gossip, receiver_name: 
 
 
 def known(gossip: Gossip, name: str) -> MemberRecord:
-    record = gossip.member(name)
+    record = known_record(gossip, name)
     assert record is not None
     return record
 
@@ -199,10 +200,10 @@ def test_records_of_unknown_members_or_with_invalid_versions_are_ignored() -> No
     flood = [MemberRecord(name=f"x{n}", incarnation=1, version=2) for n in range(3 * NODES_MAX)]
     nonsense = MemberRecord(name="n2", incarnation=1, version=2**63)
     deliver("n2", ExchangeRequest(records=[*flood, nonsense, MemberRecord(incarnation=1)]), n1)
-    assert all(n1.member(record.name) is None for record in flood)
-    assert n1.member("n2") is None
+    assert all(known_record(n1, record.name) is None for record in flood)
+    assert known_record(n1, "n2") is None
     deliver("n2", ExchangeRequest(records=[MemberRecord(name="n3", incarnation=1, version=2)]), n1)
-    assert n1.member("n3") is not None, "a configured member should always be accepted"
+    assert known_record(n1, "n3") is not None, "a configured member should always be accepted"
 
 
 def test_records_are_copied_on_input_and_output() -> None:

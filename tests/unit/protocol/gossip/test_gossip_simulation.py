@@ -10,6 +10,7 @@ import pytest
 from kvapi.v1.gossip_pb2 import MemberRecord
 from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE
 from kvnode.protocol.gossip import Gossip, GossipSettings
+from tests.support.gossip import known_record
 
 LOSS = 0.3
 ROUND_S = 1.1
@@ -59,7 +60,7 @@ class Cluster:
         """Return the number of rounds until all live nodes agree, or `turns_max + 1` if they do not."""
         for turn in range(turns_max + 1):
             views = [
-                list(map(gossip.member, self.nodes))
+                [known_record(gossip, name) for name in self.nodes]
                 for name, gossip in self.nodes.items()
                 if name != self.dead
             ]
@@ -96,7 +97,7 @@ def test_suspicion_of_a_live_node_is_refuted_despite_loss() -> None:
         assert cluster.nodes[suspecting].report_suspicion("n05", suspecting)
     assert cluster.turns_until_agreed(60) <= 30
     for gossip in cluster.nodes.values():
-        member = gossip.member("n05")
+        member = known_record(gossip, "n05")
         assert member is not None
         assert (member.suspected_by, member.version) == ("", 4)
 
@@ -107,7 +108,7 @@ def test_suspicion_of_a_dead_node_spreads_and_persists() -> None:
     cluster.dead = "n05"
     cluster.nodes["n03"].report_suspicion("n05", "n03")
     assert cluster.turns_until_agreed(60) <= 30
-    member = cluster.nodes["n09"].member("n05")
+    member = known_record(cluster.nodes["n09"], "n05")
     assert member is not None
     assert member.suspected_by == "n03"
 
