@@ -37,9 +37,8 @@ def cannot_listen(listen: str, setting: str, error: BaseException) -> OSError:
     elif number == errno.EMFILE:
         what = f"too many open files: {_RAISE_FILE_LIMIT}"
     else:
-        what = (
-            f"{cause.strerror if isinstance(cause, OSError) and cause.strerror else error}; check {setting}"
-        )
+        reason = cause.strerror if isinstance(cause, OSError) else None
+        what = f"{reason or error}; check {setting}"
     return OSError(f"cannot listen on {listen}: {what}")
 
 

@@ -64,11 +64,8 @@ def decode_put(message: bytes) -> SimpleRequest | None:
     decoded = SimpleRequest(
         reader.blob(1), reader.blob(2), reader.number(3), reader.blob(9), _request_id(reader.nested(10))
     )
-    return (
-        decoded
-        if reader.is_done and decoded.consistency in (STRONG, EVENTUAL) and _is_simple(decoded.request)
-        else None
-    )
+    is_simple = reader.is_done and decoded.consistency in (STRONG, EVENTUAL) and _is_simple(decoded.request)
+    return decoded if is_simple else None
 
 
 def decode_get(message: bytes) -> SimpleRequest | None:

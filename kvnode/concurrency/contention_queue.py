@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 from bisect import insort
 from collections.abc import Callable
+from dataclasses import dataclass, field
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
@@ -37,30 +38,26 @@ A client that retries reports how long it has waited, and so keeps its position.
 """
 
 
+@dataclass(slots=True, eq=False)
 class _Waiter:
     """A transaction that waits for a reservation."""
 
-    __slots__ = ("future", "since", "transaction")
-
-    def __init__(self, transaction: bytes, since: Seconds, future: asyncio.Future[None]) -> None:
-        self.transaction = transaction
-        self.since = since
-        self.future = future
+    transaction: bytes
+    since: Seconds
+    future: asyncio.Future[None]
 
 
+@dataclass(slots=True, eq=False)
 class _KeyQueue:
     """The holder of one key's reservation and the transactions that wait for it."""
 
-    __slots__ = ("began", "hold_time", "holder", "shard", "timer", "waiters")
-
-    def __init__(self, shard: Shard) -> None:
-        self.shard = shard
-        self.holder = b""
-        self.began: Seconds = 0.0
-        self.hold_time: Seconds = 0.0
-        """An optimistic estimate of how long a reservation is held."""
-        self.waiters: list[_Waiter] = []
-        self.timer: asyncio.TimerHandle | None = None
+    shard: Shard
+    holder: bytes = b""
+    began: Seconds = 0.0
+    hold_time: Seconds = 0.0
+    """An optimistic estimate of how long a reservation is held."""
+    waiters: list[_Waiter] = field(default_factory=list)
+    timer: asyncio.TimerHandle | None = None
 
 
 class ContentionQueue:
@@ -138,13 +135,9 @@ class ContentionQueue:
             error.retry_after_ms = int(1000 * ahead * queue.hold_time)
             raise error
         insort(queue.waiters, waiter, key=lambda item: item.since)
+        until = min(context.deadline, now + WAIT_MAX)
         try:
-            await wait_for_change(
-                waiter.future,
-                min(context.deadline, now + WAIT_MAX),
-                [replica.waiters],
-                ShardWaiters.for_leader,
-            )
+            await wait_for_change(waiter.future, until, [replica.waiters], ShardWaiters.for_leader)
         except BaseException:
             if queue.holder == waiter.transaction:
                 self._grant_next(queue, key)

@@ -189,14 +189,8 @@ class LockWaitQueue:
         wound_at = self._loop.time() + max(WOUND_AFTER, WOUND_AFTER_HOLD_TIMES * self.mean_hold_time)
         deadline = context.deadline
         context.timeline.enter(LOCK_WAIT)
-        hot_key = next(
-            (
-                key
-                for key in (*wanted.writes, *wanted.reads)
-                if shard_queue.conflicts(Locks(writes=(key,)), me)
-            ),
-            b"",
-        )
+        keys = (*wanted.writes, *wanted.reads)
+        hot_key = next((key for key in keys if shard_queue.conflicts(Locks(writes=(key,)), me)), b"")
         context.timeline.wait_for_key(hot_key, len(shard_queue.queue))
         while True:
             if me is not None and replica.machine.transactions.outcome_of(me) is not None:
@@ -236,14 +230,11 @@ class LockWaitQueue:
 
         Raise `DeadlineExpired`, which names the lock holder, if the deadline expires first.
         """
-        if not replica.machine.transactions.locks:
-            return
-        deadline = context.deadline
         if not self.blocks(replica, keys, index):
             return
         context.timeline.enter(LOCK_WAIT)
         while blocking := self._blocking(replica, keys, index):
-            if self._loop.time() >= deadline:
+            if self._loop.time() >= context.deadline:
                 raise DeadlineExpired(self._timeout_message(replica, blocking))
             await self._until_release(replica, context)
         context.timeline.enter(REPLY)
@@ -313,14 +304,9 @@ class LockWaitQueue:
 
     async def _until_release(self, replica: Replica, context: RequestContext) -> None:
         """Wait until a transaction in the shard is resolved, the leader changes, or the deadline expires."""
+        kinds = (ShardWaiters.for_end, ShardWaiters.for_leader)
         with self._admitted(self._queue_of(replica), context):
-            await wait_for_change(
-                self._loop.create_future(),
-                context.deadline,
-                [replica.waiters],
-                ShardWaiters.for_end,
-                ShardWaiters.for_leader,
-            )
+            await wait_for_change(self._loop.create_future(), context.deadline, [replica.waiters], *kinds)
 
     @contextmanager
     def _admitted(self, shard_queue: _ShardQueue, context: RequestContext) -> Iterator[None]:
@@ -334,17 +320,10 @@ class LockWaitQueue:
             shard_queue.waiters.release(context.user)
 
     def _timeout_message(self, replica: Replica, holders: tuple[Txn, ...]) -> str:
+        expired = f"shard {replica.shard}: the deadline expired"
         if not holders:
-            return (
-                f"shard {replica.shard}: the deadline expired while older transactions were waiting for the "
-                "requested keys"
-            )
+            return f"{expired} while older transactions were waiting for the requested keys"
         prepared = replica.machine.transactions.prepared.get(holders[0])
-        holder = f"transaction {holders[0]}" + (
-            f" (its anchor is shard {prepared.command.anchor})" if prepared else ""
-        )
+        anchor = f" (its anchor is shard {prepared.command.anchor})" if prepared else ""
         more = f" and {len(holders) - 1} more" if len(holders) > 1 else ""
-        return (
-            f"shard {replica.shard}: the deadline expired while {holder}{more} held a lock on the requested "
-            "keys"
-        )
+        return f"{expired} while transaction {holders[0]}{anchor}{more} held a lock on the requested keys"

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from dataclasses import dataclass
 
 import structlog
 
@@ -35,26 +36,20 @@ COMPACTION_SHARE = 0.25
 """The fraction of the time that a compaction may use while the node serves requests."""
 
 
+@dataclass(eq=False, repr=False)
 class Compaction(Subsystem):
     """Runs at most one compaction and one repack at a time, and keeps the last compaction's status."""
 
-    def __init__(
-        self,
-        driver: Driver,
-        disk: Disk,
-        store: Store,
-        worker: Worker,
-        space: Space,
-        flusher: Flusher,
-        pacer: Pacer,
-    ) -> None:
-        self._disk = disk
-        self._store = store
-        self._worker = worker
-        self._space = space
-        self._flusher = flusher
-        self._pacer = pacer
-        self._tasks = BackgroundTasks(driver.loop, driver.fatal)
+    _driver: Driver
+    _disk: Disk
+    _store: Store
+    _worker: Worker
+    _space: Space
+    _flusher: Flusher
+    _pacer: Pacer
+
+    def __post_init__(self) -> None:
+        self._tasks = BackgroundTasks(self._driver.loop, self._driver.fatal)
         self._repack_lock = asyncio.Lock()
         self._repack_task: asyncio.Task[None] | None = None
         self._repack_position = b""

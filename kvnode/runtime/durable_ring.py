@@ -52,17 +52,16 @@ class DurableRing(Generic[Event]):
         self._driver = driver
         self._kind = kind
         with readable(f"a stored {kind.message.DESCRIPTOR.name}"):
-            found = {_number(key, kind.row): row for key, row in rows}
+            found = {NUMBER.unpack(key.removeprefix(kind.row))[0]: row for key, row in rows}
             self._next = max(found, default=-1) + 1
             self._flushed = self._next
             """The number of the first event that is not in the store."""
             self._in_flush = self._next
             """The value that `_flushed` will have when the current flush completes."""
-            for number, data in sorted(
-                (NUMBER.unpack_from(record)[0], record[NUMBER.size :]) for record in logged
-            ):
+            for record in sorted(logged):  # The big-endian number comes first, so it decides the order.
+                (number,) = NUMBER.unpack_from(record)
                 if number >= self._next:
-                    found[number] = data
+                    found[number] = record[NUMBER.size :]
                     self._next = number + 1
             self._events: deque[tuple[int, bytes]] = deque(found.items(), maxlen=limits.EVENTS_KEPT)
             """The events, serialized because each protobuf message has its own arena in the C heap."""
@@ -90,9 +89,8 @@ class DurableRing(Generic[Event]):
         for number, data in self._events:
             if number >= self._flushed:
                 rows.append((self._key(number), data))
-        for number in range(
-            max(0, self._flushed - limits.EVENTS_KEPT), min(self._flushed, self._next - limits.EVENTS_KEPT)
-        ):
+        oldest_stored = max(0, self._flushed - limits.EVENTS_KEPT)
+        for number in range(oldest_stored, min(self._flushed, self._next - limits.EVENTS_KEPT)):
             rows.append((self._key(number), None))
         self._in_flush = self._next
         return rows
@@ -107,8 +105,3 @@ class DurableRing(Generic[Event]):
     def _decode(self, data: bytes) -> Event:
         event: Event = self._kind.message.FromString(data)  # type: ignore[assignment]
         return event
-
-
-def _number(key: bytes, row: bytes) -> int:
-    number: int = NUMBER.unpack(key.removeprefix(row))[0]
-    return number

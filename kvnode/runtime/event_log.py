@@ -95,19 +95,16 @@ class ClusterEventLog:
 
     def on_leadership(self, shard: Shard, leadership: Leadership) -> None:
         """Record that this node, or the leader that it follows, has begun to lead a shard."""
-        serves = leadership.serves_since
-        since = leadership.leaderless_since
-        self.leaderships.append(
-            cluster_pb2.LeadershipEvent(
-                shard=shard,
-                term=leadership.term,
-                leader=leadership.leader,
-                previous=leadership.previous,
-                at_ms=self._wall_ms_at(serves),
-                leaderless_ms=_ms(serves - since),
-                cause=leadership.cause,
-            )
+        event = cluster_pb2.LeadershipEvent(
+            shard=shard,
+            term=leadership.term,
+            leader=leadership.leader,
+            previous=leadership.previous,
+            at_ms=self._wall_ms_at(leadership.serves_since),
+            leaderless_ms=_ms(leadership.serves_since - leadership.leaderless_since),
+            cause=leadership.cause,
         )
+        self.leaderships.append(event)
 
     def _wall_ms_at(self, moment: Seconds | None) -> int:
         """Convert an event loop time to Unix milliseconds. None means now."""

@@ -9,7 +9,8 @@ large write to the disk.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from typing import Protocol
 
 import structlog
@@ -54,49 +55,34 @@ class NodeState(Protocol):
     def on_flushed(self) -> None: ...
 
 
+@dataclass(eq=False, repr=False)
 class Flusher(Subsystem):
     """Runs one flush at a time. Snapshots take `lock` to exclude flushes."""
 
-    def __init__(
-        self,
-        driver: Driver,
-        replicas: Mapping[Shard, Replica],
-        tables: Mapping[Shard, Table],
-        log: Wal,
-        store: Store,
-        disk: Disk,
-        log_worker: Worker,
-        store_worker: Worker,
-        memtable_size_bytes: int,
-        interval: Seconds,
-        entries_retained: int,
-        node: NodeState,
-        shards: int,
-        pacer: Pacer,
-        space: Space,
-    ) -> None:
-        """Create the flusher. `shards` is the number of shards in the cluster."""
-        self._driver = driver
-        self._replicas = replicas
-        self._tables = tables
-        self._log = log
-        self._store = store
-        self._disk = disk
-        self._log_worker = log_worker
-        self._store_worker = store_worker
-        self.memtable_size_bytes = memtable_size_bytes
-        self.interval = interval
-        """The memtable size and age that trigger a flush. Both may be changed at any time."""
-        self._entries_retained = entries_retained
-        self._node = node
-        self._shards = shards
-        self._pacer = pacer
+    _driver: Driver
+    _replicas: Mapping[Shard, Replica]
+    _tables: Mapping[Shard, Table]
+    _log: Wal
+    _store: Store
+    _disk: Disk
+    _log_worker: Worker
+    _store_worker: Worker
+    memtable_size_bytes: int
+    interval: Seconds
+    """The memtable size and age that trigger a flush. Both may be changed at any time."""
+    _entries_retained: int
+    _node: NodeState
+    _shards: int
+    """The number of shards in the cluster."""
+    _pacer: Pacer
+    _space: Space
+
+    def __post_init__(self) -> None:
         self._retry_at: Seconds = 0.0
         self.lock = asyncio.Lock()
         self.replaced: dict[Shard, Index] = {}
         """The last index of each snapshot that is in the store but that its replica has not loaded yet."""
-        self._flushed_at = driver.loop.time()
-        self._space = space
+        self._flushed_at = self._driver.loop.time()
         self._log_size_bytes = 0
         """The size of the WAL when the last flush began, minus what that flush truncated."""
         self.flushes = 0
@@ -106,20 +92,22 @@ class Flusher(Subsystem):
         self._space_task: asyncio.Task[None] | None = None
 
     @property
+    def _memtable_bytes(self) -> int:
+        # Copy the tables, because the store thread calls this while the event loop may add a replica.
+        return sum(table.size_bytes for table in list(self._tables.values()))
+
+    @property
     def is_full(self) -> bool:
         """True if the memtables have reached their size limit. Any thread may read this."""
-        return sum(table.size_bytes for table in list(self._tables.values())) >= self.memtable_size_bytes
+        return self._memtable_bytes >= self.memtable_size_bytes
 
     @property
     def due(self) -> bool:
         """True if a flush should start. This is False for a while after a flush has found no space."""
         if self._driver.loop.time() < self._retry_at:
             return False
-        if (
-            self.is_full
-            or self._space.has_flush_failed
-            or self._space.wants_flush(self._log.size_bytes - self._log_size_bytes)
-        ):
+        logged_bytes = self._log.size_bytes - self._log_size_bytes
+        if self.is_full or self._space.has_flush_failed or self._space.wants_flush(logged_bytes):
             return True
         age = self._driver.loop.time() - self._flushed_at
         if age >= SHORT_INTERVAL and (self._log.needs_truncation or self._space.is_log_pinned):
@@ -226,11 +214,9 @@ class Flusher(Subsystem):
             replica for replica in pinning if replica.applied == replica.flushed and not replica.installing
         ]
         size_bytes = sum(replica.raft.log.size_bytes_after(replica.flushed) for replica in stalled)
-        room_bytes = (
-            0
-            if self._driver.out_of_space
-            else min(self._space.storage.segment_size_bytes, self._log.room_bytes) // 2
-        )
+        room_bytes = 0
+        if not self._driver.out_of_space:
+            room_bytes = min(self._space.storage.segment_size_bytes, self._log.room_bytes) // 2
         self._space.is_log_pinned = bool(stalled) and size_bytes > room_bytes
         if not self._space.is_log_pinned:
             for replica in stalled:
@@ -243,15 +229,14 @@ class Flusher(Subsystem):
         A failed commit makes the pages that the previous commit freed usable. A later retry would include the
         deletes that have arrived meanwhile, and the pages that they copy might never fit.
         """
+
+        def commit(is_urgent: Callable[[], bool]) -> None:
+            self._store.commit({shard: self._pacer.on_thread(part[shard], is_urgent) for shard in part})
+
         try:
-            self._store.commit(
-                {
-                    shard: self._pacer.on_thread(part[shard], lambda: self._is_urgent or not paced)
-                    for shard in part
-                }
-            )
+            commit(lambda: self._is_urgent or not paced)
         except OutOfSpace:
-            self._store.commit({shard: self._pacer.on_thread(part[shard], lambda: True) for shard in part})
+            commit(lambda: True)
 
     # ---- a full disk ---------------------------------------------------------------------------------------
 
@@ -264,7 +249,7 @@ class Flusher(Subsystem):
             self._driver.set_out_of_space(True, reason)
 
     def _is_out_of_memory(self) -> bool:
-        return sum(table.size_bytes for table in self._tables.values()) >= 2 * self.memtable_size_bytes
+        return self._memtable_bytes >= 2 * self.memtable_size_bytes
 
     def on_space_wanted(self) -> None:
         """Try to make room on a full disk, unless an attempt is already running."""
@@ -276,11 +261,7 @@ class Flusher(Subsystem):
         self._disk.release_ballast()
         # Blocked writes trigger this four times a second.
         is_too_soon = self._driver.loop.time() < self._retry_at
-        if (
-            not is_too_soon
-            and not self.lock.locked()
-            and any(table.size_bytes for table in self._tables.values())
-        ):
+        if not is_too_soon and not self.lock.locked() and self._memtable_bytes:
             await self.flush()
 
     async def _maybe_leave_full_disk(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 
 from kvapi.v1.failure_detection_pb2 import Progress
 from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE, NODE_STATE_INACTIVE, NODE_STATE_RECOVERING, NodeState
@@ -13,22 +14,17 @@ from kvnode.storage.store import Store
 from kvnode.types import Shard
 
 
+@dataclass(eq=False, repr=False)
 class NodeStatus:
     """The node's own view of its health, which heartbeats, gossip and the status API report."""
 
-    def __init__(
-        self,
-        serving: Mapping[Shard, Replica],
-        store: Store,
-        driver: Driver,
-        space: Space,
-        ticks: Callable[[], int],
-    ) -> None:
-        self._serving = serving
-        self._store = store
-        self._driver = driver
-        self._space = space
-        self._ticks = ticks
+    _serving: Mapping[Shard, Replica]
+    _store: Store
+    _driver: Driver
+    _space: Space
+    _ticks: Callable[[], int]
+
+    def __post_init__(self) -> None:
         self._has_caught_up = False
         self.is_stopping = False
 

@@ -31,7 +31,6 @@ class ShardGc(Subsystem):
         A shard that has more tombstones than one log entry can remove gets a proposal on every tick.
         """
         driver = self._driver
-        detector = self._detector
         space = self._space
         self._ticks += 1
         is_due = self._ticks % TICKS_PER_SECOND == 0
@@ -40,11 +39,10 @@ class ShardGc(Subsystem):
             if replica.is_leader and (is_due or replica.machine.tombstones > count_max):
                 if space.is_flush_behind():
                     return
-                followers = replica.raft.progress
                 live = [
                     name
-                    for name in followers
-                    if detector.state(name) != NODE_STATE_FAILED and not space.blocks_gc(name)
+                    for name in replica.raft.progress
+                    if self._detector.state(name) != NODE_STATE_FAILED and not space.blocks_gc(name)
                 ]
                 with suppress(CorruptRow):  # Skip the shard until it is repaired.
                     replica.maybe_collect(

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import structlog
@@ -79,31 +80,22 @@ class FileGrowth:
         return usage.file_bytes > max(limit_bytes + reserve_bytes // 2, base.file_bytes + reserve_bytes // 8)
 
 
+@dataclass(eq=False, repr=False)
 class Space(Subsystem):
     """Tracks this node's disk space and the space reports of its peers."""
 
-    def __init__(
-        self,
-        me: NodeName,
-        storage: Storage,
-        disk: Disk,
-        store: Store,
-        log: Wal,
-        driver: Driver,
-        tables: Mapping[Shard, Table],
-        detector: FailureDetector,
-        proposal_bytes: ProposalBytes,
-    ) -> None:
-        self._me = me
-        self.storage = storage
-        """The storage settings. A configuration reload replaces them."""
-        self._disk = disk
-        self._store = store
-        self._log = log
-        self._driver = driver
-        self._tables = tables
-        self._detector = detector
-        self._proposal_bytes = proposal_bytes
+    _me: NodeName
+    storage: Storage
+    """The storage settings. A configuration reload replaces them."""
+    _disk: Disk
+    _store: Store
+    _log: Wal
+    _driver: Driver
+    _tables: Mapping[Shard, Table]
+    _detector: FailureDetector
+    _proposal_bytes: ProposalBytes
+
+    def __post_init__(self) -> None:
         self.has_flush_failed = False
         self.is_compacting = False
         self.is_log_pinned = False
@@ -113,11 +105,11 @@ class Space(Subsystem):
         """The bytes that writes may add before the next tick. The proposer subtracts what it admits."""
         self.is_restricted = False
         """False if `admit` would accept any write within the headroom, so the fast path can skip it."""
-        self.disk_usage = disk.usage()
-        self.capacity = capacity_of(self.disk_usage, storage)
+        self.disk_usage = self._disk.usage()
+        self.capacity = capacity_of(self.disk_usage, self.storage)
         self._last_capacity = self.capacity
-        self._measured_at = driver.time()
-        self.usage = store.usage()
+        self._measured_at = self._driver.time()
+        self.usage = self._store.usage()
         self.used_bytes = 0
         """The store's bytes in use, plus the memtables and the unflushed pending eventual writes."""
         self.is_full_of_tombstones = False
@@ -193,9 +185,10 @@ class Space(Subsystem):
                 replica.pending_writes.has_own_writes for replica in replicas if replica.pending_writes.size
             ),
         )
-        self.is_restricted = (
-            self.is_full or self.is_flush_behind() or any(peer.is_full for peer in self._peers.values())
-        )
+        self.is_restricted = self._is_any_node_full() or self.is_flush_behind()
+
+    def _is_any_node_full(self) -> bool:
+        return self.is_full or any(peer.is_full for peer in self._peers.values())
 
     def _measure(self, now: Seconds) -> None:
         self._measured_at = now
@@ -220,7 +213,7 @@ class Space(Subsystem):
             self.is_full_of_tombstones = self._has_mostly_tombstones()
 
     def _has_mostly_tombstones(self) -> bool:
-        if not (self.is_full or any(peer.is_full for peer in self._peers.values())):
+        if not self._is_any_node_full():
             return False
         machines = [replica.machine for replica in self._driver.replicas.values()]
         if sum(machine.tombstones for machine in machines) <= sum(machine.keys for machine in machines):
@@ -276,9 +269,8 @@ class Space(Subsystem):
         if self._driver.out_of_space:
             return True
         # Replicas with equal disks fill up together, and their reports take a moment to arrive.
-        return self._driver.time() > self._full_since + 2 * MEASURE_INTERVAL and self.majority_has_room(
-            replica
-        )
+        has_reports = self._driver.time() > self._full_since + 2 * MEASURE_INTERVAL
+        return has_reports and self.majority_has_room(replica)
 
     def blocks_gc(self, peer: NodeName) -> bool:
         """Return True if GC must not wait for the peer, because it or this node lacks room for tombstones."""
@@ -303,11 +295,8 @@ class Space(Subsystem):
             if is_committed and self._backlog_room_bytes <= 0:
                 return count
             excess_bytes = size_bytes - self._growth_room_bytes
-            if (
-                excess_bytes > 0
-                and adds_data(entry.data)
-                and not self._must_take(replica, is_committed, excess_bytes)
-            ):
+            is_too_large = excess_bytes > 0 and adds_data(entry.data)
+            if is_too_large and not self._must_take(replica, is_committed, excess_bytes):
                 self._on_overrun(replica)
                 return count
             self._growth_room_bytes -= size_bytes
@@ -426,9 +415,8 @@ class Space(Subsystem):
                     shard=replica.shard,
                 )
         elif growth is Growth.RESIDUE and self.is_full:
-            if self.used_bytes - self._used_when_settled > max(
-                self.capacity.reserve_bytes // 2, FLUSH_SIZE_BYTES_MIN
-            ):
+            residue_bytes = self.used_bytes - self._used_when_settled
+            if residue_bytes > max(self.capacity.reserve_bytes // 2, FLUSH_SIZE_BYTES_MIN):
                 raise NoSpace(
                     f"{self._me} is full and has used half of its reserve: "
                     "it only accepts deletes of existing keys"
@@ -448,12 +436,10 @@ class Space(Subsystem):
             "enlarge the file system" if capacity.bound == "the file system" else f"raise {capacity.bound}"
         )
         if capacity.is_too_small:
-            storage = self.storage
             return (
                 f"{message}, because the WAL takes twice storage.segment_size_bytes "
-                f"({mib(storage.segment_size_bytes)}) and the "
-                f"ballast takes storage.ballast_size_bytes ({mib(storage.ballast_size_bytes)}). "
-                f"Lower those settings, or {advice}"
+                f"({mib(self.storage.segment_size_bytes)}) and the ballast takes storage.ballast_size_bytes "
+                f"({mib(self.storage.ballast_size_bytes)}). Lower those settings, or {advice}"
             )
         if self._has_unusable_pages and self.used_bytes < capacity.limit_bytes:
             message += (

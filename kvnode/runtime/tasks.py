@@ -35,8 +35,7 @@ class BackgroundTasks:
 
     def _on_done(self, task: asyncio.Task[Any]) -> None:
         self._tasks.pop(task, None)
-        error = None if self._on_error is None or task.cancelled() else task.exception()
-        if self._on_error is not None and error is not None:
+        if self._on_error is not None and not task.cancelled() and (error := task.exception()) is not None:
             self._on_error(error)
 
     async def stop(self) -> None:

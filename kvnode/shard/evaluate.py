@@ -69,12 +69,8 @@ def effects_of(operations: Operations, state: State) -> Iterator[Write]:
         if which == "put":
             put = operation.put
             old = state.version(put.key)
-            yield Write(
-                put.key,
-                put.value,
-                old,
-                state.expiry.lifetime(put.ttl_ms, put.lease, old if put.keep_ttl else None),
-            )
+            lifetime = state.expiry.lifetime(put.ttl_ms, put.lease, old if put.keep_ttl else None)
+            yield Write(put.key, put.value, old, lifetime)
         elif which == "delete":
             yield Write(operation.delete.key, None, state.version(operation.delete.key))
         elif which == "increment":
@@ -83,9 +79,8 @@ def effects_of(operations: Operations, state: State) -> Iterator[Write]:
             total = added(increment, number_of(increment.key, old))
             if total is not None:
                 kept = old if keeps_ttl(increment) else None
-                yield Write(
-                    increment.key, b"%d" % total, old, state.expiry.lifetime(increment.ttl_ms, 0, kept)
-                )
+                lifetime = state.expiry.lifetime(increment.ttl_ms, 0, kept)
+                yield Write(increment.key, b"%d" % total, old, lifetime)
 
 
 def keeps_ttl(increment: kv_pb2.IncrementRequest) -> bool:
@@ -209,9 +204,8 @@ class ReadSet:
             elif which == "increment":
                 result = kv_pb2.BatchResult(increment=self._increment(operation.increment, revision))
             elif which == "get":
-                result = kv_pb2.BatchResult(
-                    get=get_response(self._version(operation.get.key), self._state.expiry)
-                )
+                version = self._version(operation.get.key)
+                result = kv_pb2.BatchResult(get=get_response(version, self._state.expiry))
             else:
                 result = kv_pb2.BatchResult(range=self._range(operation.range))
             size += result.ByteSize()

@@ -161,15 +161,8 @@ class EventBuffer:
         source = Source(reader.number(3), reader.blob(4).decode(), reader.blob(5).decode(), reader.blob(6))
         reason: Any = reader.number(7)
         lost = Superseded(reason, reader.fixed(8)) if reason else None
-        return Event(
-            self.positions[at],
-            self.keys[at],
-            row,
-            None if old is None else decode_version(old),
-            source,
-            lost,
-            now,
-        )
+        previous = None if old is None else decode_version(old)
+        return Event(self.positions[at], self.keys[at], row, previous, source, lost, now)
 
     def reaches(self, position: Position) -> bool:
         """Return True if the buffer holds every event after `position`."""

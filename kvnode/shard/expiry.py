@@ -109,9 +109,8 @@ class Expiry:
     def overdue(self) -> Iterator[bytes]:
         """Yield the first keys that should already have been deleted."""
         yield from islice(self._due_keys(self.lease_time_ms - OVERDUE_MS), limits.EXPIRE_MAX)
-        yield from islice(
-            chain.from_iterable(map(self.keys_of, sorted(self.leases.ending))), limits.EXPIRE_MAX
-        )
+        leased_keys = chain.from_iterable(map(self.keys_of, sorted(self.leases.ending)))
+        yield from islice(leased_keys, limits.EXPIRE_MAX)
 
     def _due_keys(self, lease_time_ms: int) -> Iterator[bytes]:
         since = self._none_before

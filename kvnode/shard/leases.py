@@ -121,9 +121,8 @@ class Leases:
         """Return the number and content of each row changed since the last call. None deletes the row."""
         due: list[tuple[int, bytes | None]] = []
         for number in self._changed:
-            due.append(
-                (number, b"".join([self._encoded(lease) for lease in sorted(self._rows[number])]) or None)
-            )
+            row = b"".join([self._encoded(lease) for lease in sorted(self._rows[number])])
+            due.append((number, row or None))
             if not self._rows[number]:
                 del self._rows[number]
         self._changed = {}
@@ -131,8 +130,6 @@ class Leases:
 
     def _encoded(self, lease: int) -> bytes:
         state = self.active.get(lease)
-        return (
-            LEASE_FIELDS.pack(lease, 0, self.ending[lease])
-            if state is None
-            else LEASE_FIELDS.pack(lease, state.ttl_ms, state.expires)
-        )
+        if state is None:
+            return LEASE_FIELDS.pack(lease, 0, self.ending[lease])
+        return LEASE_FIELDS.pack(lease, state.ttl_ms, state.expires)

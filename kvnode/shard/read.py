@@ -38,7 +38,10 @@ def read_key(replica: Replica, key: bytes, tentative: bool) -> VisibleVersion | 
 
     If `tentative` is set, the result includes the effect of pending eventual writes.
     """
-    version = replica.machine.version(key)
+    return _visible(replica, key, replica.machine.version(key), tentative)
+
+
+def _visible(replica: Replica, key: bytes, version: Version | None, tentative: bool) -> VisibleVersion | None:
     visible = _overlay(replica, key, version) if tentative else None
     if visible is None and version is not None:
         visible = _stored(replica, version)
@@ -47,9 +50,8 @@ def read_key(replica: Replica, key: bytes, tentative: bool) -> VisibleVersion | 
 
 def _stored(replica: Replica, version: Version) -> VisibleVersion:
     is_timed = version.expires or version.lease
-    return VisibleVersion(
-        version, None, replica.machine.expiry.left_ms(version, replica.lease_time_ms()) if is_timed else None
-    )
+    ttl_ms = replica.machine.expiry.left_ms(version, replica.lease_time_ms()) if is_timed else None
+    return VisibleVersion(version, None, ttl_ms)
 
 
 def _overlay(replica: Replica, key: bytes, version: Version | None) -> VisibleVersion | None:
@@ -67,9 +69,8 @@ def _overlay(replica: Replica, key: bytes, version: Version | None) -> VisibleVe
             continue
         if adds or resolve_conflict(stamp, write.base, current, replica.machine.gc_threshold) is None:
             strong_index = current.strong_index if current else replica.machine.gc_threshold
-            current = Current(
-                current.stamp if current and stamp.is_before(current.stamp) else stamp, 0, strong_index
-            )
+            latest = current.stamp if current and stamp.is_before(current.stamp) else stamp
+            current = Current(latest, 0, strong_index)
             as_version = Version(
                 0, 0, 0, write.hlc, strong_index, write.origin.node, write.origin.incarnation, value
             )
@@ -96,9 +97,7 @@ def scan(
         )
         rows = _merge(rows, iter([(key, None) for key in pending]), reverse)
     for key, version in rows:
-        visible = _overlay(replica, key, version) if tentative else None
-        if visible is None and version is not None:
-            visible = _stored(replica, version)
+        visible = _visible(replica, key, version, tentative)
         yield key, visible if visible is not None and visible.version.value is not None else None
 
 

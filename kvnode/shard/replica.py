@@ -476,11 +476,8 @@ class Replica:
             else:
                 self.waiters.for_applied(read.index, read.token)
         raft.out_reads.clear()
-        self._replies.extend(
-            self.waiters.released_by_state(
-                self.applied, self._has_new_pending, self.machine.transactions.releases
-            )
-        )
+        releases = self.machine.transactions.releases
+        self._replies.extend(self.waiters.released_by_state(self.applied, self._has_new_pending, releases))
         self._has_new_pending = False
         ready = Ready(raft.deadline)
         if self._deposed_at is not None:

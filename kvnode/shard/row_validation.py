@@ -22,7 +22,6 @@ from kvnode.shard.leases import LEASE_FIELDS
 from kvnode.shard.row_layout import Position
 from kvnode.shard.superseded import decode_superseded
 from kvnode.shard.version import decode_version
-from kvnode.types import Index, Term
 
 META_FIELDS: Final = struct.Struct(">QQQQQQQ")
 HORIZON_FIELDS: Final = struct.Struct(">QQQQ")
@@ -77,17 +76,7 @@ def checked(rows: Iterable[tuple[bytes, bytes]], expected: Position) -> Iterator
     if counts.meta is None:
         raise Corrupt("the snapshot is incomplete: it has no row with its log position")
     index, term, _, _, superseded, keys, tombstones = META_FIELDS.unpack_from(counts.meta)
-    _check_complete(counts, (index, term), expected, superseded, keys, tombstones)
-
-
-def _check_complete(
-    counts: _Counts,
-    position: tuple[Index, Term],
-    expected: Position,
-    superseded: int,
-    keys: int,
-    tombstones: int,
-) -> None:
+    position = (index, term)
     if position != tuple(expected):
         raise Corrupt(
             f"the snapshot for index {expected[0]}, term {expected[1]} holds the state at {position}"

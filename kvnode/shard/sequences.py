@@ -17,6 +17,7 @@ from typing import Final
 
 from kvapi.v1 import two_phase_commit_pb2
 from kvnode.shard.placement import Table
+from kvnode.shard.row_layout import DATA
 from kvnode.types import Index
 
 OFFSET_ROW: Final = b"o"
@@ -37,21 +38,15 @@ def sequential_key(key: bytes, number: int) -> bytes:
 
 
 class Sequences:
-    """The sequence numbers of one shard.
+    """The sequence numbers of one shard."""
 
-    Args:
-        table: The shard's rows.
-        data_space: The first byte of the rows that hold keys.
-    """
-
-    def __init__(self, table: Table, data_space: bytes) -> None:
+    def __init__(self, table: Table) -> None:
         self._table = table
-        self._data_space = data_space
         self.offset = int.from_bytes(table.get(OFFSET_ROW) or b"", "big")
 
     def next_number(self, key: bytes, revision: Index) -> int:
         """Return the number that a sequential put of `key` gets at `revision`. May raise `CorruptRow`."""
-        prefix = self._data_space + key
+        prefix = DATA + key
         number = revision + self.offset
         if number <= REACHABLE_NUMBER_MAX:
             newer = self._table.scan(

@@ -130,7 +130,7 @@ class StateMachine:
         """
         self.placement = PlacementState(self.table)
         self.expiry = Expiry(self.table)
-        self.sequences = Sequences(self.table, DATA)
+        self.sequences = Sequences(self.table)
         self.superseded: OrderedDict[tuple[Origin, int], SupersededRecord] = OrderedDict()
         self.recent_eventual: deque[tuple[Origin, int, Index, bytes]] = deque()
         """The origin, sequence number, revision and key of recently applied eventual writes.
@@ -295,11 +295,9 @@ class StateMachine:
 
     def tombstone_bytes(self) -> int:
         """Estimate the size of all tombstones from the oldest ones. Each has two rows with its key."""
-        sizes = (
-            [len(row_key) for row_key, _ in islice(self._tombstones(self.applied), 64)]
-            if self.tombstones
-            else []
-        )
+        if not self.tombstones:
+            return 0
+        sizes = [len(row_key) for row_key, _ in islice(self._tombstones(self.applied), 64)]
         return self.tombstones * 2 * (sum(sizes) // max(1, len(sizes)) + 32)
 
     def _remember_superseded(self, record: SupersededRecord) -> None:
@@ -359,18 +357,16 @@ class StateMachine:
 
     def _execute(self, index: Index, command: Command) -> ApplyResult:
         if isinstance(command, kv.PutCommand):
-            self.events.source = Source(
-                WRITE, "", "", b"" if command.request is None else command.request.session
-            )
+            session = b"" if command.request is None else command.request.session
+            self.events.source = Source(WRITE, "", "", session)
             return self._put_or_delete_key(index, command.hlc, command.key, command.value, None)
         if isinstance(command, Sequencing):
             return self._sequence_all(index, command.hlc, command.writes)
         operation = command.WhichOneof("operation") or ""
         invariant(operation in COMMANDS, "entry %s has the unknown operation %r", index, operation)
         writer = command.request.session if command.HasField("request") else b""
-        self.events.source = Source(
-            TRANSACTION if operation == "transact" else WRITE, "", command.traceparent, writer
-        )
+        cause = TRANSACTION if operation == "transact" else WRITE
+        self.events.source = Source(cause, "", command.traceparent, writer)
         return COMMANDS[operation](self, index, command)
 
     # ---- maintenance commands ------------------------------------------------------------------------------
@@ -432,9 +428,8 @@ class StateMachine:
             self.expiry.check_lease(key, lease)
         except LeaseEnded as ended:
             return ended
-        self._strong_write(
-            index, index, hlc, key, value, old, self.expiry.lifetime(ttl_ms, lease, old if keep_ttl else None)
-        )
+        lifetime = self.expiry.lifetime(ttl_ms, lease, old if keep_ttl else None)
+        self._strong_write(index, index, hlc, key, value, old, lifetime)
         return WriteResult(index, existed)
 
     def _locked(self, wanted: Locks) -> Locked | None:
@@ -454,18 +449,9 @@ class StateMachine:
         # Deleting a missing key also leaves a tombstone, so that an eventual write that has not seen the
         # delete cannot undo it. The new timestamp exceeds that of the replaced version regardless of clock
         # skew (docs/protocols/eventual.md).
-        self._write(
-            revision,
-            key,
-            value,
-            old,
-            max(hlc, old.hlc + 1 if old else 0),
-            place,
-            "",
-            0,
-            lifetime[0],
-            lifetime[1],
-        )
+        hlc = max(hlc, old.hlc + 1 if old else 0)
+        expires, lease = lifetime
+        self._write(revision, key, value, old, hlc, place, "", 0, expires, lease)
 
     # ---- leases and expiry ---------------------------------------------------------------------------------
 
@@ -478,9 +464,8 @@ class StateMachine:
     def _on_revoke(self, index: Index, command: replication_pb2.Command) -> Expired:
         lease = command.revoke.lease
         unknown = self._unknown_of([lease])
-        return Expired(
-            unknown, self._delete_due(index, self.expiry.revoke(lease, self.transactions.locks.is_locked))
-        )
+        due = self.expiry.revoke(lease, self.transactions.locks.is_locked)
+        return Expired(unknown, self._delete_due(index, due))
 
     def _on_expire(self, index: Index, command: replication_pb2.Command) -> Expired:
         """Renew leases before expiring any, so that a renewal that reached the leader in time counts."""
@@ -635,9 +620,8 @@ class StateMachine:
         if end.committed:
             part = prepared.command.part
             self.events.source = Source(TRANSACTION, str(txn_of(transaction)), part.traceparent, part.writer)
-            self._apply_branch(
-                part.then if end.succeeded else part.otherwise, prepared.index, index, end.committed_at
-            )
+            branch = part.then if end.succeeded else part.otherwise
+            self._apply_branch(branch, prepared.index, index, end.committed_at)
         released = locks_of(prepared.command.part) if self.blocked_writes else Locks()
         first_event = len(self.events.keys)
         unlocked = self.blocked_writes.take_unlocked(released, self.transactions.locks.is_locked)
@@ -721,12 +705,8 @@ class StateMachine:
         if adds:
             lost = None if value is not None else Superseded(NOT_A_NUMBER, old.revision if old else 0)
         else:
-            lost = resolve_conflict(
-                Stamp(hlc, origin.node, origin.incarnation),
-                base,
-                old.current if old else None,
-                self.gc_threshold,
-            )
+            stamp = Stamp(hlc, origin.node, origin.incarnation)
+            lost = resolve_conflict(stamp, base, old.current if old else None, self.gc_threshold)
         if lost is not None or self.events.source.traceparent:
             self.settled.append(Settled(write, index, lost))
         if lost is not None:
@@ -734,9 +714,8 @@ class StateMachine:
             self._remember_superseded(SupersededRecord(origin, sequence, key, index, lost, hlc))
         else:
             strong_index = old.strong_index if old else self.gc_threshold
-            expires, lease = self.expiry.lifetime(
-                0 if value is None else write.ttl_ms, 0, old if write.keep_ttl else None
-            )
+            ttl_ms = 0 if value is None else write.ttl_ms
+            expires, lease = self.expiry.lifetime(ttl_ms, 0, old if write.keep_ttl else None)
             self._write(
                 index, key, value, old, hlc, strong_index, origin.node, origin.incarnation, expires, lease
             )

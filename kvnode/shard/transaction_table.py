@@ -182,8 +182,9 @@ class TransactionTable:
     def on_resolve(self, command: replication_pb2.ResolveCommand) -> tuple[TxnOutcome, Prepared | None]:
         """Record the anchor's decision in a participant. Return the same pair as `on_decide`."""
         txn = txn_of(command.transaction)
+        decided = TxnOutcome(command.commit, command.succeeded, command.committed_at)
         if self.is_forgotten(txn):
-            return TxnOutcome(command.commit, command.succeeded, command.committed_at), None
+            return decided, None
         outcome = self.outcome_of(txn)
         if outcome is not None:
             # If the outcomes ever differ, `transaction_requests.resolve` detects it on the leader. Failing
@@ -192,9 +193,7 @@ class TransactionTable:
         event = Event.COMMIT if command.commit else Event.ABORT
         next_state(PARTICIPANT, self.state_of(txn), event, f"transaction {txn}")
         prepared = self._release(txn)
-        return self._remember(
-            txn, TxnOutcome(command.commit, command.succeeded, command.committed_at)
-        ), prepared
+        return self._remember(txn, decided), prepared
 
     def on_forget(self, txns: Iterable[Txn]) -> None:
         """Allow these outcomes to be evicted, because every participant has applied them."""

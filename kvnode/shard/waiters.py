@@ -28,7 +28,7 @@ class ShardWaiters:
         self._closed: KvnodeError | None = None
 
     def close(self, error: KvnodeError) -> None:
-        """Make every later attempt to wait raise `why`, because the node is removing its replica."""
+        """Make every later attempt to wait raise `error`, because the node is removing its replica."""
         self._closed = error
 
     def _check_open(self) -> None:
@@ -97,7 +97,7 @@ class ShardWaiters:
         return released
 
     def released_by_stop(self, error: KvnodeError) -> list[Reply]:
-        """Remove all waiters and return replies that fail them with `why`."""
+        """Remove all waiters and return replies that fail them with `error`."""
         waiting = (self._for_applied, self._for_change, self._for_end, self._for_leader)
         released = [Reply(waiter, error) for waiters in waiting for waiter in waiters]
         for waiters in waiting:

@@ -73,29 +73,21 @@ def version_of(disk: Disk, where: str) -> FormatVersion:
     """
     if (stored := read_format_file(disk, where)) is not None:
         return stored
-    return FormatVersion(
-        max(
-            (_segment_version(disk, name) for name in disk.names() if _SEGMENT_NAME.fullmatch(name)),
-            default=UNMARKED,
-        )
-    )
+    versions = [_segment_version(disk, name) for name in disk.names() if _SEGMENT_NAME.fullmatch(name)]
+    return FormatVersion(max(versions, default=UNMARKED))
 
 
 def check(stored: FormatVersion, where: str) -> None:
     """Raise `UnknownFormat` unless this release can read the format of the directory or file `where`."""
     if cluster_version.is_supported(stored.version):
         return
-    release = (
-        f"kvnode {stored.release}"
-        if stored.release
-        else f"a release of kvnode that reads format {stored.version}"
-    )
-    age = "a newer" if stored.version > cluster_version.newest() else "another"
-    reads = (
-        f"{cluster_version.MIN_SUPPORTED}"
-        if cluster_version.newest() == cluster_version.MIN_SUPPORTED
-        else f"{cluster_version.MIN_SUPPORTED} to {cluster_version.newest()}"
-    )
+    oldest = cluster_version.MIN_SUPPORTED
+    newest = cluster_version.newest()
+    age = "a newer" if stored.version > newest else "another"
+    reads = f"{oldest}" if oldest == newest else f"{oldest} to {newest}"
+    release = f"a release of kvnode that reads format {stored.version}"
+    if stored.release:
+        release = f"kvnode {stored.release}"
     raise UnknownFormat(
         f"{where} has data format {stored.version}, from {age} release, but kvnode {__version__} "
         f"reads format {reads}. Nothing was changed. Install {release}. Do not start from an older copy "
@@ -115,40 +107,35 @@ def ensure_format(disk: Disk, where: str) -> None:
         _write(disk, found.version)
 
 
-def upgrade_to(disk: Disk, version: int, where: str = "") -> bool:
+def upgrade_to(disk: Disk, version: int) -> bool:
     """Durably upgrade the format version to at least `version`. Return False if the disk is full.
 
     An older release then refuses the directory instead of reporting the new data as corrupt. Raises
     `DiskFailed`.
     """
-    stored = read_format_file(disk, where)
-    if stored is not None and stored.version >= version:
-        return True
-    _write(disk, version)
-    stored = read_format_file(disk, where)
-    return stored is not None and stored.version >= version
+    stored = read_format_file(disk, "")
+    return (stored is not None and stored.version >= version) or _write(disk, version)
 
 
-def _write(disk: Disk, version: int) -> None:
+def _write(disk: Disk, version: int) -> bool:
+    """Write `FORMAT` atomically. Return False if the disk is full."""
     data = f"kvnode data format {version}\nwritten by kvnode {__version__}\n".encode()
     disk.remove(_NEW_NAME)
     try:
         disk.preallocate(_NEW_NAME, len(data))
     except OutOfSpace:
-        return
+        return False
     disk.write(_NEW_NAME, 0, data)
     disk.sync(_NEW_NAME)
     disk.rename(_NEW_NAME, FORMAT_NAME)
     disk.sync_directory()
+    return True
 
 
 def _segment_version(disk: Disk, name: str) -> int:
-    head = disk.read(name, 0, frame.HEADER_SIZE_BYTES + _SEGMENT_VERSION.size)
+    size_bytes = frame.HEADER_SIZE_BYTES + _SEGMENT_VERSION.size
+    head = disk.read(name, 0, size_bytes)
     header = frame.read_header(head, 0)
-    if (
-        header is None
-        or header.kind != frame.SEGMENT
-        or len(head) < frame.HEADER_SIZE_BYTES + _SEGMENT_VERSION.size
-    ):
+    if header is None or header.kind != frame.SEGMENT or len(head) < size_bytes:
         return UNMARKED
     return int(_SEGMENT_VERSION.unpack_from(head, frame.HEADER_SIZE_BYTES)[0])

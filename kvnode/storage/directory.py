@@ -131,11 +131,9 @@ def own_files(path: str) -> list[tuple[str, bool]]:
 
 
 def _store_files(path: str) -> list[tuple[str, bool]]:
-    return (
-        [(os.path.join(path, name), False) for name in sorted(os.listdir(path))]
-        if os.path.isdir(path)
-        else []
-    )
+    if not os.path.isdir(path):
+        return []
+    return [(os.path.join(path, name), False) for name in sorted(os.listdir(path))]
 
 
 def _run_as_advice(owner: int) -> str:
@@ -144,8 +142,6 @@ def _run_as_advice(owner: int) -> str:
 
 def _ownership_advice(path: str) -> str:
     user = user_name(os.geteuid()).removeprefix("user ")
-    return (
-        f"as root: install -d -o {user} -m 700 {path}"
-        if not os.path.lexists(path)
-        else f"as root: chown -R {user} {path}"
-    )
+    if os.path.lexists(path):
+        return f"as root: chown -R {user} {path}"
+    return f"as root: install -d -o {user} -m 700 {path}"

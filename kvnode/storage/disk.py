@@ -177,10 +177,9 @@ class RealDisk:
                     parts.append(part)
                     wanted -= len(part)
             except OSError as error:
-                message = (
+                raise DiskFailed(
                     f"cannot read {self._path_of(name)}: {error.strerror}. Check the disk (kernel log, SMART)"
-                )
-                raise DiskFailed(message) from error
+                ) from error
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def preallocate(self, name: str, size_bytes: int, ignore_quota: bool = False) -> None:

@@ -74,8 +74,8 @@ class Table:
         "_keys",
         "_memory",
         "_shard",
-        "_size_bytes",
         "_store",
+        "size_bytes",
     )
 
     def __init__(self, shard: Shard, store: Store) -> None:
@@ -83,7 +83,8 @@ class Table:
         self._store = store
         self._memory: dict[bytes, bytes | None] = {}
         self._keys = _Keys()
-        self._size_bytes = 0
+        self.size_bytes = 0
+        """The approximate memory use of the active memtable."""
         self._frozen: dict[bytes, bytes | None] | None = None
         self._frozen_keys = _Keys()
         self._frozen_bytes = 0
@@ -101,20 +102,20 @@ class Table:
         """Set the key's value."""
         memory = self._memory
         if key in memory:
-            self._size_bytes += len(value) - len(memory[key] or b"")
+            self.size_bytes += len(value) - len(memory[key] or b"")
         else:
             self._keys.new.append(key)
-            self._size_bytes += len(key) + len(value) + ROW_OVERHEAD_BYTES
+            self.size_bytes += len(key) + len(value) + ROW_OVERHEAD_BYTES
         memory[key] = value
 
     def delete(self, key: bytes) -> None:
         """Delete the key by writing a tombstone."""
         memory = self._memory
         if key in memory:
-            self._size_bytes -= len(memory[key] or b"")
+            self.size_bytes -= len(memory[key] or b"")
         else:
             self._keys.new.append(key)
-            self._size_bytes += len(key) + ROW_OVERHEAD_BYTES
+            self.size_bytes += len(key) + ROW_OVERHEAD_BYTES
         memory[key] = None
 
     def scan(self, start: bytes, end: bytes | None, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
@@ -136,9 +137,8 @@ class Table:
 
         This copies the memtables immediately, and sorts the copy when the first row is requested.
         """
-        return _iterate_view(
-            {**(self._frozen or {}), **self._memory}, self._store.scan(self._shard, start, end), start, end
-        )
+        changes = {**(self._frozen or {}), **self._memory}
+        return _iterate_view(changes, self._store.scan(self._shard, start, end), start, end)
 
     def _scan_back(self, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         layers: list[Iterator[Change]] = [
@@ -157,8 +157,8 @@ class Table:
         invariant(self._frozen is None, f"shard {self._shard}: a flush started while another is in progress")
         self._frozen = self._memory
         self._frozen_keys = self._keys
-        self._frozen_bytes = self._size_bytes
-        self._memory, self._keys, self._size_bytes = {}, _Keys(), 0
+        self._frozen_bytes = self.size_bytes
+        self._memory, self._keys, self.size_bytes = {}, _Keys(), 0
         return MappingProxyType(self._frozen)
 
     def thaw(self, flushed: bool) -> None:
@@ -171,25 +171,20 @@ class Table:
         if not flushed:
             self._memory = {**self._frozen, **self._memory}
             self._keys = _Keys(list(self._memory))
-            self._size_bytes = sum(
+            self.size_bytes = sum(
                 len(key) + len(value or b"") + ROW_OVERHEAD_BYTES for key, value in self._memory.items()
             )
         self._frozen, self._frozen_keys = None, _Keys()
 
     def reset(self) -> None:
         """Discard both memtables, because a snapshot has replaced the shard's rows in the store."""
-        self._memory, self._keys, self._size_bytes = {}, _Keys(), 0
+        self._memory, self._keys, self.size_bytes = {}, _Keys(), 0
         self._frozen, self._frozen_keys = None, _Keys()
-
-    @property
-    def size_bytes(self) -> int:
-        """The approximate memory use of the active memtable."""
-        return self._size_bytes
 
     @property
     def unflushed_bytes(self) -> int:
         """The approximate memory use of the active and the frozen memtable together."""
-        return self._size_bytes + (0 if self._frozen is None else self._frozen_bytes)
+        return self.size_bytes + (0 if self._frozen is None else self._frozen_bytes)
 
     def __len__(self) -> int:
         """Return the number of rows and tombstones in the active memtable."""

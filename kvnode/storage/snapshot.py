@@ -75,15 +75,11 @@ class Staging:
         self._ignore_quota = ignore_quota
         self._disk = disk
         self._name = f"{_PREFIX}{shard}"
-        self._size_bytes = 0
+        self.size_bytes = 0
+        """The bytes received so far, which is the offset of the next chunk."""
         self._reserved_bytes = 0
         self._chunks: list[tuple[int, int, int]] = []
         disk.remove(self._name)
-
-    @property
-    def size_bytes(self) -> int:
-        """The bytes received so far, which is the offset of the next chunk."""
-        return self._size_bytes
 
     def append(self, offset: int, data: bytes, crc: int) -> None:
         """Write the chunk that starts at `offset`. A duplicate chunk is ignored.
@@ -96,11 +92,11 @@ class Staging:
         """
         if google_crc32c.value(data) != crc:
             raise Corrupt(f"{self._name}: the chunk at byte {offset} was corrupted in transit; send it again")
-        if offset + len(data) <= self._size_bytes:
+        if offset + len(data) <= self.size_bytes:
             return
-        if offset != self._size_bytes:
+        if offset != self.size_bytes:
             raise ValueError(
-                f"{self._name}: expected a chunk at byte {self._size_bytes}, got one at byte {offset}"
+                f"{self._name}: expected a chunk at byte {self.size_bytes}, got one at byte {offset}"
             )
         end = offset + len(data)
         if end > self._reserved_bytes:
@@ -111,7 +107,7 @@ class Staging:
             self._reserved_bytes = reserved_bytes
         self._disk.write(self._name, offset, data)
         self._chunks.append((offset, len(data), crc))
-        self._size_bytes = end
+        self.size_bytes = end
 
     def finish(self) -> Iterator[tuple[bytes, bytes]]:
         """Read the staged rows back from the file. Raises `Corrupt` if a chunk fails its checksum."""
@@ -126,4 +122,4 @@ class Staging:
         """Remove the staging file."""
         self._disk.remove(self._name)
         self._chunks.clear()
-        self._size_bytes = self._reserved_bytes = 0
+        self.size_bytes = self._reserved_bytes = 0

@@ -45,7 +45,6 @@ A thread that releases the GIL without sleeping usually reacquires it before the
 READERS_MAX = 64
 FULL_SIZE_BYTES = 1024 * 1024
 """A disk with less free space counts as full, because a short write has used up what was left."""
-KEY_SIZE_BYTES_MAX = 511 - 2
 REPACK_AFTER_SHARE = 1 / 32
 """The share of rows that must be deleted before a repack is worth a pass over the whole store."""
 REUSED_ROWS_MAX = 250_000
@@ -194,10 +193,9 @@ class LmdbStore:
                 "address space limit (LimitAS=, `ulimit -v`), or lower storage.store_size_bytes_max"
             ) from error
         except lmdb.Error as error:
-            message = (
+            raise DiskFailed(
                 f"cannot open the store in {self._directory}: {error}. Check the disk (kernel log, SMART)"
-            )
-            raise DiskFailed(message) from error
+            ) from error
         self._page_bytes: int = self._env.stat()["psize"]
         # Deletes before the restart are unknown, so assume the worst.
         self._deleted_rows: int = self._env.stat()["entries"]
@@ -322,11 +320,11 @@ class LmdbStore:
             key, value = cursor.item()
             if key[:2] > prefix and checksums.is_key_intact(key, value):
                 break
-            if (
-                (key[:2] == prefix and is_unwanted(key, value))
-                if checksums.is_intact(key, value)
-                else checksums.shard_of(key, value) == shard
-            ):
+            if checksums.is_intact(key, value):
+                should_delete = key[:2] == prefix and is_unwanted(key, value)
+            else:
+                should_delete = checksums.shard_of(key, value) == shard
+            if should_delete:
                 found = cursor.delete() and bool(cursor.key())
             else:
                 found = cursor.next()

@@ -116,11 +116,8 @@ class Wal:
         count = max(2, (self.allowance_bytes or 0) // self._segment_size_bytes)
         segments = list(self._segments.values())
         active_bytes = min(segments[-1].used_bytes, self._segment_size_bytes) if segments else 0
-        return (
-            count * self._segment_size_bytes
-            - sum(segment.size_bytes for segment in segments[:-1])
-            - active_bytes
-        )
+        closed_bytes = sum(segment.size_bytes for segment in segments[:-1])
+        return count * self._segment_size_bytes - closed_bytes - active_bytes
 
     def _may_reserve(self) -> bool:
         allowance_bytes = self.allowance_bytes
@@ -161,7 +158,7 @@ class Wal:
                 ):
                     break
                 tail = segment.used_bytes
-                yield from self._recover_frame(segment, data, header, header.payload_size_bytes, 0)
+                yield from self._recover_frame(segment, data, header, 0)
             self._check_tail(segment, data, written_end, number == numbers[-1])
         self._make_tail_durable(data, tail, written_end)
         self._recovered = True
@@ -195,23 +192,20 @@ class Wal:
             )
         segment.size_bytes = size_bytes
         self._segments[number] = self._active = segment
-        kept = self._recover_frame(
-            segment, data, header, header.payload_size_bytes - _SEGMENT.size, _SEGMENT.size
-        )
-        for record in kept:
-            if oldest:
-                yield record
+        kept = self._recover_frame(segment, data, header, _SEGMENT.size)
+        if oldest:
+            yield from kept
 
     def _follows(self, header: frame.Header) -> bool:
         expected = (self._sequence, self._log_id, self._chain_crc)
         return (header.sequence, header.log_id, header.previous_crc) == expected
 
     def _recover_frame(
-        self, segment: _Segment, data: bytes, header: frame.Header, size_bytes: int, skipped_bytes: int
+        self, segment: _Segment, data: bytes, header: frame.Header, skipped_bytes: int
     ) -> list[Record]:
-        start = segment.used_bytes + frame.HEADER_SIZE_BYTES + skipped_bytes
+        payload = segment.used_bytes + frame.HEADER_SIZE_BYTES
         try:
-            found = records.decode_all(data, start, start + size_bytes)
+            found = records.decode_all(data, payload + skipped_bytes, payload + header.payload_size_bytes)
         except Corrupt as error:
             raise self._corrupt(segment.name, segment.used_bytes, error.message) from error
         self._account(segment, found)
@@ -411,9 +405,8 @@ class Wal:
         for number, segment in list(self._segments.items()):
             if segment is self._active or number >= eventual_flushed_before_segment:
                 break
-            if pinned_by := [
-                shard for shard, index in segment.largest.items() if index > flushed.get(shard, 0)
-            ]:
+            pinned_by = [shard for shard, index in segment.largest.items() if index > flushed.get(shard, 0)]
+            if pinned_by:
                 break
             # Sync each removal separately, so that a crash cannot leave a gap between segments.
             self._disk.remove(segment.name)

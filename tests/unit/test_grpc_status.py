@@ -87,7 +87,7 @@ def test_status_without_kvnode_details_is_not_converted() -> None:
     assert grpc_status.from_rpc_error(FailedRpc(None)) is None
     assert grpc_status.from_rpc_error(FailedRpc((("other", b""),))) is None
     foreign = grpc_status.status_pb2.Status(code=5)
-    grpc_status._pack(foreign, error_details_pb2.ErrorInfo(reason="NO_LEADER", domain="elsewhere"))
+    foreign.details.add().Pack(error_details_pb2.ErrorInfo(reason="NO_LEADER", domain="elsewhere"))
     assert (
         grpc_status.from_rpc_error(FailedRpc(((grpc_status.DETAILS_KEY, foreign.SerializeToString()),)))
         is None
@@ -97,7 +97,7 @@ def test_status_without_kvnode_details_is_not_converted() -> None:
 def test_unknown_reason_becomes_an_indefinite_error() -> None:
     """A later release may add reasons whose effect this release cannot know."""
     later = grpc_status.status_pb2.Status(code=14, message="new")
-    grpc_status._pack(later, error_details_pb2.ErrorInfo(reason="BRAND_NEW", domain=errors.DOMAIN))
+    later.details.add().Pack(error_details_pb2.ErrorInfo(reason="BRAND_NEW", domain=errors.DOMAIN))
     back = grpc_status.from_rpc_error(FailedRpc(((grpc_status.DETAILS_KEY, later.SerializeToString()),)))
     assert type(back) is KvnodeError
     assert not back.definite

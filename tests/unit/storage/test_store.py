@@ -17,9 +17,10 @@ from hypothesis import strategies as st
 from kvnode.errors import Corrupt
 from kvnode.storage import store as store_module
 from kvnode.storage.disk import DiskFailed, OutOfSpace
-from kvnode.storage.store import KEY_SIZE_BYTES_MAX, LmdbStore, Store, successor
+from kvnode.storage.store import LmdbStore, Store, successor
 from tests.support.memory_store import MemoryStore
 
+KEY_SIZE_BYTES_MAX = 511 - 2  # LMDB's limit, minus the shard prefix.
 MIB = 1024 * 1024
 
 
