@@ -204,7 +204,7 @@ class Recorder:
         batches = self._batches
         self._batches = {}
         for write, requests in batches.values():
-            self.spans.log_batch(write, requests)
+            self.spans.wal_batch(write, requests)
 
     # ---- results -------------------------------------------------------------------------------------------
 

@@ -157,18 +157,18 @@ class Spans:
 
     # ---- background work -----------------------------------------------------------------------------------
 
-    def log_batch(self, write: WalWrite, requests: Sequence[SpanContext]) -> None:
+    def wal_batch(self, write: WalWrite, requests: Sequence[SpanContext]) -> None:
         """Emit the span of a group commit, with links to the traced requests in it."""
         attributes = {"kvnode.stage": WAL_WRITE, "kvnode.batch.requests": len(requests), **self._batch(write)}
         links = [Link(_sampled(request)) for request in requests[:LINKS_MAX]]
-        self.background("kvnode.log_batch", write.submitted, write.done, attributes, links)
+        self.background("kvnode.wal_batch", write.submitted, write.done, attributes, links)
 
     def _batch(self, write: WalWrite) -> dict[str, Any]:
         return {
             "kvnode.batch.id": self._times.batch_id(write),
             "kvnode.batch.records": write.records,
-            "kvnode.log.write_us": int(write.write_s * 1e6),
-            "kvnode.log.fsync_us": int(write.fsync_s * 1e6),
+            "kvnode.wal.write_us": int(write.write_s * 1e6),
+            "kvnode.wal.fsync_us": int(write.fsync_s * 1e6),
         }
 
     def background(

@@ -181,7 +181,7 @@ class Put:
         }
         stages |= {"quorum": committed - durable, "apply": self.apply, "reply": self.reply}
         batch = {"kvnode__batch__id": f"{self.leader}/3/871", "kvnode__batch__records": 12}
-        log = batch | {"kvnode__log__write_us": self.write * 1000, "kvnode__log__fsync_us": self.fsync * 1000}
+        log = batch | {"kvnode__wal__write_us": self.write * 1000, "kvnode__wal__fsync_us": self.fsync * 1000}
         at = scene.stages(
             server, self.leader, arrived, stages, wal_write=log, quorum={"kvnode__quorum__node": deciding}
         )

@@ -9,11 +9,10 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from kvctl.cli.format import size_text
 from kvctl.traces.critical_path import Part, Step
 from kvctl.traces.format import format_duration, join_names, times
 from kvctl.traces.node import Node
-from kvctl.traces.related import DISK_STALL, ELECTION, EVENTUAL_APPLY, LOG_BATCH, is_background
+from kvctl.traces.related import DISK_STALL, ELECTION, EVENTUAL_APPLY, WAL_BATCH, is_background
 from kvctl.traces.span import Span
 from kvctl.traces.tree import Trace
 
@@ -156,12 +155,12 @@ def _writes_before(related: Iterable[Span], nodes: Iterable[Node], parts: Sequen
     hosts = {part.where for part in parts if part.stage == "wal_queue"}
     own = {node.span.batch_id for node in nodes if node.stage == "wal_write"}
     before = [
-        span for span in related if span.name == LOG_BATCH and span.node in hosts and span.batch_id not in own
+        span for span in related if span.name == WAL_BATCH and span.node in hosts and span.batch_id not in own
     ]
     if before:
         longest = max(before, key=lambda span: (span.duration_ns, span.batch_id))
         records = int(longest.number("kvnode.batch.records"))
-        fsync = format_duration(longest.number("kvnode.log.fsync_us") * 1000)
+        fsync = format_duration(longest.number("kvnode.wal.fsync_us") * 1000)
         took = format_duration(longest.duration_ns)
         yield f"the previous group commit ({records:,} records) took {took}, including {fsync} of fsync"
 
@@ -179,13 +178,12 @@ def _large_commits(nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str
                 found[node.where][node.span.batch_id or node.span.span_id] = node.span
     for where, commits in found.items():
         records = sum(int(span.number("kvnode.batch.records")) for span in commits.values())
-        size = sum(int(span.number("kvnode.batch.size_bytes")) for span in commits.values())
         what = (
             f"{len(commits)} group commits on {where} together"
             if len(commits) > 1
             else f"group commit on {where}"
         )
-        yield f"its {what} held {records:,} records" + (f", {size_text(size)}" if size else "")
+        yield f"its {what} held {records:,} records"
 
 
 def _batches(nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str]:

@@ -92,8 +92,8 @@ def _add_network(node: Node) -> None:
 def _add_fsync(write: Node, related: Related) -> None:
     """Add the fsync at the end of a WAL write, taking its duration from the group commit if necessary."""
     commit = related.group_commit(write.span.batch_id)
-    fsync_us = write.span.number("kvnode.log.fsync_us") or (
-        commit.number("kvnode.log.fsync_us") if commit else 0
+    fsync_us = write.span.number("kvnode.wal.fsync_us") or (
+        commit.number("kvnode.wal.fsync_us") if commit else 0
     )
     _add(write, FSYNC, write.where, write.end_ns - int(fsync_us * _US), write.end_ns)
 

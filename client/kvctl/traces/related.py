@@ -13,7 +13,7 @@ from kvctl.traces.span import Span
 
 BACKGROUND = "kvnode."
 """The name prefix of background spans, which belong to no request."""
-LOG_BATCH = "kvnode.log_batch"
+WAL_BATCH = "kvnode.wal_batch"
 ELECTION = "kvnode.election"
 DISK_STALL = "kvnode.disk_stall"
 EVENTUAL_APPLY = "kvnode.eventual.apply"
@@ -64,7 +64,7 @@ class Related:
     def group_commit(self, batch_id: str) -> Span | None:
         """Return the span of the group commit with this id, if known."""
         return (
-            next((span for span in self._batches.get(batch_id, ()) if span.name == LOG_BATCH), None)
+            next((span for span in self._batches.get(batch_id, ()) if span.name == WAL_BATCH), None)
             if batch_id
             else None
         )
@@ -92,7 +92,7 @@ class Related:
         if stage in _WRITES:
             yield from self._during(DISK_STALL, location, span)
         if stage == "wal_queue":
-            yield from self._during(LOG_BATCH, location, span)
+            yield from self._during(WAL_BATCH, location, span)
 
     def _during(self, name: str, location: object, span: Span) -> Iterable[Span]:
         """Yield the spans called `name` at `location` that overlap `span`.

@@ -186,7 +186,7 @@ def test_write_has_spans_for_its_stages_followers_and_wal_batch() -> None:
     harness.recorder.end(timeline)
     spans = harness.spans()
     *children, request, batch = spans
-    assert (request["name"], batch["name"]) == ("Put", "kvnode.log_batch")
+    assert (request["name"], batch["name"]) == ("Put", "kvnode.wal_batch")
     assert [span["name"] for span in children] == [
         *("admission", "wal_queue", "wal_write", "quorum", "apply", "reply"),
         *("append", "append"),

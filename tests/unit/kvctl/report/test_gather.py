@@ -177,7 +177,7 @@ def test_client_latency_from_traces_is_added_to_node_latency(store: TraceStore) 
 def test_background_events_have_causes_and_exclude_group_commits() -> None:
     """Group commits would crowd out all other events."""
     scene = Scene()
-    scene.add("kvnode.log_batch", 0, 1, node="n1")
+    scene.add("kvnode.wal_batch", 0, 1, node="n1")
     scene.add("kvnode.disk_stall", 9, 60, node="n2")
     scene.add("kvnode.election", 2, 8, node="n1", kvnode__shard=3, kvnode__cause="n2 was FAILED")
     with filled(scene.spans) as store:

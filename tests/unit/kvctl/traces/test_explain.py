@@ -155,13 +155,13 @@ def test_explain_election_names_new_leader_and_cause() -> None:
 
 def test_explain_wal_queue_describes_previous_group_commit() -> None:
     before = Scene(trace_id_of(9)).add(
-        "kvnode.log_batch",
+        "kvnode.wal_batch",
         0,
         40,
         node="n1",
         kvnode__batch__id="n1/3/1",
         kvnode__batch__records=1512,
-        kvnode__log__fsync_us=38_000,
+        kvnode__wal__fsync_us=38_000,
     )
     assert explanation(one_stage("wal_queue").spans, others=[before]) == (
         "Put took 44 ms on n1: 41 of 44 ms waiting for an earlier WAL write on n1; "
@@ -180,11 +180,11 @@ def test_explain_reports_disk_stall() -> None:
 def test_explain_reports_size_of_large_group_commit() -> None:
     scene = Scene()
     server = scene.server("Put", 0, 30, None, "n1")
-    size = {"kvnode__batch__records": 1024, "kvnode__batch__size_bytes": 5 << 20}
-    scene.stage("wal_write", 0, 29, server, node="n1", kvnode__log__fsync_us=2000, **size)
+    scene.stage(
+        "wal_write", 0, 29, server, node="n1", kvnode__wal__fsync_us=2000, kvnode__batch__records=1024
+    )
     assert explanation(scene.spans) == (
-        "Put took 30 ms on n1: 27 of 30 ms writing the WAL on n1; "
-        "its group commit on n1 held 1,024 records, 5.0 MiB."
+        "Put took 30 ms on n1: 27 of 30 ms writing the WAL on n1; its group commit on n1 held 1,024 records."
     )
 
 
@@ -288,7 +288,7 @@ def test_explain_transaction_names_its_phase() -> None:
     prepare = scene.stage("prepare", 0, 45, server, node="n1")
     scene.stage("reply", 45, 50, server, node="n1")
     vote = scene.add("prepare", 1, 44, prepare, node="n2")
-    scene.stage("wal_write", 1, 44, vote, node="n2", kvnode__log__fsync_us=42_000)
+    scene.stage("wal_write", 1, 44, vote, node="n2", kvnode__wal__fsync_us=42_000)
     assert explanation(scene.spans) == "Txn took 50 ms on n1: 42 of 50 ms waiting for fsync on n2 (prepare)."
 
 

@@ -118,7 +118,7 @@ def test_store_sums_critical_paths_by_stage_and_node(store: TraceStore) -> None:
 
 def test_store_links_a_trace_to_others(store: TraceStore) -> None:
     """A write finds its group commit, which has its own trace and is not a request."""
-    commit = Scene(trace_id_of(77)).add("kvnode.log_batch", 4, 6, node="n1", kvnode__batch__id="n1/3/871")
+    commit = Scene(trace_id_of(77)).add("kvnode.wal_batch", 4, 6, node="n1", kvnode__batch__id="n1/3/871")
     store.add([commit])
     assert store.trace(TRACE).related == [commit]
     assert store.count("background") == 1
@@ -210,7 +210,7 @@ NAMES = (
     "kvnode.attempts",
     "kvnode.node",
     "kvnode.batch.id",
-    "kvnode.log.fsync_us",
+    "kvnode.wal.fsync_us",
     "kvnode.append.network_us",
     "db.operation.name",
     "db.system.name",

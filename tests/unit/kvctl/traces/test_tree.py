@@ -159,12 +159,12 @@ def test_tree_of_a_write_takes_the_fsync_from_its_group_commit() -> None:
     ]
     other = Scene(trace_id_of(7))
     commit = other.add(
-        "kvnode.log_batch",
+        "kvnode.wal_batch",
         0,
         5,
         node="n1",
         kvnode__batch__id="n1/3/871",
-        kvnode__log__fsync_us=4000,
+        kvnode__wal__fsync_us=4000,
         kvnode__stage="wal_write",
     )
     assert not [node for node in build(spans).walk() if node.stage == "fsync" and node.where == "n1"]
@@ -279,7 +279,7 @@ def test_related_spans_are_found_by_link_time_and_node() -> None:
     other = Scene(trace_id_of(9))
     wanted = [
         other.add("kvnode.election", -5, 49, node="n2", kvnode__shard=3),
-        other.add("kvnode.log_batch", 45, 69, node="n1", kvnode__batch__id="n1/3/1"),
+        other.add("kvnode.wal_batch", 45, 69, node="n1", kvnode__batch__id="n1/3/1"),
         other.add("kvnode.disk_stall", 72, 90, node="n1"),
         other.add("kvnode.eventual.apply", 500, 510, node="n3", links=[root]),
     ]
@@ -288,7 +288,7 @@ def test_related_spans_are_found_by_link_time_and_node() -> None:
         other.add("kvnode.election", 60, 70, node="n2", kvnode__shard=3),
         other.add("kvnode.election", -30, -10, node="n1", kvnode__shard=3),
         other.add("kvnode.disk_stall", 72, 90, node="n2"),
-        other.add("kvnode.log_batch", 71, 95, node="n1", kvnode__batch__id="n1/3/2"),
+        other.add("kvnode.wal_batch", 71, 95, node="n1", kvnode__batch__id="n1/3/2"),
     ]
     trace = build(scene.spans, Related(wanted + unwanted))
     assert trace.related == wanted
