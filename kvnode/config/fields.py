@@ -31,11 +31,8 @@ def _size(value: object) -> object:
     match = re.fullmatch(r"\s*(\d+(?:\.\d+)?)\s*([A-Za-z]*)\s*", value)
     if not match or match[2].upper() not in _UNITS:
         raise ValueError('must be a number of bytes or a size such as "64MiB"')
-    return (
-        int(float(match[1]) * _UNITS[match[2].upper()])
-        if "." in match[1]
-        else int(match[1]) * _UNITS[match[2].upper()]
-    )
+    number = float(match[1]) if "." in match[1] else int(match[1])
+    return int(number * _UNITS[match[2].upper()])
 
 
 def _address_or_none(value: str) -> str:

@@ -8,7 +8,6 @@ independent configurations.
 from __future__ import annotations
 
 import os
-import random
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -515,79 +514,38 @@ class Config(Section):
         """Load the configuration like `load`, and also return the source of each value."""
         if preset and preset not in PRESETS:
             raise ConfigError([f"unknown preset {preset!r}; valid presets: {', '.join(PRESETS)}"])
-        sources = read_sources(
-            Config, (preset, PRESETS.get(preset, {})), Path(path) if path else None, flags, environ
-        )
+        sources = read_sources(Config, preset, PRESETS.get(preset, {}), path, flags, environ)
         try:
             return Config.model_validate(sources.tree), sources
         except ValidationError as error:
             raise to_config_error(error, Config, sources) from None
 
-    @classmethod
-    def randomized(cls, rng: random.Random, *, node: Node, cluster: Cluster) -> Config:
-        """Return a valid random configuration for the simulator.
+    @property
+    def peer_addresses(self) -> dict[str, str]:
+        """The "host:port" of every other node in `cluster.members`, by name."""
+        return {name: address for name, address in self.cluster.members.items() if name != self.node.name}
 
-        Timings and sizes are small, so that even a short run has elections, flushes and snapshots.
-        """
-        heartbeat_ms = rng.choice((30, 50, 50, 100))
-        detection_timeout_ms = heartbeat_ms * rng.randint(3, 6)
-        election_timeout_ms = max(heartbeat_ms * rng.randint(4, 10), detection_timeout_ms)
-        phi_suspected = rng.uniform(3.0, 6.0)
-        failure_detection = FailureDetection(
-            heartbeat_interval_ms=heartbeat_ms,
-            phi_suspected=phi_suspected,
-            phi_failed=phi_suspected + rng.uniform(1.0, 6.0),
-            timeout_ms_min=detection_timeout_ms,
-            timeout_ms_max=detection_timeout_ms * rng.randint(2, 8),
-            probe_timeout_ms=heartbeat_ms * rng.randint(1, 4),
-            indirect_probes=rng.randint(0, 3),
-        )
-        gossip = Gossip(interval_ms=heartbeat_ms * rng.randint(2, 20), fanout=rng.randint(1, 3))
-        election = Election(
-            timeout_ms_min=election_timeout_ms,
-            timeout_ms_max=int(election_timeout_ms * rng.uniform(1.5, 3.0)),
-            rebalance_after_ms=election_timeout_ms * rng.randint(1, 10),
-            leader_lease=rng.random() < 0.25,
-        )
-        # Recorded simulator seeds depend on the order of the random draws.
-        drift_max = rng.choice((0.001, 0.01, 0.05))
-        return cls(
-            node=node,
-            cluster=cluster,
-            failure_detection=failure_detection,
-            gossip=gossip,
-            election=election,
-            replication=Replication(entries_retained=rng.choice((1, 16, 256, 4096))),
-            eventual=Eventual(
-                replicate_interval_ms=rng.choice((0, 1, 5, 50)),
-                handoff_after_ms=heartbeat_ms * rng.randint(1, 20),
-            ),
-            transactions=Transactions(push_after_ms=rng.choice((200, 500, 1000, 2000))),
-            storage=Storage(
-                segment_size_bytes=rng.choice((64 * KIB, 256 * KIB, MIB)),
-                memtable_size_bytes=rng.choice((64 * KIB, 256 * KIB, MIB)),
-                flush_interval_s=rng.choice((0.5, 2.0, 10.0, 60.0)),
-                ballast_size_bytes=rng.choice((0, 64 * KIB)),
-                store_size_bytes_max=64 * MIB,
-            ),
-            clock=Clock(skew_ms_max=rng.choice((50, 500, 2000)), drift_max=drift_max),
-        )
+    def summary(self) -> str:
+        """Return a line such as "node n1 of cluster orders, 3 members, 8 shards"."""
+        count = len(self.cluster.members)
+        members = f"{count} member{'s' if count > 1 else ''}"
+        return f"node {self.node.name} of cluster {self.cluster.id}, {members}, {self.cluster.shards} shards"
 
     def to_toml(self, origins: ConfigSources | None = None) -> str:
         """Return the configuration as TOML that `load` accepts. With `origins`, comments name the sources."""
-        lines: list[str] = []
+        tables: dict[str, Tree] = {}
         for section, values in self.model_dump(mode="json").items():
-            tables = {name: value for name, value in values.items() if isinstance(value, dict)}
-            scalars = {name: value for name, value in values.items() if name not in tables}
-            for table, items in (
-                (section, scalars),
-                *((f"{section}.{name}", value) for name, value in tables.items()),
-            ):
-                lines += ["", f"[{table}]"]
-                for name, value in items.items():
-                    comment = f"  # {origins.origin(f'{table}.{name}')}" if origins else ""
-                    hidden = "# a secret: " if value == _MASKED_SECRET else ""
-                    lines.append(f"{hidden}{_toml_key(name)} = {_toml_value(value)}{comment}")
+            tables[section] = {name: value for name, value in values.items() if not isinstance(value, dict)}
+            tables |= {
+                f"{section}.{name}": value for name, value in values.items() if isinstance(value, dict)
+            }
+        lines: list[str] = []
+        for table, items in tables.items():
+            lines += ["", f"[{table}]"]
+            for name, value in items.items():
+                comment = f"  # {origins.origin(f'{table}.{name}')}" if origins else ""
+                hidden = "# a secret: " if value == _MASKED_SECRET else ""
+                lines.append(f"{hidden}{_toml_key(name)} = {_toml_value(value)}{comment}")
         return "\n".join(lines[1:]) + "\n"
 
 
@@ -623,10 +581,8 @@ def _check_members(config: Config) -> Iterator[tuple[str, str]]:
     node = config.node
     members = config.cluster.members
     if node.advertise.rpartition(":")[0] in WILDCARD_HOSTS:
-        yield (
-            "node.advertise",
-            f"other hosts cannot reach {node.advertise}; set it to an address of this host",
-        )
+        message = f"other hosts cannot reach {node.advertise}; set it to an address of this host"
+        yield "node.advertise", message
     if node.name not in members:
         yield "cluster.members", f"must include this node, {node.name!r}, but lists only {', '.join(members)}"
     elif members[node.name] != node.advertise:

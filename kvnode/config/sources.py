@@ -70,8 +70,9 @@ class ConfigSources:
 
 def read_sources(
     model: type[BaseModel],
-    preset: tuple[str, Tree],
-    path: Path | None,
+    preset: str,
+    preset_values: Tree,
+    path: Path | str | None,
     flags: Mapping[str, str],
     environ: Mapping[str, str],
 ) -> ConfigSources:
@@ -79,7 +80,8 @@ def read_sources(
 
     Args:
         model: The configuration class, whose fields are the sections.
-        preset: The preset's name and settings, or ("", {}).
+        preset: The preset's name, or empty.
+        preset_values: The preset's settings.
         path: The TOML file, or None.
         flags: Values from the command line, by "section.field".
         environ: The environment variables.
@@ -91,11 +93,11 @@ def read_sources(
     tree: Tree = {section: {} for section, field in model.model_fields.items() if field.is_required()}
     origins: dict[str, str] = {}
     for setting, origin, value in (
-        *((setting, f"preset {preset[0]}", value) for setting, value in _leaves(preset[1])),
-        *_file(path),
+        *((setting, f"preset {preset}", value) for setting, value in _leaves(preset_values)),
+        *(_file(Path(path)) if path else ()),
         *_credentials(environ.get(CREDENTIALS_DIRECTORY, "")),
         *_environment(model, environ),
-        *_flags(flags),
+        *_texts(flags, "flag --"),
     ):
         _put(tree, setting, value, origin)
         origins[".".join(setting)] = origin
@@ -120,9 +122,8 @@ def _problem(detail: ErrorDetails, model: type[BaseModel], sources: ConfigSource
     location = [str(part) for part in detail["loc"]]
     path = ".".join(location)
     if detail["type"] == "extra_forbidden":
-        return (
-            f"{path}: unknown {_kind(location)} (from {sources.origin(path)}){_suggestion(location, model)}"
-        )
+        kind = "section" if len(location) == 1 else "field"
+        return f"{path}: unknown {kind} (from {sources.origin(path)}){_suggestion(location, model)}"
     if detail["type"] == "missing":
         variable = ENVIRONMENT_PREFIX + path.replace(".", ENVIRONMENT_DELIMITER).upper()
         return f"{path}: required; set it in the file, as {variable}, or as --{path}"
@@ -136,10 +137,6 @@ def _problem(detail: ErrorDetails, model: type[BaseModel], sources: ConfigSource
 def _is_secret(location: Sequence[str], model: type[BaseModel]) -> bool:
     field = _fields(model, location[:-1]).get(location[-1])
     return field is not None and field.annotation is SecretStr
-
-
-def _kind(location: Sequence[str]) -> str:
-    return "section" if len(location) == 1 else "field"
 
 
 def _suggestion(location: Sequence[str], model: type[BaseModel]) -> str:
@@ -184,9 +181,7 @@ def _put(tree: Tree, setting: tuple[str, ...], value: Any, origin: str) -> None:
 _Leaf = tuple[tuple[str, ...], str, Any]
 
 
-def _file(path: Path | None) -> Iterator[_Leaf]:
-    if path is None:
-        return
+def _file(path: Path) -> Iterator[_Leaf]:
     try:
         tree = tomllib.loads(path.read_bytes().decode("utf-8-sig"))  # Windows editors write a BOM.
     except OSError as error:
@@ -266,10 +261,6 @@ def _credentials(directory: str) -> Iterator[_Leaf]:
         # The cause is dropped because it contains the secret.
         raise ConfigError([f"{file}: the credential is not UTF-8 text: {error.reason}"]) from None
     yield from _texts(texts, "credential ")
-
-
-def _flags(flags: Mapping[str, str]) -> Iterator[_Leaf]:
-    yield from _texts(flags, "flag --")
 
 
 def _texts(texts: Mapping[str, str], origin: str) -> Iterator[_Leaf]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Iterator
 
 from kvcommon.credential_expiry import Urgency
 from kvcommon.credentials import CA_CERTS_FILE, CERTIFICATE, KEY, NO_CREDENTIALS, Credentials
@@ -20,12 +21,10 @@ NAME = "certificates"
 def credentials_of(config: Config) -> Credentials:
     """Return the credentials with which the node calls its peers, or plaintext if they cannot be read."""
     security = config.security
+    if not security.credentials or security.tls_mode == "allow":
+        return NO_CREDENTIALS
     try:
-        credentials = (
-            Credentials.read(security.credentials)
-            if security.credentials and security.tls_mode != "allow"
-            else NO_CREDENTIALS
-        )
+        credentials = Credentials.read(security.credentials)
         credentials.check_transport(config.node.transport)
     except InvalidArgument:
         return NO_CREDENTIALS
@@ -35,22 +34,15 @@ def credentials_of(config: Config) -> Credentials:
 def check_certificates(target: Target) -> list[Finding]:
     """Check the certificates, if TLS is configured. This may fork, so call it before starting threads."""
     config = target.config
-    directory = target.config.security.credentials
+    directory = config.security.credentials
     if not directory:
         return []
     try:
         tls = Tls(config)
     except ConfigError as error:
-        found, _, advice = error.problems[0].partition(". For ")
-        return [
-            problem(
-                NAME,
-                found,
-                f"For {advice}"
-                if advice
-                else "Copy the node's whole directory from `kvctl cert` to that path",
-            )
-        ]
+        found, _, repair = error.problems[0].partition(". For ")
+        copy = "Copy the node's whole directory from `kvctl cert` to that path"
+        return [problem(NAME, found, f"For {repair}" if repair else copy)]
     findings = []
     now = time.time()
     for kind, expiry in tls.expiries(now).items():
@@ -62,32 +54,28 @@ def check_certificates(target: Target) -> list[Finding]:
         )
     findings += _check_trust(tls, config.security)
     findings += _check_key_types(tls.credentials)
-    files = [
-        path
-        for name in (CA_CERTS_FILE, CERTIFICATE, KEY)
-        if os.path.exists(path := os.path.join(directory, name))
-    ]
-    advice = f"As root: chgrp -R {target.user} {directory} && chmod -R u=rwX,g=rX,o= {directory}"
-    if (
-        as_user(target.uid, lambda: "yes" if all(os.access(file, os.R_OK) for file in files) else "no")
-        == "no"
-    ):
-        findings.append(
-            problem(
-                NAME, f"{directory} cannot be read by {target.user}, the user that the node runs as", advice
-            )
-        )
-    elif os.stat(files[-1]).st_mode & 0o004:
-        findings.append(warning(NAME, f"{files[-1]} is readable by all users", advice))
+    findings += _check_permissions(target, directory)
     if config.security.tls_mode != "require":
         found = f"security.tls_mode is {config.security.tls_mode!r}: clients without TLS have full access"
         findings.append(warning(NAME, found, "Complete the migration to 'require' (see docs/security.md)"))
     return findings
 
 
-def _check_trust(tls: Tls, security: Security) -> list[Finding]:
+def _check_permissions(target: Target, directory: str) -> Iterator[Finding]:
+    """Check that the service user can read the files, and that other users cannot read the key."""
+    paths = [os.path.join(directory, name) for name in (CA_CERTS_FILE, CERTIFICATE, KEY)]
+    files = [path for path in paths if os.path.exists(path)]
+    advice = f"As root: chgrp -R {target.user} {directory} && chmod -R u=rwX,g=rX,o= {directory}"
+    can_read = as_user(target.uid, lambda: "yes" if all(os.access(file, os.R_OK) for file in files) else "no")
+    if can_read == "no":
+        found = f"{directory} cannot be read by {target.user}, the user that the node runs as"
+        yield problem(NAME, found, advice)
+    elif os.stat(files[-1]).st_mode & 0o004:
+        yield warning(NAME, f"{files[-1]} is readable by all users", advice)
+
+
+def _check_trust(tls: Tls, security: Security) -> Iterator[Finding]:
     """Warn if ca.crt or the settings accept more than this cluster's own certificates."""
-    findings = []
     issuer = tls.issuers[0]
     if above := [ca for ca in tls.authorities if ca not in tls.issuers]:
         found = f"{CA_CERTS_FILE} contains {above[0].subject!r}, which may also sign for other clusters: "
@@ -98,43 +86,33 @@ def _check_trust(tls: Tls, security: Security) -> list[Finding]:
                 "this node rejects their certificates, but a client that trusts only that CA cannot tell "
                 "their nodes from this cluster's"
             )
-        findings.append(
-            warning(
-                NAME,
-                found,
-                f"Replace it with {issuer.subject!r} in the {CA_CERTS_FILE} of all nodes and clients",
-            )
-        )
+        advice = f"Replace it with {issuer.subject!r} in the {CA_CERTS_FILE} of all nodes and clients"
+        yield warning(NAME, found, advice)
     siblings = [ca for ca in tls.issuers[1:] if not ca.is_issued_by(ca) and not tls.path[0].is_issued_by(ca)]
     if siblings := [ca for ca in siblings if ca.expires > time.time()]:
         found = (
             f"{CA_CERTS_FILE} contains another intermediate CA, {siblings[0].subject!r}, whose certificates "
             "this node accepts"
         )
-        findings.append(
-            warning(NAME, found, "Remove it, unless it issues certificates for this cluster only")
-        )
+        yield warning(NAME, found, "Remove it, unless it issues certificates for this cluster only")
     roots = [ca for ca in tls.issuers[1:] if ca.is_issued_by(ca)]
     if roots and not above and not issuer.is_issued_by(issuer):
         found = (
             f"{CA_CERTS_FILE} contains the root CA {roots[0].subject!r} in addition to an intermediate CA, "
             "and this node accepts its certificates"
         )
-        findings.append(warning(NAME, found, "Remove it, unless the cluster is migrating from or to that CA"))
+        yield warning(NAME, found, "Remove it, unless the cluster is migrating from or to that CA")
     if security.trust_domain and not security.trust_domain_required:
         found = (
             "security.trust_domain_required is false: certificates without a trust domain are still accepted"
         )
-        findings.append(
-            warning(NAME, found, f"Remove that setting when all certificates name {security.trust_domain}")
-        )
+        yield warning(NAME, found, f"Remove that setting when all certificates name {security.trust_domain}")
     elif not security.trust_domain and (named := tls.path[0].trust_domains):
         found = (
             f"{CERTIFICATE} names the trust domain {named[0]}, but certificates without a trust domain are "
             "also accepted"
         )
-        findings.append(warning(NAME, found, f'Set security.trust_domain = "{named[0]}"'))
-    return findings
+        yield warning(NAME, found, f'Set security.trust_domain = "{named[0]}"')
 
 
 def _check_key_types(own: Credentials) -> list[Finding]:

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from kvnode.config.settings import Config
 from kvnode.config.sources import ConfigError
 from kvnode.doctor import report
-from kvnode.doctor.certificates import check_certificates, credentials_of
+from kvnode.doctor.certificates import check_certificates
 from kvnode.doctor.data_dir import check_contents
 from kvnode.doctor.dependencies import check_software
 from kvnode.doctor.filesystem import check_directory, check_file_system, check_space
@@ -24,9 +24,9 @@ from kvnode.doctor.finding import Finding, Severity, run_check, skipped
 from kvnode.doctor.fsync_latency import check_fsync_latency_with_timeout
 from kvnode.doctor.kernel_clock import check_kernel_clock
 from kvnode.doctor.membership import check_reachability, check_running
-from kvnode.doctor.peers import check_peers, cluster_of, is_member
+from kvnode.doctor.peers import check_peers, cluster_of, is_member, probe_nodes
 from kvnode.doctor.ports import check_ports, reachable
-from kvnode.doctor.probe import ProbeFailure, ProbeResult, probe_node
+from kvnode.doctor.probe import ProbeOutcome
 from kvnode.doctor.resources import check_files, check_memory
 from kvnode.doctor.settings import check_invalid, check_readable, check_settings
 from kvnode.doctor.target import Target, inspect_target
@@ -97,7 +97,7 @@ def check(target: Target) -> list[Finding]:
 
 async def _probe_all(
     target: Target,
-) -> tuple[ProbeResult | ProbeFailure, dict[str, ProbeResult | ProbeFailure], list[Finding], list[Finding]]:
+) -> tuple[ProbeOutcome, dict[str, ProbeOutcome], list[Finding], list[Finding]]:
     """Probe all nodes and measure the disk concurrently.
 
     Returns:
@@ -108,14 +108,7 @@ async def _probe_all(
     addresses = {**config.cluster.members, config.node.name: reachable(config.node.listen)}
     with _progress(f"probing {len(addresses) - 1} peers and measuring fsync latency …"):
         fsync_check = asyncio.create_task(check_fsync_latency_with_timeout(target))
-        credentials = credentials_of(config)
-        probes = await asyncio.gather(
-            *(
-                probe_node(address, config.node.transport, credentials=credentials)
-                for address in addresses.values()
-            )
-        )
-        peer_probes = dict(zip(addresses, probes, strict=True))
+        peer_probes = await probe_nodes(config, addresses)
         own_probe = peer_probes.pop(config.node.name)
         network_findings = [*await check_ports(target, own_probe), *check_peers(config, peer_probes)]
         return own_probe, peer_probes, network_findings, await fsync_check

@@ -7,11 +7,11 @@ would. They skip the WAL and the store of a running node, because those files ar
 from __future__ import annotations
 
 import os
-import re
 import time
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
 
-from kvnode.doctor.finding import Finding, format_size, ok, problem, skipped, warning
+from kvnode.doctor.finding import Finding, format_size, ok, problem_from_error, skipped, warning
 from kvnode.doctor.membership import check_can_join, check_member_addresses, check_seed_addresses, members_of
 from kvnode.doctor.probe import ProbeResult
 from kvnode.doctor.target import Target, lock_holder
@@ -53,17 +53,14 @@ def check_contents(
         try:
             found = check_format(disk, target.path)
             if is_running:
-                return [
-                    *found,
-                    skipped(LOG, "the node is running, and checked its WAL and store when it started"),
-                ]
+                reason = "the node is running, and checked its WAL and store when it started"
+                return [*found, skipped(LOG, reason)]
             read = _check_log(target, disk, clock, cluster)
             if lock_holder(target.path):
                 return [*found, skipped(LOG, "the node was started while the doctor was reading its WAL")]
             return [*found, *read]
         except UnknownFormat as error:
-            text, advice = _split_advice(error.message)
-            return [problem(FORMAT, text, advice)]
+            return [problem_from_error(FORMAT, error.message)]
         finally:
             disk.close_all()
     except PermissionError as error:
@@ -78,9 +75,8 @@ def check_format(disk: RealDisk, path: str) -> list[Finding]:
     data_format.check(version, path)
     if marker is None:
         return [ok(FORMAT, f"{version.version}: no {data_format.FORMAT_NAME} yet; the next start writes it")]
-    return [
-        ok(FORMAT, f"{marker.version}" + (f", written by kvnode {marker.release}" if marker.release else ""))
-    ]
+    writer = f", written by kvnode {marker.release}" if marker.release else ""
+    return [ok(FORMAT, f"{marker.version}{writer}")]
 
 
 def _check_log(
@@ -91,21 +87,17 @@ def _check_log(
     try:
         recovered = replay(records)
     except (KvnodeError, DiskFailed) as error:
-        found, advice = _split_advice(str(error))
-        return [problem(LOG, found, advice)]
+        return [problem_from_error(LOG, str(error))]
     if not recovered.records:
         return [ok(LOG, "empty: this node has not started yet"), *check_can_join(target.config, cluster)]
     is_new = recovered.identity is not None and not recovered.identity.node
+    members = members_of(recovered.cluster_map)
     return [
-        *_check_identity(target, recovered),
+        _check_identity(target, recovered),
         *_check_wal_and_store(target, log, recovered, records.is_complete),
         *(check_can_join(target.config, cluster) if is_new else ()),
-        *check_seed_addresses(target.config, members_of(recovered.cluster_map)),
-        *(
-            check_member_addresses(target.config, members_of(recovered.cluster_map))
-            if cluster is None
-            else ()
-        ),
+        *check_seed_addresses(target.config, members),
+        *(check_member_addresses(target.config, members) if cluster is None else ()),
     ]
 
 
@@ -127,29 +119,19 @@ class _TimeLimitedRecords:
         self.is_complete = True
 
 
-def _check_identity(target: Target, recovered: Recovered) -> list[Finding]:
+def _check_identity(target: Target, recovered: Recovered) -> Finding:
     config = target.config
     identity = recovered.identity
     if identity is None:
-        return [skipped(IDENTITY, "the part of the WAL that was read contains no node identity")]
+        return skipped(IDENTITY, "the part of the WAL that was read contains no node identity")
     try:
         identity.expect(config.cluster.id, config.node.name, config.cluster.shards, target.path)
     except KvnodeError as error:
-        found, _, advice = error.message.partition(": ")
-        return [problem(IDENTITY, found, advice[:1].upper() + advice[1:])]
+        return problem_from_error(IDENTITY, error.message, ": ")
+    cluster = f"cluster {identity.cluster_id}"
     if not identity.node:
-        return [
-            ok(
-                IDENTITY,
-                f"node {config.node.name}, which has not joined cluster {identity.cluster_id} yet",
-            )
-        ]
-    return [
-        ok(
-            IDENTITY,
-            f"node {identity.node} of cluster {identity.cluster_id}, incarnation {identity.incarnation}",
-        )
-    ]
+        return ok(IDENTITY, f"node {config.node.name}, which has not joined {cluster} yet")
+    return ok(IDENTITY, f"node {identity.node} of {cluster}, incarnation {identity.incarnation}")
 
 
 def _check_wal_and_store(
@@ -157,47 +139,26 @@ def _check_wal_and_store(
 ) -> list[Finding]:
     size = format_size(log.size_bytes)
     if not is_fully_read:
-        return [
-            ok(
-                LOG,
-                f"the first {recovered.records} records ({size}) are intact; the rest was not read within "
-                "the time limit",
-            )
-        ]
+        found = f"the first {recovered.records} records ({size}) are intact"
+        return [ok(LOG, f"{found}; the rest was not read within the time limit")]
     intact = ok(LOG, f"{recovered.records} records in {size}, all intact")
     if not os.path.isdir(os.path.join(target.path, STORE_NAME)):
-        return [
-            intact,
-            warning(
-                STORE,
-                "the data directory has a WAL but no store",
-                "If the node had a store, restore the whole data directory",
-            ),
-        ]
+        advice = "If the node had a store, restore the whole data directory"
+        return [intact, warning(STORE, "the data directory has a WAL but no store", advice)]
     try:
         return [intact, _check_store(target, recovered)]
     except (KvnodeError, DiskFailed) as error:
-        found, advice = _split_advice(str(error))
-        return [intact, problem(STORE, found, advice)]
+        return [intact, problem_from_error(STORE, str(error))]
 
 
 def _check_store(target: Target, recovered: Recovered) -> Finding:
     """Check that each shard's log continues where the store ends. Raise `Corrupt` if there is a gap."""
-    store = LmdbStore(
-        os.path.join(target.path, STORE_NAME), target.config.storage.store_size_bytes_max, is_read_only=True
-    )
-    try:
-        for shard in range(target.config.cluster.shards):
+    config = target.config
+    path = os.path.join(target.path, STORE_NAME)
+    with closing(LmdbStore(path, config.storage.store_size_bytes_max, is_read_only=True)) as store:
+        for shard in range(config.cluster.shards):
             flushed = StateMachine.position(store.get(shard, META))
             recovered.shard(shard).log(
-                shard, flushed.index, flushed.term, target.config.replication.entries_retained
+                shard, flushed.index, flushed.term, config.replication.entries_retained
             )
         return ok(STORE, f"{format_size(store.size_bytes)}; consistent with the WAL in every shard")
-    finally:
-        store.close()
-
-
-def _split_advice(message: str) -> tuple[str, str]:
-    """Split an error message into its first sentence, the finding, and the rest, the advice."""
-    found, *advice = re.split(r"[.;] ", message, maxsplit=1)
-    return found, "".join(part[:1].upper() + part[1:] for part in advice)

@@ -5,6 +5,9 @@ from __future__ import annotations
 import importlib.util
 import platform
 
+import google_crc32c
+from google.protobuf.internal import api_implementation
+
 from kvnode import __version__
 from kvnode.doctor.finding import Finding, ok, problem, warning
 
@@ -22,7 +25,7 @@ def check_software(transport: str) -> list[Finding]:
                 "pip install uvloop",
             )
         ]
-    if slow := slow_libraries(_crc32c(), _protobuf()):
+    if slow := slow_libraries(google_crc32c.implementation, api_implementation.Type()):
         found = f"{what}; {' and '.join(slow)} without compiled code: the node is several times slower"
         return [warning(NAME, found, "Install wheels that are built for this platform and this Python")]
     return [ok(NAME, what)]
@@ -30,20 +33,5 @@ def check_software(transport: str) -> list[Finding]:
 
 def slow_libraries(crc32c: str, protobuf: str) -> list[str]:
     """Return the libraries whose reported implementation is pure Python."""
-    return [
-        name
-        for name, is_slow in (("google-crc32c", crc32c == "python"), ("protobuf", protobuf == "python"))
-        if is_slow
-    ]
-
-
-def _crc32c() -> str:
-    import google_crc32c
-
-    return str(google_crc32c.implementation)
-
-
-def _protobuf() -> str:
-    from google.protobuf.internal import api_implementation
-
-    return str(api_implementation.Type())
+    implementations = {"google-crc32c": crc32c, "protobuf": protobuf}
+    return [name for name, implementation in implementations.items() if implementation == "python"]

@@ -8,11 +8,13 @@ from __future__ import annotations
 import os
 import re
 import stat
+from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
 
 from kvnode.config.fields import GIB
-from kvnode.doctor.finding import Finding, format_size, ok, problem, skipped, warning
+from kvnode.config.settings import Storage
+from kvnode.doctor.finding import Finding, format_size, ok, problem, problem_from_error, skipped, warning
 from kvnode.doctor.target import Target, as_user
 from kvnode.storage.capacity import capacity_of
 from kvnode.storage.directory import STORE_NAME, find_problem, user_name
@@ -63,17 +65,15 @@ def check_directory(target: Target) -> list[Finding]:
         found = f"{path} belongs to {target.user}, whose permissions this user cannot check"
         return [skipped(DIRECTORY, found, target.permission_advice)]
     if error:
-        found, _, advice = error.partition(": ")
-        return [problem(DIRECTORY, found, advice[:1].upper() + advice[1:])]
-    users = f"for user {target.user}" + (
-        "" if target.is_current_user else f", checked by {user_name(os.geteuid())}"
-    )
+        return [problem_from_error(DIRECTORY, error, ": ")]
+    checker = "" if target.is_current_user else f", checked by {user_name(os.geteuid())}"
     use = f"in use by process {target.pid}" if target.pid else "not in use"
+    what = f"{path} for user {target.user}{checker}, {use}"
     mode = stat.S_IMODE(os.stat(path).st_mode)
     if mode & 0o007:
-        found = f"{path} {users}, {use}; it is accessible to every user of this host (mode {mode:o})"
+        found = f"{what}; it is accessible to every user of this host (mode {mode:o})"
         return [warning(DIRECTORY, found, f"chmod 700 {path}")]
-    return [ok(DIRECTORY, f"{path} {users}, {use}")]
+    return [ok(DIRECTORY, what)]
 
 
 def _check_missing_directory(target: Target) -> Finding:
@@ -81,9 +81,7 @@ def _check_missing_directory(target: Target) -> Finding:
     parent = nearest_existing(target.path)
     what = f"{path} does not exist yet; the first start creates it"
     advice = "If this node has run before, its file system is not mounted: mount it before you start the node"
-    can_create = as_user(
-        target.uid, lambda: "yes" if os.path.isdir(parent) and os.access(parent, os.W_OK | os.X_OK) else "no"
-    )
+    can_create = as_user(target.uid, lambda: "yes" if is_writable_directory(parent) else "no")
     if can_create is None:
         return skipped(DIRECTORY, f"{what}, if {target.user} may write to {parent}", advice)
     if can_create != "yes":
@@ -95,6 +93,11 @@ def _check_missing_directory(target: Target) -> Finding:
             DIRECTORY, found, f"Without such a unit, as root: install -d -o {target.user} -m 700 {path}"
         )
     return ok(DIRECTORY, f"{what} for user {target.user}", advice)
+
+
+def is_writable_directory(path: str) -> bool:
+    """Return True if this process may create files in `path`."""
+    return os.path.isdir(path) and os.access(path, os.W_OK | os.X_OK)
 
 
 def nearest_existing(path: str) -> str:
@@ -110,7 +113,7 @@ def check_space(target: Target) -> list[Finding]:
     path = nearest_existing(target.path)
     try:
         status = os.statvfs(path)
-        used, needed = _used_and_needed(target)
+        sizes = _usage(target).sizes if os.path.isdir(target.path) else {}
     except OSError as error:
         return [skipped(SPACE, f"{error.filename}: {error.strerror}", target.permission_advice)]
     size = status.f_blocks * status.f_frsize
@@ -125,10 +128,12 @@ def check_space(target: Target) -> list[Finding]:
         ]
     what = f"{format_size(free)} of {format_size(size)} free"
     if storage.quota_bytes:
+        used = sum(sizes.values())
         what += f", {format_size(used)} of the quota of {format_size(storage.quota_bytes)} used"
         size = min(size, storage.quota_bytes)
         free = min(free, max(0, storage.quota_bytes - used))
     more = "Delete what does not belong to kvnode, enlarge the file system, or raise storage.quota_bytes"
+    needed = _bytes_to_allocate(storage, sizes)
     if free < needed:
         found = (
             f"{what}; the next WAL segments and the ballast need {format_size(needed)}, and without that "
@@ -173,18 +178,12 @@ def _usage(target: Target) -> DiskUsage:
         disk.close_all()
 
 
-def _used_and_needed(target: Target) -> tuple[int, int]:
-    storage = target.config.storage
-    if not os.path.isdir(target.path):
-        return 0, storage.ballast_size_bytes + 2 * storage.segment_size_bytes
-    names = _usage(target).sizes
-    used = sum(names.values())
-    segments = any(re.fullmatch(r"log-\d{16}", name) for name in names)
-    missing = [
-        0 if BALLAST_NAME in names else storage.ballast_size_bytes,
-        0 if segments else storage.segment_size_bytes,
-    ]
-    return used, sum(missing) + (0 if "log-spare" in names else storage.segment_size_bytes)
+def _bytes_to_allocate(storage: Storage, names: Collection[str]) -> int:
+    """Return the total size of the ballast, the first segment and the spare segment, unless they exist."""
+    has_segment = any(re.fullmatch(r"log-\d{16}", name) for name in names)
+    segments = (not has_segment) + ("log-spare" not in names)
+    ballast = 0 if BALLAST_NAME in names else storage.ballast_size_bytes
+    return ballast + segments * storage.segment_size_bytes
 
 
 class Mount(NamedTuple):
@@ -224,9 +223,7 @@ def find_mount(mountinfo: str, path: str) -> Mount | None:
         if path != point and not path.startswith(point.rstrip("/") + "/"):
             continue
         if found is None or len(point) >= len(found.point):
-            found = Mount(
-                point, more[0], more[1], frozenset(words[5].split(",")) | frozenset(more[2].split(","))
-            )
+            found = Mount(point, more[0], more[1], frozenset(words[5].split(",") + more[2].split(",")))
     return found
 
 

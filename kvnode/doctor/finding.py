@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from enum import StrEnum
 from typing import NamedTuple
@@ -41,6 +42,12 @@ def warning(name: str, found: str, advice: str) -> Finding:
 def problem(name: str, found: str, advice: str) -> Finding:
     """Return a finding that keeps the node from working."""
     return Finding(name, Severity.PROBLEM, found, advice)
+
+
+def problem_from_error(name: str, message: str, separator: str = "[.;] ") -> Finding:
+    """Return the problem for an error message, whose advice follows the first match of `separator`."""
+    found, *advice = re.split(separator, message, maxsplit=1)
+    return problem(name, found, "".join(part[:1].upper() + part[1:] for part in advice))
 
 
 def skipped(name: str, found: str, advice: str = "") -> Finding:

@@ -10,8 +10,8 @@ from collections.abc import Mapping
 
 from kvnode.config.settings import Config
 from kvnode.doctor.finding import Finding, problem, warning
-from kvnode.doctor.peers import is_member
-from kvnode.doctor.probe import ProbeFailure, ProbeResult
+from kvnode.doctor.peers import is_member, responding_members
+from kvnode.doctor.probe import ProbeFailure, ProbeOutcome, ProbeResult
 from kvnode.doctor.target import Target
 from kvnode.membership.bootstrap import unconfigured_peers
 from kvnode.protocol.placement.cluster_map import ClusterMap, node_of
@@ -20,9 +20,7 @@ MEMBERSHIP = "membership"
 ADDRESSES = "addresses"
 
 
-def check_running(
-    target: Target, own: ProbeResult | ProbeFailure, cluster: ProbeResult | None
-) -> list[Finding]:
+def check_running(target: Target, own: ProbeOutcome, cluster: ProbeResult | None) -> list[Finding]:
     """Check the membership of a running node from `own`, the probe of its port.
 
     For a stopped node, `kvnode.doctor.data_dir` reads the membership from the data directory.
@@ -96,13 +94,12 @@ def check_member_addresses(config: Config, members: Mapping[str, str]) -> list[F
     return findings
 
 
-def check_reachability(config: Config, answers: Mapping[str, ProbeResult | ProbeFailure]) -> list[Finding]:
+def check_reachability(config: Config, answers: Mapping[str, ProbeOutcome]) -> list[Finding]:
     """Report nodes that are running but that peers cannot reach. `answers` has the probes by node name."""
     callers: dict[tuple[str, str], list[str]] = {}
-    for name, answer in answers.items():
-        if isinstance(answer, ProbeResult) and is_member(config, name, answer):
-            for peer in answer.unreachable:
-                callers.setdefault(peer, []).append(name)
+    for name, answer in responding_members(config, answers).items():
+        for peer in answer.unreachable:
+            callers.setdefault(peer, []).append(name)
     return [
         problem(
             ADDRESSES,
@@ -115,8 +112,5 @@ def check_reachability(config: Config, answers: Mapping[str, ProbeResult | Probe
 
 def members_of(cluster_map: ClusterMap | None) -> dict[str, str]:
     """Return the "host:port" of each member by name, or an empty dict if there is no cluster map."""
-    return (
-        {node_of(member.name): member.address for member in cluster_map.members}
-        if cluster_map is not None
-        else {}
-    )
+    members = cluster_map.members if cluster_map is not None else ()
+    return {node_of(member.name): member.address for member in members}

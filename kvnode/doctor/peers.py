@@ -14,107 +14,83 @@ from kvnode import __version__
 from kvnode.config.settings import Config
 from kvnode.doctor.certificates import credentials_of
 from kvnode.doctor.finding import Finding, ok, problem, skipped, warning
-from kvnode.doctor.probe import ProbeFailure, ProbeResult, probe_node
+from kvnode.doctor.probe import ProbeFailure, ProbeOutcome, ProbeResult, probe_node
 
 CLOCKS = "clocks of peers"
 
 
-def check_peers(config: Config, answers: Mapping[str, ProbeResult | ProbeFailure]) -> list[Finding]:
+def check_peers(config: Config, answers: Mapping[str, ProbeOutcome]) -> list[Finding]:
     """Return the findings about the peers and their clocks. `answers` has the probes by configured name."""
     if not answers:
         return [skipped("peers", "cluster.members lists no other node")]
     cluster = cluster_of(config, answers)
-    findings = [
-        skipped(
-            f"peer {name}",
-            f"{config.cluster.members[name]}: the cluster has no member {name}, so nothing depends on it",
-        )
-        if cluster is not None and name not in cluster.members
-        else assess_peer(config, name, answer)
-        for name, answer in answers.items()
-    ]
-    responding = {
+    findings = []
+    for name, answer in answers.items():
+        if cluster is not None and name not in cluster.members:
+            reason = f"the cluster has no member {name}, so nothing depends on it"
+            findings.append(skipped(f"peer {name}", f"{config.cluster.members[name]}: {reason}"))
+        else:
+            findings.append(assess_peer(config, name, answer))
+    return [*findings, assess_clocks(config.clock.skew_ms_max, responding_members(config, answers))]
+
+
+def responding_members(config: Config, answers: Mapping[str, ProbeOutcome]) -> dict[str, ProbeResult]:
+    """Return the probes that reached the expected member of the configured cluster."""
+    return {
         name: answer
         for name, answer in answers.items()
         if isinstance(answer, ProbeResult) and is_member(config, name, answer)
     }
-    return [*findings, assess_clocks(config.clock.skew_ms_max, responding)]
 
 
-def cluster_of(config: Config, answers: Mapping[str, ProbeResult | ProbeFailure]) -> ProbeResult | None:
+def cluster_of(config: Config, answers: Mapping[str, ProbeOutcome]) -> ProbeResult | None:
     """Return the probe result of any member of the configured cluster, or None if none responded."""
-    return next(
-        (
-            answer
-            for name, answer in answers.items()
-            if isinstance(answer, ProbeResult) and is_member(config, name, answer)
-        ),
-        None,
-    )
+    return next(iter(responding_members(config, answers).values()), None)
 
 
-def is_member(config: Config, name: str, answer: ProbeResult | ProbeFailure) -> bool:
+def is_member(config: Config, name: str, answer: ProbeOutcome) -> bool:
     """Return True if the probe reached the member `name` of the configured cluster."""
     return isinstance(answer, ProbeResult) and (answer.cluster_id, answer.name) == (config.cluster.id, name)
 
 
 def running_peers(config: Config) -> list[str]:
     """Probe the other configured nodes, and return the names of those that are running in this cluster."""
-    others = {name: address for name, address in config.cluster.members.items() if name != config.node.name}
+    return list(responding_members(config, asyncio.run(probe_nodes(config, config.peer_addresses))))
+
+
+async def probe_nodes(config: Config, addresses: Mapping[str, str]) -> dict[str, ProbeOutcome]:
+    """Probe the addresses concurrently with this node's credentials, and return the results by name."""
     credentials = credentials_of(config)
-
-    async def ask_all() -> list[ProbeResult | ProbeFailure]:
-        return await asyncio.gather(
-            *(
-                probe_node(address, config.node.transport, credentials=credentials)
-                for address in others.values()
-            )
-        )
-
-    return [
-        name
-        for name, answer in zip(others, asyncio.run(ask_all()), strict=True)
-        if is_member(config, name, answer)
+    probes = [
+        probe_node(address, config.node.transport, credentials=credentials) for address in addresses.values()
     ]
+    return dict(zip(addresses, await asyncio.gather(*probes), strict=True))
 
 
-def assess_peer(config: Config, name: str, answer: ProbeResult | ProbeFailure) -> Finding:
+def assess_peer(config: Config, name: str, answer: ProbeOutcome) -> Finding:
     """Return the finding for the probe of the peer `name`."""
     address = config.cluster.members[name]
     title = f"peer {name}"
     where = f"{address}: "
+    setting = f"cluster.members.{name}"
     if isinstance(answer, ProbeFailure):
+        found = where + answer.reason
         if answer.is_new:
-            return ok(title, where + answer.reason)
+            return ok(title, found)
         if answer.advice:
-            return problem(title, where + answer.reason, answer.advice)
+            return problem(title, found, answer.advice)
         if answer.is_refused:
-            return warning(
-                title,
-                where + answer.reason,
-                f"Start {name}. If it is already running, correct cluster.members.{name}",
-            )
+            return warning(title, found, f"Start {name}. If it is already running, correct {setting}")
         if answer.is_not_kvnode:
-            advice = (
-                "Check whether the node hangs or another service uses that port, or correct "
-                f"cluster.members.{name}"
-            )
-            return problem(title, where + answer.reason, advice)
-        return problem(
-            title,
-            where + answer.reason,
-            f"Correct cluster.members.{name}, or check the network and its firewalls",
-        )
+            advice = f"Check whether the node hangs or another service uses that port, or correct {setting}"
+            return problem(title, found, advice)
+        return problem(title, found, f"Correct {setting}, or check the network and its firewalls")
     if answer.cluster_id != config.cluster.id:
         found = f"{where}node {answer.name} of cluster {answer.cluster_id}, not of {config.cluster.id}"
-        return problem(
-            title,
-            found,
-            f"Correct cluster.members.{name} or cluster.id: nodes of different clusters reject each other",
-        )
+        advice = f"Correct {setting} or cluster.id: nodes of different clusters reject each other"
+        return problem(title, found, advice)
     if answer.name != name:
-        found = f"{where}the node there is {answer.name}, not {name}"
-        return problem(title, found, f"Correct cluster.members.{name}")
+        return problem(title, f"{where}the node there is {answer.name}, not {name}", f"Correct {setting}")
     if answer.shards != config.cluster.shards:
         found = (
             f"{where}the cluster has {answer.shards} shards, but cluster.shards is {config.cluster.shards}"

@@ -19,7 +19,7 @@ from kvcommon.addresses import as_target
 from kvnode.config.settings import Config
 from kvnode.doctor.finding import Finding, ok, problem, warning
 from kvnode.doctor.peers import is_member
-from kvnode.doctor.probe import ProbeFailure, ProbeResult
+from kvnode.doctor.probe import ProbeFailure, ProbeOutcome
 from kvnode.doctor.target import Target
 from kvnode.types import Seconds
 from kvwire.core import addresses
@@ -32,7 +32,7 @@ _TCP_LISTEN = "0A"
 """The LISTEN state in /proc/net/tcp (include/net/tcp_states.h)."""
 
 
-async def check_ports(target: Target, answer: ProbeResult | ProbeFailure) -> list[Finding]:
+async def check_ports(target: Target, answer: ProbeOutcome) -> list[Finding]:
     """Check `node.listen` and, if set, `metrics.listen`. `answer` is the probe of `node.listen`."""
     findings = [check_port(target, answer)]
     if target.config.metrics.listen:
@@ -40,7 +40,7 @@ async def check_ports(target: Target, answer: ProbeResult | ProbeFailure) -> lis
     return findings
 
 
-def check_port(target: Target, answer: ProbeResult | ProbeFailure) -> Finding:
+def check_port(target: Target, answer: ProbeOutcome) -> Finding:
     """Check that the node can listen, or already listens, on its port. `answer` is the probe of that port."""
     listen = target.config.node.listen
     error = bind(listen)
@@ -61,7 +61,7 @@ def check_port(target: Target, answer: ProbeResult | ProbeFailure) -> Finding:
     return assess_port_in_use(target.config, answer, describe_listener(listen))
 
 
-def assess_port_in_use(config: Config, answer: ProbeResult | ProbeFailure, process: str) -> Finding:
+def assess_port_in_use(config: Config, answer: ProbeOutcome, process: str) -> Finding:
     """Return the finding for a port that is in use. `process` describes the listener, if known."""
     listen = config.node.listen
     by = f" by {process}" if process else ""
@@ -181,20 +181,16 @@ def _listening(table: Path, listen: str) -> Iterator[str]:
         return
     for words in (line.split() for line in lines):
         address, _, number = words[1].rpartition(":")
-        if (
-            words[3] == _TCP_LISTEN
-            and int(number, 16) == int(port)
-            and _overlap(host.strip("[]"), decode_address(address))
-        ):
+        is_listening = words[3] == _TCP_LISTEN and int(number, 16) == int(port)
+        if is_listening and _overlap(host.strip("[]"), decode_address(address)):
             yield words[9]
 
 
 def decode_address(text: str) -> str:
     """Decode an address from /proc/net/tcp or tcp6, which consists of 32-bit words in host byte order."""
     words = (int(text[at : at + 8], 16).to_bytes(4, sys.byteorder) for at in range(0, len(text), 8))
-    return socket.inet_ntop(
-        socket.AF_INET if len(text) == 8 else socket.AF_INET6, b"".join(words)
-    ).removeprefix("::ffff:")
+    family = socket.AF_INET if len(text) == 8 else socket.AF_INET6
+    return socket.inet_ntop(family, b"".join(words)).removeprefix("::ffff:")
 
 
 def _overlap(wanted: str, held: str) -> bool:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from kvnode.config.settings import Config, ConfigError
 from kvnode.doctor.data_dir import check_contents
-from kvnode.doctor.filesystem import nearest_existing
+from kvnode.doctor.filesystem import is_writable_directory, nearest_existing
 from kvnode.doctor.finding import Severity
 from kvnode.doctor.ports import bind
 from kvnode.doctor.target import Target, as_user, inspect_target
@@ -51,7 +51,7 @@ def _data_directory_problems(target: Target) -> Iterator[str]:
     path = target.path
     if not os.path.lexists(path):
         parent = nearest_existing(path)
-        if not _is_writable_directory(parent):
+        if not is_writable_directory(parent):
             yield (
                 f"the data directory {path} cannot be created: {parent} is not a directory that this user "
                 "may write to; create the data directory, or correct node.data_dir"
@@ -81,13 +81,9 @@ def _span_file_problems(target: Target) -> Iterator[str]:
     if os.path.exists(file):
         is_writable = not os.path.isdir(file) and os.access(file, os.W_OK)
     elif os.path.exists(directory):
-        is_writable = _is_writable_directory(directory)
+        is_writable = is_writable_directory(directory)
     else:
         # The node creates its data directory and that directory's ancestors before it opens the file.
         is_writable = os.path.commonpath([directory, target.path]) == directory
     if not is_writable:
         yield f"cannot write spans to {file}: create its directory, make it writable, or correct tracing.file"
-
-
-def _is_writable_directory(path: str) -> bool:
-    return os.path.isdir(path) and os.access(path, os.W_OK | os.X_OK)

@@ -73,12 +73,15 @@ class ProbeFailure(NamedTuple):
     """The fix, if TLS failed or the node rejected the credentials."""
 
 
+ProbeOutcome = ProbeResult | ProbeFailure
+
+
 async def probe_node(
     address: str,
     transport: str,
     wall: Callable[[], Seconds] = time.time,
     credentials: Credentials = NO_CREDENTIALS,
-) -> ProbeResult | ProbeFailure:
+) -> ProbeOutcome:
     """Probe "host:port", and return the node's report or the reason for the failure."""
     host, _, port = address.rpartition(":")
     host = host.strip("[]")
@@ -154,12 +157,8 @@ async def _query_node(
 
 def _describe_rpc_error(error: grpc.RpcError) -> str:
     """Format the status code and details. Omit those of UNAVAILABLE, which come from the transport."""
-    code = getattr(error, "code", lambda: None)()
-    if not isinstance(code, grpc.StatusCode):
-        return "an error"
-    details = getattr(error, "details", lambda: "")() or ""
-    return (
-        code.name
-        if code is grpc.StatusCode.UNAVAILABLE or not details
-        else f"{code.name}: {details[:ERROR_TEXT_MAX]}"
-    )
+    code = error.code()
+    details = error.details()
+    if code is grpc.StatusCode.UNAVAILABLE or not details:
+        return code.name
+    return f"{code.name}: {details[:ERROR_TEXT_MAX]}"

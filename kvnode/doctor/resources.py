@@ -58,20 +58,18 @@ def assess_file_limit(limit: int, scope: str, least: int, most: int) -> Finding:
 
     Below `least` the node may fail to open a WAL segment and stop. Below `most` it may only reject clients.
     """
-    shown = "unlimited" if limit < 0 else str(limit)
+    what = f"at most {'unlimited' if limit < 0 else limit} ({scope})"
     advice = "Set LimitNOFILE=65536 in the unit, or `ulimit -n 65536` before the node starts"
     if 0 <= limit < least:
         found = (
-            f"at most {shown} ({scope}); the node needs {least} without any clients, and stops if it cannot "
-            "open the next WAL segment"
+            f"{what}; the node needs {least} without any clients, and stops if it cannot open the next "
+            "WAL segment"
         )
         return problem(FILES, found, advice)
     if 0 <= limit < most:
-        found = (
-            f"at most {shown} ({scope}); with the maximum number of connections, the node needs up to {most}"
-        )
+        found = f"{what}; with the maximum number of connections, the node needs up to {most}"
         return warning(FILES, found, advice)
-    return ok(FILES, f"at most {shown} ({scope}), enough for {most}")
+    return ok(FILES, f"{what}, enough for {most}")
 
 
 def soft_limit(text: str) -> int:
@@ -84,9 +82,8 @@ def soft_limit(text: str) -> int:
 
 def memory_needed(config: Config) -> tuple[int, int]:
     """Return the bytes that a node needs with full memtables, and with full log tails and queues as well."""
-    placed = make_shard_map(
-        config.cluster.members, config.cluster.shards, config.cluster.replication_factor
-    ).replicas
+    cluster = config.cluster
+    placed = make_shard_map(cluster.members, cluster.shards, cluster.replication_factor).replicas
     shards = sum(config.node.name in replicas for replicas in placed)
     least = PROCESS_SIZE_BYTES + 2 * config.storage.memtable_size_bytes
     return least, least + shards * limits.LOG_TAIL_SIZE_BYTES_MAX + limits.PROPOSED_SIZE_BYTES_MAX

@@ -31,12 +31,7 @@ def check_invalid(error: ConfigError) -> list[Finding]:
 
 def check_settings(config: Config, source: str) -> list[Finding]:
     """Return a summary of the configuration, and a finding for each questionable setting."""
-    members = len(config.cluster.members)
-    what = (
-        f"node {config.node.name} of cluster {config.cluster.id}, {members} "
-        f"member{'s' if members > 1 else ''}"
-    )
-    summary = ok(NAME, f"{source or 'the settings'}: {what}, {config.cluster.shards} shards")
+    summary = ok(NAME, f"{source or 'the settings'}: {config.summary()}")
     return [summary, *_redundancy(config), *_addresses(config), *_switches(config)]
 
 
@@ -92,8 +87,8 @@ def _redundancy(config: Config) -> Iterator[Finding]:
 
 def _addresses(config: Config) -> Iterator[Finding]:
     node = config.node
-    members = config.cluster.members
-    remote = [name for name, address in members.items() if name != node.name and not is_loopback(address)]
+    local = [name for name, address in config.peer_addresses.items() if is_loopback(address)]
+    remote = [name for name in config.peer_addresses if name not in local]
     if remote and is_loopback(node.listen):
         found = f"node.listen is {node.listen}, which {', '.join(remote)} cannot reach from other hosts"
         yield problem(NAME, found, "Set node.listen to this host's address in the network of the cluster")
@@ -107,7 +102,6 @@ def _addresses(config: Config) -> Iterator[Finding]:
             found,
             "Set node.advertise, and cluster.members on all nodes, to an address that others can reach",
         )
-    local = [name for name, address in members.items() if name != node.name and is_loopback(address)]
     if local and not is_loopback(node.advertise):
         found = (
             f"cluster.members has loopback addresses for {', '.join(local)}, but this node is at "
@@ -145,12 +139,7 @@ def _switches(config: Config) -> Iterator[Finding]:
 def is_public(address: str) -> bool:
     """Return True if the address is a wildcard or a public IP, and so may be exposed to the internet."""
     host = address.rpartition(":")[0]
-    ip = _ip(host.strip("[]"))
-    return host in WILDCARD_HOSTS or (ip is not None and ip.is_global)
-
-
-def _ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     try:
-        return ipaddress.ip_address(host)
-    except ValueError:
-        return None
+        return host in WILDCARD_HOSTS or ipaddress.ip_address(host.strip("[]")).is_global
+    except ValueError:  # The host is a name.
+        return False

@@ -132,14 +132,12 @@ class Injector:
         logger.warning("fault ended", fault=fault_id, reason=reason, **_log_fields(active.fault))
 
     def _apply(self) -> None:
-        by_kind: dict[str | None, list[_ActiveFault]] = {}
-        for active in self._active.values():
-            by_kind.setdefault(active.fault.WhichOneof("fault"), []).append(active)
-        self._links.set({active.fault.id: active.fault.link for active in by_kind.get("link", ())})
-        disks = [active.fault.disk for active in by_kind.get("disk", ())]
+        faults = [active.fault for active in self._active.values()]
+        self._links.set({fault.id: fault.link for fault in faults if fault.HasField("link")})
+        disks = [fault.disk for fault in faults if fault.HasField("disk")]
         delay = sum(disk.delay_ms for disk in disks) / 1000
         self._disk.set(DiskFaults(delay, any(disk.full for disk in disks), any(disk.fail for disk in disks)))
-        clocks = by_kind.get("clock", ())
+        clocks = [active for active in self._active.values() if active.fault.HasField("clock")]
         self._clock.set(
             [ClockError(c.fault.clock.offset_ms, (c.fault.clock.rate or 1) - 1, c.since) for c in clocks]
         )

@@ -44,11 +44,19 @@ class FaultyTransport(PostsByCall):
         self, to: NodeName, requests: AsyncIterable[replication_pb2.InstallSnapshotRequest], timeout: Seconds
     ) -> replication_pb2.InstallSnapshotResponse:
         """Send a snapshot. A partition ends the stream early, and the peer discards what it received."""
+        was_cut = False
+
+        async def until_partitioned() -> AsyncIterator[replication_pb2.InstallSnapshotRequest]:
+            nonlocal was_cut
+            async for request in requests:
+                if self._links.is_partitioned(to, OUT):
+                    was_cut = True
+                    return
+                yield request
 
         async def send(remaining: Seconds) -> replication_pb2.InstallSnapshotResponse:
-            parts = _UntilPartitioned(requests, lambda: self._links.is_partitioned(to, OUT))
-            response = await self._transport.install_snapshot(to, parts, remaining)
-            if parts.cut:
+            response = await self._transport.install_snapshot(to, until_partitioned(), remaining)
+            if was_cut:
                 await self._drop(to, self._loop.time() + remaining)
             return response
 
@@ -127,19 +135,3 @@ class FaultyTransport(PostsByCall):
 
 def _unreachable(peer: NodeName) -> PeerUnreachable:
     return PeerUnreachable(f"{peer} did not respond in time: a fault is injected (see kvctl fault list)")
-
-
-class _UntilPartitioned:
-    """Yields the parts of a snapshot until the link is partitioned."""
-
-    def __init__(self, requests: AsyncIterable[Any], is_cut: Callable[[], bool]) -> None:
-        self._requests = requests
-        self._is_cut = is_cut
-        self.cut = False
-
-    async def __aiter__(self) -> AsyncIterator[Any]:
-        async for request in self._requests:
-            if self._is_cut():
-                self.cut = True
-                return
-            yield request

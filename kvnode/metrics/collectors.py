@@ -258,12 +258,9 @@ def collect_security(authenticator: Authenticator) -> Iterator[Sample]:
         yield Sample(families.CERTIFICATE_EXPIRES, labels, expiry.expires_at - now)
         yield Sample(families.CERTIFICATE_WARNING, labels, expiry.warning_s)
     yield Sample(families.PLAINTEXT_CALLS, (), authenticator.plaintext_calls)
-    for family, counts in (
-        (families.AUDIT, authenticator.audit.counts),
-        (families.AUDIT_DROPPED, authenticator.audit.dropped),
-    ):
-        for event, count in counts.items():
-            yield Sample(family, (event,), count)
+    for event, count in authenticator.audit.counts.items():
+        yield Sample(families.AUDIT, (event,), count)
+        yield Sample(families.AUDIT_DROPPED, (event,), authenticator.audit.dropped[event])
 
 
 def collect_storage(

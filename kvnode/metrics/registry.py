@@ -77,17 +77,13 @@ class Exposition:
 
 
 def _metric(family: Family, samples: Iterable[Sample]) -> Metric:
-    name = family.name
-    text = family.help
-    labels = family.labels
-    unit = family.unit
     if family.kind == "info":
-        info = InfoMetricFamily(name, text)
+        info = InfoMetricFamily(family.name, family.help)
         for sample in samples:
-            info.add_metric((), dict(zip(labels, sample.labels, strict=True)))
+            info.add_metric((), dict(zip(family.labels, sample.labels, strict=True)))
         return info
     if family.kind == "histogram":
-        distribution = HistogramMetricFamily(name, text, labels=labels, unit=unit)
+        distribution = HistogramMetricFamily(family.name, family.help, labels=family.labels, unit=family.unit)
         for sample in samples:
             assert isinstance(sample.value, Histogram)
             distribution.add_metric(
@@ -95,7 +91,7 @@ def _metric(family: Family, samples: Iterable[Sample]) -> Metric:
             )
         return distribution
     family_class = CounterMetricFamily if family.kind == "counter" else GaugeMetricFamily
-    metric = family_class(name, text, labels=labels, unit=unit)
+    metric = family_class(family.name, family.help, labels=family.labels, unit=family.unit)
     for sample in samples:
         assert not isinstance(sample.value, Histogram)
         metric.add_metric(sample.labels, float(sample.value))

@@ -16,7 +16,7 @@ OLDEST_GENERATION = 2
 
 
 class GcPauses:
-    """Records the duration of each full garbage collection between `start` and `stop`."""
+    """Records the duration of each full garbage collection, from `start` until the process exits."""
 
     def __init__(self) -> None:
         self.pauses = Histogram()
@@ -26,11 +26,6 @@ class GcPauses:
     def start(self) -> None:
         """Register the callback with `gc`."""
         gc.callbacks.append(self.on_collection)
-
-    def stop(self) -> None:
-        """Unregister the callback."""
-        if self.on_collection in gc.callbacks:
-            gc.callbacks.remove(self.on_collection)
 
     def on_collection(self, phase: str, info: Mapping[str, int]) -> None:
         """Handle the "start" or "stop" phase of a collection."""

@@ -78,6 +78,7 @@ def configure_logging(
         fields = {"timestamp": datetime.now(UTC).isoformat(), "level": "warning", "node": node}
         return render(None, "warning", {**fields, "event": "the journal lost lines", "lost": lines})
 
+    writer = _JournalWriter(stream, render_lost) if journal else _LineWriter(stream)
     structlog.configure(
         processors=[
             structlog.contextvars.merge_contextvars,
@@ -89,7 +90,7 @@ def configure_logging(
             render,
         ],
         wrapper_class=_Logger,
-        logger_factory=_Factory(_JournalWriter(stream, render_lost) if journal else _LineWriter(stream)),
+        logger_factory=lambda *_arguments: writer,
         cache_logger_on_first_use=True,
     )
     logging.getLogger().handlers[:] = [_FromStandardLibrary()]
@@ -119,9 +120,8 @@ def add_trace(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDi
 
 def _render_json(_logger: WrappedLogger, _method: str, event: EventDict) -> bytes:
     ordered = {**{name: event.pop(name) for name in _FIRST if name in event}, **event}
-    return json.dumps(ordered, default=_json_default, ensure_ascii=False, separators=(",", ":")).encode(
-        "utf-8", "backslashreplace"
-    )
+    line = json.dumps(ordered, default=_json_default, ensure_ascii=False, separators=(",", ":"))
+    return line.encode("utf-8", "backslashreplace")
 
 
 def _json_default(value: object) -> object:
@@ -207,14 +207,6 @@ class _JournalWriter(_LineWriter):
             return self._socket.send(data, socket.MSG_DONTWAIT)
         except OSError:  # The journal's queue is full, or the journal is gone.
             return 0
-
-
-class _Factory:
-    def __init__(self, lines: _LineWriter) -> None:
-        self._lines = lines
-
-    def __call__(self, *_arguments: object) -> _LineWriter:
-        return self._lines
 
 
 class _FromStandardLibrary(logging.Handler):

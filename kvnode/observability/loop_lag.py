@@ -6,6 +6,7 @@ A timer fires ten times a second and records how late it is. This costs a few mi
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 
 from kvcommon.histogram import Histogram
@@ -17,15 +18,14 @@ RECENT: Seconds = 15.0
 
 
 class LoopLag:
-    """Records the lag of an event loop between `start` and `stop`."""
+    """Records the lag of an event loop, from `start` until the loop ends."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.lags = Histogram()
         """All measured lags in microseconds."""
         self._loop = loop
-        self._timer: asyncio.TimerHandle | None = None
         # These times use `time.perf_counter`, because uvloop's clock has only millisecond resolution.
-        self._due: Seconds = 0.0
+        self._due: Seconds = math.inf
         self._since: Seconds = 0.0
         self._window_max: Seconds = 0.0
         self._previous_window_max: Seconds = 0.0
@@ -35,21 +35,15 @@ class LoopLag:
         self._since = time.perf_counter()
         self._arm(self._since)
 
-    def stop(self) -> None:
-        """Cancel the timer."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-
     @property
     def recent_max(self) -> Seconds:
         """The largest recent lag, including that of a timer that is overdue right now."""
-        overdue = 0.0 if self._timer is None else time.perf_counter() - self._due
+        overdue = time.perf_counter() - self._due
         return max(self._window_max, self._previous_window_max, overdue)
 
     def _arm(self, now: Seconds) -> None:
         self._due = now + INTERVAL
-        self._timer = self._loop.call_later(INTERVAL, self._measure)
+        self._loop.call_later(INTERVAL, self._measure)
 
     def _measure(self) -> None:
         now = time.perf_counter()

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from opentelemetry.trace import SpanContext, TraceFlags
 
@@ -22,8 +22,6 @@ from kvnode.observability.token_bucket import TokenBucket
 from kvnode.observability.tracing import Tracing
 from kvnode.observability.wal_timings import WalTimings, WalWrite
 from kvnode.types import Seconds
-
-T = TypeVar("T")
 
 SPANS_AFTER_S: Final[Seconds] = 0.1
 """The delay before a request's spans are built, during which slower followers can respond."""
@@ -84,7 +82,6 @@ class Recorder:
     def __init__(self, clock: Clock, spans: Spans, tracing: Tracing, times: WalTimings, later: Later) -> None:
         self.clock = clock
         self.spans = spans
-        self._tracing = tracing
         self._times = times
         self._later = later
         self._slow_log = None if tracing.is_silent else SlowLog(clock)
@@ -93,11 +90,7 @@ class Recorder:
         self._batches: dict[int, tuple[WalWrite, list[SpanContext]]] = {}
         """The group commits by number, each with the spans of its recently traced requests."""
         self.series: dict[tuple[str, int], Series] = {}
-        self.kept: dict[str, int] = {}
-        """The number of traced requests by reason: "sampled", "slow" or "failed"."""
         self.ended = 0
-        self.dropped = 0
-        """The number of traces that were dropped because of the rate limit or a full queue."""
         self.configure(tracing.settings)
 
     def configure(self, settings: TracingSettings) -> None:
@@ -141,29 +134,17 @@ class Recorder:
         span = timeline.span or timeline.parent
         if span is not None and span.trace_flags & TraceFlags.SAMPLED:
             self._keep(timeline, outcome, status, "sampled")
-        elif failed:
-            self._maybe_keep(timeline, outcome, status, "failed")
-        elif seconds > series.slow_s:
-            self._maybe_keep(timeline, outcome, status, "slow")
-
-    def _maybe_keep(self, timeline: Timeline, outcome: str, status: str, reason: str) -> None:
-        if self.take_tail_sample():
-            self._keep(timeline, outcome, status, reason)
+        elif (failed or seconds > series.slow_s) and self.take_tail_sample():
+            self._keep(timeline, outcome, status, "failed" if failed else "slow")
 
     def take_tail_sample(self) -> bool:
         """Take a token from the tail sampling rate limit. Return False if none is left."""
-        if not self._rate_limit.take(self.clock(), self._per_second):
-            self.dropped += 1
-            return False
-        return True
+        return self._rate_limit.take(self.clock(), self._per_second)
 
     def _keep(self, timeline: Timeline, outcome: str, status: str, reason: str) -> None:
-        if len(self._pending) >= PENDING_MAX:
-            self.dropped += 1
-            return
-        self.kept[reason] = self.kept.get(reason, 0) + 1
-        self._pending.append((timeline, outcome, status, reason))
-        self._schedule(SPANS_AFTER_S)
+        if len(self._pending) < PENDING_MAX:
+            self._pending.append((timeline, outcome, status, reason))
+            self._schedule(SPANS_AFTER_S)
 
     def _schedule(self, after: Seconds) -> None:
         if not self._is_scheduled:
@@ -214,9 +195,8 @@ class Recorder:
         found: dict[tuple[str, int, str], Histogram] = {}
         for (operation, consistency), series in self.series.items():
             found[operation, consistency, ""] = series.whole
-            found.update(
-                {(operation, consistency, stage): histogram for stage, histogram in series.stages.items()}
-            )
+            for stage, histogram in series.stages.items():
+                found[operation, consistency, stage] = histogram
         return found
 
     @property

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from opentelemetry.context import attach
+from opentelemetry.trace import SpanContext
 
 import kvwire
 from kvnode.errors import KvnodeError
@@ -61,6 +62,11 @@ def headers_of(metadata: Sequence[tuple[str, str | bytes]] | None) -> Headers:
     return Headers(parent, state, hops, timing)
 
 
+def _remote_span(headers: Headers) -> SpanContext | None:
+    """Return the caller's span context, or None if it sent no valid one."""
+    return span_context_of(headers.traceparent, headers.tracestate or None) if headers.traceparent else None
+
+
 class RpcInstrumentation:
     """Starts and finishes the timelines of a node's calls and batch operations."""
 
@@ -70,9 +76,7 @@ class RpcInstrumentation:
 
     def start(self, operation: str, consistency: int, headers: Headers, call: Any) -> Timeline:
         """Start the timeline of a call that has its own task, and make its span current in that task."""
-        remote = (
-            span_context_of(headers.traceparent, headers.tracestate or None) if headers.traceparent else None
-        )
+        remote = _remote_span(headers)
         span = self._tracing.begin() if remote is None else child_of(remote)
         if span is not None:
             attach(context_of(span))  # No detach is needed, because the context ends with the task.
@@ -89,14 +93,7 @@ class RpcInstrumentation:
 
         Such a call logs nothing, so it needs a span context only if it is sampled or the client sent one.
         """
-        remote = None
-        if call.head.metadata:
-            headers = headers_of(call.head.metadata)
-            remote = (
-                span_context_of(headers.traceparent, headers.tracestate or None)
-                if headers.traceparent
-                else None
-            )
+        remote = _remote_span(headers_of(call.head.metadata)) if call.head.metadata else None
         span = self._tracing.begin_sampled() if remote is None else child_of(remote)
         timeline = self._recorder.begin(operation, consistency, span, remote)
         timeline.peer = call.protocol.peer

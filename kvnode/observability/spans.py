@@ -62,21 +62,10 @@ class Spans:
             timeline.span = child_of(timeline.parent) if timeline.parent else root()
         span = _sampled(timeline.span)
         attributes = self._attributes(timeline, outcome, status, sampled_by)
-        is_error = status in SERVER_ERRORS
         is_call = timeline.peer is not None
         spans = [self._stage(span, stage) for stage in timeline.stages()]
-        for parallel in timeline.parallel_spans or ():
-            parallel_attributes = dict(parallel.attributes)
-            spans.append(
-                self._span(
-                    parallel.name,
-                    _sampled(parallel.span),
-                    parallel.parent,
-                    parallel.start,
-                    parallel.end,
-                    parallel_attributes,
-                )
-            )
+        for name, start, end, call_attributes, call, parent in timeline.parallel_spans or ():
+            spans.append(self._span(name, _sampled(call), parent, start, end, dict(call_attributes)))
         if timeline.log_position is not None:
             shard, index = timeline.log_position
             commit = self._times.commit_of(shard, index)
@@ -96,7 +85,7 @@ class Spans:
                 timeline.ended,
                 attributes,
                 SpanKind.SERVER if is_call else SpanKind.INTERNAL,
-                _ERROR if is_error else _OK,
+                _ERROR if status in SERVER_ERRORS else _OK,
             )
         )
         self._tracing.emit(spans)
@@ -109,9 +98,10 @@ class Spans:
                 "rpc.system.name": "grpc",
                 "rpc.method": method_of(timeline),
                 "rpc.response.status_code": status,
+                **self._tracing.server,
+                "network.peer.address": address,
+                "network.peer.port": port,
             }
-            attributes |= self._tracing.server
-            attributes |= {"network.peer.address": address, "network.peer.port": port}
         if timeline.operation.isalpha():
             attributes |= {"db.system.name": "kvnode", "db.operation.name": timeline.operation.capitalize()}
         if timeline.consistency:
@@ -179,16 +169,13 @@ class Spans:
         attributes: dict[str, Any],
         links: Sequence[Link] = (),
         *,
-        parent: SpanContext | None = None,
         failed: bool = False,
     ) -> None:
-        """Emit one span from `start` to `end` on the stage clock. Without `parent`, it starts a new trace."""
+        """Emit a span from `start` to `end` on the stage clock, as the root of a new trace."""
         self._update_clock_offset()
-        span = child_of(_sampled(parent)) if parent else root()
         status = _ERROR if failed else _OK
-        self._tracing.emit(
-            [self._span(name, span, parent, start, end, attributes, status=status, links=links)]
-        )
+        span = self._span(name, root(), None, start, end, attributes, status=status, links=links)
+        self._tracing.emit([span])
 
     def _update_clock_offset(self) -> None:
         """Update the offset to the wall clock, which changes when the clock is set or the machine sleeps.

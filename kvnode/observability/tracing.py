@@ -153,7 +153,12 @@ def _exporters(settings: TracingSettings) -> list[SpanExporter]:
 def inject(context: Context | None = None) -> list[tuple[str, str]]:
     """Return the metadata that propagates the trace of `context`, or of the current context, if any."""
     span_context = trace.get_current_span(context).get_span_context()
-    return metadata_of(span_context) if span_context.is_valid else []
+    if not span_context.is_valid:
+        return []
+    metadata = [(TRACEPARENT, traceparent_of(span_context))]
+    if span_context.trace_state:
+        metadata.append((TRACESTATE, span_context.trace_state.to_header()))
+    return metadata
 
 
 def span_context_of(parent: object, state: object = None) -> SpanContext | None:
@@ -174,14 +179,6 @@ def span_context_of(parent: object, state: object = None) -> SpanContext | None:
         trace_state = TraceState.from_header([state])
     known = _FLAGS[int(flags, 16) & _FLAGS_KNOWN]
     return SpanContext(*numbers, is_remote=True, trace_flags=known, trace_state=trace_state)
-
-
-def metadata_of(span_context: SpanContext) -> list[tuple[str, str]]:
-    """Return the W3C metadata for a valid span context."""
-    parent = (TRACEPARENT, traceparent_of(span_context))
-    return (
-        [parent, (TRACESTATE, span_context.trace_state.to_header())] if span_context.trace_state else [parent]
-    )
 
 
 def traceparent_of(span_context: SpanContext) -> str:

@@ -40,8 +40,7 @@ class WalWrite:
 class IndexTimestamp:
     """The time when an index was committed or applied. For a commit, `by` completed the quorum."""
 
-    def __init__(self, index: Index, at: float, by: NodeName = "") -> None:
-        self.index = index
+    def __init__(self, at: float, by: NodeName = "") -> None:
         self.at = at
         self.by = by
 
@@ -49,10 +48,7 @@ class IndexTimestamp:
 class FollowerAppend:
     """The timings of an append with which a follower acknowledged all entries up to an index."""
 
-    def __init__(
-        self, index: Index, sent: float, answered: float, timing: replication_pb2.AppendTiming
-    ) -> None:
-        self.index = index
+    def __init__(self, sent: float, answered: float, timing: replication_pb2.AppendTiming) -> None:
         self.sent = sent
         self.answered = answered
         # The fields are copied, because a protobuf submessage keeps the whole response in memory.
@@ -114,8 +110,6 @@ class WalTimings:
         self._appends: dict[tuple[Shard, NodeName], _Ring] = {}
         self.writes = 0
         """The number of durable batches."""
-        self.records = 0
-        """The number of records in those batches."""
         self.write_durations = Histogram()
         self.fsync_durations = Histogram()
         self.batch_sizes = Histogram()
@@ -142,7 +136,6 @@ class WalTimings:
         """Record that a batch is durable."""
         write.done = self.clock()
         self.writes += 1
-        self.records += write.records
         self.write_durations.record(int(write.write_s * 1e6))
         self.fsync_durations.record(int(write.fsync_s * 1e6))
         self.batch_sizes.record(write.records)
@@ -152,11 +145,11 @@ class WalTimings:
         known = self._committed.get(shard, 0)
         if index > known:
             self._committed[shard] = index
-            _ring_for(self._commits, shard).add(index, IndexTimestamp(index, self.clock(), by))
+            _ring_for(self._commits, shard).add(index, IndexTimestamp(self.clock(), by))
 
     def on_apply(self, shard: Shard, index: Index) -> None:
         """Record that all entries up to `index` are applied."""
-        _ring_for(self._applies, shard).add(index, IndexTimestamp(index, self.clock()))
+        _ring_for(self._applies, shard).add(index, IndexTimestamp(self.clock()))
 
     def on_append(
         self, shard: Shard, peer: NodeName, index: Index, sent: float, timing: replication_pb2.AppendTiming
@@ -165,7 +158,7 @@ class WalTimings:
         ring = self._appends.get((shard, peer))
         if ring is None:
             ring = self._appends[shard, peer] = _Ring()
-        ring.add(index, FollowerAppend(index, sent, self.clock(), timing))
+        ring.add(index, FollowerAppend(sent, self.clock(), timing))
 
     def set_peers(self, peers: Collection[NodeName]) -> None:
         """Forget the appends of removed members."""

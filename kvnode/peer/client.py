@@ -6,8 +6,6 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import structlog
-
 from kvapi.v1 import election_pb2, replication_pb2
 from kvnode import limits
 from kvnode.errors import KvnodeError
@@ -20,8 +18,6 @@ from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.timeouts import Timer
 from kvnode.shard.replica import Replica
 from kvnode.types import NodeName, Origin, Seconds, Shard
-
-logger = structlog.get_logger(__name__)
 
 VOTE_TIMEOUT: Seconds = 1.0
 RETRY_BACKOFF_MIN: Seconds = 0.005
@@ -145,11 +141,10 @@ class PeerClient:
                 advanced = await self._replicate(request)
                 refusals = 0 if advanced else refusals + 1
                 self._eventual.set()
-                backoff = (
-                    self._replicate_interval
-                    if advanced
-                    else min(max(2 * backoff, RETRY_BACKOFF_MIN), RETRY_BACKOFF)
-                )
+                if advanced:
+                    backoff = self._replicate_interval
+                else:
+                    backoff = min(max(2 * backoff, RETRY_BACKOFF_MIN), RETRY_BACKOFF)
                 await asyncio.sleep(backoff)
 
     async def _wait_for_eventual(self) -> None:
@@ -181,9 +176,8 @@ class PeerClient:
             if held.shard not in self._replicas:
                 continue
             holder = self._replicas[held.shard].pending_writes
-            advanced = (
-                holder.on_peer_holds(self.peer, Origin(held.node, held.incarnation), held.held) or advanced
-            )
+            if holder.on_peer_holds(self.peer, Origin(held.node, held.incarnation), held.held):
+                advanced = True
             self._on_peer_stored(held.shard)
         return advanced
 

@@ -370,9 +370,8 @@ class Heartbeats:
         return response
 
     def _stamp(self, now: Seconds) -> int:
-        return self._headers.incarnation % INCARNATION_MODULUS << STAMP_BITS | int(now * 1000) % (
-            1 << STAMP_BITS
-        )
+        milliseconds = int(now * 1000) % (1 << STAMP_BITS)
+        return (self._headers.incarnation % INCARNATION_MODULUS) << STAMP_BITS | milliseconds
 
     def _time_of(self, echo: int) -> Seconds | None:
         """Return the local time of a stamp, or None if it is from another incarnation's clock."""

@@ -16,7 +16,7 @@ transfer. A stopping node drains within `DRAIN_TIMEOUT`, in this order:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 
 import structlog
 
@@ -81,16 +81,8 @@ class LeadershipTransfer:
             True if a transfer was started.
         """
         raft = replica.raft
-        healthy = [
-            peer
-            for peer in raft.progress
-            if self._detector.healthy(peer) and (among is None or peer in among)
-        ]
-        ranked = [
-            [peer for peer in healthy if self._detector.state(peer) == state]
-            for state in (ACTIVE, RECOVERING)
-        ]
-        candidates = ranked[0] or ranked[1]
+        eligible = [peer for peer in raft.progress if among is None or peer in among]
+        candidates = self._healthy(eligible, ACTIVE) or self._healthy(eligible, RECOVERING)
         others = [
             peer
             for peer in candidates
@@ -109,13 +101,13 @@ class LeadershipTransfer:
         Otherwise the successor could not even commit the first entry of its term, and the strong reads that
         this leader still serves would stop. Peers with a full disk are not ACTIVE, so they do not count.
         """
-        detector = self._detector
-        active = [
-            peer
-            for peer in replica.raft.progress
-            if detector.healthy(peer) and detector.state(peer) == ACTIVE
+        return len(self._healthy(replica.raft.progress, ACTIVE)) > len(replica.raft.voters) // 2
+
+    def _healthy(self, peers: Iterable[NodeName], state: message_pb2.NodeState) -> list[NodeName]:
+        """Return those of `peers` that are healthy and in `state`."""
+        return [
+            peer for peer in peers if self._detector.healthy(peer) and self._detector.state(peer) == state
         ]
-        return len(active) > len(replica.raft.voters) // 2
 
     # ---- all shards ----------------------------------------------------------------------------------------
 
@@ -191,11 +183,7 @@ class LeadershipTransfer:
         peers = dict.fromkeys(
             voter for replica in replicas for voter in replica.raft.voters if voter != replica.me.node
         )
-        return [
-            peer
-            for peer in peers
-            if self._detector.state(peer) == RECOVERING and self._detector.healthy(peer)
-        ]
+        return self._healthy(peers, RECOVERING)
 
     async def _transfer_all(self, until: Seconds) -> None:
         within: Seconds | None = None

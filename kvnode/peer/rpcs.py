@@ -78,14 +78,14 @@ def _build_table(files: Iterable[ModuleType]) -> dict[type, Rpc]:
     table: dict[type, Rpc] = {}
     for service in (service for file in files for service in file.DESCRIPTOR.services_by_name.values()):
         for method in service.methods:
-            sides = (
-                "stream" if streams else "unary"
-                for streams in (method.client_streaming, method.server_streaming)
-            )
+            sends = "stream" if method.client_streaming else "unary"
+            receives = "stream" if method.server_streaming else "unary"
             request = GetMessageClass(method.input_type)
             response = GetMessageClass(method.output_type)
             kind = TYPES.get(method.name, TYPES[service.name])
-            table[request] = Rpc(service.full_name, method.name, request, response, "_".join(sides), kind)
+            table[request] = Rpc(
+                service.full_name, method.name, request, response, f"{sends}_{receives}", kind
+            )
     return table
 
 

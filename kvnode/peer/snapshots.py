@@ -164,9 +164,8 @@ class Snapshots:
             logger.info("snapshot sent", shard=shard, to=to, index=index, success=success)
         except (PeerUnreachable, KvnodeError) as error:
             self.not_sent += 1
-            if self._logged_errors.get((to, shard)) != str(
-                error
-            ):  # Retries repeat the error, so log it only once.
+            # Retries repeat the error, so log it only once.
+            if self._logged_errors.get((to, shard)) != str(error):
                 self._logged_errors[to, shard] = str(error)
                 logger.warning("snapshot not delivered", shard=shard, to=to, index=index, error=str(error))
         finally:
@@ -278,11 +277,8 @@ class Snapshots:
         When space is short, only one is staged at a time, because two at once could both fail forever.
         """
         now = self._driver.loop.time()
-        others = (
-            [other for other in self._last_chunk_at if other != shard]
-            if self._space.is_short_for_snapshots
-            else []
-        )
+        is_short = self._space.is_short_for_snapshots
+        others = [other for other in self._last_chunk_at if is_short and other != shard]
         for other in others:
             is_installing = other in self._replicas and self._replicas[other].installing
             if is_installing or now < self._last_chunk_at[other] + ABANDONED_AFTER:

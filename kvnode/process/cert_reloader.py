@@ -42,11 +42,9 @@ class CertificateReloader:
     def for_peers(self) -> Credentials:
         """The credentials with which this node calls its peers."""
         tls = self._authenticator.tls
-        return (
-            NO_CREDENTIALS
-            if tls is None or self._authenticator.settings.tls_mode == "allow"
-            else tls.for_peers
-        )
+        if tls is None or self._authenticator.settings.tls_mode == "allow":
+            return NO_CREDENTIALS
+        return tls.for_peers
 
     def configure(self, config: Config) -> None:
         """Apply the `security` settings and load the files that they name. Raises `ConfigError`."""

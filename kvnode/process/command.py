@@ -81,11 +81,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if options.command == "run":
         _load_server()(config, lambda: Config.load(options.config, flags, os.environ, options.preset))
     elif options.action == "check":
-        members = f"{len(config.cluster.members)} member{'s' if len(config.cluster.members) > 1 else ''}"
-        print(
-            f"ok: node {config.node.name} of cluster {config.cluster.id}, {members}, "
-            f"{config.cluster.shards} shards"
-        )
+        print(f"ok: {config.summary()}")
     elif options.output == "json":
         names = [f"{section}.{name}" for section, values in config.model_dump().items() for name in values]
         document = {
@@ -163,25 +159,14 @@ def _parser() -> argparse.ArgumentParser:
         "kvnode", description="Run and maintain a node of a replicated key-value store.", epilog=_EPILOG
     )
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
-    commands.add_parser("run", parents=[source], epilog=_EPILOG, help="run this node until SIGTERM")
-    force = commands.add_parser(
+    add_command = partial(commands.add_parser, parents=[source], epilog=_EPILOG)
+    add_command("run", help="run this node until SIGTERM")
+    force = add_command(
         "force-new-cluster",
-        parents=[source],
-        epilog=_EPILOG,
         help="make this node a one-node cluster after a majority of disks is permanently lost",
     )
-    force.add_argument(
-        "--yes",
-        default="",
-        metavar="CLUSTER_ID",
-        help="confirm with the cluster id; without it, only report what would be lost",
-    )
-    restore = commands.add_parser(
-        "restore",
-        parents=[source],
-        epilog=_EPILOG,
-        help="create a new cluster from a backup (run on one node)",
-    )
+    _add_confirmation(force, "what would be lost")
+    restore = add_command("restore", help="create a new cluster from a backup (run on one node)")
     restore.add_argument(
         "file", metavar="FILE", help="a backup from kvctl backup or kvnode salvage, or - for standard input"
     )
@@ -215,17 +200,11 @@ def _parser() -> argparse.ArgumentParser:
         metavar="DIR",
         help="the data directory of a stopped node; it is not modified",
     )
-    salvage.add_argument(
-        "--yes",
-        default="",
-        metavar="CLUSTER_ID",
-        help="confirm with the cluster id; without it, only report what may be lost",
-    )
+    _add_confirmation(salvage, "what may be lost")
     config = commands.add_parser("config", help="check or print the settings")
     actions = config.add_subparsers(dest="action", required=True, metavar="ACTION")
-    check = actions.add_parser(
-        "check", parents=[source], epilog=_EPILOG, help="check that the node can start on this host"
-    )
+    add_action = partial(actions.add_parser, parents=[source], epilog=_EPILOG)
+    check = add_action("check", help="check that the node can start on this host")
     check.add_argument(
         "--settings-only", action="store_true", help="do not check this host's files and addresses"
     )
@@ -234,26 +213,25 @@ def _parser() -> argparse.ArgumentParser:
         action="store_true",
         help="skip systemd credentials, which only the node itself may read",
     )
-    dump = actions.add_parser(
-        "dump", parents=[source], epilog=_EPILOG, help="print all settings with the source of each value"
-    )
-    dump.add_argument(
-        "-o", "--output", choices=["toml", "json"], default="toml", help="format (default: toml)"
-    )
-    doctor = commands.add_parser(
-        "doctor",
-        parents=[source],
-        epilog=_EPILOG,
-        help="check the configuration, host, data and peers for problems",
-    )
+    dump = add_action("dump", help="print all settings with the source of each value")
+    _add_output(dump, "toml")
+    doctor = add_command("doctor", help="check the configuration, host, data and peers for problems")
     doctor.add_argument(
         "--user",
         type=_uid,
         metavar="USER",
         help="the user that the node runs as (default: the owner of the data directory)",
     )
-    doctor.add_argument(
-        "-o", "--output", choices=["table", "json"], default="table", help="format (default: table)"
-    )
+    _add_output(doctor, "table")
     commands.add_parser("version", help="print the version")
     return parser
+
+
+def _add_confirmation(command: argparse.ArgumentParser, report: str) -> None:
+    text = f"confirm with the cluster id; without it, only report {report}"
+    command.add_argument("--yes", default="", metavar="CLUSTER_ID", help=text)
+
+
+def _add_output(command: argparse.ArgumentParser, default: str) -> None:
+    text = f"format (default: {default})"
+    command.add_argument("-o", "--output", choices=[default, "json"], default=default, help=text)

@@ -32,7 +32,7 @@ from kvnode.api.listener import Listener
 from kvnode.api.peer_service import PeerService
 from kvnode.config.settings import Config, ConfigError
 from kvnode.environment import Environment
-from kvnode.errors import KvnodeError, UnusableDirectory
+from kvnode.errors import UnusableDirectory
 from kvnode.faults.injector import Injector
 from kvnode.membership.bootstrap import Bootstrapper, NoCluster, single_node_map, unconfigured_peers
 from kvnode.metrics import collectors
@@ -47,7 +47,7 @@ from kvnode.observability.tracing import Tracing
 from kvnode.peer.grpc_transport import GrpcTransport
 from kvnode.process import reload
 from kvnode.process.cert_reloader import CertificateReloader
-from kvnode.process.exit_codes import OK, UNUSABLE_CONFIG, exit_code
+from kvnode.process.exit_codes import EXPECTED_ERRORS, OK, UNUSABLE_CONFIG, exit_code
 from kvnode.process.gc_timer import collect_periodically
 from kvnode.process.sd_notify import SystemdNotifier
 from kvnode.process.status_line import status_line
@@ -60,7 +60,7 @@ from kvnode.security.authenticator import Authenticator
 from kvnode.server import Server, build_metrics
 from kvnode.startup_errors import cannot_start
 from kvnode.storage.directory import STORE_NAME, lock_data_dir
-from kvnode.storage.disk import DiskFailed, OutOfSpace, RealDisk
+from kvnode.storage.disk import RealDisk
 from kvnode.storage.store import LmdbStore
 from kvnode.types import Seconds
 
@@ -144,7 +144,7 @@ class Process:
         except ConfigError as error:
             logger.critical("cannot start", error="; ".join(error.problems))
             return UNUSABLE_CONFIG
-        except (KvnodeError, UnusableDirectory, DiskFailed, OutOfSpace, OSError) as error:
+        except EXPECTED_ERRORS as error:
             logger.critical("cannot start", error=cannot_start(error))
             return exit_code(error)
         code = await self._exit_code
@@ -301,13 +301,11 @@ class Process:
         config = self._config
         loop = self._loop
         directory = Path(config.node.data_dir)
-        peers = {
-            name: address for name, address in config.cluster.members.items() if name != config.node.name
-        }
         lock_data_dir(directory)  # The lock is held until the process exits.
         self._tracing = tracing = Tracing(config.tracing, config.node.name, config.node.advertise)
         self._disk = RealDisk(directory, config.storage.quota_bytes, config.storage.ballast_size_bytes)
-        self._transport = GrpcTransport(peers, config.node.transport, loop, self._certificates.for_peers)
+        credentials = self._certificates.for_peers
+        self._transport = GrpcTransport(config.peer_addresses, config.node.transport, loop, credentials)
         return Environment(
             loop=loop,
             disk=self._disk,
@@ -369,12 +367,8 @@ class Process:
 
     def _status(self) -> str:
         node = self._node
-        return (
-            status_line(
-                node.state, not node.storage.space.has_room(node.me.node), node.replicas, self._loop.time()
-            )
-            + self._status_suffix
-        )
+        is_full = not node.storage.space.has_room(node.me.node)
+        return status_line(node.state, is_full, node.replicas, self._loop.time()) + self._status_suffix
 
     def _on_hangup(self) -> None:
         if _has_terminal():  # The node was started interactively, and its terminal has closed.

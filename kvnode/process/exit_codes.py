@@ -5,8 +5,10 @@ RestartPreventExitStatus in the unit file lists the codes that need an operator'
 
 from __future__ import annotations
 
-from kvnode.errors import Corrupt, UnusableDirectory, WrongCluster
-from kvnode.storage.disk import DiskFailed
+import sys
+
+from kvnode.errors import Corrupt, KvnodeError, UnusableDirectory, WrongCluster
+from kvnode.storage.disk import DiskFailed, OutOfSpace
 
 OK = 0
 FAILED = 1
@@ -24,6 +26,15 @@ The state of the disk is unknown, so check it before restarting the node.
 """
 UNUSABLE_CONFIG = 78
 """EX_CONFIG: the configuration is invalid."""
+
+EXPECTED_ERRORS = (KvnodeError, UnusableDirectory, DiskFailed, OutOfSpace, OSError)
+"""The errors that end a command with a message instead of a traceback."""
+
+
+def fail(message: str, code: int) -> int:
+    """Print a command's error message, and return `code`."""
+    print(f"kvnode: {message}", file=sys.stderr)
+    return code
 
 
 def exit_code(error: BaseException) -> int:

@@ -7,18 +7,16 @@ id.
 from __future__ import annotations
 
 import random
-import sys
 import time
 from pathlib import Path
 
 from kvapi.v1.access_pb2 import AccessRules
 from kvnode.config.settings import Config
-from kvnode.errors import KvnodeError, UnusableDirectory
 from kvnode.membership.generation import inherited_rules
 from kvnode.membership.unsafe_recovery import Survivor, force_new_cluster, read_survivor
-from kvnode.process.exit_codes import FAILED, OK, UNUSABLE_DATA, USAGE, exit_code
+from kvnode.process.exit_codes import EXPECTED_ERRORS, FAILED, OK, UNUSABLE_DATA, USAGE, exit_code, fail
 from kvnode.storage.directory import STORE_NAME, lock_data_dir
-from kvnode.storage.disk import DiskFailed, OutOfSpace, RealDisk
+from kvnode.storage.disk import RealDisk
 from kvnode.storage.store import LmdbStore
 from kvnode.storage.wal import Wal
 
@@ -47,8 +45,7 @@ def run_force_new_cluster(config: Config, confirmed: str, trust_users: bool) -> 
     """Run the command and return its exit code. `confirmed` is the cluster id passed to --yes."""
     directory = Path(config.node.data_dir)
     if not directory.exists():
-        print(f"kvnode: the data directory {directory} does not exist", file=sys.stderr)
-        return UNUSABLE_DATA
+        return fail(f"the data directory {directory} does not exist", UNUSABLE_DATA)
     try:
         lock_data_dir(directory)
         disk = RealDisk(directory, config.storage.quota_bytes, 0)
@@ -71,9 +68,8 @@ def run_force_new_cluster(config: Config, confirmed: str, trust_users: bool) -> 
             "and add it with: kvctl node add NAME"
         )
         return OK
-    except (KvnodeError, UnusableDirectory, DiskFailed, OutOfSpace, OSError) as error:
-        print(f"kvnode: {error}", file=sys.stderr)
-        return exit_code(error)
+    except EXPECTED_ERRORS as error:
+        return fail(str(error), exit_code(error))
 
 
 def _describe_losses(survivor: Survivor, trust_users: bool) -> str:

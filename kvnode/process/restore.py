@@ -19,22 +19,29 @@ from kvnode.backup import restore as restoring
 from kvnode.backup.salvage import Salvage, SurvivingDataDir
 from kvnode.config.fields import MIB
 from kvnode.config.settings import Config, ConfigError
-from kvnode.errors import Corrupt, KvnodeError, UnusableDirectory
+from kvnode.errors import Corrupt, UnusableDirectory
 from kvnode.membership import generation
-from kvnode.process.exit_codes import OK, UNUSABLE_CONFIG, UNUSABLE_DATA, USAGE, exit_code
+from kvnode.process.exit_codes import (
+    EXPECTED_ERRORS,
+    OK,
+    UNUSABLE_CONFIG,
+    UNUSABLE_DATA,
+    USAGE,
+    exit_code,
+    fail,
+)
 from kvnode.process.force_new_cluster import LOST_LOCKS_ADVICE, access_advice
 from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.runtime.wal_replay import MAP_RECORD, replay
 from kvnode.storage import data_format
 from kvnode.storage.directory import STORE_NAME, lock_data_dir, own_files
-from kvnode.storage.disk import DiskFailed, OutOfSpace, ReadOnlyDisk, RealDisk, lock_directory
+from kvnode.storage.disk import ReadOnlyDisk, RealDisk, lock_directory
 from kvnode.storage.records import NodeRecord, Record
 from kvnode.storage.store import LmdbStore
 from kvnode.storage.wal import Wal
 
 FindPeers = Callable[[Config], list[str]]
 """A function that returns the other configured nodes that are running as members of this cluster."""
-_EXPECTED_ERRORS = (KvnodeError, UnusableDirectory, DiskFailed, OutOfSpace, OSError)
 
 
 def restore(
@@ -67,11 +74,11 @@ def restore(
             )
             _restore(config, backup, cluster_map, now_ms)
     except InvalidBackup as bad:
-        return _fail(f"{'the input' if file == '-' else file} {bad}. Nothing was restored", UNUSABLE_DATA)
+        return fail(f"{'the input' if file == '-' else file} {bad}. Nothing was restored", UNUSABLE_DATA)
     except ConfigError as error:
-        return _fail(error.problems[0], UNUSABLE_CONFIG)
-    except _EXPECTED_ERRORS as error:
-        return _fail(f"{error}. Nothing was restored", exit_code(error))
+        return fail(error.problems[0], UNUSABLE_CONFIG)
+    except EXPECTED_ERRORS as error:
+        return fail(f"{error}. Nothing was restored", exit_code(error))
     taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(header.taken_ms / 1000))
     print(
         f"Restored {backup.keys:,} keys of {header.cluster_id}, as of {taken}, in "
@@ -167,15 +174,12 @@ def salvage(directories: Sequence[str], confirmed: str) -> int:
             )
             print(*found.header.losses, sep="\n", file=sys.stderr)
             if confirmed != found.header.cluster_id or sys.stdout.isatty():
-                return _fail(
-                    f"nothing was written. To proceed: kvnode salvage … --yes {found.header.cluster_id} > "
-                    "FILE",
-                    USAGE,
-                )
+                command = f"kvnode salvage … --yes {found.header.cluster_id} > FILE"
+                return fail(f"nothing was written. To proceed: {command}", USAGE)
             sys.stdout.buffer.writelines(encode_backup(found.header, _with_progress(found.chunks())))
             sys.stdout.buffer.flush()
-    except _EXPECTED_ERRORS as error:
-        return _fail(str(error), exit_code(error))
+    except EXPECTED_ERRORS as error:
+        return fail(str(error), exit_code(error))
     print(
         "The backup was written, and the directories are unchanged. Next: kvnode restore FILE --config …",
         file=sys.stderr,
@@ -219,8 +223,3 @@ def _with_progress(chunks: Iterable[BackupChunk]) -> Iterator[BackupChunk]:
         if is_shown:
             print(f"{keys:,} keys …", end="\r", file=sys.stderr)
         yield chunk
-
-
-def _fail(message: str, code: int) -> int:
-    print(f"kvnode: {message}", file=sys.stderr)
-    return code

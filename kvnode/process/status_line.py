@@ -31,11 +31,8 @@ def status_line(
         parts.append(f"no leader of {_shards(leaderless)}")
     ages = {shard: replica.staleness(now) for shard, replica in replicas.items() if replica.raft.leader}
     if stale := [shard for shard, age in ages.items() if age is None or age > STALENESS_REPORTED_MIN]:
-        known = [age for age in ages.values() if age is not None]
-        parts.append(
-            f"{_shards(stale)} not up to date"
-            + (f" for {max(known):.0f} s" if known and max(known) >= 1 else "")
-        )
+        oldest = max((age for age in ages.values() if age is not None), default=0.0)
+        parts.append(f"{_shards(stale)} not up to date" + (f" for {oldest:.0f} s" if oldest >= 1 else ""))
     return f"{message_pb2.NodeState.Name(state).removeprefix('NODE_STATE_')}: {', '.join(parts)}"
 
 

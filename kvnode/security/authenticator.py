@@ -263,9 +263,8 @@ class Authenticator:
                 continue
             # Skip a credential that became due only after its last use. It is probably a short-lived
             # certificate that was replaced in time.
-            if most_urgent(caller.expiries, now).urgency(now) and not most_urgent(
-                caller.expiries, used
-            ).urgency(used):
+            is_due = most_urgent(caller.expiries, now).urgency(now)
+            if is_due and not most_urgent(caller.expiries, used).urgency(used):
                 continue
             key = "token" if caller.token else "user", caller.name
             found[key] = most_urgent([found.get(key, caller.expiries[0]), *caller.expiries], now)

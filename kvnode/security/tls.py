@@ -138,8 +138,7 @@ class Tls:
             return ""
         return (
             f"its issuer {certificate.parsed.issuer.rfc4514_string()[:NAME_SIZE_MAX]!r} is not a CA of this "
-            "cluster, "
-            f"and a shared root is not enough; use a certificate from {self.issuers[0].subject!r}"
+            f"cluster, and a shared root is not enough; use a certificate from {self.issuers[0].subject!r}"
         )
 
     def _test_handshake(self, server_name: str) -> None:
@@ -195,13 +194,12 @@ def _check_trust_domain(certificate: Certificate, name: str, settings: Security)
         return
     domain = settings.trust_domain or named[0]
     hosts = node_dns_name(name, domain), node_dns_name("", domain)
-    if named != [domain] or not {host.lower() for host in hosts} <= {
-        str(item.value).lower() for item in certificate.names
-    }:
+    names = {str(item.value).lower() for item in certificate.names}
+    if named != [domain] or not {host.lower() for host in hosts} <= names:
         raise ValueError(
             f"does not match the trust domain {domain}: it needs URI:{TRUST_DOMAIN_URI}{domain}, "
-            f"DNS:{hosts[0]} and "
-            f"DNS:{hosts[1]}, and no other domain (`kvctl cert renew --trust-domain {domain}` adds them)"
+            f"DNS:{hosts[0]} and DNS:{hosts[1]}, and no other domain "
+            f"(`kvctl cert renew --trust-domain {domain}` adds them)"
         )
 
 

@@ -19,6 +19,7 @@ from kvnode.config.settings import Node as NodeConfig
 from kvnode.storage.disk import DiskFailed
 from kvnode.types import NodeName
 from tests.support.loggers import reset_loggers
+from tests.support.random_config import random_config
 
 from .history import Violation
 from .invariant_checker import InvariantChecker
@@ -117,7 +118,7 @@ class World:
     def _random_config(self, nodes: int, shards: int, replication_factor: int) -> Config:
         rng = self.loop.random("config")
         members = {f"n{number}": f"127.0.0.1:{7400 + number}" for number in self._numbers[:nodes]}
-        config = Config.randomized(
+        config = random_config(
             rng,
             node=NodeConfig(name="n1", listen=members["n1"], data_dir="simulated"),  # type: ignore[arg-type]
             cluster=Cluster(

@@ -17,6 +17,7 @@ from kvcommon.transport import TRANSPORTS
 from kvnode.config.settings import Cluster, Config, ConfigError, Node
 from kvnode.config.sources import _KUBERNETES_VARIABLE
 from kvnode.process.command import main, split_settings
+from tests.support.random_config import random_config
 
 MEMBERS = {"n1": "127.0.0.1:7401", "n2": "127.0.0.1:7402", "n3": "127.0.0.1:7403"}
 TOML = """
@@ -312,8 +313,8 @@ def test_config_is_immutable() -> None:
 def test_randomized_config_is_valid_deterministic_and_varied() -> None:
     node = Node(name="n1", data_dir=Path("d"))
     cluster = Cluster(id="c", members=MEMBERS)
-    drawn = [Config.randomized(random.Random(seed), node=node, cluster=cluster) for seed in range(200)]
-    assert drawn[7] == Config.randomized(random.Random(7), node=node, cluster=cluster)
+    drawn = [random_config(random.Random(seed), node=node, cluster=cluster) for seed in range(200)]
+    assert drawn[7] == random_config(random.Random(7), node=node, cluster=cluster)
     assert len({config.election.timeout_ms_min for config in drawn}) > 10
 
 

@@ -19,10 +19,6 @@ class FakeTimer:
     def __init__(self, after: float, callback: Callable[[], None]) -> None:
         self.after = after
         self.callback = callback
-        self.cancelled = False
-
-    def cancel(self) -> None:
-        self.cancelled = True
 
 
 class FakeLoop:
@@ -72,16 +68,6 @@ def test_recent_max_lag_includes_a_stall_in_progress(loop: FakeLoop, lag: LoopLa
     lag.start()
     loop.now += INTERVAL + 3.0
     assert lag.recent_max == pytest.approx(3.0)
-    lag.stop()
-    assert lag.recent_max == 0.0
-
-
-def test_stop_cancels_the_timer(loop: FakeLoop, lag: LoopLag) -> None:
-    lag.start()
-    loop.fire(INTERVAL)
-    lag.stop()
-    assert [timer.cancelled for timer in loop.timers] == [False, True]
-    lag.stop()
 
 
 def test_recent_max_lag_expires_after_one_to_two_windows(lag: LoopLag) -> None:
@@ -107,7 +93,4 @@ def test_only_full_collections_are_measured() -> None:
         gc.collect()
         assert pauses.pauses.count == 1
     finally:
-        pauses.stop()
-    gc.collect()
-    assert pauses.pauses.count == 1
-    pauses.stop()
+        gc.callbacks.remove(pauses.on_collection)

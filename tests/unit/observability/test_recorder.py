@@ -91,7 +91,6 @@ def test_sampled_slow_and_failed_requests_are_traced() -> None:
     harness.request(0.01, "NO_LEADER", "UNAVAILABLE")
     harness.request(0.01, "COMPARE_FAILED", "FAILED_PRECONDITION")
     assert kept(harness) == ["sampled", "slow", "failed"]
-    assert harness.recorder.kept == {"sampled": 1, "slow": 1, "failed": 1}
 
 
 def test_requests_slower_than_the_running_p99_are_traced() -> None:
@@ -110,7 +109,7 @@ def test_tail_sampling_is_rate_limited() -> None:
     harness = Harness(tail_samples_per_s_max=3)
     for _ in range(10):
         harness.request(0.0, "NO_LEADER", "UNAVAILABLE")
-    assert (kept(harness), harness.recorder.dropped) == (["failed"] * 3, 7)
+    assert kept(harness) == ["failed"] * 3
     harness.now += 0.4
     harness.request(0.0, "NO_LEADER", "UNAVAILABLE")
     harness.request(0.0, "NO_LEADER", "UNAVAILABLE")

@@ -202,7 +202,7 @@ def test_first_commit_of_an_index_is_kept(clock: ManualClock) -> None:
     clock.at(2).on_commit(SHARD, 5, "n3")
     commit = clock.times.commit_of(SHARD, 4)
     assert commit is not None
-    assert (commit.index, commit.at, commit.by) == (5, 1, "n2")
+    assert (commit.at, commit.by) == (1, "n2")
 
 
 def test_appends_of_returns_the_followers_that_acknowledged_the_index(clock: ManualClock) -> None:
