@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from kvapi.v1 import election_pb2, replication_pb2
@@ -27,37 +28,29 @@ PROBE_SIZE_BYTES = 16 * 1024
 """The request size for a peer that keeps accepting nothing. A full peer may reject writes for hours."""
 
 
+@dataclass(eq=False)
 class PeerClient:
     """Sends the shards' messages to one peer. Heartbeats are sent separately, by `Heartbeats`."""
 
-    def __init__(
-        self,
-        peer: NodeName,
-        driver: Driver,
-        replicas: dict[Shard, Replica],
-        transport: Transport,
-        replicate_interval: Seconds,
-        times: WalTimings,
-        on_peer_stored: Callable[[Shard], None],
-        on_replicated: Callable[[NodeName, Sequence[replication_pb2.EventualWrite], float], None],
-    ) -> None:
-        self.peer = peer
-        self._driver = driver
-        self._replicas = replicas
-        self._transport = transport
-        self._replicate_interval = replicate_interval
-        self._times = times
-        self._on_peer_stored = on_peer_stored
-        """Called when the peer reports its eventual writes of a shard, which may satisfy a write's `acks`."""
-        self._on_replicated = on_replicated
-        """Receives the traced writes that the peer has accepted, and the time at which they were sent."""
+    peer: NodeName
+    driver: Driver
+    replicas: dict[Shard, Replica]
+    transport: Transport
+    replicate_interval: Seconds
+    times: WalTimings
+    on_peer_stored: Callable[[Shard], None]
+    """Called when the peer reports its eventual writes of a shard, which may satisfy a write's `acks`."""
+    on_replicated: Callable[[NodeName, Sequence[replication_pb2.EventualWrite], float], None]
+    """Receives the traced writes that the peer has accepted, and the time at which they were sent."""
+
+    def __post_init__(self) -> None:
         self._has_timer = False
-        self._loop = driver.loop
+        self._loop = self.driver.loop
         self._rotation = 0
         """The offset of the shard whose eventual writes go first in a request."""
-        self.appends = AppendPipeline(peer, driver, replicas, transport, times)
+        self.appends = AppendPipeline(self.peer, self.driver, self.replicas, self.transport, self.times)
         self._eventual = asyncio.Event()
-        self._tasks = BackgroundTasks(driver.loop, driver.fatal)
+        self._tasks = BackgroundTasks(self.driver.loop, self.driver.fatal)
 
     def start(self) -> None:
         """Start to replicate eventual writes."""
@@ -76,7 +69,7 @@ class PeerClient:
     def send(self, shard: Shard, message: Any) -> None:
         """Send a `RequestVoteRequest` or a `TimeoutNowRequest` in the background."""
         self._tasks.start(
-            self._send_election_message(self._replicas[shard], message), f"election to {self.peer}"
+            self._send_election_message(self.replicas[shard], message), f"election to {self.peer}"
         )
 
     async def _send_election_message(self, replica: Replica, message: Any) -> None:
@@ -84,12 +77,12 @@ class PeerClient:
         response = None
         refused = False
         try:
-            response = await self._transport.call(self.peer, message, VOTE_TIMEOUT)
+            response = await self.transport.call(self.peer, message, VOTE_TIMEOUT)
         except PeerUnreachable as error:
             refused = error.refused
         except KvnodeError:
             refused = True
-        if self._replicas.get(replica.shard) is not replica:  # The replica was removed during the call.
+        if self.replicas.get(replica.shard) is not replica:  # The replica was removed during the call.
             return
         if isinstance(response, election_pb2.RequestVoteResponse):
             raft.on_vote(self.peer, response, self._loop.time())
@@ -97,7 +90,7 @@ class PeerClient:
             refused = response.refused
         if refused and isinstance(message, election_pb2.TimeoutNowRequest):
             leader.on_transfer_refused(raft, self.peer, message.term)
-        self._driver.wake(replica.shard)
+        self.driver.wake(replica.shard)
 
     # ---- eventual writes -----------------------------------------------------------------------------------
 
@@ -111,7 +104,7 @@ class PeerClient:
             self._eventual.set()
 
     async def _replicate_eventual(self) -> None:
-        backoff = self._replicate_interval
+        backoff = self.replicate_interval
         refusals = 0
         while True:
             await self._wait_for_eventual()
@@ -125,7 +118,7 @@ class PeerClient:
             # Rotate the shards, so that a shard whose writes the peer rejects cannot starve the others.
             replicas = [
                 replica
-                for replica in self._replicas.values()
+                for replica in self.replicas.values()
                 if self.peer in replica.raft.configuration.replicas
             ]
             self._rotation = (self._rotation + 1) % max(1, len(replicas))
@@ -142,7 +135,7 @@ class PeerClient:
                 refusals = 0 if advanced else refusals + 1
                 self._eventual.set()
                 if advanced:
-                    backoff = self._replicate_interval
+                    backoff = self.replicate_interval
                 else:
                     backoff = min(max(2 * backoff, RETRY_BACKOFF_MIN), RETRY_BACKOFF)
                 await asyncio.sleep(backoff)
@@ -150,7 +143,7 @@ class PeerClient:
     async def _wait_for_eventual(self) -> None:
         now = self._loop.time()
         deadlines = [
-            r.pending_writes.handoff_deadline(now) for r in self._replicas.values() if r.pending_writes.size
+            r.pending_writes.handoff_deadline(now) for r in self.replicas.values() if r.pending_writes.size
         ]
         due = min((deadline for deadline in deadlines if deadline is not None), default=None)
         self._has_timer = due is not None
@@ -163,22 +156,22 @@ class PeerClient:
             await self._eventual.wait()
 
     async def _replicate(self, request: replication_pb2.ReplicateEventualRequest) -> bool:
-        sent_at = self._times.clock()
+        sent_at = self.times.clock()
         try:
-            response = await self._transport.call(self.peer, request, APPEND_TIMEOUT)
+            response = await self.transport.call(self.peer, request, APPEND_TIMEOUT)
         except (PeerUnreachable, KvnodeError):
             return False
         traced = [write for batch in request.batches for write in batch.writes if write.traceparent]
         if traced:
-            self._on_replicated(self.peer, traced, sent_at)
+            self.on_replicated(self.peer, traced, sent_at)
         advanced = False
         for held in response.held:
-            if held.shard not in self._replicas:
+            if held.shard not in self.replicas:
                 continue
-            holder = self._replicas[held.shard].pending_writes
+            holder = self.replicas[held.shard].pending_writes
             if holder.on_peer_holds(self.peer, Origin(held.node, held.incarnation), held.held):
                 advanced = True
-            self._on_peer_stored(held.shard)
+            self.on_peer_stored(held.shard)
         return advanced
 
     # ---- snapshots -----------------------------------------------------------------------------------------

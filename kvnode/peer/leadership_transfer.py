@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass
 
 import structlog
 
@@ -44,21 +45,17 @@ ACTIVE = message_pb2.NODE_STATE_ACTIVE
 RECOVERING = message_pb2.NODE_STATE_RECOVERING
 
 
+@dataclass(eq=False)
 class LeadershipTransfer:
     """Chooses successors for this node's leaderships and starts the transfers."""
 
-    def __init__(
-        self,
-        driver: Driver,
-        replicas: Mapping[Shard, Replica],
-        detector: FailureDetector,
-        heartbeats: Heartbeats,
-    ) -> None:
-        self._driver = driver
-        self._replicas = replicas
-        self._detector = detector
-        self._heartbeats = heartbeats
-        self._loop = driver.loop
+    driver: Driver
+    replicas: Mapping[Shard, Replica]
+    detector: FailureDetector
+    heartbeats: Heartbeats
+
+    def __post_init__(self) -> None:
+        self._loop = self.driver.loop
         self._offered: dict[Shard, NodeName] = {}
         """The successor that was last chosen for each shard."""
 
@@ -92,7 +89,7 @@ class LeadershipTransfer:
         if successor is None or not leader.start_transfer(raft, successor, self._loop.time(), within):
             return False
         self._offered[replica.shard] = successor
-        self._driver.wake(replica.shard)
+        self.driver.wake(replica.shard)
         return True
 
     def others_are_a_majority(self, replica: Replica) -> bool:
@@ -105,9 +102,7 @@ class LeadershipTransfer:
 
     def _healthy(self, peers: Iterable[NodeName], state: message_pb2.NodeState) -> list[NodeName]:
         """Return those of `peers` that are healthy and in `state`."""
-        return [
-            peer for peer in peers if self._detector.healthy(peer) and self._detector.state(peer) == state
-        ]
+        return [peer for peer in peers if self.detector.healthy(peer) and self.detector.state(peer) == state]
 
     # ---- all shards ----------------------------------------------------------------------------------------
 
@@ -116,16 +111,16 @@ class LeadershipTransfer:
 
         Call this every second.
         """
-        reachability = self._detector.reachability
+        reachability = self.detector.reachability
         shards = []
-        for shard, replica in self._replicas.items():
+        for shard, replica in self.replicas.items():
             successors = reachability.better_leaders(replica.raft.configuration)
             replica.raft.is_unreachable = bool(successors)
             if successors:
                 shards.append(shard)
                 if replica.is_leader:
                     self.offer(
-                        replica, among=[name for name in successors if self._detector.state(name) == ACTIVE]
+                        replica, among=[name for name in successors if self.detector.state(name) == ACTIVE]
                     )
         if shards and not reachability.avoids_leading:
             logger.error(
@@ -148,10 +143,10 @@ class LeadershipTransfer:
         until = began + DRAIN_TIMEOUT
         await self._wait_for_peers(began + CATCH_UP_WAIT_MAX)
         on_stopping()
-        for shard, replica in self._replicas.items():
+        for shard, replica in self.replicas.items():
             replica.raft.on_leaving(self._loop.time())
-            self._driver.wake(shard)
-        self._heartbeats.announce_shutdown()
+            self.driver.wake(shard)
+        self.heartbeats.announce_shutdown()
         await self._transfer_all(until)
         # New requests are waiting to learn the leader, and earlier proposals are waiting for their outcome.
         # Only the successors know either, and they cannot reach this node once its server has stopped.
@@ -160,9 +155,9 @@ class LeadershipTransfer:
         await self._wait_while(
             lambda replica: not replica.raft.leader or bool(replica.proposals), successor_until
         )
-        await self._heartbeats.wait_announced(until)
+        await self.heartbeats.wait_announced(until)
         led = [
-            shard for shard, replica in self._replicas.items() if replica.is_leader and replica.raft.progress
+            shard for shard, replica in self.replicas.items() if replica.is_leader and replica.raft.progress
         ]
         if led:
             logger.warning(
@@ -179,7 +174,7 @@ class LeadershipTransfer:
             await asyncio.sleep(POLL_INTERVAL)
 
     def _catching_up(self) -> list[NodeName]:
-        replicas = self._replicas.values()
+        replicas = self.replicas.values()
         peers = dict.fromkeys(
             voter for replica in replicas for voter in replica.raft.voters if voter != replica.me.node
         )
@@ -188,7 +183,7 @@ class LeadershipTransfer:
     async def _transfer_all(self, until: Seconds) -> None:
         within: Seconds | None = None
         while self._loop.time() < until:
-            led = [replica for replica in self._replicas.values() if replica.is_leader]
+            led = [replica for replica in self.replicas.values() if replica.is_leader]
             offered = [
                 replica for replica in led if replica.raft.transfer is not None or self.offer(replica, within)
             ]
@@ -204,7 +199,7 @@ class LeadershipTransfer:
     async def _wait_while(self, predicate: Callable[[Replica], bool], until: Seconds) -> None:
         """Wait until `predicate` is false for every replica, or until the deadline."""
         while self._loop.time() < until and (
-            waited_for := [r for r in self._replicas.values() if predicate(r)]
+            waited_for := [r for r in self.replicas.values() if predicate(r)]
         ):
             shards = [replica.waiters for replica in waited_for]
             await wait_for_change(

@@ -35,35 +35,26 @@ ACTIVE = message_pb2.NODE_STATE_ACTIVE
 GOSSIP_TIMEOUT: Seconds = 1.0
 
 
+@dataclass(eq=False)
 class Liveness(Subsystem):
     """Drives a node's failure detector and gossip, and carries out the actions that they request."""
 
-    def __init__(
-        self,
-        driver: Driver,
-        replicas: Mapping[Shard, Replica],
-        headers: PeerHeaders,
-        transport: Transport,
-        detector: FailureDetector,
-        gossip: Gossip,
-        probe_timeout: Seconds,
-        event_log: ClusterEventLog,
-        on_leadership: Callable[[Shard, Leadership], None],
-    ) -> None:
-        self._driver = driver
-        self._replicas = replicas
-        self._headers = headers
-        self._transport = transport
-        self.detector = detector
-        self.gossip = gossip
-        self.event_log = event_log
-        self._probe_timeout = probe_timeout
-        self._tasks = BackgroundTasks(driver.loop)
-        self._on_leadership = on_leadership
+    driver: Driver
+    replicas: Mapping[Shard, Replica]
+    headers: PeerHeaders
+    transport: Transport
+    detector: FailureDetector
+    gossip: Gossip
+    probe_timeout: Seconds
+    event_log: ClusterEventLog
+    on_leadership: Callable[[Shard, Leadership], None]
+
+    def __post_init__(self) -> None:
+        self._tasks = BackgroundTasks(self.driver.loop)
 
     def on_cluster_map(self, cluster_map: ClusterMap) -> None:
         """Monitor new members and forget removed ones."""
-        peers = peers_in(cluster_map, self._headers.me)
+        peers = peers_in(cluster_map, self.headers.me)
         self.detector.set_peers(list(peers))
         self.gossip.set_peers(list(peers))
 
@@ -75,26 +66,26 @@ class Liveness(Subsystem):
 
     def tick(self) -> None:
         """Advance the failure detector and gossip. Lost connections and probe results also call this."""
-        now = self._driver.loop.time()
+        now = self.driver.loop.time()
         self.event_log.step(now)
         actions = self.detector.step(now)
         for helper, target in actions.probe:
             self._tasks.start(self._probe(helper, target), f"probe {target} through {helper}")
         for change in actions.suspicions:
             if change.suspected:
-                self.gossip.report_suspicion(change.node, self._headers.me)
+                self.gossip.report_suspicion(change.node, self.headers.me)
         for transition in actions.transitions:
             self._record(transition)
             if transition.to_state == FAILED:
-                for shard, replica in self._replicas.items():
+                for shard, replica in self.replicas.items():
                     replica.raft.on_node_failed(transition.node, now)
-                    self._driver.wake(shard)
-        for shard, replica in self._replicas.items():
+                    self.driver.wake(shard)
+        for shard, replica in self.replicas.items():
             if leaderships := replica.raft.out_leaderships:
                 for leadership in leaderships:
                     self.event_log.on_leadership(shard, leadership)
-                    if leadership.leader == self._headers.me:
-                        self._on_leadership(shard, leadership)
+                    if leadership.leader == self.headers.me:
+                        self.on_leadership(shard, leadership)
                 leaderships.clear()
         for peer, request in self.gossip.step(now).exchange:
             self._tasks.start(self._gossip_with(peer, request), f"gossip with {peer}")
@@ -102,31 +93,31 @@ class Liveness(Subsystem):
     async def _probe(self, helper: NodeName, target: NodeName) -> None:
         request = failure_detection_pb2.ProbeRequest(target=target)
         try:
-            response = await self._transport.call(helper, request, self._probe_timeout * 1.5)
+            response = await self.transport.call(helper, request, self.probe_timeout * 1.5)
         except (PeerUnreachable, KvnodeError):
             return
-        self.detector.on_probe_result(helper, target, response.alive, self._driver.loop.time())
+        self.detector.on_probe_result(helper, target, response.alive, self.driver.loop.time())
         self.tick()
 
     async def on_probe(
         self, request: failure_detection_pb2.ProbeRequest
     ) -> failure_detection_pb2.ProbeResponse:
         """Probe the target on behalf of a peer, or respond directly if this node is the target."""
-        me = self._headers.me
+        me = self.headers.me
         if request.target in ("", me):
-            return failure_detection_pb2.ProbeResponse(alive=True, incarnation=self._headers.incarnation)
-        if request.target not in self._headers.uids:
+            return failure_detection_pb2.ProbeResponse(alive=True, incarnation=self.headers.incarnation)
+        if request.target not in self.headers.uids:
             return failure_detection_pb2.ProbeResponse(alive=False)
         probe = failure_detection_pb2.ProbeRequest(target=request.target)
         try:
-            response = await self._transport.call(request.target, probe, self._probe_timeout)
+            response = await self.transport.call(request.target, probe, self.probe_timeout)
         except (PeerUnreachable, KvnodeError):
             return failure_detection_pb2.ProbeResponse(alive=False)
         return failure_detection_pb2.ProbeResponse(alive=response.alive, incarnation=response.incarnation)
 
     def failed_nodes(self) -> list[NodeName]:
         """Return the members that this node considers FAILED."""
-        return [name for name in self._headers.uids if self.detector.state(name) == FAILED]
+        return [name for name in self.headers.uids if self.detector.state(name) == FAILED]
 
     def _record(self, transition: Transition) -> None:
         self.event_log.on_transition(transition)
@@ -142,10 +133,10 @@ class Liveness(Subsystem):
 
     async def _gossip_with(self, peer: NodeName, request: Any) -> None:
         try:
-            response = await self._transport.call(peer, request, GOSSIP_TIMEOUT)
+            response = await self.transport.call(peer, request, GOSSIP_TIMEOUT)
         except (PeerUnreachable, KvnodeError):
             return
-        self.gossip.on_exchange_response(peer, response, self._driver.loop.time())
+        self.gossip.on_exchange_response(peer, response, self.driver.loop.time())
 
 
 @dataclass(frozen=True)

@@ -9,6 +9,7 @@ still served, and an entry that needs the corrupt row stops the node.
 from __future__ import annotations
 
 import asyncio
+from dataclasses import dataclass
 
 import structlog
 
@@ -41,36 +42,26 @@ NO_REPLICA_ADVICE = (
 )
 
 
+@dataclass(eq=False, kw_only=True)
 class Scrubber(Subsystem):
     """Verifies the store's checksums in the background, and repairs corrupt shards from their leaders."""
 
-    def __init__(
-        self,
-        *,
-        me: NodeName,
-        bytes_per_s: int,
-        driver: Driver,
-        store: Store,
-        store_worker: Worker,
-        flusher: Flusher,
-        transport: Transport,
-        snapshots: Snapshots,
-        transfer: LeadershipTransfer,
-    ) -> None:
-        self._me = me
-        self._bytes_per_s = bytes_per_s
-        self._driver = driver
-        self._replicas = driver.replicas
-        self._loop = driver.loop
-        self._store = store
-        self._store_worker = store_worker
-        self._flusher = flusher
-        self._transport = transport
-        self._snapshots = snapshots
-        self._transfer = transfer
-        self._tasks = BackgroundTasks(driver.loop, driver.fatal)
+    me: NodeName
+    bytes_per_s: int
+    driver: Driver
+    store: Store
+    store_worker: Worker
+    flusher: Flusher
+    transport: Transport
+    snapshots: Snapshots
+    transfer: LeadershipTransfer
+
+    def __post_init__(self) -> None:
+        self._replicas = self.driver.replicas
+        self._loop = self.driver.loop
+        self._tasks = BackgroundTasks(self.driver.loop, self.driver.fatal)
         self._repairing: dict[Shard, None] = {}
-        self._scrub_at = driver.time() + FIRST_SCRUB_AFTER
+        self._scrub_at = self.driver.time() + FIRST_SCRUB_AFTER
         self.repaired = 0
         self.scrubbed_bytes = 0
 
@@ -81,21 +72,21 @@ class Scrubber(Subsystem):
     @property
     def corrupt_shards(self) -> list[Shard]:
         """The corrupt shards that have a replica on this node."""
-        return [shard for shard in sorted(self._store.corrupt_shards) if shard in self._replicas]
+        return [shard for shard in sorted(self.store.corrupt_shards) if shard in self._replicas]
 
     def tick(self) -> None:
         """Start the scrub and the repairs that are due. Raise `Corrupt` if a shard can never continue."""
-        if self._loop.time() >= self._scrub_at and self._bytes_per_s:
+        if self._loop.time() >= self._scrub_at and self.bytes_per_s:
             self._scrub_at = float("inf")
             self._tasks.start(self._scrub(), "scrub")
-        for shard, reason in list(self._store.corrupt_shards.items()):
+        for shard, reason in list(self.store.corrupt_shards.items()):
             replica = self._replicas.get(shard)
             if replica is None:
                 logger.error(
                     "a stored row that belongs to no shard is corrupt: check the disk and replace this node",
                     why=reason,
                 )
-                self._store.corrupt_shards.pop(shard, None)
+                self.store.corrupt_shards.pop(shard, None)
             elif replica.machine.corruption is not None and _is_sole_voter(replica):
                 raise Corrupt(f"shard {shard}: {reason}, and {NO_REPLICA_ADVICE}")
             elif (
@@ -103,7 +94,7 @@ class Scrubber(Subsystem):
                 and replica.takes_proposals
                 and shard in self._repairing
             ):
-                self._transfer.offer(replica)
+                self.transfer.offer(replica)
             elif shard not in self._repairing:
                 advice = NO_REPLICA_ADVICE if _is_sole_voter(replica) else "repairing it from another replica"
                 logger.error(f"a stored row is corrupt: check the disk; {advice}", shard=shard, why=reason)
@@ -113,9 +104,9 @@ class Scrubber(Subsystem):
     async def _scrub(self) -> None:
         after = b""
         while True:
-            after, size = await self._store_worker.submit(self._store.scrub, after, SCRUB_SLICE_BYTES)
+            after, size = await self.store_worker.submit(self.store.scrub, after, SCRUB_SLICE_BYTES)
             self.scrubbed_bytes += size
-            await asyncio.sleep(size / self._bytes_per_s)
+            await asyncio.sleep(size / self.bytes_per_s)
             if not after:
                 break
         self._scrub_at = self._loop.time() + SCRUB_PAUSE
@@ -125,10 +116,10 @@ class Scrubber(Subsystem):
         backoff = PAUSE_MIN
         while self._replicas.get(shard) is replica:
             if replica.is_leader:
-                self._transfer.offer(replica)
+                self.transfer.offer(replica)
             elif replica.raft.leader:
                 await self._fetch(replica)
-            if shard not in self._store.corrupt_shards:
+            if shard not in self.store.corrupt_shards:
                 self.repaired += 1
                 logger.info("repaired from another replica", shard=shard)
                 break
@@ -145,7 +136,7 @@ class Scrubber(Subsystem):
     async def _fetch(self, replica: Replica) -> None:
         leader = replica.raft.leader
         request = replication_pb2.RepairRequest(shard=replica.shard)
-        call = self._loop.create_task(self._transport.call(leader, request, REPAIR_TIMEOUT))
+        call = self._loop.create_task(self.transport.call(leader, request, REPAIR_TIMEOUT))
         replica.awaits_repair = True
         replica.on_corrupt()
         try:
@@ -158,7 +149,7 @@ class Scrubber(Subsystem):
         finally:
             call.cancel()
             replica.awaits_repair = False
-            self._driver.wake(replica.shard)
+            self.driver.wake(replica.shard)
 
     async def on_repair(self, request: replication_pb2.RepairRequest) -> replication_pb2.RepairResponse:
         """Send a corrupt follower a snapshot that includes everything that the follower has applied."""
@@ -169,19 +160,19 @@ class Scrubber(Subsystem):
             replica is None
             or not replica.is_leader
             or to not in replica.raft.progress
-            or shard in self._store.corrupt_shards
+            or shard in self.store.corrupt_shards
         ):
             raise NotLeader(
-                f"shard {shard}: {self._me} cannot repair {to}: it is not its leader, or is corrupt too",
+                f"shard {shard}: {self.me} cannot repair {to}: it is not its leader, or is corrupt too",
                 shard=shard,
                 leader="",
             )
         confirmed = self._loop.create_future()
         replica.read(confirmed, self._loop.time())
-        self._driver.wake(shard)
+        self.driver.wake(shard)
         if await confirmed > replica.flushed:
-            await asyncio.shield(self._flusher.flush())
-        await self._snapshots.send(to, shard)
+            await asyncio.shield(self.flusher.flush())
+        await self.snapshots.send(to, shard)
         return replication_pb2.RepairResponse()
 
 

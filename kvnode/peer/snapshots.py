@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, suppress
+from dataclasses import dataclass
 
 import google_crc32c
 import structlog
@@ -61,35 +62,24 @@ NO_ROOM_ADVICE = (
 )
 
 
+@dataclass(eq=False)
 class Snapshots:
     """Sends snapshots to followers, and installs those that leaders send to this node."""
 
-    def __init__(
-        self,
-        driver: Driver,
-        replicas: Mapping[Shard, Replica],
-        tables: Mapping[Shard, Table],
-        store: Store,
-        disk: Disk,
-        flusher: Flusher,
-        store_worker: Worker,
-        transport: Transport,
-        pacer: Pacer,
-        has_failed: Callable[[NodeName], bool],
-        space: Space,
-        tracer: BackgroundTracer,
-    ) -> None:
-        self._space = space
-        self._driver = driver
-        self._replicas = replicas
-        self._tables = tables
-        self._store = store
-        self._disk = disk
-        self._flusher = flusher
-        self._store_worker = store_worker
-        self._transport = transport
-        self._pacer = pacer
-        self._has_failed = has_failed
+    driver: Driver
+    replicas: Mapping[Shard, Replica]
+    tables: Mapping[Shard, Table]
+    store: Store
+    disk: Disk
+    flusher: Flusher
+    store_worker: Worker
+    transport: Transport
+    pacer: Pacer
+    has_failed: Callable[[NodeName], bool]
+    space: Space
+    tracer: BackgroundTracer
+
+    def __post_init__(self) -> None:
         # The numbers of snapshots since the node started, by outcome.
         self.sent = 0
         self.not_sent = 0
@@ -106,8 +96,7 @@ class Snapshots:
         self._delivered_index: dict[tuple[NodeName, Shard], Index] = {}
         self._installed_index: dict[Shard, Index] = {}
         """The last index of the previous snapshot that was delivered, or installed."""
-        self._installs = BackgroundTasks(driver.loop, self._on_install_failed)
-        self._tracer = tracer
+        self._installs = BackgroundTasks(self.driver.loop, self._on_install_failed)
 
     def set_peers(self, peers: Collection[NodeName]) -> None:
         """Forget the snapshots that were sent to removed members."""
@@ -121,7 +110,7 @@ class Snapshots:
         self._wanted += 1
         try:
             async with self._sending:
-                replica = self._replicas.get(shard)
+                replica = self.replicas.get(shard)
                 if replica is not None:  # The replica may have been removed during the wait.
                     await self._send(to, replica)
         finally:
@@ -132,7 +121,7 @@ class Snapshots:
 
         If none is waiting, the transfer continues: a peer that only paused should not lose hours of work.
         """
-        if self._wanted > limits.SNAPSHOTS_SENT_AT_ONCE_MAX and self._has_failed(to):
+        if self._wanted > limits.SNAPSHOTS_SENT_AT_ONCE_MAX and self.has_failed(to):
             raise PeerUnreachable(f"{to} has failed, and other snapshots are waiting to be sent")
 
     async def _send(self, to: NodeName, replica: Replica) -> None:
@@ -142,16 +131,16 @@ class Snapshots:
         term = replica.raft.term
         index = 0
         success = False
-        began = self._driver.loop.time()
+        began = self.driver.loop.time()
         progress = replica.raft.progress.get(to)
         is_urgent = progress is not None and progress.match == self._delivered_index.get((to, shard))
         try:
             self._abort_if_blocking_others(to)
             with ExitStack() as stack:
-                async with self._flusher.lock:
+                async with self.flusher.lock:
                     # The lock excludes flushes, so the rows and their log position are from one transaction.
-                    rows = stack.enter_context(self._store.snapshot(shard))
-                    header = StateMachine.position(self._store.get(shard, META))
+                    rows = stack.enter_context(self.store.snapshot(shard))
+                    header = StateMachine.position(self.store.get(shard, META))
                 index = header.index
                 leader.on_snapshot_started(replica.raft, to, index)
                 requests = self._requests(replica, term, header, rows)
@@ -169,10 +158,10 @@ class Snapshots:
                 self._logged_errors[to, shard] = str(error)
                 logger.warning("snapshot not delivered", shard=shard, to=to, index=index, error=str(error))
         finally:
-            self._tracer.on_snapshot_sent(shard, to, index, success, self._driver.loop.time() - began)
+            self.tracer.on_snapshot_sent(shard, to, index, success, self.driver.loop.time() - began)
             if replica.is_leader and replica.raft.term == term:
-                leader.on_snapshot_done(replica.raft, to, index, success, self._driver.loop.time())
-                self._driver.wake(shard)
+                leader.on_snapshot_done(replica.raft, to, index, success, self.driver.loop.time())
+                self.driver.wake(shard)
 
     async def _deliver(
         self,
@@ -182,7 +171,7 @@ class Snapshots:
         is_urgent: bool = False,
     ) -> replication_pb2.InstallSnapshotResponse:
         """Stream the chunks and return the response. Raise `PeerUnreachable` if the transfer stalls."""
-        now = self._driver.loop.time
+        now = self.driver.loop.time
         progress_at = now()
         timeout = STALLED_AFTER
 
@@ -190,12 +179,12 @@ class Snapshots:
             nonlocal progress_at, timeout
             # The stream then ends before its last chunk, so the peer installs nothing.
             with suppress(CorruptRow):
-                async for request in self._pacer.on_loop(requests, is_urgent=is_urgent):
+                async for request in self.pacer.on_loop(requests, is_urgent=is_urgent):
                     progress_at = now()
                     timeout = INSTALL_TIMEOUT if request.done else STALLED_AFTER
                     yield request
 
-        sending = asyncio.ensure_future(self._transport.install_snapshot(to, counted(), SEND_TIMEOUT))
+        sending = asyncio.ensure_future(self.transport.install_snapshot(to, counted(), SEND_TIMEOUT))
         try:
             while True:
                 await asyncio.wait((sending,), timeout=POLL_INTERVAL)
@@ -230,12 +219,12 @@ class Snapshots:
         self, request: replication_pb2.InstallSnapshotRequest
     ) -> replication_pb2.InstallSnapshotResponse | None:
         """Receive a chunk. Return a response if the transfer is over, or None if more chunks are needed."""
-        replica = self._replicas.get(request.shard)
+        replica = self.replicas.get(request.shard)
         sender = request.message.from_node
-        now = self._driver.loop.time()
+        now = self.driver.loop.time()
         if replica is None or not replica.raft.on_snapshot_offered(sender, request.term, now):
             return self._response(request, replica, success=False)
-        self._driver.wake(request.shard)
+        self.driver.wake(request.shard)
         if not self._needs(replica, request.last_index):
             return self._response(request, replica, success=True)
         if replica.installing or self._installs.closed:
@@ -246,15 +235,15 @@ class Snapshots:
             if request.offset or not await self._admit(request.shard):
                 return self._response(request, replica, success=False)
             # Only the store thread touches the staging files.
-            staging = await self._store_worker.submit(Staging, self._disk, request.shard, ignore_quota=True)
+            staging = await self.store_worker.submit(Staging, self.disk, request.shard, ignore_quota=True)
             staged = (transfer, staging)
             self._staging[request.shard] = staged
         try:
-            self._space.check_snapshot(replica, sender, request.offset + len(request.data))
-            await self._store_worker.submit(staged[1].append, request.offset, request.data, request.crc32c)
+            self.space.check_snapshot(replica, sender, request.offset + len(request.data))
+            await self.store_worker.submit(staged[1].append, request.offset, request.data, request.crc32c)
             if self._staging.get(request.shard) is not staged:
                 return self._response(request, replica, success=False)
-            self._last_chunk_at[request.shard] = self._driver.loop.time()
+            self._last_chunk_at[request.shard] = self.driver.loop.time()
             if not request.done:
                 return None
             if self._installs.closed:
@@ -266,8 +255,8 @@ class Snapshots:
             logger.warning("snapshot rejected", shard=request.shard, sender=sender, error=reason)
             self._pop_staging(request.shard)
             if isinstance(error, OutOfSpace):
-                self._space.on_snapshot_refused(replica, sender)
-                await self._store_worker.submit(staged[1].discard)
+                self.space.on_snapshot_refused(replica, sender)
+                await self.store_worker.submit(staged[1].discard)
             return self._response(request, replica, success=False)
         return self._response(request, replica, success=True)
 
@@ -276,16 +265,16 @@ class Snapshots:
 
         When space is short, only one is staged at a time, because two at once could both fail forever.
         """
-        now = self._driver.loop.time()
-        is_short = self._space.is_short_for_snapshots
+        now = self.driver.loop.time()
+        is_short = self.space.is_short_for_snapshots
         others = [other for other in self._last_chunk_at if is_short and other != shard]
         for other in others:
-            is_installing = other in self._replicas and self._replicas[other].installing
+            is_installing = other in self.replicas and self.replicas[other].installing
             if is_installing or now < self._last_chunk_at[other] + ABANDONED_AFTER:
                 return False
         self._last_chunk_at[shard] = now
         abandoned = [staging for other in others if (staging := self._pop_staging(other)) is not None]
-        for discarded in [self._store_worker.submit(staging.discard) for staging in abandoned]:
+        for discarded in [self.store_worker.submit(staging.discard) for staging in abandoned]:
             await discarded
         return True
 
@@ -296,7 +285,7 @@ class Snapshots:
 
     def _needs(self, replica: Replica, index: Index) -> bool:
         return index > replica.applied or (
-            index == replica.applied and replica.shard in self._store.corrupt_shards
+            index == replica.applied and replica.shard in self.store.corrupt_shards
         )
 
     def _start_install(
@@ -315,7 +304,7 @@ class Snapshots:
 
     def _on_install_failed(self, error: BaseException) -> None:
         if not isinstance(error, Corrupt | ValueError | OutOfSpace):
-            self._driver.fatal(error)
+            self.driver.fatal(error)
 
     async def stop(self) -> None:
         """Reject new installations, and wait for those in progress."""
@@ -325,38 +314,38 @@ class Snapshots:
         self, replica: Replica, staging: Staging, request: replication_pb2.InstallSnapshotRequest
     ) -> None:
         shard = replica.shard
-        began = self._driver.loop.time()
+        began = self.driver.loop.time()
         try:
-            async with self._flusher.lock:
-                if self._replicas.get(shard) is not replica:
+            async with self.flusher.lock:
+                if self.replicas.get(shard) is not replica:
                     raise ValueError("the replica was removed from this node during the transfer")
                 if not self._needs(replica, request.last_index):
                     return
                 # An invalid row raises before the transaction commits, so the old state is kept.
                 rows = checked(staging.finish(), Position(request.last_index, request.last_term))
                 is_urgent = replica.applied == self._installed_index.get(shard)
-                rows = self._pacer.on_thread(rows, lambda: is_urgent or self._flusher.is_full)
-                await self._store_worker.submit(lambda: self._store.replace(shard, LOCAL, rows))
-                await self._store_worker.submit(staging.discard)
-                self._flusher.replaced[shard] = request.last_index
+                rows = self.pacer.on_thread(rows, lambda: is_urgent or self.flusher.is_full)
+                await self.store_worker.submit(lambda: self.store.replace(shard, LOCAL, rows))
+                await self.store_worker.submit(staging.discard)
+                self.flusher.replaced[shard] = request.last_index
             if not replica.log_continues(request.last_index, request.last_term):
                 # The marker must be durable before any entry after the snapshot. Otherwise a restart would
                 # mistake the log's older entries for the snapshot's history. The lock is not held here,
                 # because on a full disk the marker waits for a flush to truncate the WAL.
-                await self._driver.write_snapshot_mark(shard, request.last_index, request.last_term)
+                await self.driver.write_snapshot_mark(shard, request.last_index, request.last_term)
             self.installed += 1
             self._installed_index[shard] = request.last_index
-            self._tables[shard].reset()
+            self.tables[shard].reset()
             replica.on_snapshot_installed(request.last_index, request.last_term)
-            self._flusher.replaced.pop(shard)
+            self.flusher.replaced.pop(shard)
             sender = request.message.from_node
-            seconds = self._driver.loop.time() - began
-            self._tracer.on_snapshot_installed(shard, sender, request.last_index, seconds)
+            seconds = self.driver.loop.time() - began
+            self.tracer.on_snapshot_installed(shard, sender, request.last_index, seconds)
             logger.info("snapshot installed", shard=shard, index=request.last_index, term=request.last_term)
         finally:
             replica.installing = False
             self._pop_staging(shard)
-            self._driver.wake(shard)
+            self.driver.wake(shard)
 
     def _response(
         self, request: replication_pb2.InstallSnapshotRequest, replica: Replica | None, success: bool

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 from typing import TypeVar
 
 from kvnode.process.sd_notify import SystemdNotifier
@@ -49,56 +50,51 @@ def report_replay_progress(
         yield record
 
 
+@dataclass(eq=False)
 class Watchdog:
     """Sends status updates and watchdog pings to systemd while the node is serving.
 
     `status` returns the status line, and `ticks` returns the number of times that the node has ticked.
     """
 
-    def __init__(
-        self,
-        notifier: SystemdNotifier,
-        loop: asyncio.AbstractEventLoop,
-        status: Callable[[], str],
-        ticks: Callable[[], int],
-        log_worker: Worker,
-    ) -> None:
-        self._notifier = notifier
-        self._loop = loop
-        self._status = status
-        self._ticks = ticks
-        self._log_worker = log_worker
+    notifier: SystemdNotifier
+    loop: asyncio.AbstractEventLoop
+    status: Callable[[], str]
+    ticks: Callable[[], int]
+    log_worker: Worker
+
+    def __post_init__(self) -> None:
         self._tasks: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
         """Report readiness, and start the periodic status updates and pings."""
-        self._notifier.status(self._status())
-        self._notifier.ready()
-        if self._notifier.is_enabled:
-            self._tasks.append(self._loop.create_task(self._report_status(), name="service status"))
-        if self._notifier.watchdog_timeout:
-            self._tasks.append(self._loop.create_task(self._send_pings(), name="watchdog"))
+        self.notifier.status(self.status())
+        self.notifier.ready()
+        if self.notifier.is_enabled:
+            self._tasks.append(self.loop.create_task(self._report_status(), name="service status"))
+        if self.notifier.watchdog_timeout:
+            self._tasks.append(self.loop.create_task(self._send_pings(), name="watchdog"))
 
     def stop(self) -> None:
         """Stop the updates and pings, and report that the node is stopping."""
         for task in self._tasks:
             task.cancel()
-        self._notifier.stopping()
-        self._notifier.status("stopping")
+        self.notifier.stopping()
+        self.notifier.status("stopping")
 
     async def _report_status(self) -> None:
         while True:
             await asyncio.sleep(STATUS_INTERVAL)
-            self._notifier.status(self._status())
+            self.notifier.status(self.status())
 
     async def _send_pings(self) -> None:
-        interval = max(self._notifier.watchdog_timeout / PINGS_PER_TIMEOUT, PING_INTERVAL_MIN)
+        interval = max(self.notifier.watchdog_timeout / PINGS_PER_TIMEOUT, PING_INTERVAL_MIN)
         while True:
-            ticks = self._ticks()
+            ticks = self.ticks()
             await asyncio.sleep(interval)
-            await self._log_worker.submit(_no_op)
-            if self._ticks() != ticks:
-                self._notifier.ping_watchdog()
+            await self.log_worker.submit(_no_op)
+            if self.ticks() != ticks:
+                self.notifier.ping_watchdog()
 
 
 def _no_op() -> None:

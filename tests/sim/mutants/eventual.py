@@ -98,10 +98,10 @@ MUTANTS = (
         (
             Change(
                 "kvnode.peer.client",
-                "            self._on_peer_stored(held.shard)\n        return advanced\n",
-                "            if self._replicas[held.shard].raft.leader == self.peer:\n"
+                "            self.on_peer_stored(held.shard)\n        return advanced\n",
+                "            if self.replicas[held.shard].raft.leader == self.peer:\n"
                 "                holder.on_sequenced(Origin(held.node, held.incarnation), held.held)\n"
-                "            self._on_peer_stored(held.shard)\n"
+                "            self.on_peer_stored(held.shard)\n"
                 "        return advanced\n",
             ),
         ),

@@ -189,8 +189,8 @@ MUTANTS = (
         (
             Change(
                 SNAPSHOTS,
-                "self._store.replace(shard, LOCAL, rows)",
-                'self._store.replace(shard, b"", rows)',
+                "self.store.replace(shard, LOCAL, rows)",
+                'self.store.replace(shard, b"", rows)',
             ),
         ),
     ),

@@ -110,7 +110,7 @@ async def test_snapshots_to_a_failed_peer_yield_to_a_queued_snapshot() -> None:
         sent.set()
 
     sender._send = send
-    sender._replicas = {0: "a replica"}
+    sender.replicas = {0: "a replica"}
     to_dead_peer = asyncio.gather(*(sender.send("dead", 0) for _ in range(limits.SNAPSHOTS_SENT_AT_ONCE_MAX)))
     done, _ = await asyncio.wait((to_dead_peer,), timeout=0.1)
     assert not done  # The transfers continue while no other snapshot is queued.

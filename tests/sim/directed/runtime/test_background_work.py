@@ -134,8 +134,8 @@ async def test_snapshot_overtaken_by_log_compaction_is_followed_by_an_unpaced_on
     await write_and_compact()
     with (
         patch.object(receiver, "_install", install_late),
-        patch.object(sender.peers.snapshots._pacer, "on_loop", on_loop),
-        patch.object(receiver._pacer, "on_thread", on_thread),
+        patch.object(sender.peers.snapshots.pacer, "on_loop", on_loop),
+        patch.object(receiver.pacer, "on_thread", on_thread),
     ):
         cluster.network.heal()
         await cluster.until(lambda: receiver.installed == 2)
