@@ -18,13 +18,8 @@ def check_software(transport: str) -> list[Finding]:
     """Report the versions in use, and warn about libraries that have fallen back to pure Python."""
     what = f"kvnode {__version__}, Python {platform.python_version()}, transport {transport}"
     if importlib.util.find_spec("uvloop") is None:
-        return [
-            problem(
-                NAME,
-                f"{what}; uvloop is not installed, and the node cannot start without it",
-                "pip install uvloop",
-            )
-        ]
+        found = f"{what}; uvloop is not installed, and the node cannot start without it"
+        return [problem(NAME, found, "pip install uvloop")]
     if slow := slow_libraries(google_crc32c.implementation, api_implementation.Type()):
         found = f"{what}; {' and '.join(slow)} without compiled code: the node is several times slower"
         return [warning(NAME, found, "Install wheels that are built for this platform and this Python")]

@@ -89,9 +89,8 @@ def _check_missing_directory(target: Target) -> Finding:
             f"{path} does not exist, and {target.user} may not create it in {parent}; a systemd unit with "
             "StateDirectory= creates it"
         )
-        return warning(
-            DIRECTORY, found, f"Without such a unit, as root: install -d -o {target.user} -m 700 {path}"
-        )
+        advice = f"Without such a unit, as root: install -d -o {target.user} -m 700 {path}"
+        return warning(DIRECTORY, found, advice)
     return ok(DIRECTORY, f"{what} for user {target.user}", advice)
 
 
@@ -119,13 +118,8 @@ def check_space(target: Target) -> list[Finding]:
     size = status.f_blocks * status.f_frsize
     free = status.f_bavail * status.f_frsize
     if status.f_files and not status.f_favail:
-        return [
-            problem(
-                SPACE,
-                f"the file system of {path} has no inodes left",
-                "Delete files there that do not belong to kvnode",
-            )
-        ]
+        advice = "Delete files there that do not belong to kvnode"
+        return [problem(SPACE, f"the file system of {path} has no inodes left", advice)]
     what = f"{format_size(free)} of {format_size(size)} free"
     if storage.quota_bytes:
         used = sum(sizes.values())
@@ -147,11 +141,8 @@ def check_space(target: Target) -> list[Finding]:
             f"{what}; two WAL segments and the ballast leave the store a limit of only "
             f"{format_size(capacity.limit_bytes)}"
         )
-        return [
-            problem(
-                SPACE, found, f"{more}; or lower storage.segment_size_bytes and storage.ballast_size_bytes"
-            )
-        ]
+        advice = f"{more}; or lower storage.segment_size_bytes and storage.ballast_size_bytes"
+        return [problem(SPACE, found, advice)]
     used_bytes = read_used_bytes(os.path.join(path, STORE_NAME))
     if used_bytes is not None:
         what += (
@@ -244,9 +235,8 @@ def assess_mount(mount: Mount) -> Finding:
             f"{what}: it is a network file system, so fsync is slow, locks may be unreliable, and an outage "
             "stops the node"
         )
-        return warning(
-            FILE_SYSTEM, found, "Put node.data_dir on a local disk; kvnode replicates the data itself"
-        )
+        advice = "Put node.data_dir on a local disk; kvnode replicates the data itself"
+        return warning(FILE_SYSTEM, found, advice)
     if {"nobarrier", "barrier=0"} & mount.options:
         found = f"{what} without write barriers: a power failure may lose acknowledged writes"
         return warning(FILE_SYSTEM, found, "Mount it with barriers, unless a battery backs the disk's cache")

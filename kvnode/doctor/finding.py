@@ -60,13 +60,8 @@ def run_check(name: str, run: Callable[..., list[Finding]], *arguments: object) 
     try:
         return run(*arguments)
     except Exception as error:
-        return [
-            skipped(
-                name,
-                f"the check failed: {error!r}",
-                "If this is a disk error, see the kernel log (`dmesg`)",
-            )
-        ]
+        advice = "If this is a disk error, see the kernel log (`dmesg`)"
+        return [skipped(name, f"the check failed: {error!r}", advice)]
 
 
 def format_size(size_bytes: float) -> str:

@@ -51,9 +51,8 @@ def check_fsync_latency(target: Target) -> list[Finding]:
     try:
         return [assess_latency(measure(where))]
     except OSError as error:
-        return [
-            skipped(NAME, f"cannot write a probe file in {where}: {error.strerror}", target.permission_advice)
-        ]
+        found = f"cannot write a probe file in {where}: {error.strerror}"
+        return [skipped(NAME, found, target.permission_advice)]
 
 
 async def check_fsync_latency_with_timeout(target: Target) -> list[Finding]:
@@ -104,17 +103,15 @@ def assess_latency(durations: Sequence[Seconds]) -> Finding:
     what = f"{len(durations)} writes of 4 KiB: p50 {p50 * 1000:.2f} ms, p99 {p99 * 1000:.2f} ms"
     if p99 > TOO_SLOW or len(durations) < SYNCS_MIN:
         found = f"{what}; above {TOO_SLOW * 1000:.0f} ms, leaders will lose their leadership under load"
-        return problem(
-            NAME, found, "Use a dedicated disk with fast fsync, such as an SSD with power-loss protection"
-        )
+        advice = "Use a dedicated disk with fast fsync, such as an SSD with power-loss protection"
+        return problem(NAME, found, advice)
     if p99 > SLOW:
         found = (
             f"{what}; every strong write waits for an fsync on two disks, and more than {SLOW * 1000:.0f} "
             "ms is noticeable"
         )
-        return warning(
-            NAME, found, "Use a disk with faster fsync, or check what else writes to it (`iostat -x 1`)"
-        )
+        advice = "Use a disk with faster fsync, or check what else writes to it (`iostat -x 1`)"
+        return warning(NAME, found, advice)
     return ok(NAME, what)
 
 

@@ -56,13 +56,8 @@ def check_can_join(config: Config, cluster: ProbeResult | None) -> list[Finding]
         )
         return [problem(MEMBERSHIP, found, f"To add it, run: kvctl node add {me}={address}")]
     found = f"{me} is a member with another data directory, and serves nothing with this empty one"
-    return [
-        problem(
-            MEMBERSHIP,
-            found,
-            f"Correct node.data_dir. If the original directory is lost, run: kvctl node replace {me}",
-        )
-    ]
+    advice = f"Correct node.data_dir. If the original directory is lost, run: kvctl node replace {me}"
+    return [problem(MEMBERSHIP, found, advice)]
 
 
 def check_seed_addresses(config: Config, members: Mapping[str, str]) -> list[Finding]:

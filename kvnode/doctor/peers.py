@@ -98,11 +98,8 @@ def assess_peer(config: Config, name: str, answer: ProbeOutcome) -> Finding:
         return problem(title, found, f"Set cluster.shards to {answer.shards} on this node")
     what = f"{where}kvnode {answer.version}, round trip {answer.round_trip * 1000:.1f} ms"
     if answer.version != __version__:
-        return ok(
-            title,
-            f"{what}; this host has {__version__}",
-            "Different releases work together during a rolling upgrade",
-        )
+        advice = "Different releases work together during a rolling upgrade"
+        return ok(title, f"{what}; this host has {__version__}", advice)
     return ok(title, what)
 
 

@@ -50,9 +50,8 @@ def check_port(target: Target, answer: ProbeOutcome) -> Finding:
                 f"{listen} is free, although process {target.pid} holds the data directory: the node is "
                 "starting, or listens on another address"
             )
-            return warning(
-                PORT, found, "Check the node's log, and restart it if the configuration has changed"
-            )
+            advice = "Check the node's log, and restart it if the configuration has changed"
+            return warning(PORT, found, advice)
         return _check_free_port(target, PORT, listen, "node.listen")
     if error.errno != errno.EADDRINUSE:
         return _bind_problem(PORT, listen, "node.listen", error)
@@ -74,9 +73,8 @@ def assess_port_in_use(config: Config, answer: ProbeOutcome, process: str) -> Fi
     if isinstance(answer, ProbeFailure):
         return problem(PORT, f"{listen} is in use{by}, and no kvnode responds there: {answer.reason}", advice)
     if not is_member(config, config.node.name, answer):
-        return problem(
-            PORT, f"{listen} is in use{by}: node {answer.name} of cluster {answer.cluster_id}", advice
-        )
+        found = f"{listen} is in use{by}: node {answer.name} of cluster {answer.cluster_id}"
+        return problem(PORT, found, advice)
     return ok(
         PORT, f"{listen} is in use by this node: kvnode {answer.version}, up for {_duration(answer.uptime)}"
     )
@@ -96,9 +94,8 @@ async def _check_metrics_port(target: Target) -> Finding:
         return ok(METRICS_PORT, f"{listen} is in use by this node")
     process = describe_listener(listen)
     user = f"node {found}" if found else process or "another process"
-    return problem(
-        METRICS_PORT, f"{listen} is in use by {user}", "Stop it, or set metrics.listen to another port"
-    )
+    advice = "Stop it, or set metrics.listen to another port"
+    return problem(METRICS_PORT, f"{listen} is in use by {user}", advice)
 
 
 def _check_free_port(target: Target, name: str, listen: str, setting: str) -> Finding:
@@ -109,9 +106,8 @@ def _check_free_port(target: Target, name: str, listen: str, setting: str) -> Fi
             f"{listen} is free, but below {lowest}: only root may listen there, and the node runs as "
             f"{target.user}"
         )
-        return problem(
-            name, found, f"Set {setting} to port {lowest} or higher, or give the unit CAP_NET_BIND_SERVICE"
-        )
+        advice = f"Set {setting} to port {lowest} or higher, or give the unit CAP_NET_BIND_SERVICE"
+        return problem(name, found, advice)
     return ok(name, f"{listen} is free")
 
 

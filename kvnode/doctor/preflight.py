@@ -33,11 +33,7 @@ def check_host(config: Config, *, with_certificates: bool) -> None:
     # Root checks on behalf of the service, which runs as the owner of the data directory. Other users check
     # for themselves.
     target = inspect_target(config, "", uid=os.geteuid() or None)
-    problems = [
-        *_data_directory_problems(target),
-        *_address_problems(target),
-        *_span_file_problems(target),
-    ]
+    problems = [*_data_directory_problems(target), *_address_problems(target), *_span_file_problems(target)]
     if with_certificates:
         try:
             load_tls(config)

@@ -112,9 +112,8 @@ def assess_memory(available: int, where: str, least: int, most: int) -> Finding:
     what = f"{format_size(available)} available {where}"
     advice = "Add memory, or lower storage.memtable_size_bytes and the number of shards on this node"
     if available < least:
-        return problem(
-            MEMORY, f"{what}; with full memtables alone, the node needs {format_size(least)}", advice
-        )
+        found = f"{what}; with full memtables alone, the node needs {format_size(least)}"
+        return problem(MEMORY, found, advice)
     if available < most:
         found = f"{what}; with a lagging follower in every shard, the node grows to {format_size(most)}"
         return warning(MEMORY, found, advice)

@@ -80,9 +80,8 @@ def _redundancy(config: Config) -> Iterator[Finding]:
             f"cluster.shards is {cluster.shards} for {members} nodes: that is too few to spread the writes "
             "evenly"
         )
-        yield warning(
-            NAME, found, f"Set it to {2 * members} or more before the first start; it cannot be changed later"
-        )
+        advice = f"Set it to {2 * members} or more before the first start; it cannot be changed later"
+        yield warning(NAME, found, advice)
 
 
 def _addresses(config: Config) -> Iterator[Finding]:
@@ -97,11 +96,8 @@ def _addresses(config: Config) -> Iterator[Finding]:
             f"node.advertise is {node.advertise}, a loopback address that {', '.join(remote)} cannot reach "
             "from other hosts"
         )
-        yield problem(
-            NAME,
-            found,
-            "Set node.advertise, and cluster.members on all nodes, to an address that others can reach",
-        )
+        advice = "Set node.advertise, and cluster.members on all nodes, to an address that others can reach"
+        yield problem(NAME, found, advice)
     if local and not is_loopback(node.advertise):
         found = (
             f"cluster.members has loopback addresses for {', '.join(local)}, but this node is at "
@@ -110,9 +106,8 @@ def _addresses(config: Config) -> Iterator[Finding]:
         yield warning(NAME, found, "Give every member an address that all others can reach")
     if is_public(node.listen) and not config.security.credentials:
         found = f"node.listen is {node.listen}: anyone who can reach this host can read and write everything"
-        yield warning(
-            NAME, found, "Enable TLS (kvctl cert new), or listen on an address of a private network"
-        )
+        advice = "Enable TLS (kvctl cert new), or listen on an address of a private network"
+        yield warning(NAME, found, advice)
     if config.metrics.listen and is_public(config.metrics.listen):
         found = (
             f"metrics.listen is {config.metrics.listen}: anyone who can reach this host can read the metrics"
@@ -128,9 +123,8 @@ def _switches(config: Config) -> Iterator[Finding]:
         )
         yield warning(NAME, found, "Enable it only for game days")
     if config.log.level == "debug":
-        yield warning(
-            NAME, "log.level is debug: every request logs several lines", 'Set it to "info" in production'
-        )
+        advice = 'Set it to "info" in production'
+        yield warning(NAME, "log.level is debug: every request logs several lines", advice)
     if config.storage.ballast_size_bytes == 0 and len(config.cluster.members) > 1:
         found = "storage.ballast_size_bytes is 0: a full disk leaves no room for the writes that free it"
         yield warning(NAME, found, 'Remove the setting to use the default of "16MiB"')

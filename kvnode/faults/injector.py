@@ -67,10 +67,7 @@ class Injector:
         self._active: dict[str, _ActiveFault] = {}
         self._last_id = 0
         self.env = replace(
-            env,
-            disk=self._disk,
-            wall_ms=self._clock,
-            transport=FaultyTransport(env.transport, self._links),
+            env, disk=self._disk, wall_ms=self._clock, transport=FaultyTransport(env.transport, self._links)
         )
         self._on_disk_full = on_disk_full
         """Called when a full disk is injected. The node would not notice until its reserved space ran out."""

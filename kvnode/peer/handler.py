@@ -171,9 +171,7 @@ class PeerHandler(Subsystem):
         replica = self._replica(request.shard)
         if not replica.is_leader:
             raise NotLeader(
-                f"shard {request.shard}: {self._headers.me} is not the leader",
-                shard=request.shard,
-                leader="",
+                f"shard {request.shard}: {self._headers.me} is not the leader", shard=request.shard, leader=""
             )
         limits.admit(
             len(replica.raft.reads) + 1,

@@ -105,8 +105,7 @@ def _set_role(rules: AccessRules, role: AccessRole) -> None:
     _check_name("set_role.name", role.name)
     if any(len(prefix) > limits.KEY_SIZE_BYTES_MAX for prefix in (*role.read, *role.write)):
         raise InvalidRequest(
-            "set_role",
-            f"a prefix is longer than the maximum key size of {limits.KEY_SIZE_BYTES_MAX} bytes",
+            "set_role", f"a prefix is longer than the maximum key size of {limits.KEY_SIZE_BYTES_MAX} bytes"
         )
     _replace(rules.roles, "name", role.name, role)
 
