@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from enum import StrEnum
 from typing import NamedTuple
@@ -43,6 +44,12 @@ def problem(name: str, found: str, advice: str) -> Finding:
     return Finding(name, Severity.PROBLEM, found, advice)
 
 
+def problem_from_error(name: str, message: str, separator: str = "[.;] ") -> Finding:
+    """Return the problem for an error message, whose advice follows the first match of `separator`."""
+    found, *advice = re.split(separator, message, maxsplit=1)
+    return problem(name, found, "".join(part[:1].upper() + part[1:] for part in advice))
+
+
 def skipped(name: str, found: str, advice: str = "") -> Finding:
     """Return a finding for a check that could not run, with the reason in `found`."""
     return Finding(name, Severity.SKIPPED, found, advice)
@@ -53,13 +60,8 @@ def run_check(name: str, run: Callable[..., list[Finding]], *arguments: object) 
     try:
         return run(*arguments)
     except Exception as error:
-        return [
-            skipped(
-                name,
-                f"the check failed: {error!r}",
-                "If this is a disk error, see the kernel log (`dmesg`)",
-            )
-        ]
+        advice = "If this is a disk error, see the kernel log (`dmesg`)"
+        return [skipped(name, f"the check failed: {error!r}", advice)]
 
 
 def format_size(size_bytes: float) -> str:

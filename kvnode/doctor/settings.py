@@ -31,12 +31,7 @@ def check_invalid(error: ConfigError) -> list[Finding]:
 
 def check_settings(config: Config, source: str) -> list[Finding]:
     """Return a summary of the configuration, and a finding for each questionable setting."""
-    members = len(config.cluster.members)
-    what = (
-        f"node {config.node.name} of cluster {config.cluster.id}, {members} "
-        f"member{'s' if members > 1 else ''}"
-    )
-    summary = ok(NAME, f"{source or 'the settings'}: {what}, {config.cluster.shards} shards")
+    summary = ok(NAME, f"{source or 'the settings'}: {config.summary()}")
     return [summary, *_redundancy(config), *_addresses(config), *_switches(config)]
 
 
@@ -85,15 +80,14 @@ def _redundancy(config: Config) -> Iterator[Finding]:
             f"cluster.shards is {cluster.shards} for {members} nodes: that is too few to spread the writes "
             "evenly"
         )
-        yield warning(
-            NAME, found, f"Set it to {2 * members} or more before the first start; it cannot be changed later"
-        )
+        advice = f"Set it to {2 * members} or more before the first start; it cannot be changed later"
+        yield warning(NAME, found, advice)
 
 
 def _addresses(config: Config) -> Iterator[Finding]:
     node = config.node
-    members = config.cluster.members
-    remote = [name for name, address in members.items() if name != node.name and not is_loopback(address)]
+    local = [name for name, address in config.peer_addresses.items() if is_loopback(address)]
+    remote = [name for name in config.peer_addresses if name not in local]
     if remote and is_loopback(node.listen):
         found = f"node.listen is {node.listen}, which {', '.join(remote)} cannot reach from other hosts"
         yield problem(NAME, found, "Set node.listen to this host's address in the network of the cluster")
@@ -102,12 +96,8 @@ def _addresses(config: Config) -> Iterator[Finding]:
             f"node.advertise is {node.advertise}, a loopback address that {', '.join(remote)} cannot reach "
             "from other hosts"
         )
-        yield problem(
-            NAME,
-            found,
-            "Set node.advertise, and cluster.members on all nodes, to an address that others can reach",
-        )
-    local = [name for name, address in members.items() if name != node.name and is_loopback(address)]
+        advice = "Set node.advertise, and cluster.members on all nodes, to an address that others can reach"
+        yield problem(NAME, found, advice)
     if local and not is_loopback(node.advertise):
         found = (
             f"cluster.members has loopback addresses for {', '.join(local)}, but this node is at "
@@ -116,9 +106,8 @@ def _addresses(config: Config) -> Iterator[Finding]:
         yield warning(NAME, found, "Give every member an address that all others can reach")
     if is_public(node.listen) and not config.security.credentials:
         found = f"node.listen is {node.listen}: anyone who can reach this host can read and write everything"
-        yield warning(
-            NAME, found, "Enable TLS (kvctl cert new), or listen on an address of a private network"
-        )
+        advice = "Enable TLS (kvctl cert new), or listen on an address of a private network"
+        yield warning(NAME, found, advice)
     if config.metrics.listen and is_public(config.metrics.listen):
         found = (
             f"metrics.listen is {config.metrics.listen}: anyone who can reach this host can read the metrics"
@@ -134,9 +123,8 @@ def _switches(config: Config) -> Iterator[Finding]:
         )
         yield warning(NAME, found, "Enable it only for game days")
     if config.log.level == "debug":
-        yield warning(
-            NAME, "log.level is debug: every request logs several lines", 'Set it to "info" in production'
-        )
+        advice = 'Set it to "info" in production'
+        yield warning(NAME, "log.level is debug: every request logs several lines", advice)
     if config.storage.ballast_size_bytes == 0 and len(config.cluster.members) > 1:
         found = "storage.ballast_size_bytes is 0: a full disk leaves no room for the writes that free it"
         yield warning(NAME, found, 'Remove the setting to use the default of "16MiB"')
@@ -145,12 +133,7 @@ def _switches(config: Config) -> Iterator[Finding]:
 def is_public(address: str) -> bool:
     """Return True if the address is a wildcard or a public IP, and so may be exposed to the internet."""
     host = address.rpartition(":")[0]
-    ip = _ip(host.strip("[]"))
-    return host in WILDCARD_HOSTS or (ip is not None and ip.is_global)
-
-
-def _ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     try:
-        return ipaddress.ip_address(host)
-    except ValueError:
-        return None
+        return host in WILDCARD_HOSTS or ipaddress.ip_address(host.strip("[]")).is_global
+    except ValueError:  # The host is a name.
+        return False
