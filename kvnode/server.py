@@ -168,6 +168,22 @@ def build_cluster_service(node: Node, authenticator: Authenticator, metrics: Met
     )
 
 
+def build_fast_path(node: Node) -> FastPath:
+    """Return the fast path of a node's `KV` service."""
+    local = node.serving.local
+    return FastPath(
+        node.kv,
+        local=local,
+        driver=node.storage.driver,
+        shard_map=node.core.shard_map,
+        replicas=node.core.replica_set.serving,
+        proposer=node.serving.proposer,
+        locks=local.locks,
+        contention=local.contention,
+        responses=local.responses,
+    )
+
+
 def _map_change_client(node: Node) -> MapChangeClient:
     return MapChangeClient(
         me=node.me.node, loop=node.loop, controller=node.membership.controller, detector=node.core.detector
@@ -191,7 +207,7 @@ def add_services(
     peer.add_to(safe)
     for service, handlers in (
         *peer.inline_handlers().items(),
-        (KV_SERVICE, FastPath(node.kv).inline_handlers()),
+        (KV_SERVICE, build_fast_path(node).inline_handlers()),
     ):
         server.add_inline_handlers(service, handlers)
 

@@ -70,6 +70,7 @@ from kvnode.storage.wal import Wal
 from kvnode.transactions.two_phase_commit import TwoPhaseCommit
 from kvnode.types import Origin
 from kvnode.watch.manager import WatchManager
+from kvnode.watch.start import WatcherOpener
 
 
 @dataclass(frozen=True)
@@ -404,12 +405,14 @@ def build_serving(
     env = core.env
     me = core.me.node
     now = core.clock.now
+    driver = storage.driver
+    replicas = core.replica_set.serving
     detector = core.detector
     transport = peers.transport
     recorder = env.telemetry.recorder
     proposer = Proposer(
         me,
-        storage.driver,
+        driver,
         now,
         core.shard_map,
         storage.space,
@@ -419,8 +422,8 @@ def build_serving(
     )
     local: LocalReplicas = LocalReplicas(
         me,
-        storage.driver,
-        core.replica_set.serving,
+        driver,
+        replicas,
         transport,
         now,
         core.shard_map,
@@ -432,13 +435,28 @@ def build_serving(
     push_after = config.transactions.push_after_ms / 1000
     two_phase: TwoPhaseCommit = TwoPhaseCommit(router, local, transport, now, push_after, env.rng, recorder)
     instrumentation = RpcInstrumentation(recorder, env.telemetry.tracing)
+    opener = WatcherOpener(router, driver, replicas, core.shard_map, local.locks, local.check_generation)
     watches = WatchManager(
-        router, transport, recorder, config.watch.history_size_bytes, env.rng, core.tracer.on_delivered
+        me,
+        local,
+        driver,
+        replicas,
+        core.shard_map,
+        proposer,
+        opener,
+        transport,
+        recorder,
+        config.watch.history_size_bytes,
+        env.rng,
+        core.tracer.on_delivered,
     )
-    lessor = Lessor(local, storage.space, env.monotonic or env.loop.time)
+    lessor = Lessor(driver, replicas, proposer, storage.space, env.monotonic or env.loop.time)
     leases = LeaseRouter(router, local, lessor, storage.space, config.clock.drift_max)
     admission = AdmissionController(me, waiting_per_user_max)
-    participant = BackupParticipant(me, local, core.replica_set.tables, _pacer(env.telemetry, BACKUP_SHARE))
+    pacer = _pacer(env.telemetry, BACKUP_SHARE)
+    participant = BackupParticipant(
+        me, driver, replicas, proposer, local.read_barrier, core.replica_set.tables, pacer
+    )
     return Serving(
         proposer=proposer,
         local=local,

@@ -15,7 +15,7 @@ from kvapi.v1 import members_pb2
 from kvnode.api.health import KV_SERVICE, LEADER_SERVICE, HealthService
 from kvnode.api.listener import Listener
 from kvnode.errors import KvnodeError, NotAMember, Unavailable
-from kvnode.grpc_status import abort
+from kvnode.grpc_status import abort, await_or_abort
 from kvnode.peer.rpcs import PEER_RPCS
 from kvnode.types import Seconds
 
@@ -57,10 +57,7 @@ class BootstrapServer(grpc.GenericRpcHandler):
         return grpc.unary_unary_rpc_method_handler(self._reject)
 
     async def _on_introduce(self, request: Any, context: Any) -> Any:
-        try:
-            return await self._introduce(request)
-        except KvnodeError as error:
-            await abort(context, error)
+        return await await_or_abort(context, self._introduce(request))
 
     async def _reject(self, request: bytes, context: Any) -> bytes:
         try:

@@ -29,16 +29,23 @@ from kvnode.api.validation import kv as validation_kv
 from kvnode.api.validation import lease
 from kvnode.codec import kv
 from kvnode.codec.kv import EVENTUAL, STRONG
+from kvnode.concurrency.contention_queue import ContentionQueue
+from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.errors import KvnodeError, NoLeader
 from kvnode.invariant import InvariantViolated
 from kvnode.observability.stages import BATCH_OPS, READ_INDEX, REPLY, Timeline
 from kvnode.protocol.eventual.write import NO_TTL, Ttl
 from kvnode.protocol.two_phase_commit.locks import Locks
-from kvnode.routing.responses import write_result
+from kvnode.routing.local_replicas import LocalReplicas
+from kvnode.routing.proposer import Proposer
+from kvnode.routing.responses import Responses, write_result
+from kvnode.routing.router import write_command
+from kvnode.routing.shard_map import ShardMap
+from kvnode.runtime.driver import Driver
 from kvnode.runtime.request_context import time_to_serve
 from kvnode.shard.replica import Replica
 from kvnode.shard.transaction_table import Locked
-from kvnode.types import Index, Seconds
+from kvnode.types import Index, Seconds, Shard
 
 logger = structlog.get_logger(__name__)
 
@@ -61,19 +68,32 @@ class FastPath:
     Each handler returns True if it has taken the call, and False if the slow path must serve it.
     """
 
-    def __init__(self, service: KvService) -> None:
+    def __init__(
+        self,
+        service: KvService,
+        *,
+        local: LocalReplicas,
+        driver: Driver,
+        shard_map: ShardMap,
+        replicas: dict[Shard, Replica],
+        proposer: Proposer,
+        locks: LockWaitQueue,
+        contention: ContentionQueue,
+        responses: Responses,
+    ) -> None:
         self._service = service
-        self._router = service.router
         self._instrumentation = service.instrumentation
         self._admission = service.admission
-        self.local = self._router.local
-        self._driver = self.local.driver
-        self.times = self.local.driver.times
-        self._map = self._router.map
-        self._replicas = self.local.replicas
-        self._lock_queues = self.local.locks.queues
-        self._proposer = self.local.proposer
-        self.responses = self.local.responses
+        self.local = local
+        self._driver = driver
+        self.times = driver.times
+        self._map = shard_map
+        self._replicas = replicas
+        self._proposer = proposer
+        self.locks = locks
+        self._lock_queues = locks.queues
+        self._contention = contention
+        self.responses = responses
         self._waiting: dict[_Request, None] = {}
         self._is_sweep_scheduled = False
         self._queue: deque[tuple[str, Responder, bytes]] = deque()
@@ -182,16 +202,14 @@ class FastPath:
                 if full is not None and full.sequential
                 else request.key
             )
-            if not self.local.locks.are_free(replica, Locks(writes=(key,))):
+            if not self.locks.are_free(replica, Locks(writes=(key,))):
                 return False
         put = _Put(self, caller, request, replica, self._timeline("put", STRONG, caller))
         if full is None:
             put.index = self._proposer.propose_put(replica, request, put, put.timeline)
         else:
             put.is_sequential = full.sequential
-            put.index = self._proposer.propose(
-                replica, self._router.command(full, request.value), put, put.timeline
-            )
+            put.index = self._proposer.propose(replica, write_command(full, request.value), put, put.timeline)
         self._track(put)
         return True
 
@@ -213,9 +231,7 @@ class FastPath:
             caller.respond(self.responses.encode_get(replica, request.session, request.key, EVENTUAL))
             self._instrumentation.finish_fast(timeline)
             return True
-        if not replica.is_leader or (
-            turn is not None and self.local.contention.applies_to(request.key, turn)
-        ):
+        if not replica.is_leader or (turn is not None and self._contention.applies_to(request.key, turn)):
             return False
         limits.admit(len(replica.raft.reads) + 1, limits.READS_PER_SHARD_MAX, "strong reads are waiting")
         read = _Get(self, caller, request, replica, self._timeline("get", STRONG, caller))
@@ -418,7 +434,7 @@ class _EventualPut(_Request):
 class _Get(_Request):
     def _response(self, outcome: Any) -> bytes | None:
         """Read the key now that the read index `outcome` is applied. Return None if the key is locked."""
-        if self.replica.machine.transactions.locks and self.path.local.locks.blocks(
+        if self.replica.machine.transactions.locks and self.path.locks.blocks(
             self.replica, self.request.key, outcome
         ):
             return None

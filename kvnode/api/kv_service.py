@@ -30,14 +30,13 @@ from kvnode.observability.stages import BATCH_OPS, REPLY, Timeline
 from kvnode.routing.local_replicas import LocalReplicas
 from kvnode.routing.proposer import Proposer
 from kvnode.routing.range_router import RangeRouter
-from kvnode.routing.router import Router
+from kvnode.routing.router import STRONG, Router
 from kvnode.runtime.request_context import HOPS_MAX, UNACCOUNTED, LongWait, RequestContext, time_to_serve
 from kvnode.security.principal import CALLER
 from kvnode.transactions.router import TransactionRouter
 from kvnode.types import Seconds
 from kvnode.watch.manager import WatchManager
 
-STRONG = kv_pb2.CONSISTENCY_STRONG
 _HOPS = {str(count): count for count in range(1, HOPS_MAX + 1)}
 """The valid values of the hop count header. Any other value counts as 0."""
 DEADLINE_TOLERANCE: Seconds = 0.05
@@ -257,7 +256,7 @@ class KvService(kv_pb2_grpc.KVServicer):
     ) -> Awaitable[kv_pb2.IncrementResponse]:
         """Validate and serve an increment."""
         kv.check_increment(request)
-        lease.check_increment(request, self.router.map)
+        lease.check_ttl(request.ttl_ms)
         self._local.check_generation(request.session)
         return self.router.increment(request, context)
 
@@ -352,11 +351,8 @@ class KvService(kv_pb2_grpc.KVServicer):
             elif isinstance(error, InvariantViolated):
                 self._local.driver.fatal(error)
             else:
-                on_result(
-                    kv_pb2.BatchResult(
-                        error=to_operation_error(KvnodeError(f"Unexpected {type(error)}: {error}"))
-                    )
-                )
+                unexpected = KvnodeError(f"Unexpected {type(error)}: {error}")
+                on_result(kv_pb2.BatchResult(error=to_operation_error(unexpected)))
 
         running[0].add_done_callback(on_done)
         call.add_done_callback(cancel)

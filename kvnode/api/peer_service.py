@@ -12,7 +12,7 @@ import grpc
 from kvnode import limits
 from kvnode.api.peer_streams import PeerStreams
 from kvnode.errors import KvnodeError
-from kvnode.grpc_status import abort
+from kvnode.grpc_status import abort, await_or_abort
 from kvnode.peer.handler import PeerHandler
 from kvnode.peer.rpcs import HEARTBEAT, PEER_RPCS
 from kvnode.peer.transport import PeerEndpoint
@@ -28,7 +28,7 @@ class PeerService:
         self._ended = False
 
     def add_to(self, server: Any) -> None:
-        """Register the services on a server with the interface of grpc.aio."""
+        """Register the services on a `DecodingServer`."""
         behaviors = {
             "unary_unary": self._handle,
             "stream_unary": self._install_snapshot,
@@ -39,7 +39,6 @@ class PeerService:
             behavior = self._serve_heartbeats if rpc.type == HEARTBEAT else behaviors[rpc.shape]
             services.setdefault(rpc.service, {})[rpc.name] = rpc.handler(behavior)
         for service, handlers in services.items():
-            server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, handlers),))
             server.add_registered_method_handlers(service, handlers)
 
     def inline_handlers(self) -> dict[str, dict[str, Any]]:
@@ -120,16 +119,10 @@ class PeerService:
 
     async def _install_snapshot(self, requests: AsyncIterator[Any], context: Any) -> Any:
         """Receive a snapshot as a stream of chunks."""
-        try:
-            return await self._endpoint.install_snapshot(requests)
-        except KvnodeError as error:
-            await abort(context, error)
+        return await await_or_abort(context, self._endpoint.install_snapshot(requests))
 
     async def _handle(self, request: Any, context: grpc.aio.ServicerContext[Any, Any]) -> Any:
-        try:
-            return await self._endpoint.handle(request)
-        except KvnodeError as error:
-            await abort(context, error)
+        return await await_or_abort(context, self._endpoint.handle(request))
 
 
 async def _raise(error: KvnodeError) -> Any:

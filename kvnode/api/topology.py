@@ -7,12 +7,13 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from kvapi.v1 import cluster_pb2
+from kvcommon.hashing import KEY_HASH
 from kvnode import limits
 from kvnode.errors import InvalidRequest
 from kvnode.peer.header import PeerHeaders
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.routing.router import Router
-from kvnode.routing.shard_map import KEY_HASH, ShardMap
+from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.node_status import NodeStatus
 from kvnode.shard.replica import Replica
 from kvnode.types import Hlc, NodeName, Origin, Shard

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -15,14 +15,15 @@ from kvnode import limits
 from kvnode.backup.shard_snapshot import ShardSnapshot, append_slice, commits_of
 from kvnode.errors import Corrupt, InvalidRequest, NoLeader, Unavailable
 from kvnode.protocol.raft import leader
-from kvnode.routing.local_replicas import LocalReplicas
+from kvnode.routing.proposer import Proposer
+from kvnode.runtime.driver import Driver
 from kvnode.runtime.pacer import Pacer
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.timeouts import wait_for_outcome
 from kvnode.shard.replica import Replica
 from kvnode.storage.memtable import Table
-from kvnode.types import NodeName, Seconds, Shard, Term
+from kvnode.types import Index, NodeName, Seconds, Shard, Term
 
 HOLD_MS_DEFAULT = 50
 HOLD_MS_MAX = 300
@@ -52,59 +53,71 @@ class _ShardReader:
     last: asyncio.Task[backup_pb2.ReadBackupResponse] | None = None
 
 
+@dataclass(slots=True)
+class _Backup:
+    readers: dict[Shard, _ShardReader]
+    expires_at: Seconds
+    client_seen_at: Seconds
+
+
 class BackupParticipant:
     """Handles a backup coordinator's requests for the shards that this node leads. Call `tick` regularly."""
 
     def __init__(
-        self, me: NodeName, local: LocalReplicas, tables: Mapping[Shard, Table], pacer: Pacer
+        self,
+        me: NodeName,
+        driver: Driver,
+        replicas: Mapping[Shard, Replica],
+        proposer: Proposer,
+        read_barrier: Callable[[Replica, NodeName, RequestContext], Awaitable[Index]],
+        tables: Mapping[Shard, Table],
+        pacer: Pacer,
     ) -> None:
         self._me = me
-        self._local = local
+        self._driver = driver
+        self._replicas = replicas
+        self._proposer = proposer
+        self._read_barrier = read_barrier
         self._tables = tables
         self._pacer = pacer
-        self._loop = local.driver.loop
-        self._clock = local.driver.times.clock
+        self._loop = driver.loop
+        self._clock = driver.times.clock
         self._pause: _CommitPause | None = None
-        self._readers: dict[int, dict[Shard, _ShardReader]] = {}
-        self._expires_at: dict[int, Seconds] = {}
-        self._client_seen_at: dict[int, Seconds] = {}
+        self._backups: dict[int, _Backup] = {}
         # Errors are ignored here, because the read request that awaits the task receives them.
         self._tasks = BackgroundTasks(self._loop, lambda error: None)
         self.handlers: dict[type, Any] = {
-            backup_peer_pb2.PauseCommitsRequest: self._on_hold,
-            backup_peer_pb2.ResumeCommitsRequest: self._on_release,
+            backup_peer_pb2.PauseCommitsRequest: self._on_pause,
+            backup_peer_pb2.ResumeCommitsRequest: self._on_resume,
             backup_peer_pb2.ReadSnapshotRequest: self._on_read,
             backup_peer_pb2.KeepSnapshotRequest: self._on_keep,
         }
 
     def __len__(self) -> int:
-        return len(self._readers)
+        return len(self._backups)
 
     def tick(self) -> None:
         """Release the snapshots that their coordinator has stopped renewing."""
-        for backup_id in [
-            backup_id for backup_id, until in self._expires_at.items() if until <= self._loop.time()
-        ]:
-            self._release(backup_id)
+        for backup_id, backup in list(self._backups.items()):
+            if backup.expires_at <= self._loop.time():
+                self._release(backup_id)
 
     async def stop(self) -> None:
         """Resume commits, release all snapshots and cancel all reads."""
         self._resume_commits()
-        self._readers.clear()
+        self._backups.clear()
         await self._tasks.stop()
 
-    async def _on_hold(
+    async def _on_pause(
         self, request: backup_peer_pb2.PauseCommitsRequest
     ) -> backup_peer_pb2.PauseCommitsResponse:
-        self._local.proposer.check_serving()
+        self._proposer.check_serving()
         self._maybe_evict()
-        limits.admit(len(self._readers) + 1, BACKUPS_MAX, "backups run", node=self._me)
+        limits.admit(len(self._backups) + 1, BACKUPS_MAX, "backups run", node=self._me)
         if self._pause is not None:
             raise Unavailable(f"{self._me} has paused commits for another backup; retry the backup")
         terms = {
-            replica: replica.raft.term
-            for replica in self._local.replicas.values()
-            if self._can_snapshot(replica)
+            replica: replica.raft.term for replica in self._replicas.values() if self._can_snapshot(replica)
         }
         for replica in terms:
             replica.raft.commits_paused = True
@@ -126,9 +139,9 @@ class BackupParticipant:
 
     def _maybe_evict(self) -> None:
         """At the limit of concurrent backups, evict the one whose client has been idle the longest."""
-        if len(self._readers) >= BACKUPS_MAX:
-            backup_id = min(self._readers, key=self._client_seen_at.__getitem__)
-            if self._loop.time() >= self._client_seen_at[backup_id] + EVICTABLE_AFTER:
+        if len(self._backups) >= BACKUPS_MAX:
+            backup_id = min(self._backups, key=lambda each: self._backups[each].client_seen_at)
+            if self._loop.time() >= self._backups[backup_id].client_seen_at + EVICTABLE_AFTER:
                 self._release(backup_id)
 
     def _can_snapshot(self, replica: Replica) -> bool:
@@ -145,9 +158,9 @@ class BackupParticipant:
                 replica.raft.commits_paused = False
                 if replica.is_leader:
                     leader.maybe_commit(replica.raft, self._loop.time())
-                self._local.driver.wake(replica.shard)
+                self._driver.wake(replica.shard)
 
-    async def _on_release(
+    async def _on_resume(
         self, request: backup_peer_pb2.ResumeCommitsRequest
     ) -> backup_peer_pb2.ResumeCommitsResponse:
         pause = self._pause
@@ -170,9 +183,8 @@ class BackupParticipant:
             response.commits.extend(commits_of(replica.machine))
             response.pending_eventual += replica.pending_writes.size + len(replica.machine.blocked_writes)
         response.held_us = min(int((self._clock() - pause.since) * 1e6), (1 << 32) - 1)
-        self._readers[request.backup_id] = readers
-        self._expires_at[request.backup_id] = self._loop.time() + SNAPSHOT_TTL
-        self._client_seen_at[request.backup_id] = self._loop.time()
+        now = self._loop.time()
+        self._backups[request.backup_id] = _Backup(readers, expires_at=now + SNAPSHOT_TTL, client_seen_at=now)
         await self._confirm(pause.terms)
         return response
 
@@ -182,7 +194,7 @@ class BackupParticipant:
 
         async def confirm(replica: Replica) -> None:
             self._check_leads(terms)
-            await self._local.read_barrier(replica, self._me, context)
+            await self._read_barrier(replica, self._me, context)
 
         await asyncio.gather(*map(confirm, terms))
         self._check_leads(terms)
@@ -192,7 +204,7 @@ class BackupParticipant:
             if (
                 not replica.is_leader
                 or replica.raft.term != term
-                or self._local.replicas.get(replica.shard) is not replica
+                or self._replicas.get(replica.shard) is not replica
             ):
                 raise NoLeader(
                     f"{self._me} no longer leads shard {replica.shard}; retry the backup", shard=replica.shard
@@ -201,16 +213,17 @@ class BackupParticipant:
     async def _on_read(
         self, request: backup_peer_pb2.ReadSnapshotRequest
     ) -> backup_peer_pb2.ReadSnapshotResponse:
-        self._local.proposer.check_serving()
+        self._proposer.check_serving()
         read = request.read
-        reader = self._readers.get(read.backup, {}).get(read.shard)
-        if reader is None:
+        backup = self._backups.get(read.backup)
+        if backup is None or read.shard not in backup.readers:
             raise InvalidRequest(
                 "backup",
                 f"{self._me} no longer has the backup: the node was restarted or partitioned, or a newer "
                 "backup evicted this one while its client was idle. Start a new backup",
             )
-        self._client_seen_at[read.backup] = self._loop.time()
+        backup.client_seen_at = self._loop.time()
+        reader = backup.readers[read.shard]
         if read.number == reader.count and (reader.last is None or reader.last.done()):
             if reader.last is not None:
                 # Raise the previous chunk's error, because no chunk may follow a failed one.
@@ -240,7 +253,7 @@ class BackupParticipant:
                 return response
             began = self._clock()
         if reader.snapshot.missing:
-            reason = self._local.proposer.corrupt_shards[shard] = (
+            reason = self._proposer.corrupt_shards[shard] = (
                 f"{reader.snapshot.missing} keys are missing from the store of {self._me}"
             )
             raise Corrupt(f"shard {shard}: {reason}", shard=shard)
@@ -252,15 +265,13 @@ class BackupParticipant:
     ) -> backup_peer_pb2.KeepSnapshotResponse:
         if not request.keep:
             self._release(request.backup_id)
-        elif request.backup_id in self._expires_at:
-            self._expires_at[request.backup_id] = self._loop.time() + SNAPSHOT_TTL
+        elif (backup := self._backups.get(request.backup_id)) is not None:
+            backup.expires_at = self._loop.time() + SNAPSHOT_TTL
             if request.client_alive:
-                self._client_seen_at[request.backup_id] = self._loop.time()
+                backup.client_seen_at = self._loop.time()
         return backup_peer_pb2.KeepSnapshotResponse()
 
     def _release(self, backup_id: int) -> None:
         if self._pause is not None and self._pause.backup_id == backup_id:
             self._resume_commits()
-        self._readers.pop(backup_id, None)
-        self._expires_at.pop(backup_id, None)
-        self._client_seen_at.pop(backup_id, None)
+        self._backups.pop(backup_id, None)

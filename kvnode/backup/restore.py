@@ -45,11 +45,9 @@ def barred_nodes(config: Config, header: BackupHeader) -> list[str]:
 
     Their old certificates would become valid again if they were members.
     """
-    return (
-        [name for name in config.cluster.members if name in header.removed_nodes]
-        if config.security.credentials
-        else []
-    )
+    if not config.security.credentials:
+        return []
+    return [name for name in config.cluster.members if name in header.removed_nodes]
 
 
 def check(config: Config, header: BackupHeader) -> None:

@@ -134,9 +134,7 @@ class Salvage:
                     (source.recovered.shard(shard).log(shard, flushed.index, flushed.term, 1 << 62), source)
                 )
             except Corrupt:
-                self._problems.append(
-                    f"Shard {shard} of {source.identity.node} cannot be replayed: it is corrupt."
-                )
+                self._report_corrupt(shard, source)
         logs.sort(
             key=lambda found: (found[0].last_term, found[0].last_index, not found[1].corrupt_rows.get(shard)),
             reverse=True,
@@ -146,9 +144,7 @@ class Salvage:
                 if log.last_index:
                     return _Replayed(shard, source, log)
             except (Corrupt, InvariantViolated):
-                self._problems.append(
-                    f"Shard {shard} of {source.identity.node} cannot be replayed: it is corrupt."
-                )
+                self._report_corrupt(shard, source)
         stores: list[_Replayed] = []
         for source in sources:
             with suppress(Corrupt):
@@ -160,17 +156,17 @@ class Salvage:
             )
         return max(stores, key=lambda store: store.machine.applied, default=None)
 
+    def _report_corrupt(self, shard: Shard, source: SurvivingDataDir) -> None:
+        self._problems.append(f"Shard {shard} of {source.identity.node} cannot be replayed: it is corrupt.")
+
     def chunks(self) -> Iterator[BackupChunk]:
         """Yield the keys of all shards."""
+        prepared = (txn for shard in self._shards.values() for txn in shard.machine.transactions.prepared)
         commits = [
             backup_peer_pb2.CommittedTransaction(
                 transaction=id_of(txn), succeeded=outcome.succeeded, committed_at=outcome.committed_at
             )
-            for txn in {
-                txn: None
-                for replayed in self._shards.values()
-                for txn in replayed.machine.transactions.prepared
-            }
+            for txn in dict.fromkeys(prepared)
             if (outcome := self._commits.get(txn)) is not None
         ]
         for replayed in self._shards.values():

@@ -125,15 +125,5 @@ def _row(effect: Write, revision: int, hlc: int) -> bytes:
     created, version = (
         (old.create_revision, old.version + 1) if old and old.value is not None else (revision, 1)
     )
-    return encode_version(
-        revision,
-        created,
-        version,
-        max(hlc, old.hlc + 1 if old else 0),
-        revision,
-        "",
-        0,
-        value,
-        expires,
-        lease,
-    )
+    hlc = max(hlc, old.hlc + 1 if old else 0)
+    return encode_version(revision, created, version, hlc, revision, "", 0, value, expires, lease)

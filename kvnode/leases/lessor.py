@@ -8,12 +8,13 @@ other load cannot cause their rejection (invariant 21).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
 from kvapi.v1 import replication_pb2
 from kvnode.errors import CorruptRow, KvnodeError, NoLeader
-from kvnode.routing.local_replicas import LocalReplicas
+from kvnode.routing.proposer import Proposer
+from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.space import Space
 from kvnode.runtime.waiters import resolve
@@ -28,11 +29,11 @@ LEASE_TIME_LOG_INTERVAL_MS = 1_000
 class RenewalBatch:
     """The renewals that share one log entry, and their futures. It is the entry's `Waiter`."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_full: Callable[[], None]) -> None:
         self.leases: dict[int, None] = {}
         self.waiting: list[asyncio.Future[Expired]] = []
         self.is_done = False
-        self.on_full: Callable[[], None] = lambda: None
+        self._on_full = on_full
 
     def done(self) -> bool:
         """Return True if the entry has a result."""
@@ -44,7 +45,7 @@ class RenewalBatch:
         for future in self.waiting:
             resolve(future, outcome)
         if isinstance(outcome, Expired) and outcome.is_full:
-            self.on_full()
+            self._on_full()
 
     set_exception = set_result
 
@@ -52,11 +53,20 @@ class RenewalBatch:
 class Lessor(Subsystem):
     """Proposes the entries that renew leases and expire keys in the shards that this node leads."""
 
-    def __init__(self, local: LocalReplicas, space: Space, monotonic: Callable[[], Seconds]) -> None:
-        self._local = local
+    def __init__(
+        self,
+        driver: Driver,
+        replicas: Mapping[Shard, Replica],
+        proposer: Proposer,
+        space: Space,
+        monotonic: Callable[[], Seconds],
+    ) -> None:
+        self._driver = driver
+        self._replicas = replicas
+        self._proposer = proposer
         self._space = space
         self._monotonic = monotonic
-        self._loop = local.driver.loop
+        self._loop = driver.loop
         self._next: dict[Shard, RenewalBatch] = {}
         self._last: dict[Shard, RenewalBatch] = {}
 
@@ -65,20 +75,24 @@ class Lessor(Subsystem):
 
         Raise `Unavailable` or `NoSpace` if this node cannot write.
         """
-        self._local.proposer.check_writable()
-        tick = self._next.setdefault(shard, RenewalBatch())
-        tick.leases.update(dict.fromkeys(leases))
-        tick.waiting.append(self._loop.create_future())
-        return tick.waiting[-1]
+        self._proposer.check_writable()
+        batch = self._next_batch(shard)
+        batch.leases.update(dict.fromkeys(leases))
+        batch.waiting.append(self._loop.create_future())
+        return batch.waiting[-1]
+
+    def _next_batch(self, shard: Shard) -> RenewalBatch:
+        # Capture only the shard: the batch outlives a replica that moves away, and must not keep it alive.
+        return self._next.setdefault(shard, RenewalBatch(on_full=lambda: self._step(shard)))
 
     def tick(self) -> None:
         """Propose an entry in each shard that has waiting renewals, due expirations or lease time to log."""
-        for shard in {**self._local.replicas, **self._next}:
+        for shard in {**self._replicas, **self._next}:
             with suppress(CorruptRow):  # Skip the shard until the row is repaired.
                 self._step(shard)
 
     def _step(self, shard: Shard) -> None:
-        replica = self._local.replicas.get(shard)
+        replica = self._replicas.get(shard)
         if replica is None or not replica.is_leader:
             if shard in self._next:
                 self._next.pop(shard).set_exception(
@@ -95,7 +109,7 @@ class Lessor(Subsystem):
             replica.lease_clock.start(raft.term, expiry.lease_time_ms, self._monotonic)
         lease_time_ms = replica.lease_time_ms()
         is_busy = shard in self._last and not self._last[shard].is_done
-        if is_busy or not replica.takes_proposals or self._local.driver.out_of_space:
+        if is_busy or not replica.takes_proposals or self._driver.out_of_space:
             return
         if shard not in self._next and not expiry.is_idle and self._space.is_flush_behind():
             return  # Expiring many keys at once could make the next flush too large to fit.
@@ -111,11 +125,9 @@ class Lessor(Subsystem):
 
     def _propose(self, replica: Replica, lease_time_ms: int) -> None:
         shard = replica.shard
-        tick = self._next.pop(shard, RenewalBatch())
-        self._last[shard] = tick
-        # Capture only the shard: this object outlives a replica that moves away, and must not keep it alive.
-        tick.on_full = lambda: self._step(shard)
-        expire = replication_pb2.ExpireCommand(renew=list(tick.leases))
+        batch = self._next_batch(shard)
+        self._last[shard] = self._next.pop(shard)
+        expire = replication_pb2.ExpireCommand(renew=list(batch.leases))
         command = replication_pb2.Command(hlc=replica.clock(), age_ms=lease_time_ms, expire=expire)
-        replica.propose([(tick, command.SerializeToString())], self._loop.time())
-        self._local.driver.wake(shard)
+        replica.propose([(batch, command.SerializeToString())], self._loop.time())
+        self._driver.wake(shard)

@@ -48,13 +48,16 @@ def bootstrap_settings(config: Config) -> str:
 
 def single_node_map(config: Config, uid: str, generation_id: int) -> ClusterMap:
     """Return the initial map of a cluster whose only member is this node."""
-    member = InitialMember(config.node.advertise, uid, config.node.zone)
+    return _initial_map(config, uid, generation_id, others={})
+
+
+def _initial_map(
+    config: Config, uid: str, generation_id: int, others: dict[NodeName, InitialMember]
+) -> ClusterMap:
+    members = {config.node.name: InitialMember(config.node.advertise, uid, config.node.zone), **others}
+    cluster = config.cluster
     return initial_map(
-        {config.node.name: member},
-        config.cluster.shards,
-        config.cluster.replication_factor,
-        generation_id,
-        cluster_version.MAX_SUPPORTED,
+        members, cluster.shards, cluster.replication_factor, generation_id, cluster_version.MAX_SUPPORTED
     )
 
 
@@ -143,11 +146,8 @@ class Bootstrapper:
                 name, self._add_header(request, name), POLL_TIMEOUT
             )
         except PeerUnreachable as error:
-            return (
-                "connection refused"
-                if error.refused and not re.search("TLS|SSL|certificate|reset", str(error))
-                else str(error)
-            )
+            is_refused = error.refused and not re.search("TLS|SSL|certificate|reset", str(error))
+            return "connection refused" if is_refused else str(error)
         except KvnodeError as error:
             return error.message
         if response.message.cluster_id != self._config.cluster.id:
@@ -213,21 +213,14 @@ class Bootstrapper:
             )
         return latest
 
-    def _bootstrap(self, others: dict[NodeName, members_pb2.JoinResponse]) -> ClusterMap:
-        config = self._config
-        members = {self._name: InitialMember(config.node.advertise, self._uid, config.node.zone)}
-        for name, response in others.items():
-            members[name] = InitialMember(
-                config.cluster.members[name], response.message.from_uid, response.zone
-            )
-        logger.info("bootstrapping the cluster", cluster=config.cluster.id, members=sorted(members))
-        return initial_map(
-            members,
-            config.cluster.shards,
-            config.cluster.replication_factor,
-            self._new_generation(),
-            cluster_version.MAX_SUPPORTED,
-        )
+    def _bootstrap(self, replies: dict[NodeName, members_pb2.JoinResponse]) -> ClusterMap:
+        cluster = self._config.cluster
+        others = {
+            name: InitialMember(cluster.members[name], response.message.from_uid, response.zone)
+            for name, response in replies.items()
+        }
+        logger.info("bootstrapping the cluster", cluster=cluster.id, members=sorted([self._name, *others]))
+        return _initial_map(self._config, self._uid, self._new_generation(), others)
 
     async def handle(self, request: members_pb2.JoinRequest) -> members_pb2.JoinResponse:
         """Respond to a peer's introduction without a map. Raises `WrongCluster` if the cluster ids differ."""

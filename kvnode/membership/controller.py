@@ -220,13 +220,12 @@ class ClusterMapController(Subsystem):
     # ---- distributing maps ---------------------------------------------------------------------------------
 
     def _broadcast(self) -> None:
-        for member in self.map.members:
-            if (
-                member.name != self._headers.me
-                and member.uid
-                and self._peer_epochs.get(member.name) != self.map.epoch
-            ):
-                self._maybe_send(member.name)
+        for name in self._joined_peers():
+            if self._peer_epochs.get(name) != self.map.epoch:
+                self._maybe_send(name)
+
+    def _joined_peers(self) -> list[NodeName]:
+        return [member.name for member in self.map.members if member.uid and member.name != self._headers.me]
 
     def _maybe_send(self, name: NodeName) -> None:
         now = self._loop.time()
@@ -260,7 +259,7 @@ class ClusterMapController(Subsystem):
 
     async def exchange(self) -> list[NodeName]:
         """Exchange maps with all members now. Return the members that could not be reached."""
-        names = [member.name for member in self.map.members if member.uid and member.name != self._headers.me]
+        names = self._joined_peers()
         reached = await asyncio.gather(*map(self._exchange_with, names))
         return [name for name, is_reached in zip(names, reached, strict=True) if not is_reached]
 
@@ -405,19 +404,13 @@ class ClusterMapController(Subsystem):
                 return changes.abandoned(current, request.moved.shard, request.moved.replicas)
             if kind == "moved":
                 placement = current.shards[request.moved.shard]
-                return (
-                    current
-                    if placement.now == request.moved.replicas and not placement.HasField("next")
-                    else changes.moved(current, request.moved.shard, request.moved.replicas)
-                )
+                if placement.now == request.moved.replicas and not placement.HasField("next"):
+                    return current
+                return changes.moved(current, request.moved.shard, request.moved.replicas)
             rbac.check_admin(current.access, request.by)
-            decision = changes.decide(
-                current,
-                request.wish,
-                LivenessView(
-                    frozenset(self._live_members()), self.join_candidates(), cluster_version.newest()
-                ),
-            )
+            live = frozenset(self._live_members())
+            view = LivenessView(live, self.join_candidates(), cluster_version.newest())
+            decision = changes.decide(current, request.wish, view)
             result.decided = decision.message
             del result.warnings[:]
             result.warnings.extend(decision.warnings)
@@ -472,13 +465,10 @@ class ClusterMapController(Subsystem):
 
         With `prepare`, the members also upgrade their data directories.
         """
-        members = [
-            member.name for member in self.map.members if member.uid and member.name != self._headers.me
-        ]
         request = members_pb2.JoinRequest(
             map=self.map, founding=self._bootstrap_settings, prepare_level=version if prepare else 0
         )
-        for name in members:
+        for name in self._joined_peers():
             copy = members_pb2.JoinRequest()
             copy.CopyFrom(request)
             try:

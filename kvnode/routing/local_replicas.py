@@ -370,9 +370,8 @@ class LocalReplicas(Subsystem):
         token: bytes,
         revision: Index | None = None,
         writes: dict[Origin, int] | None = None,
-        hlc: Hlc = 0,
     ) -> kv_pb2.Served:
         """Return the `Served` metadata of a response. `revision` defaults to the applied index."""
         return kv_pb2.Served.FromString(
-            self.responses.encode_served(replica, consistency, token, revision, writes, hlc)
+            self.responses.encode_served(replica, consistency, token, revision, writes)
         )

@@ -21,17 +21,11 @@ from kvnode.observability.stages import REPLY, SHARD_READS
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing.local_replicas import SCAN_ROWS_PER_ITERATION, LocalReplicas
 from kvnode.routing.ranges import key_value, range_bounds
-from kvnode.routing.router import Router
+from kvnode.routing.router import BOUNDED, EVENTUAL, SESSION, STRONG, Router, is_too_stale
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.read import scan
 from kvnode.shard.replica import Replica
 from kvnode.types import Index, Shard
-
-STRONG = kv_pb2.CONSISTENCY_STRONG
-EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
-SESSION = kv_pb2.CONSISTENCY_SESSION
-BOUNDED = kv_pb2.CONSISTENCY_BOUNDED
-
 
 OPTIMISTIC_READS_MAX = 3
 """The number of optimistic reads of a page before it queues for locks and blocks newer writers."""
@@ -74,7 +68,7 @@ class RangeRouter:
             response.count = sum(part.count for part in remote)
             for replica in local:
                 response.count += await self._count(replica, start, end, tentative)
-        if not request.count_only:
+        else:
             await self._read_page(response, request, Interval(start, end), local, remote, context)
         for replica in local:
             writes = replica.pending_writes.positions() if tentative else None
@@ -103,17 +97,12 @@ class RangeRouter:
         for attempt in itertools.count(1):
             for replica in local:
                 self._local.check_hosted(replica)
-            truncated = [part for part in remote if part.next_page_token]
             rows: list[Iterator[tuple[bytes, Any]]] = [
                 scan(replica, *wanted, tentative, request.reverse) for replica in local
             ]
             rows.extend(iter([(item.key, item) for item in part.items]) for part in remote)
-            self._fill_page(
-                response,
-                request,
-                heapq.merge(*rows, key=lambda row: row[0], reverse=request.reverse),
-                truncated,
-            )
+            merged = heapq.merge(*rows, key=lambda row: row[0], reverse=request.reverse)
+            self._fill_page(response, request, merged, remote)
             seen = wanted
             last = response.next_page_token
             if last:
@@ -167,11 +156,9 @@ class RangeRouter:
         The page would show the newer write without the prepared transaction's writes, which may not be a
         consistent state of the shard. Return None if the page is consistent.
         """
-        prepare_index = (
-            self._local.locks.lowest_prepare_index(replica, Locks(ranges=(seen,)))
-            if request.consistency == STRONG
-            else None
-        )
+        if request.consistency != STRONG:
+            return None
+        prepare_index = self._local.locks.lowest_prepare_index(replica, Locks(ranges=(seen,)))
         if prepare_index is None:
             return None
         machine = replica.machine
@@ -181,10 +168,10 @@ class RangeRouter:
         return prepare_index if is_newer else None
 
     def _is_too_stale(self, shard: Shard, request: kv_pb2.RangeRequest) -> bool:
-        if request.consistency != BOUNDED:
-            return False
-        staleness = self._local.replica(shard).staleness(self._local.driver.loop.time())
-        return staleness is None or staleness * 1000 > request.max_staleness_ms
+        now = self._local.driver.loop.time()
+        return request.consistency == BOUNDED and is_too_stale(
+            self._local.replica(shard), now, request.max_staleness_ms
+        )
 
     async def _prepare_part(
         self, shard: Shard, request: kv_pb2.RangeRequest, context: RequestContext
@@ -210,8 +197,8 @@ class RangeRouter:
             self._local.check_hosted(replica)
             scanned = 0
             for key, seen in scan(replica, start, end, tentative):
-                scanned = scanned + 1
-                total = total + (seen is not None)
+                scanned += 1
+                total += seen is not None
                 last = key
                 if scanned == SCAN_ROWS_PER_ITERATION:
                     break
@@ -225,7 +212,7 @@ class RangeRouter:
         response: kv_pb2.RangeResponse,
         request: kv_pb2.RangeRequest,
         rows: Iterator[tuple[bytes, Any]],
-        truncated: list[kv_pb2.RangeResponse],
+        remote: list[kv_pb2.RangeResponse],
     ) -> None:
         """Add rows until the page is full or the scan limit is reached.
 
@@ -233,30 +220,25 @@ class RangeRouter:
         """
         limit = request.limit or limits.RANGE_LIMIT_DEFAULT
         del response.items[:]
-        response.next_page_token = b""
         # The keys after the end of a truncated part are unknown, so the page must end there at the latest.
         nearest, is_after = (max, operator.lt) if request.reverse else (min, operator.gt)
-        known_to = nearest((part.next_page_token for part in truncated), default=None)
+        known_to = nearest((part.next_page_token for part in remote if part.next_page_token), default=None)
+        response.next_page_token = known_to or b""
         size = 0
-        scanned = 0
         last = b""
-        for key, row in rows:
+        for scanned, (key, row) in enumerate(rows):
+            if known_to is not None and is_after(key, known_to):
+                break
             if (
                 len(response.items) == limit
                 or size > limits.RANGE_RESPONSE_SIZE_BYTES_MAX
                 or scanned == limits.RANGE_ROWS_SCANNED_MAX
-                or (known_to is not None and is_after(key, known_to))
             ):
-                response.next_page_token = (
-                    known_to if known_to is not None and is_after(key, known_to) else last
-                )
+                response.next_page_token = last
                 break
-            scanned = scanned + 1
             last = key
             if row is not None:
                 item = row if isinstance(row, kv_pb2.KeyValue) else key_value(key, row, request.keys_only)
                 response.items.append(item)
                 size += len(key) + len(item.value) + 64
-        else:
-            response.next_page_token = known_to or b""
         response.count = len(response.items)

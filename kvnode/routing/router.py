@@ -29,7 +29,7 @@ from kvnode.errors import (
 from kvnode.observability.child_span import ChildSpan
 from kvnode.observability.stages import ADMISSION, FORWARD, LEADER_WAIT, REPLY
 from kvnode.peer.transport import PeerUnreachable, Transport
-from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
+from kvnode.protocol.eventual.write import NO_TTL, Ttl
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing import session
 from kvnode.routing.local_replicas import LocalReplicas
@@ -43,7 +43,7 @@ from kvnode.shard.evaluate import keeps_ttl
 from kvnode.shard.replica import Replica
 from kvnode.shard.superseded import parse_operation_id
 from kvnode.shard.waiters import ShardWaiters
-from kvnode.types import Index, NodeName, Origin, Seconds, Shard
+from kvnode.types import Change, Index, NodeName, Origin, Seconds, Shard
 
 STRONG = kv_pb2.CONSISTENCY_STRONG
 EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
@@ -243,15 +243,12 @@ class Router:
         replica = self.local.replica(shard)
         if request.consistency == EVENTUAL:
             ttl = NO_TTL if value is None else Ttl(request.ttl_ms, request.keep_ttl)
-            write, acks = await self.local.accept(
-                replica, request.key, value, request.acks, request.session, context, ttl
-            )
-            return response(**self.eventual_response_fields(replica, request, write, acks))
+            return response(**await self._write_eventual(replica, request, value, ttl, context))
         is_sequential = value is not None and request.sequential
         wanted = Locks(
             writes=(request.key + replica.machine.sequence_suffix if is_sequential else request.key,)
         )
-        result = await self.local.execute(replica, self.command(request, value), wanted, context)
+        result = await self.local.execute(replica, write_command(request, value), wanted, context)
         return self._write_response(replica, request, value, write_result(result))
 
     async def _write_target(self, shard: Shard, request: Any, context: RequestContext) -> NodeName:
@@ -276,16 +273,8 @@ class Router:
         by = request.by if request.HasField("by") else 1
         if request.consistency == EVENTUAL:
             number_of(request.key, replica.machine.version(request.key))
-            write, acks = await self.local.accept(
-                replica,
-                request.key,
-                by,
-                request.acks,
-                request.session,
-                context,
-                Ttl(request.ttl_ms, keeps_ttl(request)),
-            )
-            return kv_pb2.IncrementResponse(**self.eventual_response_fields(replica, request, write, acks))
+            ttl = Ttl(request.ttl_ms, keeps_ttl(request))
+            return kv_pb2.IncrementResponse(**await self._write_eventual(replica, request, by, ttl, context))
         increment = kv_pb2.IncrementRequest(key=request.key, by=by, ttl_ms=request.ttl_ms)
         for option in ("min", "max", "keep_ttl"):
             if request.HasField(option):
@@ -312,32 +301,17 @@ class Router:
         )
         return response
 
-    def eventual_response_fields(
-        self, replica: Replica, request: Any, write: Write, acks: int
+    async def _write_eventual(
+        self, replica: Replica, request: Any, change: Change, ttl: Ttl, context: RequestContext
     ) -> dict[str, Any]:
-        """Return the fields of the response to an eventual write."""
+        """Accept an eventual write, and return the fields of its response."""
+        write, acks = await self.local.accept(
+            replica, request.key, change, request.acks, request.session, context, ttl
+        )
         put = kv_pb2.PutResponse.FromString(
             self.local.responses.encode_eventual_put(replica, request.session, write, acks)
         )
         return {"operation_id": put.operation_id, "acks": put.acks, "served": put.served}
-
-    @staticmethod
-    def command(request: Any, value: bytes | None) -> replication_pb2.Command:
-        """Build the log command for a strong put, or for a delete if `value` is None."""
-        command = replication_pb2.Command()
-        write: Any = command.delete if value is None else command.put
-        write.key = request.key
-        if value is not None:
-            write.value = value
-            write.ttl_ms = request.ttl_ms
-            write.lease = request.lease
-            write.sequential = request.sequential
-            write.keep_ttl = request.keep_ttl
-        if request.HasField("if_revision"):
-            write.if_revision = request.if_revision
-        if request.HasField("request"):
-            command.request.CopyFrom(request.request)
-        return command
 
     def _write_response(
         self, replica: Replica, request: Any, value: bytes | None, result: WriteResult
@@ -362,7 +336,7 @@ class Router:
         if forward_to or replica is None:
             response: kv_pb2.GetResponse = await self.forward_read(forward_to, request, context)
             return response
-        return self.read_local(replica, request)
+        return self._read_local(replica, request)
 
     async def _get_with_reservation(
         self, request: kv_pb2.GetRequest, context: RequestContext
@@ -390,9 +364,9 @@ class Router:
             turns.release(turn.transaction)
             raise
         turns.prolong(request.key, turn.transaction)
-        return self.read_local(replica, request)
+        return self._read_local(replica, request)
 
-    def read_local(self, replica: Replica, request: kv_pb2.GetRequest) -> kv_pb2.GetResponse:
+    def _read_local(self, replica: Replica, request: kv_pb2.GetRequest) -> kv_pb2.GetResponse:
         """Read the key from the local replica, which must already satisfy the requested consistency."""
         return kv_pb2.GetResponse.FromString(
             self.local.responses.encode_get(replica, request.session, request.key, request.consistency)
@@ -457,12 +431,7 @@ class Router:
         """
         now = self._loop.time()
         if request.consistency == BOUNDED:
-            staleness = replica.staleness(now)
-            return (
-                replica.applied
-                if staleness is not None and staleness * 1000 <= request.max_staleness_ms
-                else None
-            )
+            return None if is_too_stale(replica, now, request.max_staleness_ms) else replica.applied
         seen = session.position(session.decode(request.session), replica.shard) if request.session else None
         # The leader cannot forward the read, so it waits for all of the remaining time.
         share = SESSION_WAIT_SHARE if context.may_forward and not replica.is_leader else 1.0
@@ -556,3 +525,27 @@ class Router:
         else:
             response.state = kv_pb2.OPERATION_STATE_UNKNOWN
         return response
+
+
+def write_command(request: Any, value: bytes | None) -> replication_pb2.Command:
+    """Build the log command for a strong put, or for a delete if `value` is None."""
+    command = replication_pb2.Command()
+    write: Any = command.delete if value is None else command.put
+    write.key = request.key
+    if value is not None:
+        write.value = value
+        write.ttl_ms = request.ttl_ms
+        write.lease = request.lease
+        write.sequential = request.sequential
+        write.keep_ttl = request.keep_ttl
+    if request.HasField("if_revision"):
+        write.if_revision = request.if_revision
+    if request.HasField("request"):
+        command.request.CopyFrom(request.request)
+    return command
+
+
+def is_too_stale(replica: Replica, now: Seconds, max_staleness_ms: int) -> bool:
+    """Return True if the replica may lag behind its leader by more than a bounded read allows."""
+    staleness = replica.staleness(now)
+    return staleness is None or staleness * 1000 > max_staleness_ms

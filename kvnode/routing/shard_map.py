@@ -6,12 +6,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from kvcommon.hashing import KEY_HASH, shard_of
+from kvcommon.hashing import shard_of
 from kvnode.protocol.placement.allocator import allocate
 from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.types import NodeName, Shard
-
-__all__ = ["KEY_HASH", "ShardMap", "make_shard_map"]
 
 GENERATION_MAX: Final = (1 << 28) - 1
 """The largest generation. It fits into a four-byte varint in each position of a token."""

@@ -107,7 +107,10 @@ class Coordinators:
             except Conflict:
                 return None
             if before and all(found[shard].fingerprint == before[shard].fingerprint for shard in found):
-                return self._read_response(request, parts, found)
+                matched = all(reply.matched for reply in found.values())
+                response = merge_results(request, parts, matched, found)
+                response.served.extend(reply.served for reply in found.values())
+                return response
             before = found
         return None
 
@@ -128,16 +131,6 @@ class Coordinators:
                 f"the deadline expired before all shards were read: {error.reason}"
             ) from error
         return dict(zip(parts.parts, replies, strict=True))
-
-    @staticmethod
-    def _read_response(
-        request: kv_pb2.TxnRequest,
-        parts: ShardedTxn,
-        found: dict[Shard, two_phase_commit_pb2.CollectResponse],
-    ) -> kv_pb2.TxnResponse:
-        response = merge_results(request, parts, all(reply.matched for reply in found.values()), found)
-        response.served.extend(reply.served for reply in found.values())
-        return response
 
     # ---- with two-phase commit -----------------------------------------------------------------------------
 

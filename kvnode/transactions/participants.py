@@ -102,18 +102,13 @@ class Participants:
         A prepare waits for older conflicting transactions and pushes younger ones.
         """
         self._check(request)
-        deciding = (
-            self.deciding.get(txn_of(request.transaction))
-            if isinstance(request, TransactionStatusRequest)
-            else None
-        )
-        if deciding is not None and request.push:
+        txn = txn_of(request.transaction)
+        if isinstance(request, TransactionStatusRequest) and request.push and txn in self.deciding:
             # The transaction is about to finish, so wait for it instead of aborting it.
-            await asyncio.wait((deciding,), timeout=self._vote_within)
+            await asyncio.wait((self.deciding[txn],), timeout=self._vote_within)
         replica = self._leader_replica(
             request.anchor if isinstance(request, DecideRequest | TransactionStatusRequest) else request.shard
         )
-        txn = txn_of(request.transaction)
         context = self._context(deadline, timeline)
         locks = self._local.locks
         steps = STEPS[type(request)](request, replica.machine)

@@ -146,13 +146,11 @@ class Pushes:
         """
         shards: dict[Shard, None] = {}
         for replica in self._replicas.values():
-            prepared = replica.machine.transactions.prepared.get(txn)
-            spreading = replica.machine.transactions.unresolved_commits.get(txn)
-            shards.update(
-                dict.fromkeys(
-                    prepared.command.participants if prepared else spreading.unresolved if spreading else ()
-                )
-            )
+            transactions = replica.machine.transactions
+            if txn in transactions.prepared:
+                shards.update(dict.fromkeys(transactions.prepared[txn].command.participants))
+            elif txn in transactions.unresolved_commits:
+                shards.update(dict.fromkeys(transactions.unresolved_commits[txn].unresolved))
         try:
             return await self._resolve(txn, anchor, tuple(shards))
         except NotSent as error:

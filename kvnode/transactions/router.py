@@ -8,17 +8,15 @@ from __future__ import annotations
 
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode.errors import InvalidRequest
-from kvnode.protocol.two_phase_commit.locks import Locks
+from kvnode.protocol.two_phase_commit.locks import Interval
 from kvnode.routing import session
 from kvnode.routing.local_replicas import LocalReplicas
 from kvnode.routing.router import STRONG, Router
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.client_sessions import TxnResult
 from kvnode.shard.evaluate import ReadSet, locks_of
-from kvnode.shard.replica import Replica
 from kvnode.transactions.coordinators import Coordinators
 from kvnode.transactions.split import ShardedTxn, split
-from kvnode.types import Index
 
 READS_MAX = 4
 """The number of lock-free attempts of a read-only transaction within one shard before it takes locks."""
@@ -121,8 +119,10 @@ class TransactionRouter:
             return forwarded
         index = await self._router.read_index(replica, context)
         wanted = locks_of(part)
+        targets: list[bytes | Interval] = [*wanted.reads, *wanted.ranges]
         for _ in range(READS_MAX):
-            await self._until_readable(replica, wanted, index, context)
+            for keys in targets:
+                await self._local.locks.until_readable(replica, keys, index, context)
             read_set = ReadSet(replica.machine)
             succeeded = read_set.matches(part.compare)
             results = read_set.results(part.then if succeeded else part.otherwise, 0)
@@ -135,11 +135,3 @@ class TransactionRouter:
                 return response
             index = prepare_index
         return None
-
-    async def _until_readable(
-        self, replica: Replica, wanted: Locks, index: Index, context: RequestContext
-    ) -> None:
-        for key in wanted.reads:
-            await self._local.locks.until_readable(replica, key, index, context)
-        for interval in wanted.ranges:
-            await self._local.locks.until_readable(replica, interval, index, context)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections import defaultdict
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -12,7 +13,7 @@ from kvnode import limits
 from kvnode.errors import InvalidRequest
 from kvnode.protocol.two_phase_commit.attempt import Attempt, Votes
 from kvnode.routing.shard_map import ShardMap
-from kvnode.shard.evaluate import Operations, written_keys
+from kvnode.shard.evaluate import written_keys
 from kvnode.types import Shard, Txn
 
 
@@ -38,29 +39,25 @@ class ShardedTxn:
 
 def split(request: kv_pb2.TxnRequest, shard_map: ShardMap) -> ShardedTxn:
     """Split a validated request by shard. Every attempt of a request gets the same anchor."""
-    parts: dict[Shard, two_phase_commit_pb2.TransactionPart] = {}
-
-    def part_of(shard: Shard) -> two_phase_commit_pb2.TransactionPart:
-        return parts.setdefault(shard, two_phase_commit_pb2.TransactionPart())
-
+    parts: dict[Shard, two_phase_commit_pb2.TransactionPart] = defaultdict(
+        two_phase_commit_pb2.TransactionPart
+    )
     for compare in request.compare:
-        part_of(shard_map.shard_of(compare.key)).compare.append(compare)
+        parts[shard_map.shard_of(compare.key)].compare.append(compare)
 
-    def assign_slots(
-        operations: Operations, branch: Callable[[two_phase_commit_pb2.TransactionPart], object]
-    ) -> list[list[ResultSlot]]:
+    def assign_slots(branch: str) -> list[list[ResultSlot]]:
         found = []
-        for operation in operations:
+        for operation in getattr(request, branch):
             slots = []
             for shard in _shards_of(operation, shard_map):
-                own: list[kv_pb2.BatchOperation] = branch(part_of(shard))  # type: ignore[assignment]
+                own = getattr(parts[shard], branch)
                 slots.append(ResultSlot(shard, len(own)))
                 own.append(operation)
             found.append(slots)
         return found
 
-    then = assign_slots(request.then, lambda part: part.then)
-    otherwise = assign_slots(request.otherwise, lambda part: part.otherwise)
+    then = assign_slots("then")
+    otherwise = assign_slots("otherwise")
     first = anchor_key(request)
     anchor = shard_map.shard_of(first)
     if anchor not in parts:  # The anchor key is a range's prefix, whose own shard may not take part.
@@ -71,15 +68,9 @@ def split(request: kv_pb2.TxnRequest, shard_map: ShardMap) -> ShardedTxn:
 
 def _shards_of(operation: kv_pb2.BatchOperation, shard_map: ShardMap) -> list[Shard]:
     which = operation.WhichOneof("operation")
-    if which == "put":
-        return [shard_map.shard_of(operation.put.key)]
-    if which == "delete":
-        return [shard_map.shard_of(operation.delete.key)]
-    if which == "increment":
-        return [shard_map.shard_of(operation.increment.key)]
-    if which == "get":
-        return [shard_map.shard_of(operation.get.key)]
-    return shards_of_prefix(operation.range.prefix, shard_map.shards)
+    if which is None or which == "range":
+        return shards_of_prefix(operation.range.prefix, shard_map.shards)
+    return [shard_map.shard_of(getattr(operation, which).key)]
 
 
 ShardResults = two_phase_commit_pb2.PrepareResponse | two_phase_commit_pb2.CollectResponse

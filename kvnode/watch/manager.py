@@ -9,7 +9,7 @@ import asyncio
 import contextvars
 import random
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import structlog
 
@@ -22,15 +22,19 @@ from kvnode.errors import KvnodeError, Unavailable
 from kvnode.observability.outcomes import outcome_of
 from kvnode.observability.recorder import Recorder
 from kvnode.peer.transport import Transport
-from kvnode.routing.router import Router
+from kvnode.routing.local_replicas import LocalReplicas
+from kvnode.routing.proposer import Proposer
+from kvnode.routing.shard_map import ShardMap
+from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.shard.event_buffer import last_complete_index
+from kvnode.shard.replica import Replica
 from kvnode.types import Index, NodeName, Seconds, Shard
 from kvnode.watch.event_batch import Budget, EventBatch, Reader
 from kvnode.watch.proxy import WatchProxy
-from kvnode.watch.start import open_watcher
+from kvnode.watch.start import WatcherOpener
 from kvnode.watch.stream import Stream, Subscription
 from kvnode.watch.watcher import Watcher, no_replica_error
 from kvnode.watch.watcher_group import WatcherGroup
@@ -51,20 +55,30 @@ class WatchManager(Subsystem):
 
     def __init__(
         self,
-        router: Router,
+        me: NodeName,
+        local: LocalReplicas,
+        driver: Driver,
+        replicas: Mapping[Shard, Replica],
+        shard_map: ShardMap,
+        proposer: Proposer,
+        opener: WatcherOpener,
         transport: Transport,
         recorder: Recorder,
-        history_size_bytes: int,
+        history_size_bytes_max: int,
         rng: random.Random,
         on_traced: Callable[[Shard, str, float, int], None],
     ) -> None:
-        self._router = router
-        self._local = router.local
-        self._driver = router.local.driver
+        self._me = me
+        self._local = local
+        self._driver = driver
+        self._replicas = replicas
+        self._shard_map = shard_map
+        self._proposer = proposer
+        self._opener = opener
         self._recorder = recorder
         self.loop = self._driver.loop
         self.clock = self._driver.times.clock
-        self.history_size_bytes_max = history_size_bytes
+        self.history_size_bytes_max = history_size_bytes_max
         self.streams: dict[Stream, None] = {}
         self.count = 0
         """The number of open subscriptions."""
@@ -90,7 +104,7 @@ class WatchManager(Subsystem):
 
     def stream(self, user: str = "") -> Stream:
         """Create the stream for a `Watch` call. Raise `Unavailable` if this node is not serving."""
-        self._local.proposer.check_serving()
+        self._proposer.check_serving()
         stream = Stream(self, user)
         self.streams[stream] = None
         return stream
@@ -98,7 +112,7 @@ class WatchManager(Subsystem):
     def end_streams(self) -> None:
         """End all streams with `Unavailable`, because this node is stopping."""
         for stream in list(self.streams):
-            stream.close(Unavailable(f"{self._router.me} is stopping; resume the watch at another node"))
+            stream.close(Unavailable(f"{self._me} is stopping; resume the watch at another node"))
         self._feeds.close()
 
     async def stop(self) -> None:
@@ -110,24 +124,21 @@ class WatchManager(Subsystem):
 
     def admit(self, request: kv_pb2.WatchRequest, user: str) -> Sequence[Shard]:
         """Check a new watch against the limits and return its shards. Raise `Overloaded` or `Unavailable`."""
-        self._local.proposer.check_serving()
-        shard_map = self._router.map
+        self._proposer.check_serving()
         if request.HasField("shard"):
             shards = [request.shard]
+        elif request.key:
+            shards = [self._shard_map.shard_of(request.key)]
         else:
-            shards = (
-                [shard_map.shard_of(request.key)]
-                if request.key
-                else shards_of_prefix(request.prefix, shard_map.shards)
-            )
+            shards = shards_of_prefix(request.prefix, self._shard_map.shards)
         count_max = limits.WATCHES_MAX
         size_max = limits.WATCH_REQUESTS_SIZE_BYTES_MAX
         if user and self._count_by_user[user] < limits.WATCHES_RESERVED_PER_USER:
             count_max += count_max // 10
             size_max += size_max // 10
-        limits.admit(self.count + len(shards), count_max, "shard watches are open", node=self._router.me)
+        limits.admit(self.count + len(shards), count_max, "shard watches are open", node=self._me)
         size = self._requests_size_bytes + request.ByteSize()
-        limits.admit(size, size_max, "bytes of watch requests are in use", node=self._router.me)
+        limits.admit(size, size_max, "bytes of watch requests are in use", node=self._me)
         return shards
 
     def open(self, subscription: Subscription) -> None:
@@ -182,14 +193,14 @@ class WatchManager(Subsystem):
         request = subscription.request
         if group is None:
             if request.direct:
-                raise no_replica_error(self._router.me, subscription.shard)
+                raise no_replica_error(self._me, subscription.shard)
             return WatchProxy(self._feeds, request, subscription.shard, subscription.wake)
         timeline = self._recorder.begin("watch", request.consistency, None)
         context = RequestContext(
             self.loop.time() + OPEN_TIMEOUT, timeline=timeline, user=subscription.stream.user
         )
         try:
-            watcher = await open_watcher(self._router, group, request, subscription.wake, context)
+            watcher = await self._opener.open(group, request, subscription.wake, context)
         except KvnodeError as error:
             self._recorder.end(timeline, *outcome_of(error))
             raise
@@ -198,17 +209,17 @@ class WatchManager(Subsystem):
 
     def _watcher_group(self, shard: Shard) -> WatcherGroup | None:
         """Return the watcher group of the shard's replica, or None. End the watches of a removed replica."""
-        replica = self._local.replicas.get(shard)
+        replica = self._replicas.get(shard)
         group = self._watcher_groups.get(shard)
         if group is not None and group.replica is not replica:
             for watcher in self._watcher_groups.pop(shard).watchers():
-                watcher.end(no_replica_error(self._router.me, shard))
+                watcher.end(no_replica_error(self._me, shard))
         if replica is not None and shard not in self._watcher_groups:
             self._watcher_groups[shard] = WatcherGroup(replica)
         return self._watcher_groups.get(shard)
 
     def _other_replicas(self, shard: Shard) -> dict[NodeName, bool]:
-        others = [name for name in self._router.map.replicas[shard] if name != self._router.me]
+        others = [name for name in self._shard_map.replicas[shard] if name != self._me]
         return dict.fromkeys(sorted(others, key=lambda name: not self._local.is_responsive(name)), True)
 
     # ---- scheduling ----------------------------------------------------------------------------------------
@@ -257,7 +268,7 @@ class WatchManager(Subsystem):
             if (group := self._watcher_group(shard)) is not None:
                 group.advance()
                 group.batch_cache.clear()
-                self.resyncs = self.resyncs + group.resyncs
+                self.resyncs += group.resyncs
                 group.resyncs = 0
                 self._end_stale(group)
                 # Scans pause while a snapshot is installed, so they need to be woken again.
@@ -271,7 +282,7 @@ class WatchManager(Subsystem):
         staleness = group.staleness(self.loop.time()) if group.events.is_watched else 0.0
         if staleness * 1000 > limits.WATCH_STALENESS_MS_MIN:
             error = Unavailable(
-                f"shard {replica.shard}: {self._router.me} may be {staleness:.1f} s behind its leader"
+                f"shard {replica.shard}: {self._me} may be {staleness:.1f} s behind its leader"
                 f"{self._local.describe_unreachable(replica)}; resume the watch at another node",
                 shard=replica.shard,
             )

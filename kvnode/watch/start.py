@@ -3,82 +3,101 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from kvapi.v1 import kv_pb2
+from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.errors import Compacted
 from kvnode.protocol.two_phase_commit.locks import Interval
 from kvnode.routing import session
 from kvnode.routing.router import SESSION, STRONG, Router
+from kvnode.routing.shard_map import ShardMap
+from kvnode.runtime.driver import Driver
 from kvnode.runtime.request_context import RequestContext
+from kvnode.shard.replica import Replica
+from kvnode.types import Shard
 from kvnode.watch.filter import Filter
 from kvnode.watch.watcher import Watcher, position_of, staleness_max
 from kvnode.watch.watcher_group import WatcherGroup
 
 
-async def open_watcher(
-    router: Router,
-    group: WatcherGroup,
-    request: kv_pb2.WatchRequest,
-    wake: Callable[[], None],
-    context: RequestContext,
-) -> Watcher:
-    """Create the watcher for a validated request.
+@dataclass(frozen=True)
+class WatcherOpener:
+    """Creates the watchers of this node's replicas."""
 
-    Raises:
-        Compacted: The token is from another generation or from lost changes, and `resync` is not set.
-        SessionLost: The session has seen changes that this cluster does not have.
-        KvnodeError: The ReadIndex or the wait for locks failed, as in a strong read.
-    """
-    replica = group.replica
-    watch_filter = Filter.of(request)
-    now = router.local.driver.loop.time()
-    router.local.check_generation(request.session if request.consistency == SESSION else b"")
-    resume = session.decode(request.resume)
-    # Another generation may have had other shards, so any of its positions concerns this shard.
-    is_other_generation = session.is_of_other_generation(resume, router.map)
-    candidates = [
-        position
-        for position in resume.positions
-        if position.shard == replica.shard and not is_other_generation
-    ]
-    token = max(
-        reversed(candidates), key=lambda position: (position.history, position_of(position)), default=None
-    )
-    session_position = (
-        session.position(session.decode(request.session), replica.shard)
-        if request.consistency == SESSION
-        else None
-    )
-    start = token or session_position
-    index = start.revision if start else 0
-    is_linearizable = request.consistency == STRONG and (
-        token is None or token.history != replica.machine.generation
-    )
-    if is_linearizable or replica.applied < index or group.staleness(now) > staleness_max(request):
-        index = await router.read_index(replica, context)
-        group.fresh_at = max(group.fresh_at, now)
-    if token is None:
-        # An acknowledged transaction may so far be only prepared on this shard, so wait for its locks.
-        await router.local.locks.until_readable(
-            replica, Interval(watch_filter.start, watch_filter.end), index, context
+    router: Router
+    driver: Driver
+    replicas: dict[Shard, Replica]
+    shard_map: ShardMap
+    locks: LockWaitQueue
+    check_generation: Callable[[bytes], None]
+
+    async def open(
+        self,
+        group: WatcherGroup,
+        request: kv_pb2.WatchRequest,
+        wake: Callable[[], None],
+        context: RequestContext,
+    ) -> Watcher:
+        """Create the watcher for a validated request.
+
+        Raises:
+            Compacted: The token is from another generation or from lost changes, and `resync` is not set.
+            SessionLost: The session has seen changes that this cluster does not have.
+            KvnodeError: The ReadIndex or the wait for locks failed, as in a strong read.
+        """
+        replica = group.replica
+        watch_filter = Filter.of(request)
+        now = self.driver.loop.time()
+        self.check_generation(request.session if request.consistency == SESSION else b"")
+        resume = session.decode(request.resume)
+        # Another generation may have had other shards, so any of its positions concerns this shard.
+        is_other_generation = session.is_of_other_generation(resume, self.shard_map)
+        candidates = [
+            position
+            for position in resume.positions
+            if position.shard == replica.shard and not is_other_generation
+        ]
+        token = max(
+            reversed(candidates), key=lambda position: (position.history, position_of(position)), default=None
         )
-        if session_position is not None:
-            session.check_history(replica, session_position)
-    # A position beyond the leader's commit index is also from another generation, for example after an old
-    # backup was restored. The replica will never reach it.
-    is_foreign = is_other_generation or (
-        start is not None
-        and (start.revision > replica.applied or start.history not in (0, replica.machine.generation))
-    )
-    if is_foreign and not request.resync:
-        raise Compacted(
-            f"shard {replica.shard}: the token is from another cluster, or refers to changes that this "
-            "cluster has lost; resume with resync",
-            shard=replica.shard,
+        session_position = (
+            session.position(session.decode(request.session), replica.shard)
+            if request.consistency == SESSION
+            else None
         )
-    watcher = Watcher(group, request, watch_filter, router.local, wake, context.user)
-    if is_foreign or (token is None and request.snapshot):
-        watcher.reset(0, is_resync=is_foreign)
-    elif start is not None:
-        watcher.resume(start)
-    return watcher
+        start = token or session_position
+        index = start.revision if start else 0
+        is_linearizable = request.consistency == STRONG and (
+            token is None or token.history != replica.machine.generation
+        )
+        if is_linearizable or replica.applied < index or group.staleness(now) > staleness_max(request):
+            index = await self.router.read_index(replica, context)
+            group.fresh_at = max(group.fresh_at, now)
+        if token is None:
+            # An acknowledged transaction may so far be only prepared on this shard, so wait for its locks.
+            await self.locks.until_readable(
+                replica, Interval(watch_filter.start, watch_filter.end), index, context
+            )
+            if session_position is not None:
+                session.check_history(replica, session_position)
+        # A position beyond the leader's commit index is also from another generation, for example after an
+        # old backup was restored. The replica will never reach it.
+        is_foreign = is_other_generation or (
+            start is not None
+            and (start.revision > replica.applied or start.history not in (0, replica.machine.generation))
+        )
+        if is_foreign and not request.resync:
+            raise Compacted(
+                f"shard {replica.shard}: the token is from another cluster, or refers to changes that this "
+                "cluster has lost; resume with resync",
+                shard=replica.shard,
+            )
+        watcher = Watcher(
+            group, request, watch_filter, self.driver, self.replicas, self.shard_map, wake, context.user
+        )
+        if is_foreign or (token is None and request.snapshot):
+            watcher.reset(0, is_resync=is_foreign)
+        elif start is not None:
+            watcher.resume(start)
+        return watcher

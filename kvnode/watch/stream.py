@@ -156,12 +156,9 @@ class Stream:
             self._maybe_schedule()
 
     def _on_progress_timer(self, interval_ms: int, subscribers: dict[Subscription, None]) -> None:
-        self._progress_timers[interval_ms] = (
-            self._manager.loop.call_later(
-                interval_ms / 1000, self._on_progress_timer, interval_ms, subscribers
-            ),
-            subscribers,
-        )
+        loop = self._manager.loop
+        timer = loop.call_later(interval_ms / 1000, self._on_progress_timer, interval_ms, subscribers)
+        self._progress_timers[interval_ms] = (timer, subscribers)
         for subscription in subscribers:
             subscription.is_progress_due = True
             subscription.wake()
@@ -192,8 +189,8 @@ class Stream:
                 if header is None:
                     header = self._make_header(subscription, subscription.reader, batch)
                     headers[batch, subscription.combine_key] = header
-                    size = size + len(batch.data)
-                    budget.left_us = budget.left_us - RESPONSE_US
+                    size += len(batch.data)
+                    budget.left_us -= RESPONSE_US
                 else:
                     header.also.append(subscription.watch_id)
                 subscription.credit -= header.cost

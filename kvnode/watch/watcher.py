@@ -15,8 +15,9 @@ from typing import Final
 from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.errors import Compacted, KvnodeError, Overloaded, StaleShardMap
-from kvnode.routing.local_replicas import LocalReplicas
 from kvnode.routing.responses import ROLES
+from kvnode.routing.shard_map import ShardMap
+from kvnode.runtime.driver import Driver
 from kvnode.shard.event_buffer import (
     ORDINAL_BITS,
     ORDINAL_MAX,
@@ -25,6 +26,7 @@ from kvnode.shard.event_buffer import (
     last_complete_index,
     position_after,
 )
+from kvnode.shard.replica import Replica
 from kvnode.shard.state_machine import source_of
 from kvnode.shard.version import encode_version
 from kvnode.types import Index, NodeName, Origin, Seconds, Shard
@@ -89,13 +91,18 @@ class Watcher:
         watchers: WatcherGroup,
         request: kv_pb2.WatchRequest,
         watch_filter: Filter,
-        local: LocalReplicas,
+        driver: Driver,
+        replicas: dict[Shard, Replica],
+        shard_map: ShardMap,
         wake: Callable[[], None],
         user: str,
     ) -> None:
         """Join the watcher group, which may raise `Overloaded`. `wake` is called when there is work."""
         self._watchers = watchers
-        self._local = local
+        self._replica = watchers.replica
+        self._driver = driver
+        self._replicas = replicas
+        self._map = shard_map
         self.wake = wake
         self._may_resync = request.resync
         self._consistency = request.consistency
@@ -117,7 +124,7 @@ class Watcher:
         if self._group.filter.tentative:
             self._tentative_read = {Origin(at.node, at.incarnation): at.sequence for at in token.origins}
             if token.ByteSize() > TOKEN_TRUSTED_SIZE_BYTES_MAX:
-                known = self._watchers.replica.pending_writes.positions()
+                known = self._replica.pending_writes.positions()
                 self._tentative_read = {
                     origin: sequence for origin, sequence in self._tentative_read.items() if origin in known
                 }
@@ -128,7 +135,7 @@ class Watcher:
 
     def reset(self, known: Index, is_resync: bool) -> None:
         """Send a snapshot next, to a client that already has the state as of index `known`."""
-        self._scan = Scan(self._watchers.replica.machine, self._group.filter, known)
+        self._scan = Scan(self._replica.machine, self._group.filter, known)
         self._scans += 1
         self._opening = kv_pb2.WatchResponse(state=RESET, again=is_resync)
         self._watchers.scanning[self] = None
@@ -177,17 +184,17 @@ class Watcher:
             return True
         if self._scan is not None:
             # During an installation, the rows are not one consistent state.
-            return not self._watchers.replica.installing
+            return not self._replica.installing
         return self._has_pending or self not in self._group.synced
 
     def read(self, budget: Budget) -> EventBatch | None:
         """Return the next batch, or None if none is ready. Raise `KvnodeError` if the watch must end."""
         if self._error is not None:
             raise self._error
-        if self._local.replicas.get(self._watchers.replica.shard) is not self._watchers.replica:
+        if self._replicas.get(self._replica.shard) is not self._replica:
             # The replica has been removed, and its rows are being deleted.
-            raise no_replica_error(self._watchers.replica.me.node, self._watchers.replica.shard)
-        if self._watchers.applied != self._watchers.replica.applied:
+            raise no_replica_error(self._replica.me.node, self._replica.shard)
+        if self._watchers.applied != self._replica.applied:
             self._watchers.advance()
         if not self._watchers.events.reaches(self.position):
             self._on_events_evicted()
@@ -209,13 +216,11 @@ class Watcher:
 
     def describe(self, batch: EventBatch, header: kv_pb2.WatchResponse) -> None:
         """Add the role, the consistency and, for a synced watch, the staleness to `header`."""
-        replica = self._watchers.replica
-        driver = self._local.driver
         served = header.served
-        served.role = ROLES[replica.raft.role]
+        served.role = ROLES[self._replica.raft.role]
         served.consistency = self._consistency
         if self in self._group.synced:
-            staleness = self._watchers.staleness(driver.loop.time())
+            staleness = self._watchers.staleness(self._driver.loop.time())
             if staleness < float("inf"):
                 served.staleness_ms = int(staleness * 1000) + 1
 
@@ -226,7 +231,7 @@ class Watcher:
     # ---- batches -------------------------------------------------------------------------------------------
 
     def _on_events_evicted(self) -> None:
-        replica = self._watchers.replica
+        replica = self._replica
         floor = self._watchers.events.floor
         where = f"shard {replica.shard} on {replica.me.node}"
         if self._scan is not None and self._scans >= SCANS_IN_A_ROW_MAX:
@@ -296,14 +301,12 @@ class Watcher:
         return events, None, position_after(self._watchers.applied)
 
     def _encode(self, events: list[Event], following: Event | None, position: Position) -> EventBatch:
-        replica = self._watchers.replica
-        times = self._local.driver.times
+        replica = self._replica
+        times = self._driver.times
         first = events[0]
         response = kv_pb2.WatchResponse(state=EVENTS)
         for event, after in zip(events, [*events[1:], following], strict=True):
-            encoded = self._group.filter.add_event(
-                response, replica.shard, event, self._local.map.operation_suffix
-            )
+            encoded = self._group.filter.add_event(response, replica.shard, event, self._map.operation_suffix)
             if after is not None:
                 encoded.more = after.index == event.index
                 encoded.token = self._token(_between(event, after))
@@ -320,7 +323,7 @@ class Watcher:
 
         Call this only when all applied events have been read, so that no write is sent after its own outcome.
         """
-        replica = self._watchers.replica
+        replica = self._replica
         watch_filter = self._group.filter
         self._tentative_read = {
             origin: sequence
@@ -347,7 +350,7 @@ class Watcher:
                 event = Event(0, write.key, row, None, source_of(write), None, 0.0)
                 if watch_filter.matches(event):
                     encoded = watch_filter.add_event(
-                        response, replica.shard, event, self._local.map.operation_suffix
+                        response, replica.shard, event, self._map.operation_suffix
                     )
                     encoded.token = self._token(self.position)
                     budget.left_us -= ENCODE_US
@@ -358,7 +361,7 @@ class Watcher:
         return {} if self._tentative_read or self._scan is not None else self._watchers.batch_cache
 
     def _make_batch(self, response: kv_pb2.WatchResponse, position: Position) -> EventBatch:
-        replica = self._watchers.replica
+        replica = self._replica
         served = response.served
         served.node = replica.me.node
         served.shard = replica.shard
@@ -368,14 +371,14 @@ class Watcher:
         return EventBatch(response.SerializeToString(), len(response.events))
 
     def _token(self, position: Position) -> bytes:
-        replica = self._watchers.replica
+        replica = self._replica
         token = kv_pb2.SessionToken()
         at = token.positions.add(
             shard=replica.shard,
             revision=position >> ORDINAL_BITS,
             ordinal=(position & ORDINAL_MAX) % ORDINAL_MAX,
             history=replica.machine.generation,
-            generation=self._local.map.generation,
+            generation=self._map.generation,
         )
         if self._scan is not None:
             at.synced = self._scan.known

@@ -24,7 +24,7 @@ from kvnode.api.auth import policy
 from kvnode.api.auth.authorizer import InlineHandler, MethodAuthorizer, check_headers
 from kvnode.api.auth.policy import key_of
 from kvnode.api.validation import kv
-from kvnode.api.validation.malformed import Behavior, MalformedRequest
+from kvnode.api.validation.malformed import Behavior, MalformedRequest, shape_of
 from kvnode.api.watch_handler import DeniedWatch
 from kvnode.errors import KvnodeError
 from kvnode.grpc_status import abort, to_operation_error
@@ -44,9 +44,6 @@ class AuthInterceptor:
         self._authorizers: dict[str, MethodAuthorizer] = {}
         self.header_filter = partial(check_headers, self._authorizers)
 
-    def add_generic_rpc_handlers(self, handlers: Iterable[grpc.GenericRpcHandler]) -> None:
-        """Ignore generic handlers, so that only methods that are registered by name are served."""
-
     def add_registered_method_handlers(self, service: str, handlers: Mapping[str, Any]) -> None:
         """Register a service's handlers, each wrapped in the checks for its method."""
         guarded = {}
@@ -58,6 +55,7 @@ class AuthInterceptor:
                 if path == policy.UNAUTHENTICATED_METHOD
                 else _AuthorizedMethod(self._authenticator, authorizer, handler).handler()
             )
+        # The asyncio server of grpcio 1.81 ignores registered method handlers, so also add a generic one.
         self._server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, guarded),))
         self._server.add_registered_method_handlers(service, guarded)
 
@@ -76,10 +74,7 @@ class _AuthorizedMethod:
         self._authenticator = authenticator
         self._authorizer = authorizer
         self._inner = inner
-        self._shape = "_".join(
-            "stream" if streams else "unary"
-            for streams in (inner.request_streaming, inner.response_streaming)
-        )
+        self._shape = shape_of(inner)
         self._serve: Behavior = getattr(inner, self._shape)
 
     def handler(self) -> Any:

@@ -32,7 +32,6 @@ def check_put(request: kv_pb2.PutRequest) -> None:
     decode_text_fields(request, "value", "value_text")
     check_key(request.key)
     check_value(request.value)
-    _check_consistency(request, WRITE_CONSISTENCIES)
     _check_write(request)
 
 
@@ -50,7 +49,6 @@ def check_delete(request: kv_pb2.DeleteRequest) -> None:
     """Validate a delete, and normalize its `key` and `consistency` in place."""
     decode_text_fields(request, "key", "key_text")
     check_key(request.key)
-    _check_consistency(request, WRITE_CONSISTENCIES)
     _check_write(request)
 
 
@@ -58,7 +56,6 @@ def check_increment(request: kv_pb2.IncrementRequest) -> None:
     """Validate an increment, and normalize its `key` and `consistency` in place."""
     decode_text_fields(request, "key", "key_text")
     check_key(request.key)
-    _check_consistency(request, WRITE_CONSISTENCIES)
     _check_write(request)
     check_bounds(request)
     if request.consistency == EVENTUAL and (request.HasField("min") or request.HasField("max")):
@@ -274,6 +271,7 @@ def _check_id_fields(name: RequestId, path: str) -> None:
 
 
 def _check_write(request: Write) -> None:
+    _check_consistency(request, WRITE_CONSISTENCIES)
     check_request_id(request, "request")
     if request.consistency == EVENTUAL:
         if request.HasField("request"):

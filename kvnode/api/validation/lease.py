@@ -39,19 +39,13 @@ def check_put(request: kv_pb2.PutRequest, shard_map: ShardMap) -> None:
             )
 
 
-def check_increment(request: kv_pb2.IncrementRequest, shard_map: ShardMap) -> None:
-    """Validate the TTL of an increment."""
-    if request.ttl_ms:
-        check_ttl(request.ttl_ms)
-
-
 def check_txn(request: kv_pb2.TxnRequest | two_phase_commit_pb2.TransactionPart, shard_map: ShardMap) -> None:
     """Validate the TTLs, leases and sequential keys in both branches of a transaction."""
     for name, branch in (("then", request.then), ("else", request.otherwise)):
         for number, operation in enumerate(branch):
             with field_path(f"{name}[{number}].{operation.WhichOneof('operation')}"):
                 check_put(operation.put, shard_map)
-                check_increment(operation.increment, shard_map)
+                check_ttl(operation.increment.ttl_ms)
 
 
 def check_grant(request: kv_pb2.GrantRequest, shard_map: ShardMap) -> None:

@@ -36,8 +36,7 @@ class DecodingServer:
         self._server = server
 
     def add_generic_rpc_handlers(self, handlers: Iterable[grpc.GenericRpcHandler]) -> None:
-        """Register generic handlers. Each method is wrapped at its first call."""
-        self._server.add_generic_rpc_handlers(tuple(_SafeHandler(handler) for handler in handlers))
+        """Ignore generic handlers, so that only methods that are registered by name are served."""
 
     def add_registered_method_handlers(
         self, service: str, handlers: dict[str, grpc.RpcMethodHandler[Any, Any]]
@@ -47,42 +46,20 @@ class DecodingServer:
         self._server.add_registered_method_handlers(service, safe)
 
 
-class _SafeHandler(grpc.GenericRpcHandler):
-    """A generic handler for the asyncio server of grpcio 1.81, which ignores registered method handlers."""
-
-    def __init__(self, inner: grpc.GenericRpcHandler) -> None:
-        self._inner = inner
-        self._wrapped: dict[str, grpc.RpcMethodHandler[Any, Any]] = {}
-
-    def service(
-        self, handler_call_details: grpc.HandlerCallDetails
-    ) -> grpc.RpcMethodHandler[Any, Any] | None:
-        method = handler_call_details.method
-        found = self._wrapped.get(method)
-        if found is None:
-            inner = self._inner.service(handler_call_details)
-            if inner is None:
-                return None
-            found = self._wrapped[method] = _safe(inner)
-        return found
+def shape_of(handler: Any) -> str:
+    """Return the shape of a method handler, such as "unary_stream", which also names its behavior."""
+    sides = (handler.request_streaming, handler.response_streaming)
+    return "_".join("stream" if is_streaming else "unary" for is_streaming in sides)
 
 
-def _safe(handler: Any) -> grpc.RpcMethodHandler[Any, Any]:
-    deserialize = _deserializer(handler.request_deserializer)
+def _safe(handler: Any) -> Any:
+    shape = shape_of(handler)
     serialize = handler.response_serializer
-    if handler.request_streaming and handler.response_streaming:
-        return grpc.stream_stream_rpc_method_handler(
-            _stream_stream(handler.stream_stream), deserialize, _serializer(serialize)
-        )
-    if handler.request_streaming:
-        return grpc.stream_unary_rpc_method_handler(
-            _stream_unary(handler.stream_unary), deserialize, serialize
-        )
-    if handler.response_streaming:
-        return grpc.unary_stream_rpc_method_handler(
-            _unary_stream(handler.unary_stream), deserialize, serialize
-        )
-    return grpc.unary_unary_rpc_method_handler(_unary_unary(handler.unary_unary), deserialize, serialize)
+    return getattr(grpc, f"{shape}_rpc_method_handler")(
+        _WRAPPERS[shape](getattr(handler, shape)),
+        _deserializer(handler.request_deserializer),
+        _serializer(serialize) if shape == "stream_stream" else serialize,
+    )
 
 
 def _deserializer(inner: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
@@ -143,3 +120,11 @@ def _stream_stream(inner: Behavior) -> Behavior:
             yield response
 
     return behavior
+
+
+_WRAPPERS = {
+    "unary_unary": _unary_unary,
+    "unary_stream": _unary_stream,
+    "stream_unary": _stream_unary,
+    "stream_stream": _stream_stream,
+}

@@ -224,10 +224,8 @@ class PeerValidator:
 
     def _check_response_shard(self, path: str, shard: Shard) -> None:
         # Accept any existing shard, because it may have moved away since this node sent the request.
-        if shard >= self._map.shards:
-            raise InvalidRequest(
-                f"{path}.shard", f"there is no shard {shard}; the cluster has {self._map.shards} shards"
-            )
+        with txn.field_path(path):
+            kv.check_shard(shard, self._map.shards)
 
     def _check_shard(self, shard: Shard) -> None:
         """Raise `StaleShardMap` if the shard does not exist.
@@ -264,14 +262,8 @@ class PeerValidator:
 
     def _check_part(self, shard: Shard, part: two_phase_commit_pb2.TransactionPart) -> None:
         with txn.field_path("part"):
-            count = len(part.compare) + len(part.then) + len(part.otherwise)
-            if count > limits.TRANSACTION_OPERATIONS_MAX:
-                raise InvalidRequest(
-                    "then",
-                    f"the transaction has {count} comparisons and operations, "
-                    f"but the limit is {limits.TRANSACTION_OPERATIONS_MAX}",
-                )
-            for path, key in txn.check_operations(part.compare, part.then, part.otherwise):
+            txn.check_count(part)
+            for path, key in txn.check_operations(part):
                 if self._map.shard_of(key) != shard:
                     raise InvalidRequest(
                         path, f"key {key!r} belongs to shard {self._map.shard_of(key)}, not to shard {shard}"

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
-from kvapi.v1 import kv_pb2
+from kvapi.v1 import kv_pb2, two_phase_commit_pb2
 from kvnode import limits
 from kvnode.api.validation import kv
 from kvnode.errors import InvalidRequest
 
+TxnOrPart = kv_pb2.TxnRequest | two_phase_commit_pb2.TransactionPart
 _FORBIDDEN_FIELDS = (
     "consistency",
     "if_revision",
@@ -29,7 +30,7 @@ _FORBIDDEN_FIELDS = (
 def check_txn(request: kv_pb2.TxnRequest) -> None:
     """Validate a transaction, and convert all its keys and values to bytes in place."""
     check_size(request)
-    for _ in check_operations(request.compare, request.then, request.otherwise):
+    for _ in check_operations(request):
         pass
     kv.check_request_id(request, "request")
     kv.check_session(request)
@@ -39,15 +40,9 @@ def check_txn(request: kv_pb2.TxnRequest) -> None:
 
 def check_size(request: kv_pb2.TxnRequest) -> None:
     """Check that the transaction is neither empty nor too large. Call this before iterating over it."""
-    count = len(request.compare) + len(request.then) + len(request.otherwise)
-    if not count:
+    if not (request.compare or request.then or request.otherwise):
         raise InvalidRequest("then", "the transaction is empty; add a comparison or an operation")
-    if count > limits.TRANSACTION_OPERATIONS_MAX:
-        raise InvalidRequest(
-            "then",
-            f"the transaction has {count} comparisons and operations, "
-            f"but the limit is {limits.TRANSACTION_OPERATIONS_MAX}",
-        )
+    check_count(request)
     if request.ByteSize() > limits.REQUEST_SIZE_BYTES_MAX:
         raise InvalidRequest(
             "then",
@@ -56,27 +51,34 @@ def check_size(request: kv_pb2.TxnRequest) -> None:
         )
 
 
-def check_operations(
-    compares: Iterable[kv_pb2.Compare],
-    then: Iterable[kv_pb2.BatchOperation],
-    otherwise: Iterable[kv_pb2.BatchOperation],
-) -> Iterator[tuple[str, bytes]]:
+def check_count(request: TxnOrPart) -> None:
+    """Check that there are not too many comparisons and operations."""
+    count = len(request.compare) + len(request.then) + len(request.otherwise)
+    if count > limits.TRANSACTION_OPERATIONS_MAX:
+        raise InvalidRequest(
+            "then",
+            f"the transaction has {count} comparisons and operations, "
+            f"but the limit is {limits.TRANSACTION_OPERATIONS_MAX}",
+        )
+
+
+def check_operations(request: TxnOrPart) -> Iterator[tuple[str, bytes]]:
     """Validate the comparisons and operations, and yield the field path and key of all except ranges."""
-    for number, compare in enumerate(compares):
+    for number, compare in enumerate(request.compare):
         _check_compare(f"compare[{number}]", compare)
         yield f"compare[{number}].key", compare.key
-    for name, operations in (("then", then), ("else", otherwise)):
+    for name, operations in (("then", request.then), ("else", request.otherwise)):
         written: dict[bytes, None] = {}
         for number, operation in enumerate(operations):
             path = f"{name}[{number}]"
             key = _check_operation(path, operation)
-            writes = key is not None and operation.WhichOneof("operation") != "get"
-            if writes and key in written:
-                raise InvalidRequest(path, f"key {key!r} is written twice in one branch; write it once")
-            if key is not None:
-                if writes:
-                    written[key] = None
-                yield f"{path}.key", key
+            if key is None:
+                continue
+            if operation.WhichOneof("operation") != "get":
+                if key in written:
+                    raise InvalidRequest(path, f"key {key!r} is written twice in one branch; write it once")
+                written[key] = None
+            yield f"{path}.key", key
 
 
 def _check_compare(path: str, compare: kv_pb2.Compare) -> None:

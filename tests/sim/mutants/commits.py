@@ -141,8 +141,8 @@ MUTANTS = (
             ),
             Change(
                 "kvnode.routing.router",
-                "self.command(request, value), wanted, context)",
-                "self.command(request, value), Locks(), context)",
+                "write_command(request, value), wanted, context)",
+                "write_command(request, value), Locks(), context)",
             ),
         ),
     ),

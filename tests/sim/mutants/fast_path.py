@@ -17,8 +17,8 @@ MUTANTS = (
         "fast-read-passes-locks",
         "A strong get does not wait for a transaction that has locked its key and may have committed.",
         FAST_PATH,
-        "if self.replica.machine.transactions.locks and self.path.local.locks.blocks(",
-        "if False and self.path.local.locks.blocks(",
+        "if self.replica.machine.transactions.locks and self.path.locks.blocks(",
+        "if False and self.path.locks.blocks(",
     ),
     _mutant(
         "fast-session-read-does-not-wait",

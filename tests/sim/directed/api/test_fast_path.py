@@ -14,9 +14,9 @@ from structlog.testing import capture_logs
 
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode.api.admission import IN_FLIGHT_LIMIT_MIN, WAIT_S_MAX, WINDOW, AdmissionController
-from kvnode.api.fast_path import FastPath
 from kvnode.errors import Corrupt
 from kvnode.runtime.request_context import RequestContext
+from kvnode.server import build_fast_path
 from tests.support.in_memory_cluster import InMemoryCluster, on_in_memory_cluster
 from tests.support.node_services import dispatch
 from tests.support.state_machine import part, put, txn, txn_to_proto
@@ -66,7 +66,7 @@ def method_of(request: Any) -> str:
 async def call_fast_path(node: Any, request: Any, **options: Any) -> FakeCall:
     """Send a request through the fast path, and return the call when it has completed."""
     call = FakeCall(node.loop, **options)
-    assert getattr(FastPath(node.kv), method_of(request))(call, request.SerializeToString())
+    assert getattr(build_fast_path(node), method_of(request))(call, request.SerializeToString())
     await call.ended
     return call
 
@@ -135,9 +135,11 @@ async def test_fast_path_declines_unsupported_requests(nodes: InMemoryCluster) -
         (leader, put, {"timeout": 0.1}),
     ):
         call = FakeCall(node.loop, **options)
-        assert not getattr(FastPath(node.kv), method_of(request))(call, request.SerializeToString()), request
+        assert not getattr(build_fast_path(node), method_of(request))(call, request.SerializeToString()), (
+            request
+        )
         assert not call.done
-    assert not FastPath(leader.kv).put(FakeCall(leader.loop), b"\xff")  # type: ignore[arg-type]
+    assert not build_fast_path(leader).put(FakeCall(leader.loop), b"\xff")  # type: ignore[arg-type]
 
 
 @on_in_memory_cluster
@@ -149,11 +151,9 @@ async def test_fast_path_falls_back_for_a_key_locked_by_a_transaction(nodes: InM
         transaction=txn_to_proto(txn(1, 10)), anchor=shard, participants=[shard], part=part(put(b"k", b"new"))
     )
     context = RequestContext(node.loop.time() + DEADLINE_S)
-    fast_path = FastPath(node.kv)
+    fast_path = build_fast_path(node)
     voting = asyncio.ensure_future(
-        fast_path.local.propose(
-            fast_path.local.replicas[shard], replication_pb2.Command(prepare=vote), context
-        )
+        node.serving.local.propose(node.replicas[shard], replication_pb2.Command(prepare=vote), context)
     )
     await asyncio.sleep(0)
     assert not voting.done()
@@ -209,7 +209,7 @@ async def test_cancelled_put_is_counted_and_gets_no_response(nodes: InMemoryClus
     """The write still takes effect."""
     leader = leader_of(nodes, b"k")
     call = FakeCall(leader.loop)
-    assert FastPath(leader.kv).put(call, kv_pb2.PutRequest(key=b"k", value=b"v").SerializeToString())  # type: ignore[arg-type]
+    assert build_fast_path(leader).put(call, kv_pb2.PutRequest(key=b"k", value=b"v").SerializeToString())  # type: ignore[arg-type]
     call.finish(1)
     await nodes.until(lambda: leader.kv.in_flight == 0)
     assert leader.env.telemetry.recorder.outcomes["put", STRONG, "CANCELLED"] == 1
@@ -231,12 +231,12 @@ async def test_error_while_building_a_response_fails_only_that_call(nodes: InMem
     store.get = failing_get
     for consistency in (STRONG, EVENTUAL):
         call = FakeCall(node.loop)
-        accepted = FastPath(node.kv).get(
+        accepted = build_fast_path(node).get(
             call, kv_pb2.GetRequest(key=b"k", consistency=consistency).SerializeToString()
         )  # type: ignore[arg-type]
         if accepted:
             assert (await call.ended)[0] == Corrupt.code
-    fast_path = FastPath(node.kv)
+    fast_path = build_fast_path(node)
     calls = [FakeCall(node.loop) for _ in range(100)]
     with capture_logs() as logs:
         for call in calls:
@@ -257,7 +257,7 @@ async def test_batch_counts_as_one_request_in_flight(nodes: InMemoryCluster) -> 
         operations=[kv_pb2.BatchOperation(put=kv_pb2.PutRequest(key=b"k", value=b"v"))] * 1_000
     )
     call = FakeCall(node.loop)
-    assert FastPath(node.kv).batch(call, batch.SerializeToString())  # type: ignore[arg-type]
+    assert build_fast_path(node).batch(call, batch.SerializeToString())  # type: ignore[arg-type]
     assert node.kv.in_flight == 1
     await call.ended
     assert node.kv.in_flight == 0

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
+from kvnode.api.auth.interceptor import AuthInterceptor
 from kvnode.api.validation.malformed import DecodingServer, MalformedRequest
 
 
@@ -15,7 +16,8 @@ def test_server_that_ignores_registered_handlers_gets_safe_generic_ones() -> Non
     server = SimpleNamespace(
         add_generic_rpc_handlers=handlers.extend, add_registered_method_handlers=lambda *_: None
     )
-    decoding: Any = DecodingServer(server)
+    authenticator: Any = None
+    decoding: Any = DecodingServer(AuthInterceptor(server, authenticator))
     kv_pb2_grpc.add_KVServicer_to_server(kv_pb2_grpc.KVServicer(), decoding)  # type: ignore[abstract]
     (generic,) = handlers
     deserialize = generic.service(SimpleNamespace(method="/kvapi.v1.KV/Get")).request_deserializer
