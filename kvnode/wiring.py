@@ -428,7 +428,7 @@ def build_serving(
         now,
         core.shard_map,
         proposer,
-        answers=lambda peer: not detector.suspected(peer),
+        is_responsive=lambda peer: not detector.suspected(peer),
         push=lambda shard, txn: two_phase.pushes.push(shard, txn),
     )
     router = Router(me, core.shard_map, local, transport, detector.routable)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import dataclass
 from typing import Any
 
 from kvapi.v1 import access_pb2, access_pb2_grpc, members_pb2
@@ -14,15 +15,13 @@ from kvnode.security.principal import CALLER
 from kvnode.security.rbac import ADMIN_ROLE, ADMIN_USER
 
 
+@dataclass(eq=False, repr=False)
 class AccessService(access_pb2_grpc.AccessServicer):
     """Lists and changes the access rules. Any node can serve these requests."""
 
-    def __init__(
-        self, controller: ClusterMapController, changes: MapChangeClient, proposer: Proposer
-    ) -> None:
-        self._controller = controller
-        self._changes = changes
-        self._proposer = proposer
+    controller: ClusterMapController
+    changes: MapChangeClient
+    proposer: Proposer
 
     async def WhoAmI(self, request: access_pb2.WhoAmIRequest, context: Any) -> access_pb2.WhoAmIResponse:
         """Return the caller's identity and permissions."""
@@ -41,7 +40,7 @@ class AccessService(access_pb2_grpc.AccessServicer):
     ) -> access_pb2.ListAccessResponse:
         """Return all roles, users and tokens, without the tokens' hashes."""
         rules = access_pb2.AccessRules(roles=[ADMIN_ROLE], users=[ADMIN_USER])
-        rules.MergeFrom(self._controller.map.access)
+        rules.MergeFrom(self.controller.map.access)
         for token in rules.tokens:
             token.ClearField("sha256")
         return access_pb2.ListAccessResponse(rules=rules)
@@ -53,5 +52,5 @@ class AccessService(access_pb2_grpc.AccessServicer):
         return await await_or_abort(context, self._change(request))
 
     async def _change(self, request: access_pb2.ChangeAccessRequest) -> access_pb2.ChangeAccessResponse:
-        self._proposer.check_no_split_restore()
-        return (await self._changes.request(members_pb2.ChangeRequest(access=request))).access
+        self.proposer.check_no_split_restore()
+        return (await self.changes.request(members_pb2.ChangeRequest(access=request))).access

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
@@ -64,31 +65,22 @@ class ReadBudget:
         self._size_bytes += size_bytes
 
 
+@dataclass(eq=False, repr=False)
 class KvService(kv_pb2_grpc.KVServicer):
     """The `KV` servicer. It works with any transport that has the interface of grpc.aio."""
 
-    def __init__(
-        self,
-        router: Router,
-        local: LocalReplicas,
-        proposer: Proposer,
-        ranges: RangeRouter,
-        transactions: TransactionRouter,
-        leases: LeaseRouter,
-        watches: WatchManager,
-        instrumentation: RpcInstrumentation,
-        admission: AdmissionController,
-    ) -> None:
-        self.router = router
-        self._local = local
-        self._proposer = proposer
-        self._ranges = ranges
-        self._transactions = transactions
-        self.instrumentation = instrumentation
-        self._leases = leases
-        self._watches = watches
-        self._loop = local.driver.loop
-        self.admission = admission
+    router: Router
+    local: LocalReplicas
+    proposer: Proposer
+    range_router: RangeRouter
+    transaction_router: TransactionRouter
+    lease_router: LeaseRouter
+    watches: WatchManager
+    instrumentation: RpcInstrumentation
+    admission: AdmissionController
+
+    def __post_init__(self) -> None:
+        self._loop = self.local.driver.loop
 
     @property
     def in_flight(self) -> int:
@@ -162,7 +154,7 @@ class KvService(kv_pb2_grpc.KVServicer):
 
     def Watch(self, requests: AsyncIterator[kv_pb2.WatchRequest], context: Any) -> AsyncIterator[Any]:
         """Stream the changes of watched keys."""
-        return serve_watches(self._watches, self.router.map.shards, requests, context, CALLER.get().user)
+        return serve_watches(self.watches, self.router.map.shards, requests, context, CALLER.get().user)
 
     async def _serve(
         self,
@@ -188,7 +180,7 @@ class KvService(kv_pb2_grpc.KVServicer):
             raise
         except BaseException as error:
             if isinstance(error, InvariantViolated):
-                self._local.driver.fatal(error)
+                self.local.driver.fatal(error)
             self.instrumentation.finish(
                 timeline, self.classify_cancellation(error, context.deadline), headers
             )
@@ -231,13 +223,13 @@ class KvService(kv_pb2_grpc.KVServicer):
         """Validate and serve a put."""
         kv.check_put(request)
         lease.check_put(request, self.router.map)
-        self._local.check_generation(request.session)
+        self.local.check_generation(request.session)
         return self.router.put(request, context)
 
     async def get(self, request: kv_pb2.GetRequest, context: RequestContext) -> kv_pb2.GetResponse:
         """Validate and serve a get."""
         kv.check_get(request)
-        self._local.check_generation(request.session)
+        self.local.check_generation(request.session)
         response = await self.router.get(request, context)
         if request.text:
             kv.encode_text_fields(response, request.key)
@@ -248,7 +240,7 @@ class KvService(kv_pb2_grpc.KVServicer):
     ) -> Awaitable[kv_pb2.DeleteResponse]:
         """Validate and serve a delete."""
         kv.check_delete(request)
-        self._local.check_generation(request.session)
+        self.local.check_generation(request.session)
         return self.router.delete(request, context)
 
     def increment(
@@ -257,14 +249,14 @@ class KvService(kv_pb2_grpc.KVServicer):
         """Validate and serve an increment."""
         kv.check_increment(request)
         lease.check_ttl(request.ttl_ms)
-        self._local.check_generation(request.session)
+        self.local.check_generation(request.session)
         return self.router.increment(request, context)
 
     async def range(self, request: kv_pb2.RangeRequest, context: RequestContext) -> kv_pb2.RangeResponse:
         """Validate and serve one page of a range."""
         kv.check_range(request, self.router.map.shards)
-        self._local.check_generation(request.session)
-        response = await self._ranges.range(request, context)
+        self.local.check_generation(request.session)
+        response = await self.range_router.range(request, context)
         if request.text:
             for item in response.items:
                 kv.encode_text_fields(item, item.key)
@@ -274,8 +266,8 @@ class KvService(kv_pb2_grpc.KVServicer):
         """Validate and serve a transaction."""
         validation_txn.check_txn(request)
         lease.check_txn(request, self.router.map)
-        self._local.check_generation(request.session)
-        response = await self._transactions.txn(request, context)
+        self.local.check_generation(request.session)
+        response = await self.transaction_router.txn(request, context)
         if request.text:
             validation_txn.encode_text_results(request, response)
         return response
@@ -283,30 +275,30 @@ class KvService(kv_pb2_grpc.KVServicer):
     def grant(self, request: kv_pb2.GrantRequest, context: RequestContext) -> Awaitable[kv_pb2.GrantResponse]:
         """Validate and serve a lease grant."""
         lease.check_grant(request, self.router.map)
-        self._proposer.check_no_split_restore()
-        return self._leases.grant(request, context)
+        self.proposer.check_no_split_restore()
+        return self.lease_router.grant(request, context)
 
     def renew(self, request: kv_pb2.RenewRequest, context: RequestContext) -> Awaitable[kv_pb2.RenewResponse]:
         """Validate and serve a lease renewal."""
         lease.check_leases("leases", request.leases, self.router.map)
-        self._proposer.check_no_split_restore()
-        return self._leases.renew(request, context)
+        self.proposer.check_no_split_restore()
+        return self.lease_router.renew(request, context)
 
     def revoke(
         self, request: kv_pb2.RevokeRequest, context: RequestContext
     ) -> Awaitable[kv_pb2.RevokeResponse]:
         """Validate and serve a lease revocation."""
         lease.check_leases("lease", [request.lease], self.router.map)
-        self._proposer.check_no_split_restore()
-        return self._leases.revoke(request, context)
+        self.proposer.check_no_split_restore()
+        return self.lease_router.revoke(request, context)
 
     def leases(
         self, request: kv_pb2.LeasesRequest, context: RequestContext
     ) -> Awaitable[kv_pb2.LeasesResponse]:
         """Validate and serve one page of the lease list."""
         kv.check_shard(request.shard, self.router.map.shards)
-        self._proposer.check_no_split_restore()
-        return self._leases.leases(request, context)
+        self.proposer.check_no_split_restore()
+        return self.lease_router.leases(request, context)
 
     async def batch(self, request: kv_pb2.BatchRequest, context: RequestContext) -> kv_pb2.BatchResponse:
         """Serve independent operations concurrently. Each one succeeds or fails separately."""
@@ -349,7 +341,7 @@ class KvService(kv_pb2_grpc.KVServicer):
             if error is None:
                 on_result(done.result())
             elif isinstance(error, InvariantViolated):
-                self._local.driver.fatal(error)
+                self.local.driver.fatal(error)
             else:
                 unexpected = KvnodeError(f"Unexpected {type(error)}: {error}")
                 on_result(kv_pb2.BatchResult(error=to_operation_error(unexpected)))

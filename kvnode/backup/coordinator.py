@@ -59,43 +59,31 @@ class _Backup:
     renewed_at: Seconds
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class BackupCoordinator(Subsystem):
     """Coordinates the backups that clients take through this node."""
 
-    def __init__(
-        self,
-        *,
-        me: NodeName,
-        cluster_id: str,
-        cluster_map: Callable[[], ClusterMap],
-        participant: BackupParticipant,
-        proposer: Proposer,
-        detector: FailureDetector,
-        transport: Transport,
-        loop: asyncio.AbstractEventLoop,
-        hlc_now: Callable[[], Hlc],
-        wall_ms: Callable[[], int],
-        rng: random.Random,
-    ) -> None:
-        self._me = me
-        self._cluster_id = cluster_id
-        self._cluster_map = cluster_map
-        self._participant = participant
-        self._proposer = proposer
-        self._detector = detector
-        self._transport = transport
-        self._loop = loop
-        self._hlc_now = hlc_now
-        self._wall_ms = wall_ms
-        self._rng = rng
+    me: NodeName
+    cluster_id: str
+    cluster_map: Callable[[], ClusterMap]
+    participant: BackupParticipant
+    proposer: Proposer
+    detector: FailureDetector
+    transport: Transport
+    loop: asyncio.AbstractEventLoop
+    hlc_now: Callable[[], Hlc]
+    wall_ms: Callable[[], int]
+    rng: random.Random
+
+    def __post_init__(self) -> None:
         self._running: dict[int, _Backup] = {}
         # Errors are ignored, because an unreachable participant releases its snapshots after a timeout.
-        self._tasks = BackgroundTasks(loop, lambda error: None)
+        self._tasks = BackgroundTasks(self.loop, lambda error: None)
 
     def tick(self) -> None:
         """Keep the snapshots of active backups alive, and release those of idle backups."""
-        self._participant.tick()
-        now = self._loop.time()
+        self.participant.tick()
+        now = self.loop.time()
         for backup_id, backup in list(self._running.items()):
             if now >= backup.read_at + IDLE_MAX:
                 self._renew_or_release(backup_id, self._running.pop(backup_id).leaders.values(), False)
@@ -105,24 +93,24 @@ class BackupCoordinator(Subsystem):
 
     async def stop(self) -> None:
         """Cancel all background tasks and stop the participant."""
-        await asyncio.gather(self._tasks.stop(), self._participant.stop())
+        await asyncio.gather(self._tasks.stop(), self.participant.stop())
 
     async def begin(self, request: backup_pb2.BeginBackupRequest) -> backup_pb2.BeginBackupResponse:
         """Make one attempt to snapshot all shards. Raises `Unavailable` if a retry may succeed."""
-        self._proposer.check_serving()
-        self._proposer.check_no_split_restore()
+        self.proposer.check_serving()
+        self.proposer.check_no_split_restore()
         if request.hold_ms > HOLD_MS_MAX:
             raise InvalidRequest("hold_ms", f"is {request.hold_ms}, must be at most {HOLD_MS_MAX}")
         if len(request.prefix) > limits.KEY_SIZE_BYTES_MAX:
             raise InvalidRequest(
                 "prefix", f"is longer than the maximum key size of {limits.KEY_SIZE_BYTES_MAX} bytes"
             )
-        backup_id = self._rng.getrandbits(64)
-        me = self._me
+        backup_id = self.rng.getrandbits(64)
+        me = self.me
         members = [
             member.name
-            for member in self._cluster_map().members
-            if member.name == me or (member.uid and not self._detector.suspected(member.name))
+            for member in self.cluster_map().members
+            if member.name == me or (member.uid and not self.detector.suspected(member.name))
         ]
         try:
             leaders = await self._pause_commits(backup_id, members, request.hold_ms or HOLD_MS_DEFAULT)
@@ -139,13 +127,13 @@ class BackupCoordinator(Subsystem):
             self._renew_or_release(backup_id, members, False)
             raise
         self._renew_or_release(backup_id, [name for name in members if name not in responses], False)
-        hlc = max(self._hlc_now(), *(response.message.sent_at for response in responses.values()))
-        header = header_of(self._cluster_id, self._cluster_map(), hlc, self._wall_ms())
+        hlc = max(self.hlc_now(), *(response.message.sent_at for response in responses.values()))
+        header = header_of(self.cluster_id, self.cluster_map(), hlc, self.wall_ms())
         header.cut.extend(responses[leaders[shard]].applied[shard] for shard in sorted(leaders))
         header.sequence_offset = max(response.sequence_offset for response in responses.values())
         header.pending_eventual = sum(response.pending_eventual for response in responses.values())
         commits = [commit for response in responses.values() for commit in response.commits]
-        self._running[backup_id] = _Backup(leaders, commits, self._loop.time(), self._loop.time())
+        self._running[backup_id] = _Backup(leaders, commits, self.loop.time(), self.loop.time())
         return backup_pb2.BeginBackupResponse(
             backup=backup_id, header=header, held_us=max(response.held_us for response in responses.values())
         )
@@ -156,7 +144,7 @@ class BackupCoordinator(Subsystem):
         """Ask the nodes to pause commits. Return the leader of each shard once all shards are paused."""
         leaders: dict[Shard, NodeName] = {}
         pending = dict.fromkeys(names)
-        shards = range(len(self._cluster_map().shards))
+        shards = range(len(self.cluster_map().shards))
         done = asyncio.Event()
         errors: list[str] = []
 
@@ -174,7 +162,7 @@ class BackupCoordinator(Subsystem):
 
         for name in names:
             self._tasks.start(hold(name), f"pause commits on {name}")
-        self._loop.call_later(hold_ms / 1000, done.set)
+        self.loop.call_later(hold_ms / 1000, done.set)
         await done.wait()
         if missing := [shard for shard in shards if shard not in leaders]:
             reason = "; ".join(
@@ -191,14 +179,14 @@ class BackupCoordinator(Subsystem):
         if backup is None:
             raise InvalidRequest(
                 "backup",
-                f"is unknown to {self._me}: the node was restarted, or nothing was read for "
+                f"is unknown to {self.me}: the node was restarted, or nothing was read for "
                 f"{IDLE_MAX:.0f} s. Start a new backup",
             )
         if request.shard not in backup.leaders:
             raise InvalidRequest(
                 "shard", f"there is no shard {request.shard}, the cluster has {len(backup.leaders)}"
             )
-        backup.read_at = self._loop.time()
+        backup.read_at = self.loop.time()
         peer_request = backup_peer_pb2.ReadSnapshotRequest(
             read=request, commits=() if request.number else backup.commits
         )
@@ -233,9 +221,9 @@ class BackupCoordinator(Subsystem):
             self._tasks.start(self._call(name, request), f"renew or release a backup on {name}")
 
     async def _call(self, name: NodeName, request: Any, timeout: Seconds = 2 * CONFIRM_TIMEOUT) -> Any:
-        if name == self._me:
-            return await self._participant.handlers[type(request)](request)
+        if name == self.me:
+            return await self.participant.handlers[type(request)](request)
         try:
-            return await self._transport.call(name, request, timeout)
+            return await self.transport.call(name, request, timeout)
         except PeerUnreachable as error:
             raise Unavailable(f"{name} does not respond ({error})") from error

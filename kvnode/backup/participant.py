@@ -60,28 +60,21 @@ class _Backup:
     client_seen_at: Seconds
 
 
+@dataclass(eq=False, repr=False)
 class BackupParticipant:
     """Handles a backup coordinator's requests for the shards that this node leads. Call `tick` regularly."""
 
-    def __init__(
-        self,
-        me: NodeName,
-        driver: Driver,
-        replicas: Mapping[Shard, Replica],
-        proposer: Proposer,
-        read_barrier: Callable[[Replica, NodeName, RequestContext], Awaitable[Index]],
-        tables: Mapping[Shard, Table],
-        pacer: Pacer,
-    ) -> None:
-        self._me = me
-        self._driver = driver
-        self._replicas = replicas
-        self._proposer = proposer
-        self._read_barrier = read_barrier
-        self._tables = tables
-        self._pacer = pacer
-        self._loop = driver.loop
-        self._clock = driver.times.clock
+    me: NodeName
+    driver: Driver
+    replicas: Mapping[Shard, Replica]
+    proposer: Proposer
+    read_barrier: Callable[[Replica, NodeName, RequestContext], Awaitable[Index]]
+    tables: Mapping[Shard, Table]
+    pacer: Pacer
+
+    def __post_init__(self) -> None:
+        self._loop = self.driver.loop
+        self._clock = self.driver.times.clock
         self._pause: _CommitPause | None = None
         self._backups: dict[int, _Backup] = {}
         # Errors are ignored here, because the read request that awaits the task receives them.
@@ -111,13 +104,13 @@ class BackupParticipant:
     async def _on_pause(
         self, request: backup_peer_pb2.PauseCommitsRequest
     ) -> backup_peer_pb2.PauseCommitsResponse:
-        self._proposer.check_serving()
+        self.proposer.check_serving()
         self._maybe_evict()
-        limits.admit(len(self._backups) + 1, BACKUPS_MAX, "backups run", node=self._me)
+        limits.admit(len(self._backups) + 1, BACKUPS_MAX, "backups run", node=self.me)
         if self._pause is not None:
-            raise Unavailable(f"{self._me} has paused commits for another backup; retry the backup")
+            raise Unavailable(f"{self.me} has paused commits for another backup; retry the backup")
         terms = {
-            replica: replica.raft.term for replica in self._replicas.values() if self._can_snapshot(replica)
+            replica: replica.raft.term for replica in self.replicas.values() if self._can_snapshot(replica)
         }
         for replica in terms:
             replica.raft.commits_paused = True
@@ -132,7 +125,7 @@ class BackupParticipant:
                     applied,
                     until,
                     lambda: Unavailable(
-                        f"the disk of {self._me} lags behind those of its followers; retry the backup"
+                        f"the disk of {self.me} lags behind those of its followers; retry the backup"
                     ),
                 )
         return backup_peer_pb2.PauseCommitsResponse(shards=[replica.shard for replica in terms])
@@ -158,7 +151,7 @@ class BackupParticipant:
                 replica.raft.commits_paused = False
                 if replica.is_leader:
                     leader.maybe_commit(replica.raft, self._loop.time())
-                self._driver.wake(replica.shard)
+                self.driver.wake(replica.shard)
 
     async def _on_resume(
         self, request: backup_peer_pb2.ResumeCommitsRequest
@@ -166,7 +159,7 @@ class BackupParticipant:
         pause = self._pause
         if pause is None or pause.backup_id != request.backup_id:
             raise Unavailable(
-                f"backup aborted: {self._me} resumed commits before every leader had paused; retry the backup"
+                f"backup aborted: {self.me} resumed commits before every leader had paused; retry the backup"
             )
         # Nothing is applied before the next loop iteration, so the snapshots below show the paused state.
         self._resume_commits()
@@ -176,7 +169,7 @@ class BackupParticipant:
         for replica in pause.terms:
             prefix = request.prefix[: limits.KEY_SIZE_BYTES_MAX + 1]
             readers[replica.shard] = _ShardReader(
-                ShardSnapshot(replica.machine, self._tables[replica.shard], prefix)
+                ShardSnapshot(replica.machine, self.tables[replica.shard], prefix)
             )
             response.applied[replica.shard] = replica.applied
             response.sequence_offset = max(response.sequence_offset, replica.machine.sequences.offset)
@@ -194,7 +187,7 @@ class BackupParticipant:
 
         async def confirm(replica: Replica) -> None:
             self._check_leads(terms)
-            await self._read_barrier(replica, self._me, context)
+            await self.read_barrier(replica, self.me, context)
 
         await asyncio.gather(*map(confirm, terms))
         self._check_leads(terms)
@@ -204,22 +197,22 @@ class BackupParticipant:
             if (
                 not replica.is_leader
                 or replica.raft.term != term
-                or self._replicas.get(replica.shard) is not replica
+                or self.replicas.get(replica.shard) is not replica
             ):
                 raise NoLeader(
-                    f"{self._me} no longer leads shard {replica.shard}; retry the backup", shard=replica.shard
+                    f"{self.me} no longer leads shard {replica.shard}; retry the backup", shard=replica.shard
                 )
 
     async def _on_read(
         self, request: backup_peer_pb2.ReadSnapshotRequest
     ) -> backup_peer_pb2.ReadSnapshotResponse:
-        self._proposer.check_serving()
+        self.proposer.check_serving()
         read = request.read
         backup = self._backups.get(read.backup)
         if backup is None or read.shard not in backup.readers:
             raise InvalidRequest(
                 "backup",
-                f"{self._me} no longer has the backup: the node was restarted or partitioned, or a newer "
+                f"{self.me} no longer has the backup: the node was restarted or partitioned, or a newer "
                 "backup evicted this one while its client was idle. Start a new backup",
             )
         backup.client_seen_at = self._loop.time()
@@ -248,13 +241,13 @@ class BackupParticipant:
         for count, part in enumerate(reader.slices, 1):
             append_slice(response.chunk, part)
             size += part.ByteSize()
-            await asyncio.sleep(self._pacer.pause(began))
+            await asyncio.sleep(self.pacer.pause(began))
             if count == CHUNK_SLICES or size >= CHUNK_SIZE_BYTES:
                 return response
             began = self._clock()
         if reader.snapshot.missing:
-            reason = self._proposer.corrupt_shards[shard] = (
-                f"{reader.snapshot.missing} keys are missing from the store of {self._me}"
+            reason = self.proposer.corrupt_shards[shard] = (
+                f"{reader.snapshot.missing} keys are missing from the store of {self.me}"
             )
             raise Corrupt(f"shard {shard}: {reason}", shard=shard)
         response.done = True

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 
 from kvapi.v1 import replication_pb2
 from kvnode.errors import CorruptRow, KvnodeError, NoLeader
@@ -50,23 +51,18 @@ class RenewalBatch:
     set_exception = set_result
 
 
+@dataclass(eq=False, repr=False)
 class Lessor(Subsystem):
     """Proposes the entries that renew leases and expire keys in the shards that this node leads."""
 
-    def __init__(
-        self,
-        driver: Driver,
-        replicas: Mapping[Shard, Replica],
-        proposer: Proposer,
-        space: Space,
-        monotonic: Callable[[], Seconds],
-    ) -> None:
-        self._driver = driver
-        self._replicas = replicas
-        self._proposer = proposer
-        self._space = space
-        self._monotonic = monotonic
-        self._loop = driver.loop
+    driver: Driver
+    replicas: Mapping[Shard, Replica]
+    proposer: Proposer
+    space: Space
+    monotonic: Callable[[], Seconds]
+
+    def __post_init__(self) -> None:
+        self._loop = self.driver.loop
         self._next: dict[Shard, RenewalBatch] = {}
         self._last: dict[Shard, RenewalBatch] = {}
 
@@ -75,24 +71,24 @@ class Lessor(Subsystem):
 
         Raise `Unavailable` or `NoSpace` if this node cannot write.
         """
-        self._proposer.check_writable()
-        batch = self._next_batch(shard)
+        self.proposer.check_writable()
+        batch = self._next.setdefault(shard, self._new_batch(shard))
         batch.leases.update(dict.fromkeys(leases))
         batch.waiting.append(self._loop.create_future())
         return batch.waiting[-1]
 
-    def _next_batch(self, shard: Shard) -> RenewalBatch:
+    def _new_batch(self, shard: Shard) -> RenewalBatch:
         # Capture only the shard: the batch outlives a replica that moves away, and must not keep it alive.
-        return self._next.setdefault(shard, RenewalBatch(on_full=lambda: self._step(shard)))
+        return RenewalBatch(on_full=lambda: self._step(shard))
 
     def tick(self) -> None:
         """Propose an entry in each shard that has waiting renewals, due expirations or lease time to log."""
-        for shard in {**self._replicas, **self._next}:
+        for shard in {**self.replicas, **self._next}:
             with suppress(CorruptRow):  # Skip the shard until the row is repaired.
                 self._step(shard)
 
     def _step(self, shard: Shard) -> None:
-        replica = self._replicas.get(shard)
+        replica = self.replicas.get(shard)
         if replica is None or not replica.is_leader:
             if shard in self._next:
                 self._next.pop(shard).set_exception(
@@ -106,12 +102,12 @@ class Lessor(Subsystem):
             and not expiry.is_idle
             and replica.applied >= raft.term_start_index
         ):
-            replica.lease_clock.start(raft.term, expiry.lease_time_ms, self._monotonic)
+            replica.lease_clock.start(raft.term, expiry.lease_time_ms, self.monotonic)
         lease_time_ms = replica.lease_time_ms()
         is_busy = shard in self._last and not self._last[shard].is_done
-        if is_busy or not replica.takes_proposals or self._driver.out_of_space:
+        if is_busy or not replica.takes_proposals or self.driver.out_of_space:
             return
-        if shard not in self._next and not expiry.is_idle and self._space.is_flush_behind():
+        if shard not in self._next and not expiry.is_idle and self.space.is_flush_behind():
             return  # Expiring many keys at once could make the next flush too large to fit.
         is_clock_running = lease_time_ms > 0 and not expiry.is_idle
         if shard in self._next or (
@@ -125,9 +121,9 @@ class Lessor(Subsystem):
 
     def _propose(self, replica: Replica, lease_time_ms: int) -> None:
         shard = replica.shard
-        batch = self._next_batch(shard)
-        self._last[shard] = self._next.pop(shard)
+        batch = self._next.pop(shard, self._new_batch(shard))
+        self._last[shard] = batch
         expire = replication_pb2.ExpireCommand(renew=list(batch.leases))
         command = replication_pb2.Command(hlc=replica.clock(), age_ms=lease_time_ms, expire=expire)
         replica.propose([(batch, command.SerializeToString())], self._loop.time())
-        self._driver.wake(shard)
+        self.driver.wake(shard)

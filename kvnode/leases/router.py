@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any, TypeVar
 
@@ -30,26 +30,24 @@ T = TypeVar("T")
 Serve = Callable[[Replica, Any, RequestContext], Awaitable[T]]
 
 
+@dataclass(eq=False, repr=False)
 class LeaseRouter:
     """Serves validated lease requests. All of them are safe to retry after any outcome."""
 
-    def __init__(
-        self, router: Router, local: LocalReplicas, lessor: Lessor, space: Space, clock_drift_max: float
-    ) -> None:
-        self._router = router
-        self._local = local
-        self._lessor = lessor
-        self._space = space
-        self._drift = clock_drift_max
+    router: Router
+    local: LocalReplicas
+    lessor: Lessor
+    space: Space
+    clock_drift_max: float
 
     async def _at_leader(self, shard: Shard, serve: Serve[T], request: Any, context: RequestContext) -> T:
-        leader = await self._router.leader(shard, context, for_write=True)
-        if leader != self._router.me:
-            forwarded: T = await self._router.forward(
+        leader = await self.router.leader(shard, context, for_write=True)
+        if leader != self.router.me:
+            forwarded: T = await self.router.forward(
                 leader, request, context, not isinstance(request, kv_pb2.LeasesRequest)
             )
             return forwarded
-        return await serve(self._local.replica(shard), request, context)
+        return await serve(self.local.replica(shard), request, context)
 
     async def _at_leaders(
         self, requests: Mapping[Shard, Any], serve: Serve[T], context: RequestContext
@@ -69,7 +67,7 @@ class LeaseRouter:
 
     async def grant(self, request: kv_pb2.GrantRequest, context: RequestContext) -> kv_pb2.GrantResponse:
         """Grant a lease in the shard of the request's key."""
-        return await self._at_leader(self._router.map.shard_of(request.key), self._grant, request, context)
+        return await self._at_leader(self.router.map.shard_of(request.key), self._grant, request, context)
 
     async def _grant(
         self, replica: Replica, request: kv_pb2.GrantRequest, context: RequestContext
@@ -77,11 +75,11 @@ class LeaseRouter:
         count = len(replica.machine.expiry.leases.active) + 1
         limits.admit(count, limits.LEASES_PER_SHARD_MAX, "leases are active", shard=replica.shard)
         grant = replication_pb2.GrantCommand(ttl_ms=request.ttl_ms, shard=replica.shard, owner=request.owner)
-        granted = await self._local.propose(replica, replication_pb2.Command(grant=grant), context)
+        granted = await self.local.propose(replica, replication_pb2.Command(grant=grant), context)
         assert isinstance(granted, Granted)
-        served = self._local.served(replica, STRONG, b"")
+        served = self.local.served(replica, STRONG, b"")
         return kv_pb2.GrantResponse(
-            lease=granted.lease, ttl_ms=request.ttl_ms, clock_drift_max=self._drift, served=served
+            lease=granted.lease, ttl_ms=request.ttl_ms, clock_drift_max=self.clock_drift_max, served=served
         )
 
     async def renew(self, request: kv_pb2.RenewRequest, context: RequestContext) -> kv_pb2.RenewResponse:
@@ -107,12 +105,12 @@ class LeaseRouter:
         """
         renewed = await self._renew_active(replica, request.leases, context)
         if renewed is None:
-            await self._router.read_index(replica, context)
+            await self.router.read_index(replica, context)
             renewed = set()
         rest = [lease for lease in request.leases if lease not in renewed]
         renewed |= await self._renew_active(replica, rest, context) or set()
         ended = [lease for lease in rest if lease not in renewed]
-        return kv_pb2.RenewResponse(ended=ended, served=self._local.served(replica, STRONG, b""))
+        return kv_pb2.RenewResponse(ended=ended, served=self.local.served(replica, STRONG, b""))
 
     async def _renew_active(
         self, replica: Replica, leases: Sequence[int], context: RequestContext
@@ -123,9 +121,9 @@ class LeaseRouter:
         if not known:
             return None
         context.timeline.enter(WAL_QUEUE)
-        applied = self._lessor.renew(replica.shard, known)
+        applied = self.lessor.renew(replica.shard, known)
         outcome = await wait_for_outcome(
-            applied, context.deadline, lambda: self._local.write_timeout_error(replica)
+            applied, context.deadline, lambda: self.local.write_timeout_error(replica)
         )
         context.timeline.enter(REPLY)
         return {lease for lease in known if lease not in outcome.unknown}
@@ -139,34 +137,33 @@ class LeaseRouter:
     ) -> kv_pb2.RevokeResponse:
         command = replication_pb2.Command(revoke=replication_pb2.RevokeCommand(lease=request.lease))
         await self._wait_for_flush(context)
-        outcome: Any = await self._local.propose(replica, command, context)
+        outcome: Any = await self.local.propose(replica, command, context)
         found = not outcome.unknown
         try:
             while outcome.is_full:
                 await self._wait_for_flush(context)
-                outcome = await self._local.propose(replica, command, context)
+                outcome = await self.local.propose(replica, command, context)
         except KvnodeError as error:
             raise OutcomeUnknown(
                 f"lease {request.lease} was revoked, but its keys are still being deleted: {error}"
             ) from error
-        return kv_pb2.RevokeResponse(found=found, served=self._local.served(replica, STRONG, b""))
+        return kv_pb2.RevokeResponse(found=found, served=self.local.served(replica, STRONG, b""))
 
     async def _wait_for_flush(self, context: RequestContext) -> None:
         """Wait while more deletes could make the next flush too large to fit.
 
         Raise `Overloaded` shortly before the deadline.
         """
-        while self._space.is_flush_behind():
-            if self._local.driver.time() + FLUSH_POLL_INTERVAL >= context.deadline:
+        while self.space.is_flush_behind():
+            if self.local.driver.time() + FLUSH_POLL_INTERVAL >= context.deadline:
                 raise Overloaded(
-                    f"{self._router.me} is low on space and must flush before it can revoke a lease; "
-                    "try again"
+                    f"{self.router.me} is low on space and must flush before it can revoke a lease; try again"
                 )
             await asyncio.sleep(FLUSH_POLL_INTERVAL)
 
     async def leases(self, request: kv_pb2.LeasesRequest, context: RequestContext) -> kv_pb2.LeasesResponse:
         """List one page of leases, with a strong read of each shard."""
-        shards = [request.shard] if request.HasField("shard") else range(self._router.map.shards)
+        shards = [request.shard] if request.HasField("shard") else range(self.router.map.shards)
         requests = {shard: kv_pb2.LeasesRequest(after=request.after, shard=shard) for shard in shards}
         responses = await self._at_leaders(requests, self._leases, context)
         found = sorted(
@@ -179,7 +176,7 @@ class LeaseRouter:
     async def _leases(
         self, replica: Replica, request: kv_pb2.LeasesRequest, context: RequestContext
     ) -> kv_pb2.LeasesResponse:
-        await self._router.read_index(replica, context)
+        await self.router.read_index(replica, context)
         expiry = replica.machine.expiry
         ids = sorted(expiry.leases.active)
         lease_time_ms = max(replica.lease_time_ms(), expiry.lease_time_ms)

@@ -47,41 +47,33 @@ class _Route:
     """True after a warning that the peer is unreachable has been logged."""
 
 
+@dataclass(eq=False, repr=False)
 class Addresses(Subsystem):
     """Tracks the address at which each peer is reachable, and reports changes of this node's address."""
 
-    def __init__(
-        self,
-        me: NodeName,
-        uid: str,
-        config: Config,
-        loop: asyncio.AbstractEventLoop,
-        detector: FailureDetector,
-        transport: CheckedTransport,
-        shard_map: ShardMap,
-        controller: ClusterMapController,
-    ) -> None:
-        self._me = me
-        self._uid = uid
-        self._config = config
-        self._loop = loop
-        self._detector = detector
-        self._transport = transport
-        self._shard_map = shard_map
-        self._controller = controller
-        self._reachability = detector.reachability
-        self._own = self._reachability.address = config.node.advertise
+    me: NodeName
+    uid: str
+    config: Config
+    loop: asyncio.AbstractEventLoop
+    detector: FailureDetector
+    transport: CheckedTransport
+    shard_map: ShardMap
+    controller: ClusterMapController
+
+    def __post_init__(self) -> None:
+        self._reachability = self.detector.reachability
+        self._own = self._reachability.address = self.config.node.advertise
         self._routes: dict[NodeName, _Route] = {}
         self._mismatches: dict[str, tuple[str, str]] = {}
-        self.on_cluster_map(controller.map)
+        self.on_cluster_map(self.controller.map)
 
     def on_cluster_map(self, cluster_map: ClusterMap) -> None:
         """Adopt the members and addresses of the map."""
         routes = {}
-        for name, mapped in peers_in(cluster_map, self._me).items():
+        for name, mapped in peers_in(cluster_map, self.me).items():
             known = self._routes.get(name)
             routes[name] = (
-                known if known and known.mapped == mapped else _Route(mapped, mapped, self._loop.time())
+                known if known and known.mapped == mapped else _Route(mapped, mapped, self.loop.time())
             )
         self._routes = routes
         self._apply()
@@ -93,7 +85,7 @@ class Addresses(Subsystem):
 
     def tick(self) -> None:
         """Try other addresses of peers that do not answer, and report this node's new address."""
-        now = self._loop.time()
+        now = self.loop.time()
         for name, route in self._routes.items():
             link = self._reachability.links[name]
             before = route.address
@@ -102,21 +94,21 @@ class Addresses(Subsystem):
                 route.incarnation = link.incarnation
                 route.address = link.advertised
                 route.kept_until = now + self._reachability.patience
-            elif link.is_failing and link.failed_at > route.kept_until and not self._detector.routable(name):
+            elif link.is_failing and link.failed_at > route.kept_until and not self.detector.routable(name):
                 route.address = self._next_address(name, route, link)
                 route.kept_until = now
             if route.address != before:
                 self._apply()
             self._log_reachability(name, route, now)
-        self._transport.unconfirmed_peers = [name for name in self._routes if self._is_guess(name)]
+        self.transport.unconfirmed_peers = [name for name in self._routes if self._is_guess(name)]
         is_confirmed = self._reachability.is_address_confirmed or not self._routes
-        if is_confirmed and self._shard_map.address(self._me) != self._own:
-            self._controller.report_address(
-                members_pb2.Admission(name=self._me, uid=self._uid, address=self._own)
+        if is_confirmed and self.shard_map.address(self.me) != self._own:
+            self.controller.report_address(
+                members_pb2.Admission(name=self.me, uid=self.uid, address=self._own)
             )
 
     def _next_address(self, name: NodeName, route: _Route, link: Link) -> str:
-        configured = self._config.cluster.members.get(node_of(name), "")
+        configured = self.config.cluster.members.get(node_of(name), "")
         known = (route.mapped, link.advertised, configured)
         candidates = [address for address in dict.fromkeys(known) if address not in ("", self._own)]
         if route.address not in candidates:
@@ -129,7 +121,7 @@ class Addresses(Subsystem):
                 "" if route.address == route.mapped else route.address
             )
         addresses = {name: route.address for name, route in self._routes.items()}
-        self._transport.set_peers(awaited_members(self._controller.map) | addresses)
+        self.transport.set_peers(awaited_members(self.controller.map) | addresses)
 
     def _is_guess(self, name: NodeName) -> bool:
         """Return True if the peer's address comes only from the configuration and has not responded yet."""
@@ -156,7 +148,7 @@ class Addresses(Subsystem):
         previous = link.advertised or route.mapped
         if advertised == previous:
             return
-        now = self._loop.time()
+        now = self.loop.time()
         if route.claim is None or route.claim[0] != boot_id:
             route.claim = boot_id, now
         if link.answered_at > route.claim[1]:
@@ -166,8 +158,8 @@ class Addresses(Subsystem):
                 "and then copy its data directory",
                 node=peer,
             )
-        heard_at = self._detector.last_heard(peer)
-        has_left = heard_at is None or self._detector.state(peer) == message_pb2.NODE_STATE_INACTIVE
+        heard_at = self.detector.last_heard(peer)
+        has_left = heard_at is None or self.detector.state(peer) == message_pb2.NODE_STATE_INACTIVE
         if not link.is_failing or not (has_left or now - (heard_at or 0.0) >= self._reachability.patience):
             raise Unavailable(
                 f"{peer} will be accepted at {advertised} once it is known to have stopped at {previous}"
@@ -189,9 +181,9 @@ class Addresses(Subsystem):
 
     def _log_mismatches(self) -> None:
         """Log each difference between `cluster.members` and the map when it appears and disappears."""
-        mapped = {node_of(member.name): member.address for member in self._controller.map.members}
-        mapped[self._config.node.name] = self._shard_map.address(self._me)
-        configured = {**self._config.cluster.members, self._config.node.name: self._own}
+        mapped = {node_of(member.name): member.address for member in self.controller.map.members}
+        mapped[self.config.node.name] = self.shard_map.address(self.me)
+        configured = {**self.config.cluster.members, self.config.node.name: self._own}
         found = {
             name: (address, mapped[name])
             for name, address in configured.items()

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from typing import Any
 
 import structlog
@@ -69,10 +70,11 @@ class NoCluster(Exception):
         self.uid = uid
 
 
+@dataclass(eq=False, repr=False)
 class Bootstrapper:
     """Polls the configured nodes until this empty node has bootstrapped or joined a cluster.
 
-    Args:
+    Attributes:
         config: The node's configuration.
         uid: The id of the node's data directory.
         transport: The transport to the configured nodes.
@@ -81,24 +83,17 @@ class Bootstrapper:
         on_waiting: Receives the reason why the node is waiting, whenever that reason changes.
     """
 
-    def __init__(
-        self,
-        config: Config,
-        uid: str,
-        transport: Transport,
-        loop: asyncio.AbstractEventLoop,
-        new_generation: Callable[[], int],
-        on_waiting: Callable[[str], None] = lambda text: None,
-    ) -> None:
-        self._config = config
-        self._uid = uid
-        self._transport = transport
-        self._loop = loop
-        self._new_generation = new_generation
-        self._on_waiting = on_waiting
-        self._name: NodeName = config.node.name
-        self._others = [name for name in config.cluster.members if name != self._name]
-        self._settings = bootstrap_settings(config)
+    config: Config
+    uid: str
+    transport: Transport
+    loop: asyncio.AbstractEventLoop
+    new_generation: Callable[[], int]
+    on_waiting: Callable[[str], None] = lambda text: None
+
+    def __post_init__(self) -> None:
+        self._name: NodeName = self.config.node.name
+        self._others = [name for name in self.config.cluster.members if name != self._name]
+        self._settings = bootstrap_settings(self.config)
         self.wait_reason = ""
         """The reason why the node is not a member yet, with advice. Empty until the first poll completes."""
         self._reported = ""
@@ -109,14 +104,14 @@ class Bootstrapper:
         Raises:
             WrongCluster: The cluster's version or number of shards is incompatible with this node.
         """
-        began = self._loop.time()
+        began = self.loop.time()
         interval = POLL_INTERVAL
         while True:
             responses = await asyncio.gather(*(self._introduce(name) for name in self._others))
             cluster_map = self._evaluate(dict(zip(self._others, responses, strict=True)))
             if cluster_map is not None:
                 return cluster_map
-            if self._loop.time() >= began + REPORT_AFTER:
+            if self.loop.time() >= began + REPORT_AFTER:
                 self._report_waiting()
                 interval = POLL_INTERVAL_MAX
             await asyncio.sleep(interval)
@@ -124,25 +119,25 @@ class Bootstrapper:
     def _report_waiting(self) -> None:
         if self.wait_reason != self._reported:
             self._reported = self.wait_reason
-            self._on_waiting(self.wait_reason)
+            self.on_waiting(self.wait_reason)
             logger.warning("waiting to join the cluster", reason=self.wait_reason)
 
     def _add_header(self, message: Any, to: NodeName) -> Any:
-        config = self._config
+        config = self.config
         header = message.message
         header.from_node = self._name
         header.to_node = to
         header.type = message_pb2.MESSAGE_TYPE_CONTROL
         header.cluster_id = config.cluster.id
-        header.from_uid = self._uid
+        header.from_uid = self.uid
         return message
 
     async def _introduce(self, name: NodeName) -> members_pb2.JoinResponse | str:
         """Introduce this node to a peer. Return the response, or a description of the failure."""
-        node = self._config.node
+        node = self.config.node
         request = members_pb2.JoinRequest(address=node.advertise, zone=node.zone, founding=self._settings)
         try:
-            response: members_pb2.JoinResponse = await self._transport.call(
+            response: members_pb2.JoinResponse = await self.transport.call(
                 name, self._add_header(request, name), POLL_TIMEOUT
             )
         except PeerUnreachable as error:
@@ -150,7 +145,7 @@ class Bootstrapper:
             return "connection refused" if is_refused else str(error)
         except KvnodeError as error:
             return error.message
-        if response.message.cluster_id != self._config.cluster.id:
+        if response.message.cluster_id != self.config.cluster.id:
             return f"it belongs to cluster {response.message.cluster_id[:64]}"
         return response
 
@@ -175,15 +170,15 @@ class Bootstrapper:
                 f"{'do' if len(failures) > 1 else 'does'} not respond ({name}: {reason}). "
                 f"Start {', '.join(failures)}. If the cluster is not new, start the nodes that have its data"
             )
-        elif self._name == min(self._config.cluster.members):
+        elif self._name == min(self.config.cluster.members):
             return self._bootstrap(replies)
         else:
-            self.wait_reason = f"{min(self._config.cluster.members)} will bootstrap the cluster"
+            self.wait_reason = f"{min(self.config.cluster.members)} will bootstrap the cluster"
         return None
 
     def _check_existing(self, latest: ClusterMap) -> ClusterMap | None:
         """Return the map of an existing cluster if it lists this data directory, or else None."""
-        if member_with(latest, self._uid) is None:
+        if member_with(latest, self.uid) is None:
             member = member_of(latest, self._name)
             if member is not None and member.uid:
                 self.wait_reason = (
@@ -196,8 +191,8 @@ class Bootstrapper:
                 )
             else:
                 self.wait_reason = (
-                    f"{self._name} is not a member of {self._config.cluster.id} yet. "
-                    f"To add it, run: kvctl node add {self._name}={self._config.node.advertise}"
+                    f"{self._name} is not a member of {self.config.cluster.id} yet. "
+                    f"To add it, run: kvctl node add {self._name}={self.config.node.advertise}"
                 )
             return None
         if not cluster_version.is_supported(latest.level):
@@ -206,31 +201,31 @@ class Bootstrapper:
                 f"{cluster_version.MIN_SUPPORTED} to {cluster_version.newest()}: "
                 "install the release that the other nodes run"
             )
-        if len(latest.shards) != self._config.cluster.shards:
+        if len(latest.shards) != self.config.cluster.shards:
             raise WrongCluster(
                 f"the cluster has {len(latest.shards)} shards, but {self._name} is configured for "
-                f"{self._config.cluster.shards}: set cluster.shards = {len(latest.shards)}"
+                f"{self.config.cluster.shards}: set cluster.shards = {len(latest.shards)}"
             )
         return latest
 
     def _bootstrap(self, replies: dict[NodeName, members_pb2.JoinResponse]) -> ClusterMap:
-        cluster = self._config.cluster
+        cluster = self.config.cluster
         others = {
             name: InitialMember(cluster.members[name], response.message.from_uid, response.zone)
             for name, response in replies.items()
         }
         logger.info("bootstrapping the cluster", cluster=cluster.id, members=sorted([self._name, *others]))
-        return _initial_map(self._config, self._uid, self._new_generation(), others)
+        return _initial_map(self.config, self.uid, self.new_generation(), others)
 
     async def handle(self, request: members_pb2.JoinRequest) -> members_pb2.JoinResponse:
         """Respond to a peer's introduction without a map. Raises `WrongCluster` if the cluster ids differ."""
         header = request.message
-        if header.cluster_id != self._config.cluster.id:
+        if header.cluster_id != self.config.cluster.id:
             raise WrongCluster(
-                f"{self._name} is configured for cluster {self._config.cluster.id}, "
+                f"{self._name} is configured for cluster {self.config.cluster.id}, "
                 f"but the request is for cluster {header.cluster_id[:64] or '(none)'}"
             )
-        response = members_pb2.JoinResponse(founding=self._settings, zone=self._config.node.zone)
+        response = members_pb2.JoinResponse(founding=self._settings, zone=self.config.node.zone)
         self._add_header(response, header.from_node)
         return response
 

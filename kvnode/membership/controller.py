@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Collection
+from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from typing import Any
 
@@ -66,41 +67,34 @@ ACTIVE = message_pb2.NODE_STATE_ACTIVE
 RECOVERING = message_pb2.NODE_STATE_RECOVERING
 
 
+@dataclass(eq=False, repr=False)
 class ClusterMapController(Subsystem):
     """Holds this node's newest cluster map, spreads it, and changes it while the node leads shard 0.
 
     `bootstrap_settings` describes this node's configured cluster settings. `on_map` receives each newer map.
     """
 
-    def __init__(
-        self,
-        cluster_map: ClusterMap,
-        bootstrap_settings: str,
-        *,
-        driver: Driver,
-        local: LocalReplicas,
-        proposer: Proposer,
-        headers: PeerHeaders,
-        transport: Transport,
-        detector: FailureDetector,
-        leaders: LeaderClient,
-        wall_ms: Callable[[], int],
-        refusing: Callable[[], Collection[NodeName]],
-        prepare_version: Callable[[int], bool],
-        on_map: Callable[[ClusterMap], None],
-    ) -> None:
-        self.map = cluster_map
-        self._bootstrap_settings = bootstrap_settings
-        self._local = local
-        self._headers = headers
-        self._transport = transport
-        self._detector = detector
-        self._on_map = on_map
-        self._proposer = proposer
-        self._leaders = leaders
-        self._driver = driver
-        self._loop = driver.loop
-        self._tasks = BackgroundTasks(self._loop, self._driver.fatal)
+    map: ClusterMap
+    bootstrap_settings: str
+    _: KW_ONLY
+    driver: Driver
+    local: LocalReplicas
+    proposer: Proposer
+    headers: PeerHeaders
+    transport: Transport
+    detector: FailureDetector
+    leaders: LeaderClient
+    wall_ms: Callable[[], int]
+    """Returns Unix milliseconds. The HLC is unsuitable, because it stays ahead after a clock error."""
+    refusing: Callable[[], Collection[NodeName]]
+    """Returns the peers that reject this node or that this node rejects."""
+    prepare_version: Callable[[int], bool]
+    """Upgrades this node's data directory for a cluster version. Returns False if the disk is full."""
+    on_map: Callable[[ClusterMap], None]
+
+    def __post_init__(self) -> None:
+        self._loop = self.driver.loop
+        self._tasks = BackgroundTasks(self._loop, self.driver.fatal)
         self._peer_epochs: dict[NodeName, int] = {}
         """The map epoch that each member last reported."""
         self._sending: dict[NodeName, None] = {}
@@ -111,12 +105,6 @@ class ClusterMapController(Subsystem):
         """Done when the latest adopted map is on the disk."""
         self._changing = asyncio.Lock()
         self._fetching: defaultdict[NodeName, asyncio.Lock] = defaultdict(asyncio.Lock)
-        self._prepare_version = prepare_version
-        """Upgrades this node's data directory for a cluster version. Returns False if the disk is full."""
-        self._wall_ms = wall_ms
-        """Returns Unix milliseconds. The HLC is unsuitable, because it stays ahead after a clock error."""
-        self._refusing = refusing
-        """Returns the peers that reject this node or that this node rejects."""
 
     async def stop(self) -> None:
         """Cancel all background tasks."""
@@ -131,16 +119,14 @@ class ClusterMapController(Subsystem):
         self.map = cluster_map
         # Drop the candidates that have joined, so that they do not reappear if they are removed later.
         self.join_candidates()
-        self._written = self._driver.write_node_record(
-            NodeRecord(MAP_RECORD, cluster_map.SerializeToString())
-        )
-        self._headers.incarnations.forget_others([member.uid for member in cluster_map.members])
+        self._written = self.driver.write_node_record(NodeRecord(MAP_RECORD, cluster_map.SerializeToString()))
+        self.headers.incarnations.forget_others([member.uid for member in cluster_map.members])
         names = [member.name for member in cluster_map.members]
         self._peer_epochs = {name: epoch for name, epoch in self._peer_epochs.items() if name in names}
         self._next_send_at = {name: at for name, at in self._next_send_at.items() if name in names}
         for name in [name for name in self._fetching if name not in names]:
             del self._fetching[name]
-        self._on_map(cluster_map)
+        self.on_map(cluster_map)
 
     def _adopt_applied(self, replica: Replica) -> None:
         """Adopt the map that the local replica of shard 0 has applied."""
@@ -149,13 +135,13 @@ class ClusterMapController(Subsystem):
 
     def tick(self) -> None:
         """Adopt the map that shard 0 has applied. On its leader, also spread the map and plan moves."""
-        if refusing := self._refusing():
+        if refusing := self.refusing():
             # A rejection suggests that membership changed while one side was away. The epochs that those
             # peers reported may be outdated, so exchange maps with them again.
             for name in refusing:
                 self._peer_epochs.pop(name, None)
             self._broadcast()
-        replica = self._local.replicas.get(0)
+        replica = self.local.replicas.get(0)
         if replica is None:
             return
         self._adopt_applied(replica)
@@ -172,7 +158,7 @@ class ClusterMapController(Subsystem):
     @property
     def _is_leader(self) -> bool:
         """True if this node leads shard 0 and has applied every committed map."""
-        replica = self._local.replicas.get(0)
+        replica = self.local.replicas.get(0)
         return (
             replica is not None
             and replica.takes_proposals
@@ -181,8 +167,8 @@ class ClusterMapController(Subsystem):
         )
 
     def _healthy_members(self) -> list[NodeName]:
-        me = self._headers.me
-        detector = self._detector
+        me = self.headers.me
+        detector = self.detector
         return [
             name
             for name in self._live_members()
@@ -192,7 +178,7 @@ class ClusterMapController(Subsystem):
     def _live_members(self) -> list[NodeName]:
         serving = (ACTIVE, RECOVERING)
         names = [member.name for member in self.map.members]
-        return [name for name in names if name == self._headers.me or self._detector.state(name) in serving]
+        return [name for name in names if name == self.headers.me or self.detector.state(name) in serving]
 
     def wait_reason(self) -> str:
         """Describe what blocks shard moves. Return "" if nothing does, or if this node is not the leader."""
@@ -225,7 +211,7 @@ class ClusterMapController(Subsystem):
                 self._maybe_send(name)
 
     def _joined_peers(self) -> list[NodeName]:
-        return [member.name for member in self.map.members if member.uid and member.name != self._headers.me]
+        return [member.name for member in self.map.members if member.uid and member.name != self.headers.me]
 
     def _maybe_send(self, name: NodeName) -> None:
         now = self._loop.time()
@@ -264,9 +250,9 @@ class ClusterMapController(Subsystem):
         return [name for name, is_reached in zip(names, reached, strict=True) if not is_reached]
 
     async def _exchange_with(self, name: NodeName) -> bool:
-        request = members_pb2.JoinRequest(map=self.map, founding=self._bootstrap_settings)
+        request = members_pb2.JoinRequest(map=self.map, founding=self.bootstrap_settings)
         try:
-            response = await self._transport.call(name, request, SEND_TIMEOUT)
+            response = await self.transport.call(name, request, SEND_TIMEOUT)
             if node_of(response.message.from_node) != node_of(name):
                 return False  # Another member now has that address. Any member responds to an introduction.
             self._peer_epochs[name] = response.map.epoch
@@ -287,17 +273,17 @@ class ClusterMapController(Subsystem):
                 self.adopt(request.map)
                 # The response confirms a revocation, so the map must be durable, even if a heartbeat
                 # delivered it first.
-                if self._written is not None and not self._driver.out_of_space:
+                if self._written is not None and not self.driver.out_of_space:
                     await asyncio.shield(self._written)
         elif member_with(self.map, header.from_uid) is None:
             candidate = JoinCandidate(header.from_uid, request.address, request.zone)
             self._candidates[header.from_node] = candidate, self._loop.time()
             self._admit(header.from_node, candidate)
         response = members_pb2.JoinResponse(
-            map=self.map, founding=self._bootstrap_settings, level_max=cluster_version.newest()
+            map=self.map, founding=self.bootstrap_settings, level_max=cluster_version.newest()
         )
         version = request.prepare_level
-        if 0 < version <= cluster_version.newest() and not self._prepare_version(version):
+        if 0 < version <= cluster_version.newest() and not self.prepare_version(version):
             response.level_max = self.map.level
         return response
 
@@ -306,7 +292,7 @@ class ClusterMapController(Subsystem):
         member = member_of(self.map, node)
         # After a split restore, each of the clusters would admit the node, and would then mistake its next
         # empty directory for a lost disk.
-        if member is not None and not member.uid and not self._proposer.refusal:
+        if member is not None and not member.uid and not self.proposer.refusal:
             admission = members_pb2.Admission(
                 name=member.name, uid=candidate.uid, address=candidate.address, zone=candidate.zone
             )
@@ -326,8 +312,8 @@ class ClusterMapController(Subsystem):
 
     def report_departed(self) -> None:
         """Report that this node has no replicas left, if it is being removed."""
-        if self._headers.me in changes.removable_members(self.map):
-            self._request_in_background("departs", members_pb2.ChangeRequest(departed=self._headers.me))
+        if self.headers.me in changes.removable_members(self.map):
+            self._request_in_background("departs", members_pb2.ChangeRequest(departed=self.headers.me))
 
     def _remove_dead_members(self) -> None:
         for name in changes.removable_members(self.map):
@@ -348,7 +334,7 @@ class ClusterMapController(Subsystem):
         self, request: members_pb2.ChangeRequest, until: Seconds
     ) -> members_pb2.ChangeResponse:
         """Send a change to the leader of shard 0. Raise `NotSent` or `InDoubt` if none answers by `until`."""
-        response: members_pb2.ChangeResponse = await self._leaders.ask(0, request, until)
+        response: members_pb2.ChangeResponse = await self.leaders.ask(0, request, until)
         return response
 
     def _request_in_background(self, label: str, request: members_pb2.ChangeRequest) -> None:
@@ -380,10 +366,10 @@ class ClusterMapController(Subsystem):
             ChangeRefused: The change is invalid or unsafe.
         """
         if not self._is_leader:
-            replica = self._local.replicas.get(0)
+            replica = self.local.replicas.get(0)
             current = replica.raft.leader if replica else self.map.shards[0].now.voters[0]
             raise NotLeader(
-                f"{self._headers.me} does not lead shard 0", shard=0, leader="", leader_name=current
+                f"{self.headers.me} does not lead shard 0", shard=0, leader="", leader_name=current
             )
         if request.HasField("access"):
             return members_pb2.ChangeResponse(access=await self._change_access(request))
@@ -428,7 +414,7 @@ class ClusterMapController(Subsystem):
         def make(current: ClusterMap) -> ClusterMap:
             rbac.check_admin(current.access, request.by)
             next_map = successor(current)
-            next_map.access.CopyFrom(rbac.apply_change(current.access, request.access, self._wall_ms()))
+            next_map.access.CopyFrom(rbac.apply_change(current.access, request.access, self.wall_ms()))
             result.changed = next_map.access.epoch != current.access.epoch
             # Commit even an unchanged rule set, so that a partitioned leader cannot confirm stale rules.
             return next_map
@@ -455,9 +441,9 @@ class ClusterMapController(Subsystem):
         # the new release.
         await self._require_version(version, prepare=False)
         await self._require_version(version, prepare=True)
-        if not self._prepare_version(version):
+        if not self.prepare_version(version):
             raise ChangeRefused(
-                f"{self._headers.me} has no disk space to upgrade its data directory: free some and try again"
+                f"{self.headers.me} has no disk space to upgrade its data directory: free some and try again"
             )
 
     async def _require_version(self, version: int, *, prepare: bool) -> None:
@@ -466,13 +452,13 @@ class ClusterMapController(Subsystem):
         With `prepare`, the members also upgrade their data directories.
         """
         request = members_pb2.JoinRequest(
-            map=self.map, founding=self._bootstrap_settings, prepare_level=version if prepare else 0
+            map=self.map, founding=self.bootstrap_settings, prepare_level=version if prepare else 0
         )
         for name in self._joined_peers():
             copy = members_pb2.JoinRequest()
             copy.CopyFrom(request)
             try:
-                response = await self._transport.call(name, copy, SEND_TIMEOUT)
+                response = await self.transport.call(name, copy, SEND_TIMEOUT)
             except (PeerUnreachable, KvnodeError) as error:
                 raise ChangeRefused(
                     f"{name} does not answer ({error}): start it or remove it, then finish the upgrade"
@@ -495,9 +481,9 @@ class ClusterMapController(Subsystem):
         until = self._loop.time() + CHANGE_TIMEOUT
         async with self._changing:
             while True:
-                replica = self._local.replicas.get(0)
+                replica = self.local.replicas.get(0)
                 if replica is None or not self._is_leader:
-                    raise NoLeader(f"{self._headers.me} no longer leads shard 0; try again", shard=0)
+                    raise NoLeader(f"{self.headers.me} no longer leads shard 0; try again", shard=0)
                 current = replica.machine.placement.cluster_map or self.map
                 next_map = make(current)
                 if next_map.epoch == current.epoch:
@@ -505,7 +491,7 @@ class ClusterMapController(Subsystem):
                 command = replication_pb2.Command(
                     cluster=members_pb2.ClusterCommand(expected_epoch=current.epoch, map=next_map)
                 )
-                result = await self._local.propose(replica, command, RequestContext(until, 0))
+                result = await self.local.propose(replica, command, RequestContext(until, 0))
                 if not isinstance(result, MapChanged):
                     raise Unavailable("shard 0 did not apply the new cluster map; try again")
                 self._adopt_applied(replica)

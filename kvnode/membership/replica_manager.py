@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
 import structlog
 
@@ -156,40 +157,30 @@ class ReplicaSet:
         return not self.stored
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class ReplicaManager(Subsystem):
     """Adds and removes this node's replicas so that they match the cluster map."""
 
-    def __init__(
-        self,
-        *,
-        me: NodeName,
-        replica_set: ReplicaSet,
-        cluster_map: Callable[[], ClusterMap],
-        shard_map: ShardMap,
-        driver: Driver,
-        flusher: Flusher,
-        store: Store,
-        store_worker: Worker,
-        transport: Transport,
-    ) -> None:
-        self._me = me
-        self._set = replica_set
-        self._replicas = replica_set.replicas
-        self._cluster_map = cluster_map
-        self._map = shard_map
-        self._driver = driver
-        self._loop = driver.loop
-        self._flusher = flusher
-        self._store = store
-        self._store_worker = store_worker
-        self._transport = transport
+    me: NodeName
+    replica_set: ReplicaSet
+    cluster_map: Callable[[], ClusterMap]
+    shard_map: ShardMap
+    driver: Driver
+    flusher: Flusher
+    store: Store
+    store_worker: Worker
+    transport: Transport
+
+    def __post_init__(self) -> None:
+        self._replicas = self.replica_set.replicas
+        self._loop = self.driver.loop
         self._last_sequences: dict[Shard, int] = {}
-        self._tasks = BackgroundTasks(driver.loop, driver.fatal)
+        self._tasks = BackgroundTasks(self.driver.loop, self.driver.fatal)
 
     def start(self) -> None:
         """Wake the recovered replicas, and resume the removals that a restart has interrupted."""
         for shard in self._replicas:
-            self._driver.wake(shard)
+            self.driver.wake(shard)
         self._reconcile()
 
     def every_second(self) -> None:
@@ -199,18 +190,18 @@ class ReplicaManager(Subsystem):
     def on_cluster_map(self, cluster_map: ClusterMap) -> None:
         """Add and remove replicas, and pass the new members to the others."""
         self._reconcile()
-        peers = peers_in(cluster_map, self._me)
+        peers = peers_in(cluster_map, self.me)
         for replica in self._replicas.values():
             replica.pending_writes.set_peers(peers)
-            self._set.maybe_serve(replica)
+            self.replica_set.maybe_serve(replica)
 
     async def stop(self) -> None:
         """Cancel the removals in progress. The next start resumes them."""
         await self._tasks.stop()
 
     def _reconcile(self) -> None:
-        for shard, placement in enumerate(self._cluster_map().shards):
-            is_assigned = self._me in replicas_of(placement)
+        for shard, placement in enumerate(self.cluster_map().shards):
+            is_assigned = self.me in replicas_of(placement)
             if is_assigned and shard not in self._replicas:
                 self.add_replica(shard, placement.now.voters)
             elif not is_assigned and shard in self._replicas:
@@ -218,23 +209,23 @@ class ReplicaManager(Subsystem):
 
     def add_replica(self, shard: Shard, voters: Sequence[NodeName]) -> bool:
         """Add an empty replica for the leader to fill. Return False if the former one still exists."""
-        if shard in self._set.stored:
+        if shard in self.replica_set.stored:
             return False
-        hard_state = self._set.hard_states.get(shard, HardState())
-        self._set.open(shard, voters, ShardRecovery(hard_state=hard_state._replace(commit=0)))
+        hard_state = self.replica_set.hard_states.get(shard, HardState())
+        self.replica_set.open(shard, voters, ShardRecovery(hard_state=hard_state._replace(commit=0)))
         self._replicas[shard].pending_writes.numbered = self._last_sequences.get(shard, 0)
         logger.info("replica added", shard=shard)
-        self._driver.wake(shard)
+        self.driver.wake(shard)
         return True
 
     def remove_replica(self, shard: Shard) -> None:
         """Stop serving a shard that has moved away, and delete its replica in the background."""
         replica = self._replicas[shard]
-        error = NoLeader(f"shard {shard} has moved away from {self._me}; try again", shard=shard)
-        self._set.serving.pop(shard, None)
+        error = NoLeader(f"shard {shard} has moved away from {self.me}; try again", shard=shard)
+        self.replica_set.serving.pop(shard, None)
         replica.fail_waiters(error, is_last_word=True)
         replica.waiters.close(error)
-        self._driver.forget(shard)
+        self.driver.forget(shard)
         del self._replicas[shard]
         self._last_sequences[shard] = replica.pending_writes.numbered
         self._tasks.start(self._delete(replica), f"remove shard {shard}")
@@ -244,34 +235,34 @@ class ReplicaManager(Subsystem):
         shard = replica.shard
         raft = replica.raft
         # The lock makes a snapshot that is being installed write its WAL record first.
-        async with self._flusher.lock:
-            self._set.hard_states[shard] = HardState(raft.term, raft.vote)
-            self._set.floors[shard] = max(raft.floor, (raft.log.last_term, raft.log.last_index))
-            self._driver.write_hard_state(shard, raft.term, raft.vote)
-            self._driver.write_node_record(NodeRecord(FORMER_RECORD, encode_floors(self._set.floors)))
-            log_discarded = self._driver.write_snapshot_mark(shard, 0, 0)
+        async with self.flusher.lock:
+            self.replica_set.hard_states[shard] = HardState(raft.term, raft.vote)
+            self.replica_set.floors[shard] = max(raft.floor, (raft.log.last_term, raft.log.last_index))
+            self.driver.write_hard_state(shard, raft.term, raft.vote)
+            self.driver.write_node_record(NodeRecord(FORMER_RECORD, encode_floors(self.replica_set.floors)))
+            log_discarded = self.driver.write_snapshot_mark(shard, 0, 0)
         # The WAL record must be durable before the rows are deleted, or recovery would mistake the rest of
         # the log for the shard's history. On a full disk the record waits for a flush to free space, so wait
         # outside the lock.
         await log_discarded
         while not await self._delete_rows(shard):
-            self._driver.on_space_wanted()
+            self.driver.on_space_wanted()
             await asyncio.sleep(FULL_RETRY_INTERVAL)
         logger.info("replica removed", shard=shard)
 
     async def _delete_rows(self, shard: Shard) -> bool:
         """Delete the shard's rows. Return False if the store has no space for that transaction."""
-        async with self._flusher.lock:
+        async with self.flusher.lock:
             are_rows_left = False
             try:
-                await self._store_worker.submit(self._store.replace, shard, KEEP_NO_ROWS, ())
+                await self.store_worker.submit(self.store.replace, shard, KEEP_NO_ROWS, ())
             except OutOfSpace:
                 are_rows_left = True
             finally:
                 # This also runs if the node stops meanwhile: the rows are deleted anyway, and the final flush
                 # must not write an applied index without them.
                 if not are_rows_left:
-                    del self._set.tables[shard], self._set.stored[shard]
+                    del self.replica_set.tables[shard], self.replica_set.stored[shard]
         return not are_rows_left
 
     async def _hand_off_pending(self, replica: Replica) -> None:
@@ -279,7 +270,7 @@ class ReplicaManager(Subsystem):
         pending = replica.pending_writes
         while pending.size:
             # Look the replicas up each time, because the shard may move again.
-            peers = [name for name in self._map.replicas[replica.shard] if name != self._me]
+            peers = [name for name in self.shard_map.replicas[replica.shard] if name != self.me]
             if any(pending.is_covered_by(peer) for peer in peers):
                 return
             for peer in peers:
@@ -291,7 +282,7 @@ class ReplicaManager(Subsystem):
                     batches=pending.batches_for(peer, "", writes_max, size_bytes_max, overdue_at)
                 )
                 try:
-                    response = await self._transport.call(peer, request, HANDOFF_TIMEOUT)
+                    response = await self.transport.call(peer, request, HANDOFF_TIMEOUT)
                 except (PeerUnreachable, KvnodeError):
                     continue
                 for held in response.held:

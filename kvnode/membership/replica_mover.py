@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 import structlog
 
 from kvapi.v1 import members_pb2
@@ -19,25 +21,19 @@ from kvnode.types import NodeName
 logger = structlog.get_logger(__name__)
 
 
+@dataclass(eq=False, repr=False)
 class ReplicaMover(Subsystem):
     """Reconfigures the shards that this node leads, and reports finished moves to the leader of shard 0."""
 
-    def __init__(
-        self,
-        driver: Driver,
-        replica_set: ReplicaSet,
-        detector: FailureDetector,
-        controller: ClusterMapController,
-    ) -> None:
-        self._driver = driver
-        self._replica_set = replica_set
-        self._detector = detector
-        self._controller = controller
+    driver: Driver
+    replica_set: ReplicaSet
+    detector: FailureDetector
+    controller: ClusterMapController
 
     def tick(self) -> None:
         """Take the next step of each move. Reports are repeated until the cluster map reflects them."""
-        cluster_map = self._controller.map
-        for shard, replica in self._replica_set.replicas.items():
+        cluster_map = self.controller.map
+        for shard, replica in self.replica_set.replicas.items():
             if replica.is_leader and leader.may_configure(replica.raft):
                 placement = cluster_map.shards[shard]
                 current = replica.raft.configuration
@@ -48,22 +44,22 @@ class ReplicaMover(Subsystem):
                 ):
                     # A move that has already added voters is completed instead of abandoned, because the new
                     # voters may be needed to determine what was committed.
-                    self._controller.report_moved(
+                    self.controller.report_moved(
                         members_pb2.Moved(shard=shard, replicas=placement.next, abandoned=True)
                     )
                 else:
                     self._move(replica, placement)
-        if self._replica_set.is_empty:
-            self._controller.report_departed()
+        if self.replica_set.is_empty:
+            self.controller.report_departed()
 
     def _move(self, replica: Replica, placement: members_pb2.MapShard) -> None:
         raft = replica.raft
-        now = self._driver.loop.time()
+        now = self.driver.loop.time()
         goal = wanted(placement)
         current = raft.configuration
 
         def is_caught_up(name: NodeName) -> bool:
-            return leader.is_caught_up(raft, name) and self._detector.healthy(name)
+            return leader.is_caught_up(raft, name) and self.detector.healthy(name)
 
         if current.outgoing and raft.me not in current.voters:
             self._transfer_leadership(replica)
@@ -79,14 +75,14 @@ class ReplicaMover(Subsystem):
                 learners=next_step.learners,
             )
             replica.configure(next_step, now)
-            self._driver.wake(replica.shard)
+            self.driver.wake(replica.shard)
         elif placement.HasField("next") and is_reached(current, goal.voters, goal.followers, is_caught_up):
-            self._controller.report_moved(members_pb2.Moved(shard=replica.shard, replicas=placement.next))
+            self.controller.report_moved(members_pb2.Moved(shard=replica.shard, replicas=placement.next))
 
     def _transfer_leadership(self, replica: Replica) -> None:
         """Transfer leadership to a remaining voter, which must complete a change that removes this node."""
         raft = replica.raft
-        successors = [name for name in raft.configuration.voters if self._detector.healthy(name)]
+        successors = [name for name in raft.configuration.voters if self.detector.healthy(name)]
         successor = leader.most_advanced_follower(raft, successors)
-        if successor is not None and leader.start_transfer(raft, successor, self._driver.loop.time()):
-            self._driver.wake(replica.shard)
+        if successor is not None and leader.start_transfer(raft, successor, self.driver.loop.time()):
+            self.driver.wake(replica.shard)

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import dataclass
 
 import structlog
 
@@ -40,10 +41,11 @@ def awaited_members(cluster_map: ClusterMap) -> dict[NodeName, str]:
     }
 
 
+@dataclass(eq=False, repr=False)
 class SplitRestoreDetector(Subsystem):
     """Probes the invited members of a restored cluster, and blocks requests if the restore is split.
 
-    Args:
+    Attributes:
         me: This node's name.
         cluster_map: Returns the newest cluster map.
         transport: A transport that can reach the invited members.
@@ -52,22 +54,16 @@ class SplitRestoreDetector(Subsystem):
         on_fatal: Receives any unexpected exception.
     """
 
-    def __init__(
-        self,
-        me: NodeName,
-        cluster_map: Callable[[], ClusterMap],
-        transport: Transport,
-        loop: asyncio.AbstractEventLoop,
-        on_refusal: Callable[[str], None],
-        on_fatal: Callable[[BaseException], None],
-    ) -> None:
-        self._me = me
-        self._newest_map = cluster_map
-        self._map = cluster_map()
-        self._transport = transport
-        self._loop = loop
-        self._on_refusal = on_refusal
-        self._tasks = BackgroundTasks(loop, on_fatal)
+    me: NodeName
+    cluster_map: Callable[[], ClusterMap]
+    transport: Transport
+    loop: asyncio.AbstractEventLoop
+    on_refusal: Callable[[str], None]
+    on_fatal: Callable[[BaseException], None]
+
+    def __post_init__(self) -> None:
+        self._map = self.cluster_map()
+        self._tasks = BackgroundTasks(self.loop, self.on_fatal)
         self._probe_at: Seconds = 0.0
         self._has_probed = False
         self._has_majority = False
@@ -77,13 +73,13 @@ class SplitRestoreDetector(Subsystem):
 
     def tick(self) -> None:
         """Follow the map, and start a round of probes if one is due."""
-        cluster_map = self._newest_map()
+        cluster_map = self.cluster_map()
         if cluster_map is not self._map:
             self._map = cluster_map
             self._publish()
         if (
             cluster_map.restored_members
-            and self._loop.time() >= self._probe_at
+            and self.loop.time() >= self._probe_at
             and awaited_members(cluster_map)
         ):
             self._probe_at = float("inf")
@@ -96,7 +92,7 @@ class SplitRestoreDetector(Subsystem):
     async def _probe_all(self) -> None:
         # Also probe members that have joined, because every restored cluster admits an empty node that
         # reaches it.
-        names = [member.name for member in self._map.members if member.name != self._me]
+        names = [member.name for member in self._map.members if member.name != self.me]
         generations = await asyncio.gather(*map(self._probe, names))
         conflicting = {
             name: generation
@@ -107,7 +103,7 @@ class SplitRestoreDetector(Subsystem):
         is_new_conflict = bool(conflicting) and conflicting != self.conflicting
         self.conflicting = conflicting
         self._has_probed = True
-        self._probe_at = self._loop.time() + PROBE_INTERVAL
+        self._probe_at = self.loop.time() + PROBE_INTERVAL
         self._publish()
         if is_new_conflict:
             logger.error("several clusters have the same id", problem=self.problem)
@@ -115,7 +111,7 @@ class SplitRestoreDetector(Subsystem):
     async def _probe(self, name: NodeName) -> int:
         """Return the generation of the member's cluster, or 0 if it is unknown or has another cluster id."""
         try:
-            await self._transport.call(name, members_pb2.JoinRequest(), PROBE_TIMEOUT)
+            await self.transport.call(name, members_pb2.JoinRequest(), PROBE_TIMEOUT)
         except PeerUnreachable:
             return self.conflicting.get(name, 0)  # It may only be restarting.
         except KvnodeError as error:
@@ -133,13 +129,13 @@ class SplitRestoreDetector(Subsystem):
         others = ", ".join(self.conflicting)
         if self._has_majority:
             repair = (
-                f"{self._me} belongs to the majority: keep its data, "
+                f"{self.me} belongs to the majority: keep its data, "
                 f"and restart only {others} with an empty data directory"
             )
         elif 2 * max(Counter(self.conflicting.values()).values()) > len(self._map.members):
             repair = (
                 "The others are a majority: keep their data, "
-                f"and restart only {self._me} with an empty data directory"
+                f"and restart only {self.me} with an empty data directory"
             )
         else:
             repair = (
@@ -147,7 +143,7 @@ class SplitRestoreDetector(Subsystem):
                 "Stop all the others, empty their data directories, then start them"
             )
         return (
-            f"{self._me} and {others} are separate clusters with the same id, probably because a backup was "
+            f"{self.me} and {others} are separate clusters with the same id, probably because a backup was "
             f"restored more than once. {repair}. If a node then waits to join, its log shows the kvctl "
             "command to run"
         )
@@ -159,8 +155,8 @@ class SplitRestoreDetector(Subsystem):
             name: generation for name, generation in self.conflicting.items() if awaited and name in members
         }
         if not awaited or self._has_majority:
-            self._on_refusal("")
+            self.on_refusal("")
         elif not self._has_probed:
-            self._on_refusal(f"{self._me} is checking that it is the only restored node; try again")
+            self.on_refusal(f"{self.me} is checking that it is the only restored node; try again")
         else:
-            self._on_refusal(self.problem)
+            self.on_refusal(self.problem)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from kvnode.errors import DeadlineExpired, KvnodeError, NotLeader, StaleShardMap
@@ -34,26 +35,19 @@ RETRYABLE = (
 )
 
 
+@dataclass(eq=False, repr=False)
 class LeaderClient:
     """Finds the leader of a shard and calls it. If this node is the leader, the local handler is called."""
 
-    def __init__(
-        self,
-        me: NodeName,
-        shard_map: ShardMap,
-        leader_of: Callable[[Shard], NodeName],
-        handlers: Mapping[type, Callable[[Any, Seconds], Awaitable[Any]]],
-        transport: Transport,
-        loop: asyncio.AbstractEventLoop,
-        rng: random.Random,
-    ) -> None:
-        self._me = me
-        self._map = shard_map
-        self._leader_of = leader_of
-        self._handlers = handlers
-        self._transport = transport
-        self._loop = loop
-        self._rng = rng
+    me: NodeName
+    shard_map: ShardMap
+    leader_of: Callable[[Shard], NodeName]
+    handlers: Mapping[type, Callable[[Any, Seconds], Awaitable[Any]]]
+    transport: Transport
+    loop: asyncio.AbstractEventLoop
+    rng: random.Random
+
+    def __post_init__(self) -> None:
         self._hints: dict[Shard, NodeName] = {}
 
     async def ask(self, shard: Shard, request: Any, until: Seconds) -> Any:
@@ -69,7 +63,7 @@ class LeaderClient:
         attempt = 0
         tried = ""
         while True:
-            now = self._loop.time()
+            now = self.loop.time()
             if now >= until:
                 raise (InDoubt if in_doubt else NotSent)(f"shard {shard}: {last_error}")
             node = self._target(shard, tried)
@@ -92,27 +86,27 @@ class LeaderClient:
                 tried = node
                 self._update_hint(shard, error)
             attempt += 1
-            backoff = min(BACKOFF_MAX, BACKOFF_MIN * 2 ** min(attempt, 6)) * self._rng.uniform(0.5, 1.0)
-            await asyncio.sleep(min(backoff, max(0.0, until - self._loop.time())))
+            backoff = min(BACKOFF_MAX, BACKOFF_MIN * 2 ** min(attempt, 6)) * self.rng.uniform(0.5, 1.0)
+            await asyncio.sleep(min(backoff, max(0.0, until - self.loop.time())))
 
     async def _call(self, node: NodeName, request: Any, timeout: Seconds) -> Any:
-        if node == self._me:
-            return await self._handlers[type(request)](request, self._loop.time() + timeout)
+        if node == self.me:
+            return await self.handlers[type(request)](request, self.loop.time() + timeout)
         cause = current()
         if cause is not None:
             request.message.trace.traceparent = traceparent_of(cause)
-        return await self._transport.call(node, request, timeout)
+        return await self.transport.call(node, request, timeout)
 
     def _target(self, shard: Shard, tried: NodeName) -> NodeName:
         """Return the known or hinted leader, or else a random replica, preferably not `tried`."""
-        known = self._leader_of(shard) or self._hints.get(shard, "")
+        known = self.leader_of(shard) or self._hints.get(shard, "")
         if known:
             return known
-        return self._rng.choice([name for name in self._map.replicas[shard] if name != tried] or [tried])
+        return self.rng.choice([name for name in self.shard_map.replicas[shard] if name != tried] or [tried])
 
     def _update_hint(self, shard: Shard, error: KvnodeError) -> None:
         hint = error.metadata.get("leader_name", "") if isinstance(error, NotLeader) else ""
-        if hint in self._map.members:
+        if hint in self.shard_map.members:
             self._hints[shard] = hint
         elif isinstance(error, NotLeader | StaleShardMap | DeadlineExpired):
             self._hints.pop(shard, None)

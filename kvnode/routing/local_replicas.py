@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import nullcontext
+from dataclasses import dataclass
 
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode import limits
@@ -55,36 +56,29 @@ SCAN_ROWS_PER_ITERATION = 2_000
 """The number of rows that a range count scans before it yields to the event loop."""
 
 
+@dataclass(eq=False, repr=False)
 class LocalReplicas(Subsystem):
     """The async interface to the replicas that this node hosts."""
 
-    def __init__(
-        self,
-        me: NodeName,
-        driver: Driver,
-        replicas: dict[Shard, Replica],
-        transport: Transport,
-        clock: Callable[[], Hlc],
-        shard_map: ShardMap,
-        proposer: Proposer,
-        answers: Callable[[NodeName], bool],
-        push: Callable[[Shard, Txn], None],
-    ) -> None:
-        """Create the interface. `replicas` holds only the replicas that may serve clients."""
-        self.driver = driver
-        self.replicas = replicas
-        self._me = me
-        self._transport = transport
-        self.map = shard_map
-        self._times = driver.times
-        self._loop = driver.loop
-        self.proposer = proposer
-        self.responses = Responses(me, shard_map, clock, driver.time)
-        self.locks = LockWaitQueue(driver.loop, clock, proposer.check_serving, push)
-        self.contention = ContentionQueue(driver.loop, proposer.check_serving)
+    me: NodeName
+    driver: Driver
+    replicas: dict[Shard, Replica]
+    """Only the replicas that may serve clients."""
+    transport: Transport
+    clock: Callable[[], Hlc]
+    map: ShardMap
+    proposer: Proposer
+    is_responsive: Callable[[NodeName], bool]
+    """A predicate that is False for a peer that the failure detector suspects."""
+    push: Callable[[Shard, Txn], None]
+
+    def __post_init__(self) -> None:
+        self._times = self.driver.times
+        self._loop = self.driver.loop
+        self.responses = Responses(self.me, self.map, self.clock, self.driver.time)
+        self.locks = LockWaitQueue(self.driver.loop, self.clock, self.proposer.check_serving, self.push)
+        self.contention = ContentionQueue(self.driver.loop, self.proposer.check_serving)
         self._ack_waiters: dict[Shard, list[tuple[int, int, asyncio.Future[int]]]] = {}
-        self.is_responsive = answers
-        """A predicate that is False for a peer that the failure detector suspects."""
 
     def every_second(self) -> None:
         """Drop the lock queues of shards that have moved away."""
@@ -146,7 +140,7 @@ class LocalReplicas(Subsystem):
     def unreachable_voters(self, replica: Replica) -> list[NodeName]:
         """Return the shard's other voters that the failure detector suspects."""
         return [
-            name for name in sorted(replica.raft.voters) if name != self._me and not self.is_responsive(name)
+            name for name in sorted(replica.raft.voters) if name != self.me and not self.is_responsive(name)
         ]
 
     def describe_unreachable(self, replica: Replica) -> str:
@@ -157,7 +151,7 @@ class LocalReplicas(Subsystem):
     def write_timeout_error(self, replica: Replica) -> KvnodeError:
         """Return the error for a write whose deadline expired after it was proposed."""
         return OutcomeUnknown(
-            f"shard {replica.shard}: the deadline expired while {self._me} was waiting for the write to "
+            f"shard {replica.shard}: the deadline expired while {self.me} was waiting for the write to "
             f"commit{self.describe_unreachable(replica)}; the write may or may not take effect, "
             "so read the key before you retry",
             shard=replica.shard,
@@ -182,7 +176,7 @@ class LocalReplicas(Subsystem):
             self.proposer.check_serving()
             if replica.raft.disk_full and index > replica.raft.log.stable:
                 raise Unavailable(
-                    f"shard {replica.shard}: {self._me} is lagging and cannot catch up because it has no "
+                    f"shard {replica.shard}: {self.me} is lagging and cannot catch up because it has no "
                     "disk space; use another node"
                 )
             replica.waiters.for_applied(index, future)
@@ -199,7 +193,7 @@ class LocalReplicas(Subsystem):
     async def _request_read_index(self, shard: Shard, leader_name: str, context: RequestContext) -> Index:
         request = replication_pb2.ReadIndexRequest(shard=shard)
         try:
-            response = await self._transport.call(leader_name, request, context.deadline - self._loop.time())
+            response = await self.transport.call(leader_name, request, context.deadline - self._loop.time())
         except NotLeader as error:
             raise NoLeader(
                 f"shard {shard}: {leader_name} is no longer the leader; try again", shard=shard
@@ -250,8 +244,8 @@ class LocalReplicas(Subsystem):
         return write, held
 
     async def _wait_acks(self, replica: Replica, sequence: int, acks: int, context: RequestContext) -> int:
-        holder = replica.pending_writes
-        holder.ack_wanted = max(holder.ack_wanted, sequence)
+        pending = replica.pending_writes
+        pending.ack_wanted = max(pending.ack_wanted, sequence)
         future: asyncio.Future[int] = self._loop.create_future()
         self._ack_waiters.setdefault(replica.shard, []).append((sequence, acks, future))
         self.on_eventual_ack(replica.shard)
@@ -314,7 +308,7 @@ class LocalReplicas(Subsystem):
             raise self._moved(replica.shard)
 
     def _moved(self, shard: Shard) -> NoLeader:
-        return NoLeader(f"shard {shard} has moved away from {self._me}; try again", shard=shard)
+        return NoLeader(f"shard {shard} has moved away from {self.me}; try again", shard=shard)
 
     def check_generation(self, token: bytes) -> None:
         """Check that this node has the right data for a request with this session token, if any.

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Iterable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
@@ -49,33 +49,24 @@ BACKOFF_MIN: Seconds = 0.005
 BACKOFF_MAX: Seconds = 0.2
 
 
+@dataclass(eq=False, repr=False)
 class Coordinators:
     """Runs the coordinator's side of all multi-shard transactions on this node."""
 
-    def __init__(
-        self,
-        local: LocalReplicas,
-        leaders: LeaderClient,
-        clock: Callable[[], Hlc],
-        vote_within: Seconds,
-        rng: random.Random,
-        deciding: dict[Txn, asyncio.Task[Any]],
-    ) -> None:
-        """Create the coordinators.
+    local: LocalReplicas
+    leaders: LeaderClient
+    clock: Callable[[], Hlc]
+    vote_within: Seconds
+    """An attempt aborts if it lacks a vote after this time, when others would push it anyway."""
+    rng: random.Random
+    deciding: dict[Txn, asyncio.Task[Any]]
+    """The transactions that have all votes and whose decision is being committed."""
 
-        An attempt aborts if it lacks a vote after `vote_within` seconds, when others would push it anyway.
-        """
-        self._local = local
-        self._leaders = leaders
-        self._clock = clock
-        self._vote_within = vote_within
-        self._rng = rng
-        self._loop = local.driver.loop
+    def __post_init__(self) -> None:
+        self._loop = self.local.driver.loop
         self._start_above: Hlc = 0
         self._running = 0
         self._tasks = BackgroundTasks(self._loop, self._on_failed)
-        self.deciding = deciding
-        """The transactions that have all votes and whose decision is being committed."""
         self._forgettable: dict[Shard, list[two_phase_commit_pb2.TransactionId]] = {}
 
     @property
@@ -89,7 +80,7 @@ class Coordinators:
 
     def _on_failed(self, error: BaseException) -> None:
         if not isinstance(error, KvnodeError):
-            self._local.driver.fatal(error)
+            self.local.driver.fatal(error)
 
     # ---- read-only -----------------------------------------------------------------------------------------
 
@@ -118,7 +109,7 @@ class Coordinators:
         self, parts: ShardedTxn, context: RequestContext
     ) -> dict[Shard, two_phase_commit_pb2.CollectResponse]:
         calls = [
-            self._leaders.ask(
+            self.leaders.ask(
                 shard, two_phase_commit_pb2.CollectRequest(shard=shard, part=part), context.deadline
             )
             for shard, part in parts.parts.items()
@@ -152,12 +143,12 @@ class Coordinators:
             )
         self._running += 1
         try:
-            start = self._clock()
+            start = self.clock()
             attempt = 0
             while True:
                 start = max(start, self._start_above)
                 outcome = await self._run_after_anchor_locks(
-                    request, parts, Txn(start, self._rng.randbytes(16)), context
+                    request, parts, Txn(start, self.rng.randbytes(16)), context
                 )
                 if isinstance(outcome, KvnodeError):
                     raise outcome
@@ -165,7 +156,7 @@ class Coordinators:
                     return outcome
                 self._start_above = max(self._start_above, outcome.horizon + 1)
                 attempt += 1
-                backoff = min(BACKOFF_MAX, BACKOFF_MIN * 2 ** min(attempt, 6)) * self._rng.uniform(0.5, 1.0)
+                backoff = min(BACKOFF_MAX, BACKOFF_MIN * 2 ** min(attempt, 6)) * self.rng.uniform(0.5, 1.0)
                 if self._loop.time() + backoff >= context.deadline:
                     times = "once" if attempt == 1 else f"{attempt} times, most recently"
                     raise Conflict(f"the transaction was aborted {times}: {outcome.reason}")
@@ -182,9 +173,9 @@ class Coordinators:
         Waiting before anything is locked elsewhere serializes transactions that conflict on the anchor. One
         whose comparison can no longer succeed then fails without a prepare on any shard.
         """
-        replica = self._local.replica(parts.anchor)
+        replica = self.local.replica(parts.anchor)
         part = parts.parts[parts.anchor]
-        locks = self._local.locks
+        locks = self.local.locks
         wanted = locks_of(part, replica.machine.sequence_suffix)
         until = context.deadline - SPARE_HOLD_TIMES * locks.mean_hold_time
         locks.check_expected_wait(replica, wanted, until)
@@ -199,7 +190,7 @@ class Coordinators:
                 # The request cannot have been executed before, because the entry that commits it also records
                 # its id in this shard.
                 return kv_pb2.TxnResponse(
-                    succeeded=False, served=[self._local.served(replica, kv_pb2.CONSISTENCY_STRONG, b"")]
+                    succeeded=False, served=[self.local.served(replica, kv_pb2.CONSISTENCY_STRONG, b"")]
                 )
             outcome = await self._run_once(attempt_of(request, parts, txn), context)
             locks.on_decided(self._loop.time() - began)
@@ -229,9 +220,7 @@ class Coordinators:
     async def _collect_votes(self, attempt: Attempt, context: RequestContext) -> tuple[ShardRequest, ...]:
         """Collect the votes, and return the requests that follow from them: the decision or the aborts."""
         # Reserve time for the decision. Otherwise a busy node would report a definite failure too late.
-        until = min(
-            context.deadline - self._local.locks.mean_hold_time, self._loop.time() + self._vote_within
-        )
+        until = min(context.deadline - self.local.locks.mean_hold_time, self._loop.time() + self.vote_within)
         inbox: asyncio.Queue[tuple[ShardRequest, Any]] = asyncio.Queue()
         tasks = [
             self._tasks.start(
@@ -279,7 +268,7 @@ class Coordinators:
     async def _send(self, ask: ShardRequest, until: Seconds) -> Any:
         """Return the response of the shard's leader, or the error if the request failed."""
         try:
-            return await self._leaders.ask(ask.shard, ask.request, until)
+            return await self.leaders.ask(ask.shard, ask.request, until)
         except (NotSent, KvnodeError) as error:
             return error
 
@@ -312,16 +301,16 @@ class Coordinators:
 
     def _forget(self, anchor: Shard) -> None:
         ids = self._forgettable.pop(anchor, [])
-        replica = self._local.replicas.get(anchor)
+        replica = self.local.replicas.get(anchor)
         if (
             self._tasks.closed
             or replica is None
             or not replica.takes_proposals
-            or self._local.driver.out_of_space
+            or self.local.driver.out_of_space
         ):
             return
         command = replication_pb2.Command(
-            hlc=self._clock(), forget=replication_pb2.ForgetCommand(transactions=ids)
+            hlc=self.clock(), forget=replication_pb2.ForgetCommand(transactions=ids)
         )
         replica.propose([(None, command.SerializeToString())], self._loop.time())
-        self._local.driver.wake(anchor)
+        self.local.driver.wake(anchor)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from kvapi.v1 import kv_pb2
@@ -39,53 +40,47 @@ LOCK_WAIT_ROUNDS_MAX = 3
 """The number of lock releases that a lock-free read waits for before its transaction must take locks."""
 
 
+@dataclass(eq=False, repr=False)
 class Participants:
     """Runs the participant's side of two-phase commit, for coordinators on this node and on peers."""
 
-    def __init__(
-        self,
-        local: LocalReplicas,
-        shards: int,
-        vote_within: Seconds,
-        recorder: Recorder,
-        deciding: Mapping[Txn, asyncio.Task[Any]],
-    ) -> None:
-        """Create the handlers.
+    local: LocalReplicas
+    shards: int
+    """The cluster's shard count."""
+    vote_within: Seconds
+    """The longest time that a prepare waits for locks."""
+    recorder: Recorder
+    deciding: Mapping[Txn, asyncio.Task[Any]]
+    """The decisions that this node's coordinators are committing."""
 
-        `shards` is the cluster's shard count. A prepare waits at most `vote_within` seconds for locks.
-        """
-        self._local = local
-        self._shards = shards
-        self._vote_within = vote_within
-        self._loop = local.driver.loop
-        self.deciding = deciding
-        """The decisions that this node's coordinators are committing."""
+    def __post_init__(self) -> None:
+        self._loop = self.local.driver.loop
         self.handlers: dict[type, Any] = {
-            PrepareRequest: timed(recorder, "txn/prepare", STRONG, self.serve),
-            DecideRequest: timed(recorder, "txn/decide", STRONG, self.serve),
-            ResolveRequest: timed(recorder, "txn/resolve", STRONG, self.serve),
-            CollectRequest: timed(recorder, "txn/collect", STRONG, self.collect),
+            PrepareRequest: timed(self.recorder, "txn/prepare", STRONG, self.serve),
+            DecideRequest: timed(self.recorder, "txn/decide", STRONG, self.serve),
+            ResolveRequest: timed(self.recorder, "txn/resolve", STRONG, self.serve),
+            CollectRequest: timed(self.recorder, "txn/collect", STRONG, self.collect),
             TransactionStatusRequest: self.serve,
         }
 
     def _context(self, deadline: Seconds | None, timeline: Timeline = UNTIMED) -> RequestContext:
         now = self._loop.time()
-        remaining = self._vote_within if deadline is None else min(self._vote_within, deadline - now)
+        remaining = self.vote_within if deadline is None else min(self.vote_within, deadline - now)
         return RequestContext(now + time_to_serve(remaining), timeline=timeline)
 
     def _check(self, request: Any) -> None:
         """Reject a malformed transaction id or an unknown shard, which must never reach the log."""
         shards = (request.anchor, *request.participants) if isinstance(request, PrepareRequest) else ()
         size = len(request.transaction.id)
-        if size != TRANSACTION_ID_SIZE_BYTES or any(shard >= self._shards for shard in shards):
+        if size != TRANSACTION_ID_SIZE_BYTES or any(shard >= self.shards for shard in shards):
             raise InvalidRequest(
                 "transaction",
-                f"expected an id of {TRANSACTION_ID_SIZE_BYTES} bytes and shards below {self._shards}, "
+                f"expected an id of {TRANSACTION_ID_SIZE_BYTES} bytes and shards below {self.shards}, "
                 f"but got {size} bytes and shards {shards}",
             )
 
     def _leader_replica(self, shard: Shard) -> Replica:
-        replica = self._local.replicas.get(shard)
+        replica = self.local.replicas.get(shard)
         if replica is None:
             raise StaleShardMap(f"this node has no replica of shard {shard}", shard=shard)
         if not replica.is_leader:
@@ -105,12 +100,12 @@ class Participants:
         txn = txn_of(request.transaction)
         if isinstance(request, TransactionStatusRequest) and request.push and txn in self.deciding:
             # The transaction is about to finish, so wait for it instead of aborting it.
-            await asyncio.wait((self.deciding[txn],), timeout=self._vote_within)
+            await asyncio.wait((self.deciding[txn],), timeout=self.vote_within)
         replica = self._leader_replica(
             request.anchor if isinstance(request, DecideRequest | TransactionStatusRequest) else request.shard
         )
         context = self._context(deadline, timeline)
-        locks = self._local.locks
+        locks = self.local.locks
         steps = STEPS[type(request)](request, replica.machine)
         result = None
         try:
@@ -120,24 +115,24 @@ class Participants:
                 except StopIteration as end:
                     return self._served(replica, end.value)
                 if step is None:
-                    await self._local.read_barrier(replica, replica.raft.leader, context)
+                    await self.local.read_barrier(replica, replica.raft.leader, context)
                 elif isinstance(step, Locks):
                     locks.release(replica, txn)
                     await locks.until_free(replica, step, context, txn, txn)
                 else:
-                    result = await self._local.propose(replica, step, context)
+                    result = await self.local.propose(replica, step, context)
         finally:
             locks.release(replica, txn)
             if isinstance(request, PrepareRequest) and request.turn:
                 # From here on, the transaction's locks block the next transaction's read.
-                self._local.contention.release(request.turn, request.shard)
+                self.local.contention.release(request.turn, request.shard)
 
     def _served(self, replica: Replica, response: Any) -> Any:
         if isinstance(response, DecideResponse) or (
             isinstance(response, PrepareResponse) and response.state == PREPARED
         ):
             revision = response.index if isinstance(response, PrepareResponse) else None
-            response.served.CopyFrom(self._local.served(replica, STRONG, b"", revision=revision))
+            response.served.CopyFrom(self.local.served(replica, STRONG, b"", revision=revision))
         return response
 
     # ---- reading without locks -----------------------------------------------------------------------------
@@ -148,8 +143,8 @@ class Participants:
         """Read one shard's part of a read-only transaction, at a moment when none of it is write-locked."""
         replica = self._leader_replica(request.shard)
         context = self._context(deadline, timeline)
-        await self._local.read_barrier(replica, replica.raft.leader, context)
-        if not await self._local.locks.until_unlocked(
+        await self.local.read_barrier(replica, replica.raft.leader, context)
+        if not await self.local.locks.until_unlocked(
             replica, locks_of(request.part), LOCK_WAIT_ROUNDS_MAX, context
         ):
             raise Conflict(
@@ -166,5 +161,5 @@ class Participants:
             then=then,
             otherwise=otherwise,
             fingerprint=read_set.fingerprint,
-            served=self._local.served(replica, STRONG, b""),
+            served=self.local.served(replica, STRONG, b""),
         )

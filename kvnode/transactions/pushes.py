@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Coroutine, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 import structlog
@@ -41,25 +42,20 @@ BACKOFF_MAX: Seconds = 1.0
 """The backoff between attempts for one transaction doubles up to this limit."""
 
 
+@dataclass(eq=False, repr=False)
 class Pushes:
     """Pushes the overdue transactions of the shards that this node leads."""
 
-    def __init__(
-        self,
-        driver: Driver,
-        replicas: Mapping[Shard, Replica],
-        leaders: LeaderClient,
-        coordinators: Coordinators,
-        push_after: Seconds,
-    ) -> None:
-        self._driver = driver
-        self._replicas = replicas
-        self._leaders = leaders
-        self._coordinators = coordinators
-        self._push_after = push_after
-        self._loop = driver.loop
+    driver: Driver
+    replicas: Mapping[Shard, Replica]
+    leaders: LeaderClient
+    coordinators: Coordinators
+    push_after: Seconds
+
+    def __post_init__(self) -> None:
+        self._loop = self.driver.loop
         self._since: dict[tuple[Shard, Txn], Seconds] = {}
-        self._tasks = BackgroundTasks(driver.loop, self._on_failed)
+        self._tasks = BackgroundTasks(self.driver.loop, self._on_failed)
         self._running: set[tuple[Shard, Txn]] = set()
         self._in_flight: Counter[tuple[str, Shard]] = Counter()
         """The number of running tasks for each kind of task and anchor."""
@@ -74,7 +70,7 @@ class Pushes:
 
     def _on_failed(self, error: BaseException) -> None:
         if not isinstance(error, KvnodeError | NotSent):
-            self._driver.fatal(error)
+            self.driver.fatal(error)
 
     def known_for(self, shard: Shard, txn: Txn) -> Seconds:
         """Return how long this node, as the shard's leader, has known of the unresolved transaction."""
@@ -87,19 +83,19 @@ class Pushes:
         known = self._since
         self._since = {}
         self._backoffs = {key: backoff for key, backoff in self._backoffs.items() if key in known}
-        for shard, replica in self._replicas.items():
+        for shard, replica in self.replicas.items():
             transactions = replica.machine.transactions
             if not replica.is_leader or not (transactions.prepared or transactions.unresolved_commits):
                 continue
             for txn in (*transactions.prepared, *transactions.unresolved_commits):
                 since = known.get((shard, txn), now)
                 self._since[shard, txn] = since
-                if now - since >= self._push_after:
+                if now - since >= self.push_after:
                     self.push(shard, txn)
 
     def push(self, shard: Shard, txn: Txn) -> None:
         """Start to resolve the transaction in this shard, unless a push is running or backing off."""
-        replica = self._replicas.get(shard)
+        replica = self.replicas.get(shard)
         if replica is None:
             return  # The shard has moved away while the transaction was in the backlog.
         transactions = replica.machine.transactions
@@ -145,7 +141,7 @@ class Pushes:
         Raise `Unavailable` if the anchor or a participant cannot be reached.
         """
         shards: dict[Shard, None] = {}
-        for replica in self._replicas.values():
+        for replica in self.replicas.values():
             transactions = replica.machine.transactions
             if txn in transactions.prepared:
                 shards.update(dict.fromkeys(transactions.prepared[txn].command.participants))
@@ -190,12 +186,12 @@ class Pushes:
             if isinstance(step, list):
                 # Send to all participants, even if one of them is unreachable.
                 response = await asyncio.gather(
-                    *(self._leaders.ask(*ask, until) for ask in step), return_exceptions=True
+                    *(self.leaders.ask(*ask, until) for ask in step), return_exceptions=True
                 )
                 for error in response:
                     if isinstance(error, BaseException):
                         raise error
             elif isinstance(step.request, replication_pb2.ForgetCommand):
-                self._coordinators.forget(step)
+                self.coordinators.forget(step)
             else:
-                response = await self._leaders.ask(*step, until)
+                response = await self.leaders.ask(*step, until)

@@ -10,6 +10,7 @@ import contextvars
 import random
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 
 import structlog
 
@@ -50,35 +51,26 @@ OPENING_PER_SHARD_MAX = 32
 """The number of watches per shard that may be opening at once, since each may call the leader."""
 
 
+@dataclass(eq=False, repr=False)
 class WatchManager(Subsystem):
     """Opens the watches of this node's clients, and schedules the sending of their events."""
 
-    def __init__(
-        self,
-        me: NodeName,
-        local: LocalReplicas,
-        driver: Driver,
-        replicas: Mapping[Shard, Replica],
-        shard_map: ShardMap,
-        proposer: Proposer,
-        opener: WatcherOpener,
-        transport: Transport,
-        recorder: Recorder,
-        history_size_bytes_max: int,
-        rng: random.Random,
-        on_traced: Callable[[Shard, str, float, int], None],
-    ) -> None:
-        self._me = me
-        self._local = local
-        self._driver = driver
-        self._replicas = replicas
-        self._shard_map = shard_map
-        self._proposer = proposer
-        self._opener = opener
-        self._recorder = recorder
-        self.loop = self._driver.loop
-        self.clock = self._driver.times.clock
-        self.history_size_bytes_max = history_size_bytes_max
+    me: NodeName
+    local: LocalReplicas
+    driver: Driver
+    replicas: Mapping[Shard, Replica]
+    shard_map: ShardMap
+    proposer: Proposer
+    opener: WatcherOpener
+    transport: Transport
+    recorder: Recorder
+    history_size_bytes_max: int
+    rng: random.Random
+    on_traced: Callable[[Shard, str, float, int], None]
+
+    def __post_init__(self) -> None:
+        self.loop = self.driver.loop
+        self.clock = self.driver.times.clock
         self.streams: dict[Stream, None] = {}
         self.count = 0
         """The number of open subscriptions."""
@@ -89,22 +81,21 @@ class WatchManager(Subsystem):
         self.ended = Counter[str]()
         self.delays = Histogram()
         """The microseconds from applying an event to sending it, without delays that the client caused."""
-        self._on_traced = on_traced
         self._watcher_groups: dict[Shard, WatcherGroup] = {}
         self._ready: OrderedDict[Stream, None] = OrderedDict()
         self._requests_size_bytes = 0
         self._count_by_user = Counter[str]()
         self._is_scheduled = False
         self._context = contextvars.copy_context()
-        self._tasks = BackgroundTasks(self.loop, self._driver.fatal)
+        self._tasks = BackgroundTasks(self.loop, self.driver.fatal)
         self._open_slots: dict[Shard, asyncio.Semaphore] = defaultdict(
             lambda: asyncio.Semaphore(OPENING_PER_SHARD_MAX)
         )
-        self._feeds = WatchMultiplexer(transport.watch, self._other_replicas, self.loop.time, rng)
+        self._feeds = WatchMultiplexer(self.transport.watch, self._other_replicas, self.loop.time, self.rng)
 
     def stream(self, user: str = "") -> Stream:
         """Create the stream for a `Watch` call. Raise `Unavailable` if this node is not serving."""
-        self._proposer.check_serving()
+        self.proposer.check_serving()
         stream = Stream(self, user)
         self.streams[stream] = None
         return stream
@@ -112,7 +103,7 @@ class WatchManager(Subsystem):
     def end_streams(self) -> None:
         """End all streams with `Unavailable`, because this node is stopping."""
         for stream in list(self.streams):
-            stream.close(Unavailable(f"{self._me} is stopping; resume the watch at another node"))
+            stream.close(Unavailable(f"{self.me} is stopping; resume the watch at another node"))
         self._feeds.close()
 
     async def stop(self) -> None:
@@ -124,21 +115,21 @@ class WatchManager(Subsystem):
 
     def admit(self, request: kv_pb2.WatchRequest, user: str) -> Sequence[Shard]:
         """Check a new watch against the limits and return its shards. Raise `Overloaded` or `Unavailable`."""
-        self._proposer.check_serving()
+        self.proposer.check_serving()
         if request.HasField("shard"):
             shards = [request.shard]
         elif request.key:
-            shards = [self._shard_map.shard_of(request.key)]
+            shards = [self.shard_map.shard_of(request.key)]
         else:
-            shards = shards_of_prefix(request.prefix, self._shard_map.shards)
+            shards = shards_of_prefix(request.prefix, self.shard_map.shards)
         count_max = limits.WATCHES_MAX
         size_max = limits.WATCH_REQUESTS_SIZE_BYTES_MAX
         if user and self._count_by_user[user] < limits.WATCHES_RESERVED_PER_USER:
             count_max += count_max // 10
             size_max += size_max // 10
-        limits.admit(self.count + len(shards), count_max, "shard watches are open", node=self._me)
+        limits.admit(self.count + len(shards), count_max, "shard watches are open", node=self.me)
         size = self._requests_size_bytes + request.ByteSize()
-        limits.admit(size, size_max, "bytes of watch requests are in use", node=self._me)
+        limits.admit(size, size_max, "bytes of watch requests are in use", node=self.me)
         return shards
 
     def open(self, subscription: Subscription) -> None:
@@ -193,34 +184,34 @@ class WatchManager(Subsystem):
         request = subscription.request
         if group is None:
             if request.direct:
-                raise no_replica_error(self._me, subscription.shard)
+                raise no_replica_error(self.me, subscription.shard)
             return WatchProxy(self._feeds, request, subscription.shard, subscription.wake)
-        timeline = self._recorder.begin("watch", request.consistency, None)
+        timeline = self.recorder.begin("watch", request.consistency, None)
         context = RequestContext(
             self.loop.time() + OPEN_TIMEOUT, timeline=timeline, user=subscription.stream.user
         )
         try:
-            watcher = await self._opener.open(group, request, subscription.wake, context)
+            watcher = await self.opener.open(group, request, subscription.wake, context)
         except KvnodeError as error:
-            self._recorder.end(timeline, *outcome_of(error))
+            self.recorder.end(timeline, *outcome_of(error))
             raise
-        self._recorder.end(timeline)
+        self.recorder.end(timeline)
         return watcher
 
     def _watcher_group(self, shard: Shard) -> WatcherGroup | None:
         """Return the watcher group of the shard's replica, or None. End the watches of a removed replica."""
-        replica = self._replicas.get(shard)
+        replica = self.replicas.get(shard)
         group = self._watcher_groups.get(shard)
         if group is not None and group.replica is not replica:
             for watcher in self._watcher_groups.pop(shard).watchers():
-                watcher.end(no_replica_error(self._me, shard))
+                watcher.end(no_replica_error(self.me, shard))
         if replica is not None and shard not in self._watcher_groups:
             self._watcher_groups[shard] = WatcherGroup(replica)
         return self._watcher_groups.get(shard)
 
     def _other_replicas(self, shard: Shard) -> dict[NodeName, bool]:
-        others = [name for name in self._shard_map.replicas[shard] if name != self._me]
-        return dict.fromkeys(sorted(others, key=lambda name: not self._local.is_responsive(name)), True)
+        others = [name for name in self.shard_map.replicas[shard] if name != self.me]
+        return dict.fromkeys(sorted(others, key=lambda name: not self.local.is_responsive(name)), True)
 
     # ---- scheduling ----------------------------------------------------------------------------------------
 
@@ -237,7 +228,7 @@ class WatchManager(Subsystem):
     def _schedule(self) -> None:
         if self._ready and not self._is_scheduled:
             self._is_scheduled = True
-            self.loop.call_soon(self._driver.run, self._serve_streams, context=self._context)
+            self.loop.call_soon(self.driver.run, self._serve_streams, context=self._context)
 
     def _serve_streams(self) -> None:
         budget = Budget()
@@ -257,7 +248,7 @@ class WatchManager(Subsystem):
             batch.was_sent = True
             for event in batch.events:
                 if event.source.traceparent:
-                    self._on_traced(shard, event.source.traceparent, event.at, header.blocked_us)
+                    self.on_traced(shard, event.source.traceparent, event.at, header.blocked_us)
 
     # ---- housekeeping --------------------------------------------------------------------------------------
 
@@ -275,15 +266,15 @@ class WatchManager(Subsystem):
                 for watcher in group.scanning:
                     watcher.wake()
         self._evict(self.history_size_bytes_max, self._evictable_index)
-        self._evict(2 * self.history_size_bytes_max, lambda shard: self._driver.replicas[shard].applied)
+        self._evict(2 * self.history_size_bytes_max, lambda shard: self.driver.replicas[shard].applied)
 
     def _end_stale(self, group: WatcherGroup) -> None:
         replica = group.replica
         staleness = group.staleness(self.loop.time()) if group.events.is_watched else 0.0
         if staleness * 1000 > limits.WATCH_STALENESS_MS_MIN:
             error = Unavailable(
-                f"shard {replica.shard}: {self._me} may be {staleness:.1f} s behind its leader"
-                f"{self._local.describe_unreachable(replica)}; resume the watch at another node",
+                f"shard {replica.shard}: {self.me} may be {staleness:.1f} s behind its leader"
+                f"{self.local.describe_unreachable(replica)}; resume the watch at another node",
                 shard=replica.shard,
             )
             for watcher in group.watchers():
@@ -293,11 +284,11 @@ class WatchManager(Subsystem):
     @property
     def history_size_bytes(self) -> int:
         """The total size of the event buffers of all shards."""
-        return sum(replica.machine.events.size_bytes for replica in self._driver.replicas.values())
+        return sum(replica.machine.events.size_bytes for replica in self.driver.replicas.values())
 
     def _evictable_index(self, shard: Shard) -> Index:
         scanning = self._watcher_groups[shard].scanning if shard in self._watcher_groups else ()
-        replica = self._driver.replicas[shard]
+        replica = self.driver.replicas[shard]
         positions = (
             watcher.position for watcher in scanning if replica.machine.events.reaches(watcher.position)
         )
@@ -305,7 +296,7 @@ class WatchManager(Subsystem):
 
     def _evict(self, size_bytes_max: int, up_to: Callable[[Shard], Index]) -> None:
         """Evict events down to `size_bytes_max`, largest buffer first. Each shard keeps its equal share."""
-        replicas = self._driver.replicas
+        replicas = self.driver.replicas
         excess = self.history_size_bytes - size_bytes_max
         if excess > 0:
             for replica in sorted(replicas.values(), key=lambda replica: -replica.machine.events.size_bytes):

@@ -45,7 +45,7 @@ MUTANTS = (
         "backup-dated-by-hybrid-clock",
         "A backup takes its date from the HLC, so a clock that was once ahead misdates all later backups.",
         "kvnode.backup.coordinator",
-        "hlc, self._wall_ms())",
+        "hlc, self.wall_ms())",
         "hlc, hlc >> 16)",
     ),
     _mutant(

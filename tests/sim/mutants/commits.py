@@ -160,7 +160,7 @@ MUTANTS = (
                 "        for shard in attempt.machine.participants:\n"
                 "            if shard != decide.shard:\n"
                 "                early = resolve(attempt.machine.txn, shard, True, succeeded, "
-                "self._clock())\n"
+                "self.clock())\n"
                 '                self._tasks.start(self._resolve(attempt, early, 5.0), "early")\n'
                 '        with context.timeline.parallel_span("decide",',
             ),
@@ -179,7 +179,7 @@ MUTANTS = (
                 "            committed = two_phase_commit_pb2.TRANSACTION_STATE_COMMITTED\n"
                 "            reply = two_phase_commit_pb2.DecideResponse(state=committed)\n"
                 "            reply.succeeded = decide.request.succeeded\n"
-                "            reply.committed_at = self._clock()\n"
+                "            reply.committed_at = self.clock()\n"
                 "            reply.served.CopyFrom(attempt._votes[decide.shard].served)\n",
             ),
         ),
@@ -206,9 +206,9 @@ MUTANTS = (
         (
             Change(
                 PUSHES,
-                "                if now - since >= self._push_after:\n"
+                "                if now - since >= self.push_after:\n"
                 "                    self.push(shard, txn)\n",
-                "                if now - since >= self._push_after:\n                    pass\n",
+                "                if now - since >= self.push_after:\n                    pass\n",
             ),
         ),
     ),

@@ -148,8 +148,8 @@ MUTANTS = (
         (
             Change(
                 "kvnode.membership.bootstrap",
-                "        if member_with(latest, self._uid) is None:\n",
-                "        if member_with(latest, self._uid) is None and member_of(latest, "
+                "        if member_with(latest, self.uid) is None:\n",
+                "        if member_with(latest, self.uid) is None and member_of(latest, "
                 "self._name) is None:\n",
             ),
             Change(

@@ -127,7 +127,7 @@ MUTANTS = (
         (
             Change(
                 REPLICA_MANAGER,
-                "self._set.hard_states.get(shard, HardState())",
+                "self.replica_set.hard_states.get(shard, HardState())",
                 "HardState()",
             ),
         ),
@@ -167,7 +167,7 @@ MUTANTS = (
             # Otherwise, the next change of the map makes peers reject the node as an unknown incarnation.
             Change(
                 CONTROLLER,
-                "self._headers.incarnations.forget_others([member.uid for member in cluster_map.members])",
+                "self.headers.incarnations.forget_others([member.uid for member in cluster_map.members])",
                 "pass",
             ),
         ),
@@ -195,7 +195,7 @@ MUTANTS = (
         (
             Change(
                 CONTROLLER,
-                "if 0 < version <= cluster_version.newest() and not self._prepare_version(version):",
+                "if 0 < version <= cluster_version.newest() and not self.prepare_version(version):",
                 "if False:",
             ),
         ),
@@ -213,7 +213,7 @@ MUTANTS = (
             ),
             Change(
                 BOOTSTRAP,
-                "        elif self._name == min(self._config.cluster.members):\n",
+                "        elif self._name == min(self.config.cluster.members):\n",
                 "        elif self._name == min(self._name, *replies):\n",
             ),
         ),

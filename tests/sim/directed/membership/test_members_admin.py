@@ -63,7 +63,7 @@ async def test_upgrade_is_not_finished_while_a_member_is_down(
     prepared: list[int] = []
     monkeypatch.setattr(cluster_version, "newest", lambda: NEXT)
     for name in cluster.nodes:
-        monkeypatch.setattr(cluster.node(name).membership.controller, "_prepare_version", prepared.append)
+        monkeypatch.setattr(cluster.node(name).membership.controller, "prepare_version", prepared.append)
     cluster.nodes["n3"].kill()
     with pytest.raises(ChangeRefused, match="n3 does not answer"):
         await admin(cluster).change(FINISH)
@@ -77,7 +77,7 @@ async def test_upgrade_is_not_finished_if_a_member_cannot_upgrade_its_data_direc
 ) -> None:
     """The previous release would open that directory and then find entries that it cannot read."""
     monkeypatch.setattr(cluster_version, "newest", lambda: NEXT)
-    monkeypatch.setattr(cluster.node(name).membership.controller, "_prepare_version", lambda following: False)
+    monkeypatch.setattr(cluster.node(name).membership.controller, "prepare_version", lambda following: False)
     with pytest.raises(ChangeRefused, match=f"{name} has no disk space"):
         await admin(cluster).change(FINISH)
     assert cluster.node("n1").map.level == cluster_version.MAX_SUPPORTED
