@@ -116,8 +116,8 @@ class LeaseRouter:
         self, replica: Replica, leases: Sequence[int], context: RequestContext
     ) -> set[int] | None:
         """Return the leases that were renewed, or None if none was active and so no entry was proposed."""
-        living = replica.machine.expiry.leases.active
-        known = [lease for lease in leases if lease in living]
+        active = replica.machine.expiry.leases.active
+        known = [lease for lease in leases if lease in active]
         if not known:
             return None
         context.timeline.enter(WAL_QUEUE)

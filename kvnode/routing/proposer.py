@@ -51,7 +51,7 @@ class Proposer:
         space: Space,
         proposal_bytes: ProposalBytes,
         is_rejected: Callable[[], bool],
-        damaged: dict[Shard, str],
+        corrupt_shards: dict[Shard, str],
     ) -> None:
         self._me = me
         self.driver = driver
@@ -63,7 +63,7 @@ class Proposer:
         self.serving = True
         self.refusal = ""
         """The reason for rejecting all data requests, or an empty string. See `membership.split_restore`."""
-        self.corrupt_shards = damaged
+        self.corrupt_shards = corrupt_shards
         """The shards with corrupt rows. This is the same dictionary as `Store.corrupt_shards`."""
 
     def set_refusal(self, reason: str) -> None:

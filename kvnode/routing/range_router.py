@@ -138,13 +138,13 @@ class RangeRouter:
             )
             return forwarded
         locks = self._local.locks
-        me = locks.new_priority()
+        priority = locks.new_priority()
         response = kv_pb2.RangeResponse(reverse=request.reverse)
         try:
-            await locks.until_free(replica, Locks(ranges=(wanted,)), context, me, me)
+            await locks.until_free(replica, Locks(ranges=(wanted,)), context, priority, priority)
             self._fill_page(response, part, scan(replica, *wanted, False, request.reverse), [])
         finally:
-            locks.release(replica, me)
+            locks.release(replica, priority)
         response.served.append(self._local.served(replica, request.consistency, request.session))
         return response
 

@@ -347,23 +347,23 @@ class Router:
         """
         shard = self.map.shard_of(request.key)
         turn = request.turn
-        turns = self.local.contention
+        contention = self.local.contention
         leader = await self.leader(shard, context, for_write=True)
         if leader != self.me:
             response: kv_pb2.GetResponse = await self.forward_read(leader, request, context)
             return response
         replica = self.local.replica(shard)
         if turn.over:
-            turns.release(turn.transaction)
+            contention.release(turn.transaction)
             return kv_pb2.GetResponse(served=self.local.served(replica, STRONG, request.session))
-        await turns.acquire(replica, request.key, turn, context)
+        await contention.acquire(replica, request.key, turn, context)
         try:
             index = await self.read_index(replica, context)
             await self.local.locks.until_readable(replica, request.key, index, context)
         except BaseException:
-            turns.release(turn.transaction)
+            contention.release(turn.transaction)
             raise
-        turns.prolong(request.key, turn.transaction)
+        contention.prolong(request.key, turn.transaction)
         return self._read_local(replica, request)
 
     def _read_local(self, replica: Replica, request: kv_pb2.GetRequest) -> kv_pb2.GetResponse:

@@ -81,15 +81,15 @@ class WatcherGroup:
     def join(self, watcher: Watcher, watch_filter: Filter, user: str) -> FilterGroup:
         """Add a watcher and return its group. Raise `Overloaded` if too many filters share its prefix."""
         self.advance()
-        stem = watch_filter.common_prefix
-        same_prefix = self._groups.setdefault(stem, {})
+        prefix = watch_filter.common_prefix
+        same_prefix = self._groups.setdefault(prefix, {})
         if watch_filter not in same_prefix:
             if not same_prefix:
                 what = "distinct watch filters share this key prefix"
-                self._group_counts[stem] = limits.SharedLimit(what, shard=self.replica.shard)
-            self._group_counts[stem].acquire(user, limits.WATCH_FILTERS_PER_PREFIX_MAX)
+                self._group_counts[prefix] = limits.SharedLimit(what, shard=self.replica.shard)
+            self._group_counts[prefix].acquire(user, limits.WATCH_FILTERS_PER_PREFIX_MAX)
             same_prefix[watch_filter] = FilterGroup(watch_filter, position_after(self.applied), user)
-            self._prefix_lengths[len(stem)] += 1
+            self._prefix_lengths[len(prefix)] += 1
             self._tentative += watch_filter.tentative
         group = same_prefix[watch_filter]
         group.members[watcher] = None
@@ -101,13 +101,13 @@ class WatcherGroup:
         for table in (group.members, group.synced, self.scanning):
             table.pop(watcher, None)
         if not group.members:
-            stem = group.filter.common_prefix
-            del self._groups[stem][group.filter]
-            self._group_counts[stem].release(group.user)
-            if not self._groups[stem]:
-                del self._groups[stem]
-                del self._group_counts[stem]
-            self._prefix_lengths -= Counter([len(stem)])
+            prefix = group.filter.common_prefix
+            del self._groups[prefix][group.filter]
+            self._group_counts[prefix].release(group.user)
+            if not self._groups[prefix]:
+                del self._groups[prefix]
+                del self._group_counts[prefix]
+            self._prefix_lengths -= Counter([len(prefix)])
             self._tentative -= group.filter.tentative
             self.events.is_watched = bool(self._groups)
 
@@ -139,10 +139,10 @@ class WatcherGroup:
         positions = self.events.positions
         by_prefix: dict[bytes, list[int]] = {}
         for at in range(self.events.after(since), len(keys)):
-            for stem in self._prefixes_of(keys[at]):
-                by_prefix.setdefault(stem, []).append(at)
-        for stem, candidates in by_prefix.items():
-            for group in self._groups[stem].values():
+            for prefix in self._prefixes_of(keys[at]):
+                by_prefix.setdefault(prefix, []).append(at)
+        for prefix, candidates in by_prefix.items():
+            for group in self._groups[prefix].values():
                 if len(candidates) > EVENTS_TRIED_MAX or any(
                     group.filter.has(keys[offset]) for offset in candidates
                 ):
@@ -152,12 +152,12 @@ class WatcherGroup:
                     )
 
     def _notify_pending(self) -> None:
-        holder = self.replica.pending_writes
-        keys = [write.key for write in holder.visible_after(self._pending_seen)]
-        self._pending_seen = {origin: holder.visible_sequence(origin) for origin in holder.positions()}
-        prefixes = {stem: None for key in keys for stem in self._prefixes_of(key)}
+        pending = self.replica.pending_writes
+        keys = [write.key for write in pending.visible_after(self._pending_seen)]
+        self._pending_seen = {origin: pending.visible_sequence(origin) for origin in pending.positions()}
+        prefixes = {prefix: None for key in keys for prefix in self._prefixes_of(key)}
         for group in (
-            group for stem in prefixes for group in self._groups[stem].values() if group.filter.tentative
+            group for prefix in prefixes for group in self._groups[prefix].values() if group.filter.tentative
         ):
             for watcher in group.members:
                 watcher.notify_pending()

@@ -50,8 +50,8 @@ class PeerValidator:
         }
         self._responses: dict[type, Callable[[Any], None]] = {
             failure_detection_pb2.HeartbeatResponse: self._heartbeat_response,
-            election_pb2.RequestVoteResponse: lambda answer: self._check_term(
-                "term", answer.shard, answer.term
+            election_pb2.RequestVoteResponse: lambda response: self._check_term(
+                "term", response.shard, response.term
             ),
             replication_pb2.AppendResponse: self._append_response,
             replication_pb2.ReplicateEventualResponse: self._eventual_response,
@@ -67,11 +67,11 @@ class PeerValidator:
         if check is not None:
             check(request)
 
-    def check_response(self, answer: Any) -> None:
+    def check_response(self, response: Any) -> None:
         """Raise `InvalidRequest` for a response that no correct peer sends."""
-        check = self._responses.get(type(answer))
+        check = self._responses.get(type(response))
         if check is not None:
-            check(answer)
+            check(response)
 
     # ---- consensus -----------------------------------------------------------------------------------------
 
@@ -125,18 +125,18 @@ class PeerValidator:
                 f"term {request.last_term}",
             )
 
-    def _heartbeat_response(self, answer: failure_detection_pb2.HeartbeatResponse) -> None:
-        if answer.lives and answer.address:
-            _check_address("address", answer.address)
-        for number, ack in enumerate(answer.acks[:]):
+    def _heartbeat_response(self, response: failure_detection_pb2.HeartbeatResponse) -> None:
+        if response.lives and response.address:
+            _check_address("address", response.address)
+        for number, ack in enumerate(response.acks[:]):
             replica = self._replicas.get(ack.shard)
             if replica is not None and (problem := validation.validate_term(replica.raft, ack.term)):
                 raise InvalidRequest(f"acks[{number}].term", problem)
-        if answer.HasField("map") and (problem := validate_map(answer.map, self._map.shards)):
+        if response.HasField("map") and (problem := validate_map(response.map, self._map.shards)):
             raise InvalidRequest("map", problem)
 
-    def _append_response(self, answer: replication_pb2.AppendResponse) -> None:
-        for number, result in enumerate(answer.results[:]):
+    def _append_response(self, response: replication_pb2.AppendResponse) -> None:
+        for number, result in enumerate(response.results[:]):
             replica = self._replicas.get(result.shard)
             if replica is None:
                 self._check_response_shard(f"results[{number}]", result.shard)
@@ -218,8 +218,8 @@ class PeerValidator:
             kv.check_value(write.value)
             lease.check_ttl(write.ttl_ms)
 
-    def _eventual_response(self, answer: replication_pb2.ReplicateEventualResponse) -> None:
-        for number, held in enumerate(answer.held):
+    def _eventual_response(self, response: replication_pb2.ReplicateEventualResponse) -> None:
+        for number, held in enumerate(response.held):
             self._check_response_shard(f"held[{number}]", held.shard)
 
     def _check_response_shard(self, path: str, shard: Shard) -> None:
