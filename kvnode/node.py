@@ -66,11 +66,7 @@ class Node:
             watches=lambda: self.serving.watches,
         )
         self.peers: wiring.Peers = wiring.build_peers(
-            core,
-            self.storage,
-            recovered,
-            serving=lambda: self.serving,
-            membership=lambda: self.membership,
+            core, self.storage, recovered, serving=lambda: self.serving, membership=lambda: self.membership
         )
         self.serving: wiring.Serving = wiring.build_serving(
             core,

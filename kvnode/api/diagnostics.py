@@ -80,10 +80,7 @@ class DiagnosticsHandlers:
         )
         for (operation, consistency, stage), histogram in self.telemetry.recorder.latency.items():
             response.series.add(
-                operation=operation,
-                consistency=consistency,
-                stage=stage,
-                histogram=histogram.to_pb(),
+                operation=operation, consistency=consistency, stage=stage, histogram=histogram.to_pb()
             )
         return response
 

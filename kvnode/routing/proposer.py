@@ -12,12 +12,7 @@ from typing import Any, Final
 from kvapi.v1 import replication_pb2
 from kvnode import limits
 from kvnode.codec import kv
-from kvnode.errors import (
-    InvalidRequest,
-    NoSpace,
-    Overloaded,
-    Unavailable,
-)
+from kvnode.errors import InvalidRequest, NoSpace, Overloaded, Unavailable
 from kvnode.observability.stages import WAL_QUEUE, Timeline
 from kvnode.protocol.eventual.write import NO_TTL, Ttl
 from kvnode.routing import session
