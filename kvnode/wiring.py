@@ -70,6 +70,7 @@ from kvnode.storage.wal import Wal
 from kvnode.transactions.two_phase_commit import TwoPhaseCommit
 from kvnode.types import NodeName, Origin
 from kvnode.watch.manager import WatchManager
+from kvnode.watch.start import WatcherOpener
 
 
 @dataclass(frozen=True)
@@ -409,12 +410,14 @@ def build_serving(
     env = core.env
     me = core.me.node
     now = core.clock.now
+    driver = storage.driver
+    replicas = core.replica_set.serving
     detector = core.detector
     transport = peers.transport
     recorder = core.telemetry.recorder
     proposer = Proposer(
         me,
-        storage.driver,
+        driver,
         now,
         core.shard_map,
         storage.space,
@@ -424,26 +427,41 @@ def build_serving(
     )
     local: LocalReplicas = LocalReplicas(
         me,
-        storage.driver,
-        core.replica_set.serving,
+        driver,
+        replicas,
         transport,
         now,
         core.shard_map,
         proposer,
-        answers=lambda peer: not detector.suspected(peer),
+        is_responsive=lambda peer: not detector.suspected(peer),
         push=lambda shard, txn: two_phase.pushes.push(shard, txn),
     )
     router = Router(me, core.shard_map, local, transport, detector.routable)
     push_after = config.transactions.push_after_ms / 1000
     two_phase: TwoPhaseCommit = TwoPhaseCommit(router, local, transport, now, push_after, env.rng, recorder)
     instrumentation = RpcInstrumentation(recorder, core.telemetry.tracing)
+    opener = WatcherOpener(router, driver, replicas, core.shard_map, local.locks, local.check_generation)
     watches = WatchManager(
-        router, transport, recorder, config.watch.history_size_bytes, env.rng, core.tracer.on_delivered
+        me,
+        local,
+        driver,
+        replicas,
+        core.shard_map,
+        proposer,
+        opener,
+        transport,
+        recorder,
+        config.watch.history_size_bytes,
+        env.rng,
+        core.tracer.on_delivered,
     )
-    lessor = Lessor(local, storage.space, env.monotonic or env.loop.time)
+    lessor = Lessor(driver, replicas, proposer, storage.space, env.monotonic or env.loop.time)
     leases = LeaseRouter(router, local, lessor, storage.space, config.clock.drift_max)
     admission = AdmissionController(me, waiting_per_user_max)
-    participant = BackupParticipant(me, local, core.replica_set.tables, _pacer(core.telemetry, BACKUP_SHARE))
+    pacer = _pacer(core.telemetry, BACKUP_SHARE)
+    participant = BackupParticipant(
+        me, driver, replicas, proposer, local.read_barrier, core.replica_set.tables, pacer
+    )
     return Serving(
         proposer=proposer,
         local=local,

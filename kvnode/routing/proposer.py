@@ -12,12 +12,7 @@ from typing import Any, Final
 from kvapi.v1 import replication_pb2
 from kvnode import limits
 from kvnode.codec import kv
-from kvnode.errors import (
-    InvalidRequest,
-    NoSpace,
-    Overloaded,
-    Unavailable,
-)
+from kvnode.errors import InvalidRequest, NoSpace, Overloaded, Unavailable
 from kvnode.observability.stages import WAL_QUEUE, Timeline
 from kvnode.protocol.eventual.write import NO_TTL, Ttl
 from kvnode.routing import session
@@ -51,7 +46,7 @@ class Proposer:
         space: Space,
         proposal_bytes: ProposalBytes,
         is_rejected: Callable[[], bool],
-        damaged: dict[Shard, str],
+        corrupt_shards: dict[Shard, str],
     ) -> None:
         self._me = me
         self.driver = driver
@@ -63,7 +58,7 @@ class Proposer:
         self.serving = True
         self.refusal = ""
         """The reason for rejecting all data requests, or an empty string. See `membership.split_restore`."""
-        self.corrupt_shards = damaged
+        self.corrupt_shards = corrupt_shards
         """The shards with corrupt rows. This is the same dictionary as `Store.corrupt_shards`."""
 
     def set_refusal(self, reason: str) -> None:
