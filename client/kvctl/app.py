@@ -23,8 +23,8 @@ from kvctl.cli.options import (
     OutputOption,
     TimeoutOption,
     app,
+    report_error,
 )
-from kvctl.cli.options import report_error as report_failure
 from kvctl.cli.output import Output
 from kvctl.cli.stdio import discard_output, prepare
 
@@ -103,4 +103,4 @@ def main() -> None:
             finally:
                 sys.stdout.flush()
     except OSError as error:  # Printing the help, the version or completions failed.
-        sys.exit(int(report_failure(error, as_json=False)))
+        sys.exit(int(report_error(error, as_json=False)))

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from kvctl.cli.errors import CliError, check_name, usage
+from kvctl.cli.format import count_text
 from kvctl.cli.options import Context
 from kvctl.cli.output import note, spinner
 from kvctl.cli.time_args import parse_time_ms
@@ -57,7 +58,7 @@ def empty_result_message(store: TraceStore, *, errors: bool = False) -> str:
 def notes(reading: ReadStatus) -> Iterator[str]:
     """Yield warnings about corrupt lines and unreachable nodes."""
     if reading.corrupt_lines:
-        yield f"skipped {reading.corrupt_lines:,} corrupt line{'s' if reading.corrupt_lines > 1 else ''}"
+        yield f"skipped {count_text(reading.corrupt_lines, 'corrupt line')}"
     for node, reason in sorted(reading.unreachable.items()):
         yield f"the spans of {node} are missing: {reason}"
 
@@ -83,7 +84,7 @@ class Filter:
 def build_filter(
     *,
     operation: str = "",
-    sampled_by: str = "",
+    sampled_by: str | None = None,
     node: str = "",
     min_ms: float = 0,
     since: str = "",
@@ -139,7 +140,7 @@ FilesArgument = Annotated[
 
 @contextmanager
 def open_store(
-    call: Context, paths: list[Path], *, operation: str = "", node: str = ""
+    context: Context, paths: list[Path], *, operation: str = "", node: str = ""
 ) -> Iterator[TraceStore]:
     """Yield a store with the spans in `paths` or, if there are no paths, the spans that the nodes hold.
 
@@ -154,11 +155,11 @@ def open_store(
 
     reading = ReadStatus()
     with TraceStore() as store:
-        with spinner("Reading traces …", call.as_json):
+        with spinner("Reading traces …", context.as_json):
             if paths:
                 store.add(read_files(paths, reading))
             else:
-                _add_live(call, store, reading)
+                _add_live(context, store, reading)
             store.analyse()
         for text in notes(reading):
             note(text)
@@ -167,11 +168,11 @@ def open_store(
         yield store
 
 
-def _add_live(call: Context, store: TraceStore, reading: ReadStatus) -> None:
+def _add_live(context: Context, store: TraceStore, reading: ReadStatus) -> None:
     from kvctl.traces.read import read_live
 
     try:
-        with call.admin() as admin:
+        with context.admin() as admin:
             store.add(read_live(admin, reading))
     except CliError as failure:
         alternative = "or pass trace files or a playground directory"

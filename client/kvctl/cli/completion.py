@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import typer
 
@@ -27,6 +27,16 @@ def complete_shard(context: typer.Context, incomplete: str) -> list[str]:
     return [str(shard) for shard in range(_nodes_and_shards(context)[1]) if str(shard).startswith(incomplete)]
 
 
+def node_argument(metavar: str, help_text: str) -> Any:
+    """Declare an argument that names a cluster node."""
+    return typer.Argument(metavar=metavar, help=help_text, autocompletion=complete_node)
+
+
+ShardOption = Annotated[
+    int | None, typer.Option("--shard", min=0, help="Show only this shard.", autocompletion=complete_shard)
+]
+
+
 def complete_daemon(context: typer.Context, incomplete: str) -> list[str]:
     """Complete the name of a playground node that is not on the command line yet."""
     from kvctl.playground.current import directory_of
@@ -42,9 +52,11 @@ def _nodes_and_shards(context: typer.Context) -> tuple[list[str], int]:
     """Return the node names and the number of shards."""
     with contextlib.suppress(Exception):  # Any error just means that there are no candidates.
         options = _common_options(context)
-        return (
-            _from_playground(options.playground) if options.playground is not None else _from_cluster(options)
-        )
+        if options.playground is not None:
+            return _from_playground(options.playground)
+        with options.admin() as admin:
+            topology = admin.topology()
+        return [member.name for member in topology.members], len(topology.shards)
     return [], 0
 
 
@@ -55,14 +67,6 @@ def _from_playground(directory: Path) -> tuple[list[str], int]:
     return list(record.nodes), record.shards
 
 
-def _from_cluster(options: Context) -> tuple[list[str], int]:
-    from kvctl.remote.admin import Admin
-
-    with Admin(options.endpoints, RESPONSE_TIMEOUT_S) as admin:
-        topology = admin.topology()
-    return [member.name for member in topology.members], len(topology.shards)
-
-
 def _common_options(context: typer.Context) -> Context:
     """Return the common options parsed so far. The command's options override the root's."""
     root_params = context.find_root().params
@@ -70,5 +74,5 @@ def _common_options(context: typer.Context) -> Context:
     def option(name: str) -> Any:
         return context.params.get(name) or root_params.get(name)
 
-    directory = option("directory")
-    return Context(option("endpoints"), None if directory is None else Path(directory))
+    directory = Path(option("directory")) if option("directory") else None
+    return Context(option("endpoints"), directory, timeout_option_s=RESPONSE_TIMEOUT_S)

@@ -12,12 +12,15 @@ import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from kvctl.cli.stdio import styled, wrapped
 
 if TYPE_CHECKING:
     import grpc
+
+Node = TypeVar("Node")
+Response = TypeVar("Response")
 
 
 class ExitCode(IntEnum):
@@ -215,6 +218,16 @@ class CliError(Exception):
 def usage(message: str, hint: str = "") -> CliError:
     """Return a usage error, which has exit code 2."""
     return CliError(ExitCode.USAGE, "USAGE", message, hint)
+
+
+def not_found(message: str, hint: str = "") -> CliError:
+    """Return the error for something that does not exist, which has exit code 1."""
+    return CliError(ExitCode.NOT_FOUND, "NOT_FOUND", message, hint)
+
+
+def successes(responses: Mapping[Node, Response | CliError]) -> dict[Node, Response]:
+    """Return the responses of the nodes whose call did not fail."""
+    return {node: response for node, response in responses.items() if not isinstance(response, CliError)}
 
 
 def check_name(what: str, name: str, known: Iterable[str]) -> None:

@@ -47,11 +47,8 @@ def _disk_effects(disk: fault_pb2.DiskFault) -> list[str]:
 
 
 def _clock_effects(clock: fault_pb2.ClockFault) -> list[str]:
-    effects = (
-        [f"{abs(clock.offset_ms)} ms {'ahead' if clock.offset_ms > 0 else 'behind'}"]
-        if clock.offset_ms
-        else []
-    )
+    side = "ahead" if clock.offset_ms > 0 else "behind"
+    effects = [f"{abs(clock.offset_ms)} ms {side}"] if clock.offset_ms else []
     return effects + ([f"rate {clock.rate:.6g}"] if clock.rate not in (0.0, 1.0) else [])
 
 

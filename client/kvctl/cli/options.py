@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, get_type_hints
 
 import typer
+from typer.core import TyperGroup
 
 from kvctl.cli.errors import CliError, ExitCode, not_installed, usage
 from kvctl.cli.output import Encoding, Output, Result, show, wide_output
@@ -53,15 +54,30 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
 )
 
+
+def command_group(name: str, panel: str, help_text: str, cls: type[TyperGroup] | None = None) -> typer.Typer:
+    """Create a group of commands, such as `kvctl lease`, that the help lists in `panel`."""
+    group = typer.Typer(cls=cls, no_args_is_help=True, help=help_text)
+    app.add_typer(group, name=name, rich_help_panel=panel)
+    return group
+
+
+_common_option = functools.partial(typer.Option, rich_help_panel=OPTIONS)
+
+
+def timeout_option(help_text: str) -> Any:
+    """Declare --timeout, with a help text that says what the timeout applies to."""
+    return _common_option("--timeout", "-t", min=0.001, metavar="SECONDS", help=help_text)
+
+
 EndpointsOption = Annotated[
     str | None,
-    typer.Option(
+    _common_option(
         "--endpoints",
         "-e",
         metavar="HOST:PORT,...",
         help="Nodes to connect to. Default: KVCTL_ENDPOINTS, then the playground started last, "
         "then 127.0.0.1:7401.",
-        rich_help_panel=OPTIONS,
     ),
 ]
 
@@ -74,58 +90,27 @@ def _use_credentials(directory: Path | None) -> None:
 
 CredentialsOption = Annotated[
     Path | None,
-    typer.Option(
+    _common_option(
         "--credentials",
         metavar="DIR",
         callback=_use_credentials,
         help="Directory with ca.crt and a certificate or token. Default: KVCLIENT_CREDENTIALS.",
-        rich_help_panel=OPTIONS,
     ),
 ]
 DirOption = Annotated[
-    Path | None,
-    typer.Option(
-        "--dir", "-d", metavar="DIR", help="Use the playground in this directory.", rich_help_panel=OPTIONS
-    ),
+    Path | None, _common_option("--dir", "-d", metavar="DIR", help="Use the playground in this directory.")
 ]
 OutputOption = Annotated[
     Output | None,
-    typer.Option(
-        "--output",
-        "-o",
-        help="Output format: table (default), wide (all columns, not truncated) or json.",
-        rich_help_panel=OPTIONS,
+    _common_option(
+        "--output", "-o", help="Output format: table (default), wide (all columns, not truncated) or json."
     ),
 ]
-TimeoutOption = Annotated[
-    float | None,
-    typer.Option(
-        "--timeout",
-        "-t",
-        min=0.001,
-        metavar="SECONDS",
-        help="Timeout for the whole command (default: 5).",
-        rich_help_panel=OPTIONS,
-    ),
-]
-OperationTimeout = Annotated[
-    float | None,
-    typer.Option(
-        "--timeout",
-        "-t",
-        min=0.001,
-        metavar="SECONDS",
-        help="Timeout for each operation (default: 5).",
-        rich_help_panel=OPTIONS,
-    ),
-]
+TimeoutOption = Annotated[float | None, timeout_option("Timeout for the whole command (default: 5).")]
+OperationTimeout = Annotated[float | None, timeout_option("Timeout for each operation (default: 5).")]
 """The --timeout option of commands whose total duration is unbounded."""
-HexOption = Annotated[
-    bool, typer.Option("--hex", help="Keys and values are hexadecimal.", rich_help_panel=OPTIONS)
-]
-Base64Option = Annotated[
-    bool, typer.Option("--base64", help="Keys and values are base64.", rich_help_panel=OPTIONS)
-]
+HexOption = Annotated[bool, _common_option("--hex", help="Keys and values are hexadecimal.")]
+Base64Option = Annotated[bool, _common_option("--base64", help="Keys and values are base64.")]
 
 
 Results = Generator[Result, None, None]
@@ -203,23 +188,20 @@ def parse_endpoints(text: str, source: str) -> list[str]:
     return endpoints
 
 
-def merge(root: Context | None, options: dict[str, Any]) -> Context:
+def merge(root: Context, options: dict[str, Any]) -> Context:
     """Merge the options after the command's name over those before it."""
     if options.get("hex_") and options.get("base64_"):
         raise usage("--hex and --base64 cannot be combined")
-    merged = root or Context()
-    encoding = (
-        Encoding.HEX
-        if options.get("hex_")
-        else Encoding.BASE64
-        if options.get("base64_")
-        else merged.encoding
-    )
+    encoding = Encoding.TEXT
+    if options.get("hex_"):
+        encoding = Encoding.HEX
+    elif options.get("base64_"):
+        encoding = Encoding.BASE64
     return Context(
-        endpoints_option=options["endpoints"] or merged.endpoints_option,
-        directory=options["directory"] or merged.directory,
-        output=options.get("output") or merged.output,
-        timeout_option_s=options["timeout"] or merged.timeout_option_s,
+        endpoints_option=options["endpoints"] or root.endpoints_option,
+        directory=options["directory"] or root.directory,
+        output=options.get("output") or root.output,
+        timeout_option_s=options["timeout"] or root.timeout_option_s,
         encoding=encoding,
     )
 
@@ -229,7 +211,6 @@ _COMMON = {
     "credentials": CredentialsOption,
     "directory": DirOption,
     "output": OutputOption,
-    "timeout": TimeoutOption,
 }
 _BYTES = {"hex_": HexOption, "base64_": Base64Option}
 
@@ -259,47 +240,28 @@ def command(
 
     def register(function: Callable[..., Result | Results]) -> Callable[..., Result | Results]:
         hints = get_type_hints(function, include_extras=True)
-        own = list(inspect.signature(function).parameters.values())[1:]
+        _, *own = inspect.signature(function).parameters.values()
         possible = _COMMON | {"timeout": timeout} | (_BYTES if takes_bytes else {})
-        common = {
-            option: possible[option]
-            for option in possible
-            if option not in {parameter.name for parameter in own}
-        }
-        added = [
-            inspect.Parameter(
-                option,
-                inspect.Parameter.KEYWORD_ONLY,
-                default=False if option in _BYTES else None,
-                annotation=annotation,
-            )
-            for option, annotation in common.items()
-        ]
-        context = inspect.Parameter("context", inspect.Parameter.KEYWORD_ONLY, annotation=typer.Context)
+        common = [option for option in possible if option not in hints]
+        parameters = [_parameter(given.name, hints[given.name], given.default) for given in own]
+        for option in common:
+            parameters.append(_parameter(option, possible[option], False if option in _BYTES else None))
+        parameters.append(_parameter("context", typer.Context))
 
-        @functools.wraps(function)
         def run(**given: Any) -> None:
-            root: Context | None = given.pop("context").obj
+            context: Context = given.pop("context").obj
             options = {option: given.pop(option) for option in common}
-            merged = root or Context()
             try:
-                merged = merge(root, options)
-                wide_output.set(merged.output is Output.WIDE)
-                code = _show_all(function(merged, **given), merged.output)
+                context = merge(context, options)
+                wide_output.set(context.output is Output.WIDE)
+                code = _show_all(function(context, **given), context.output)
             except BaseException as error:
-                code = report_error(error, merged.as_json or options.get("output") is Output.JSON)
+                code = report_error(error, context.as_json or options.get("output") is Output.JSON)
             if code:
                 raise SystemExit(int(code))
 
-        parameters = [
-            parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY, annotation=hints[parameter.name])
-            for parameter in own
-        ]
-        run.__signature__ = inspect.Signature([*parameters, *added, context])  # type: ignore[attr-defined]
-        run.__annotations__ = {
-            parameter.name: parameter.annotation for parameter in [*parameters, *added, context]
-        }
-        del run.__wrapped__
+        run.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+        run.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
         paragraphs = inspect.cleandoc(function.__doc__ or "").split("\n\n")
         # Remove the docstring's line breaks, so that the help wraps at the terminal's width.
         help_text = "\n\n".join(" ".join(paragraph.split()) for paragraph in paragraphs)
@@ -309,6 +271,10 @@ def command(
         return function
 
     return register
+
+
+def _parameter(name: str, annotation: Any, default: Any = inspect.Parameter.empty) -> inspect.Parameter:
+    return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=annotation)
 
 
 def _show_all(results: Result | Results, output: Output) -> ExitCode:
@@ -374,4 +340,10 @@ class ReadConsistency(StrEnum):
 
 LimitOption = Annotated[
     int, typer.Option("--limit", "-n", min=1, max=10_000, help="Maximum number of entries to show.")
+]
+PauseOption = Annotated[
+    int,
+    typer.Option(
+        "--pause-ms", min=1, max=300, help="Maximum time in milliseconds to pause commits for the snapshot."
+    ),
 ]

@@ -9,7 +9,6 @@ Invariant: data from the store reaches a terminal or a table only with its contr
 from __future__ import annotations
 
 import base64
-import binascii
 import json
 import shutil
 import sys
@@ -54,7 +53,7 @@ class Encoding(Enum):
                 return bytes.fromhex(text)
             if self is Encoding.BASE64:
                 return base64.b64decode(text, validate=True)
-        except (ValueError, binascii.Error):
+        except ValueError:
             form = (
                 "pairs of 0-9 and a-f"
                 if self is Encoding.HEX

@@ -85,11 +85,7 @@ class Column:
         """Return the lines of a cell at the column's width. Text is wrapped, and data is truncated."""
         if cell_len(cell) <= self.width:
             return [cell]
-        lines = (
-            [cell]
-            if self.is_data
-            else textwrap.wrap(cell, self.width, break_long_words=False, break_on_hyphens=False)
-        )
+        lines = [cell] if self.is_data else _wrap(cell, self.width)
         return [line if cell_len(line) <= self.width else self._truncate(line) for line in lines]
 
     def _truncate(self, line: str) -> str:
@@ -162,11 +158,7 @@ def layout(
         lines = _lines(columns, paint, is_whole=True)
     else:
         width = max(width, WIDTH_MIN)
-        title = [
-            line
-            for text in title
-            for line in textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False)
-        ]
+        title = _wrap(clean(table.title), width)
         fit(columns, width)
         rendered_blocks = [_lines(block, paint, is_whole=False) for block in blocks(columns, width)]
         lines = [line for block in rendered_blocks for line in ("", *block)][1:]
@@ -185,6 +177,10 @@ def _lines(columns: Sequence[Column], paint: Paint, *, is_whole: bool) -> list[s
         ]
         lines += [line(texts, row) for texts in itertools.zip_longest(*pieces, fillvalue="")]
     return lines
+
+
+def _wrap(text: str, width: int) -> list[str]:
+    return textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False)
 
 
 def _has(columns: str, header: str) -> bool:

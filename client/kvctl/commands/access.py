@@ -10,21 +10,19 @@ from typing import Annotated, Any
 
 import typer
 
-from kvctl.cli.errors import CliError, ExitCode
+from kvctl.cli.errors import ExitCode, not_found
 from kvctl.cli.format import time_text
-from kvctl.cli.options import SECURITY, Context, app, command
+from kvctl.cli.options import SECURITY, Context, app, command, command_group
 from kvctl.cli.output import Notice, Part, Result
 from kvctl.cli.table import Table
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the role or user.")]
 
-roles = typer.Typer(no_args_is_help=True, help="Manage roles, which grant access to key prefixes.")
-users = typer.Typer(no_args_is_help=True, help="Manage users and their roles.")
-tokens = typer.Typer(
-    no_args_is_help=True, help="Manage bearer tokens, which authenticate users without a certificate."
+roles = command_group("role", SECURITY, "Manage roles, which grant access to key prefixes.")
+users = command_group("user", SECURITY, "Manage users and their roles.")
+tokens = command_group(
+    "token", SECURITY, "Manage bearer tokens, which authenticate users without a certificate."
 )
-for title, group in (("role", roles), ("user", users), ("token", tokens)):
-    app.add_typer(group, name=title, rich_help_panel=SECURITY)
 
 
 def _call_access(context: Context, method: str, **fields: Any) -> Any:
@@ -149,9 +147,8 @@ def list_roles(context: Context) -> Result:
     found = _call_access(context, "ListAccess").rules.roles
     rows = [[role.name, *_permissions_row(context, role)] for role in found]
     table = Table(["role", "reads", "writes", "privileges"], rows)
-    return Result(
-        {"roles": [{"name": role.name, **_permissions_json(context, role)} for role in found]}, [table]
-    )
+    data = [{"name": role.name, **_permissions_json(context, role)} for role in found]
+    return Result({"roles": data}, [table])
 
 
 @command(users, "set")
@@ -188,12 +185,7 @@ def resume_users(
     """
     known = {user.name for user in _call_access(context, "ListAccess").rules.users}
     if unknown := [name for name in names if name not in known]:
-        raise CliError(
-            ExitCode.NOT_FOUND,
-            "NOT_FOUND",
-            f"there is no user {unknown[0]}",
-            "kvctl user list shows the users",
-        )
+        raise not_found(f"there is no user {unknown[0]}", "kvctl user list shows the users")
     return _change(context, f"resumed {', '.join(names)}", resume_users={"names": names})
 
 
@@ -207,14 +199,8 @@ def list_users(context: Context) -> Result:
             "some users were suspended by a restore; review their roles, "
             f"then run kvctl user resume {suspended}"
         )
-    return Result(
-        {
-            "users": [
-                {"name": user.name, "roles": list(user.roles), "suspended": user.suspended} for user in found
-            ]
-        },
-        parts,
-    )
+    data = [{"name": user.name, "roles": list(user.roles), "suspended": user.suspended} for user in found]
+    return Result({"users": data}, parts)
 
 
 @command(tokens, "new")

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import sys
 import time
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from pathlib import Path
@@ -65,7 +66,7 @@ OutagesOption = Annotated[bool, typer.Option("--outages", help="List each outage
 
 @command(app, "availability", panel=CLUSTER)
 def show(
-    call: Context,
+    context: Context,
     from_: FromOption = "",
     to: ToOption = "",
     traces: TracesOption = None,
@@ -75,11 +76,10 @@ def show(
     from kvctl.availability.fetch import collect
     from kvctl.availability.merge import availability
     from kvctl.availability.to_json import as_json
-    from kvctl.remote.admin import Admin
 
     window = _window(from_, to)
     clients = _clients(traces, window) if traces else ()
-    with Admin(call.endpoints, call.timeout_s) as admin:
+    with context.admin() as admin:
         collected = collect(admin)
     found = availability(collected.answers, collected.missing, collected.replicas, window, clients)
     if found.window.ms <= 0:
@@ -148,16 +148,13 @@ def _text_parts(found: Availability, outages: bool) -> list[Part]:
     counted = ", ".join(
         f"{name} {duration_text(interval.ms / 1000)}" for name, interval in sorted(found.counted.items())
     )
-    for title, rates, remark in (
-        (
-            f"Requests counted by the nodes since each started: {counted}",
-            found.outcomes,
-            lost_counts_text(found),
-        ),
-        ("Operations seen by clients, including retries", found.clients, ""),
-    ):
-        if rates:
-            parts += ["", *_rates_parts(title, rates), *([f"({remark})"] if remark else [])]
+    if found.outcomes:
+        title = f"Requests counted by the nodes since each started: {counted}"
+        parts += ["", *_rates_parts(title, found.outcomes)]
+        if remark := lost_counts_text(found):
+            parts.append(f"({remark})")
+    if found.clients:
+        parts += ["", *_rates_parts("Operations seen by clients, including retries", found.clients)]
     return [*parts, "", _outages_table(found)] if outages else parts
 
 
@@ -203,9 +200,7 @@ def _longest(figures: Figures) -> str:
 
 def _shard_row(shard: ShardAvailability) -> list[object]:
     figures = shard.figures
-    causes: dict[str, int] = {}
-    for election in shard.elections:
-        causes[election.cause] = causes.get(election.cause, 0) + 1
+    causes = Counter(election.cause for election in shard.elections)
     return [
         shard.shard,
         shard.leader or ("none" if shard.observed else ""),
@@ -266,15 +261,10 @@ def _render_timeline(found: Availability, width: int) -> str:
     """Render the timeline with its axis and legend."""
     label_width = min(max(len(line.label) for line in lines(found, 1)), LABEL_WIDTH_MAX)
     cells_width = max(20, min(width, TIMELINE_WIDTH_MAX) - label_width - 2)
-    all_lines = lines(found, cells_width)
-    shown = [
-        line
-        for line in all_lines
-        if not line.label.startswith("shard ") or len(found.shards) <= SHARD_LINES_MAX
-    ]
-    if len(shown) < len(all_lines):
-        quiet = (Cell.UNKNOWN, Cell.UP)
-        shown = [line for line in all_lines if line in shown or any(cell not in quiet for cell in line.cells)]
+    shown = lines(found, cells_width)
+    if len(found.shards) > SHARD_LINES_MAX:
+        quiet = {Cell.UNKNOWN, Cell.UP}
+        shown = [line for line in shown if not (line.label.startswith("shard ") and set(line.cells) <= quiet)]
     rows = [
         (
             printable(line.label)[:label_width],

@@ -12,7 +12,7 @@ import typer
 from kvctl.cli.errors import CliError, ExitCode, usage
 from kvctl.cli.files import open_input, open_output, output_name, sync
 from kvctl.cli.format import count_text, duration_text, size_text, time_text
-from kvctl.cli.options import CLUSTER, OPTIONS, Context, app, command
+from kvctl.cli.options import CLUSTER, Context, PauseOption, app, command, timeout_option
 from kvctl.cli.output import Notice, Result
 from kvctl.cli.progress import Progress, track_progress
 
@@ -22,17 +22,7 @@ if TYPE_CHECKING:
 SYNC_INTERVAL_BYTES = 512 * 1024
 """The bytes to write between syncs. One large sync would stall the WAL of a node on the same disk."""
 CLOCK_TOLERANCE_S = 60
-StepTimeout = Annotated[
-    float | None,
-    typer.Option(
-        "--timeout",
-        "-t",
-        min=0.001,
-        metavar="SECONDS",
-        help="Timeout for each step (default: 30).",
-        rich_help_panel=OPTIONS,
-    ),
-]
+StepTimeout = Annotated[float | None, timeout_option("Timeout for each step (default: 30).")]
 
 
 @command(app, "backup", panel=CLUSTER, timeout=StepTimeout)
@@ -48,15 +38,7 @@ def backup(
         float,
         typer.Option("--rate", min=0.01, metavar="MIB", help="Maximum transfer rate in MiB per second."),
     ] = 16,
-    pause_ms: Annotated[
-        int,
-        typer.Option(
-            "--pause-ms",
-            min=1,
-            max=300,
-            help="Maximum time in milliseconds to pause commits for the snapshot.",
-        ),
-    ] = 50,
+    pause_ms: PauseOption = 50,
     max_age: Annotated[
         float | None,
         typer.Option(

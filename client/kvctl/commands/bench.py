@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import shlex
 from enum import StrEnum
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -13,7 +14,6 @@ import typer
 from kvctl.cli.errors import usage
 from kvctl.cli.options import (
     CLUSTER,
-    TIMEOUT_S,
     Context,
     OperationTimeout,
     ReadConsistency,
@@ -51,223 +51,197 @@ class Distribution(StrEnum):
     HOTSPOT = "hotspot"
 
 
-LOAD = "Load"
-WORK = "Keys and values"
-CONSISTENCY = "Consistency"
-GENERATOR = "Load generator"
-RESULTS = "Results"
+# Each of these declares an option in one panel of the help.
+_load_option = partial(typer.Option, rich_help_panel="Load")
+_keys_option = partial(typer.Option, rich_help_panel="Keys and values")
+_consistency_option = partial(typer.Option, rich_help_panel="Consistency")
+_generator_option = partial(typer.Option, rich_help_panel="Load generator")
+_results_option = partial(typer.Option, rich_help_panel="Results")
 
 
 @command(app, "bench", panel=CLUSTER, timeout=OperationTimeout)
 def bench(
-    call: Context,
+    context: Context,
     rate: Annotated[
         float | None,
-        typer.Option(
+        _load_option(
             "--rate",
             min=0.001,
             max=1_000_000,
             metavar="N",
-            rich_help_panel=LOAD,
             help="Start N operations per second, even if earlier ones have not completed (open loop).",
         ),
     ] = None,
     concurrency: Annotated[
         int | None,
-        typer.Option(
+        _load_option(
             "--concurrency",
             min=1,
             max=100_000,
             metavar="N",
-            rich_help_panel=LOAD,
             help="Number of concurrent callers (default: 64). "
             "With --rate, the maximum number of operations in flight (default: 1024).",
         ),
     ] = None,
     arrivals: Annotated[
         Arrivals,
-        typer.Option(
-            "--arrivals", help="How operations are spaced in time with --rate.", rich_help_panel=LOAD
-        ),
+        _load_option("--arrivals", help="How operations are spaced in time with --rate."),
     ] = Arrivals.POISSON,
     duration: Annotated[
         str | None,
-        typer.Option(
+        _load_option(
             "--duration",
             metavar="TIME",
             help="How long to measure, such as 500ms or 2min (default: 10s).",
-            rich_help_panel=LOAD,
         ),
     ] = None,
     operations: Annotated[
         int | None,
-        typer.Option(
+        _load_option(
             "--operations",
             min=0,
             metavar="N",
             help="Stop after N operations instead of after --duration. With 0, only load or delete the keys.",
-            rich_help_panel=LOAD,
         ),
     ] = None,
     warmup: Annotated[
         str,
-        typer.Option(
+        _load_option(
             "--warmup",
             metavar="TIME",
             help="How long to run the load before measuring.",
-            rich_help_panel=LOAD,
         ),
     ] = "1s",
     mix: Annotated[
         str,
-        typer.Option(
+        _load_option(
             "--mix",
             metavar="KIND=SHARE,...",
             help="Relative shares of the operations read, write, delete, cas, txn and range.",
-            rich_help_panel=LOAD,
         ),
     ] = "read=90,write=10",
     keys: Annotated[
         int,
-        typer.Option("--keys", min=1, max=KEYS_MAX, help="Number of distinct keys.", rich_help_panel=WORK),
+        _keys_option("--keys", min=1, max=KEYS_MAX, help="Number of distinct keys."),
     ] = KEYS,
     distribution: Annotated[
         Distribution,
-        typer.Option("--distribution", help="How operations choose their keys.", rich_help_panel=WORK),
+        _keys_option("--distribution", help="How operations choose their keys."),
     ] = Distribution.UNIFORM,
     zipf_theta: Annotated[
         float,
-        typer.Option(
+        _keys_option(
             "--zipf-theta",
             help="Skew of zipf and latest, from near 0 (uniform) to near 1 (a few hot keys).",
-            rich_help_panel=WORK,
         ),
     ] = 0.99,
     value_size: Annotated[
         str,
-        typer.Option(
+        _keys_option(
             "--value-size",
             metavar="BYTES",
             help="Size of the values, or a range such as 64-4096 to choose from uniformly.",
-            rich_help_panel=WORK,
         ),
     ] = "100",
     prefix: Annotated[
         str,
-        typer.Option(
+        _keys_option(
             "--prefix",
             help="Prefix of the benchmark's keys. No other keys are touched.",
-            rich_help_panel=WORK,
         ),
     ] = PREFIX,
-    load: Annotated[
-        bool, typer.Option("--load/--no-load", help="Write every key before the run.", rich_help_panel=WORK)
-    ] = True,
+    load: Annotated[bool, _keys_option("--load/--no-load", help="Write every key before the run.")] = True,
     clean: Annotated[
-        bool, typer.Option("--clean", help="Delete the benchmark's keys after the run.", rich_help_panel=WORK)
+        bool, _keys_option("--clean", help="Delete the benchmark's keys after the run.")
     ] = False,
     seed: Annotated[
         int,
-        typer.Option("--seed", help="Random seed for the operations, keys and values.", rich_help_panel=WORK),
+        _keys_option("--seed", help="Random seed for the operations, keys and values."),
     ] = 1,
     read_consistency: Annotated[
         ReadConsistency,
-        typer.Option(
-            "--read-consistency", help="Consistency of reads and ranges.", rich_help_panel=CONSISTENCY
-        ),
+        _consistency_option("--read-consistency", help="Consistency of reads and ranges."),
     ] = ReadConsistency.STRONG,
     max_staleness: Annotated[
         float | None,
-        typer.Option(
+        _consistency_option(
             "--max-staleness",
             min=0.001,
             metavar="SECONDS",
             help="Maximum staleness of bounded reads (default: 1).",
-            rich_help_panel=CONSISTENCY,
         ),
     ] = None,
     write_consistency: Annotated[
         WriteConsistency,
-        typer.Option(
-            "--write-consistency", help="Consistency of writes and deletes.", rich_help_panel=CONSISTENCY
-        ),
+        _consistency_option("--write-consistency", help="Consistency of writes and deletes."),
     ] = WriteConsistency.STRONG,
     acks: Annotated[
         int | None,
-        typer.Option(
+        _consistency_option(
             "--acks",
             min=1,
             help="Number of replicas that must acknowledge an eventual write (default: 1).",
-            rich_help_panel=CONSISTENCY,
         ),
     ] = None,
     processes: Annotated[
         int,
-        typer.Option(
+        _generator_option(
             "--processes",
             min=1,
             max=256,
             help="Number of worker processes. Each can use one CPU core.",
-            rich_help_panel=GENERATOR,
         ),
     ] = 1,
     clients: Annotated[
         int,
-        typer.Option(
+        _generator_option(
             "--clients",
             min=1,
             max=256,
             help="Number of SDK clients per process, each with its own connections.",
-            rich_help_panel=GENERATOR,
         ),
     ] = 1,
     transport: Annotated[
         Transport,
-        typer.Option("--transport", help="gRPC implementation of the clients.", rich_help_panel=GENERATOR),
+        _generator_option("--transport", help="gRPC implementation of the clients."),
     ] = Transport.KVWIRE,
     hdr: Annotated[
         Path | None,
-        typer.Option(
+        _results_option(
             "--hdr",
             metavar="FILE",
             help="Write an HdrHistogram log to FILE, with one tag per kind of operation.",
-            rich_help_panel=RESULTS,
         ),
     ] = None,
     interval: Annotated[
         str,
-        typer.Option(
+        _results_option(
             "--interval",
             metavar="TIME",
             help="Length of the intervals in --hdr and --timeline.",
-            rich_help_panel=RESULTS,
         ),
     ] = "1s",
     traces: Annotated[
         Path | None,
-        typer.Option(
+        _results_option(
             "--traces",
             metavar="FILE",
             help="Write client spans to FILE as OTLP JSON lines.",
-            rich_help_panel=RESULTS,
         ),
     ] = None,
     sample_ratio: Annotated[
         float | None,
-        typer.Option(
+        _results_option(
             "--sample-ratio",
             min=0.0,
             max=1.0,
             metavar="SHARE",
             help="Fraction of the operations to trace with --traces (default: 0.01).",
-            rich_help_panel=RESULTS,
         ),
     ] = None,
     timeline: Annotated[
         bool,
-        typer.Option(
-            "--timeline", help="Include the results of each interval. Needs -o json.", rich_help_panel=RESULTS
-        ),
+        _results_option("--timeline", help="Include the results of each interval. Needs -o json."),
     ] = False,
 ) -> Results:
     """Measure the throughput and latency of a cluster.
@@ -282,13 +256,13 @@ def bench(
         raise usage("--duration and --operations cannot be combined")
     if sample_ratio is not None and traces is None:
         raise usage("--sample-ratio needs --traces FILE")
-    if timeline and not call.as_json:
+    if timeline and not context.as_json:
         raise usage("--timeline needs -o json")
     size_min, size_max = parse_sizes(value_size)
     plan = Plan(
-        endpoints=tuple(call.endpoints),
+        endpoints=tuple(context.endpoints),
         transport=transport.value,
-        timeout_s=call.timeout_option_s or TIMEOUT_S,
+        timeout_s=context.timeout_s,
         rate=rate,
         arrivals=arrivals.value,
         concurrency=concurrency or (CLOSED_LOOP_CONCURRENCY if rate is None else OPEN_LOOP_CONCURRENCY),
@@ -307,7 +281,7 @@ def bench(
         max_staleness_s=max_staleness or (1.0 if read_consistency is ReadConsistency.BOUNDED else None),
         write_consistency=write_consistency.value,
         acks=acks,
-        prefix=call.encoding.decode(prefix, "--prefix"),
+        prefix=context.encoding.decode(prefix, "--prefix"),
         load=load,
         clean=clean,
         seed=seed,
@@ -324,9 +298,8 @@ def bench(
         was_measured = True
         yield report.to_result(timeline=timeline)
     if not clean and (load or was_measured):
-        key_options = f" --keys {keys}" * (keys != KEYS) + f" --prefix {shlex.quote(prefix)}" * (
-            prefix != PREFIX
-        )
+        key_options = f" --keys {keys}" if keys != KEYS else ""
+        key_options += f" --prefix {shlex.quote(prefix)}" if prefix != PREFIX else ""
         notice = (
             f"the keys {prefix}… were kept; to delete them: "
             f"kvctl bench --clean --no-load --operations 0{key_options}"

@@ -15,7 +15,7 @@ import typer
 
 from kvcommon.interrupts import uninterrupted
 from kvctl.cli.errors import check_name, usage
-from kvctl.cli.options import SECURITY, Context, app, command, parse_endpoints
+from kvctl.cli.options import SECURITY, Context, command, command_group, parse_endpoints
 from kvctl.cli.output import Notice, Result
 from kvctl.cli.table import Table
 from kvctl.node_config import render_config
@@ -61,8 +61,7 @@ DISTRIBUTE_HINT = (
     "copy each directory to its node or user; running nodes and clients reload the files within two seconds"
 )
 
-group = typer.Typer(no_args_is_help=True, help="Create and renew the certificates of nodes and users.")
-app.add_typer(group, name="cert", rich_help_panel=SECURITY)
+group = command_group("cert", SECURITY, "Create and renew the certificates of nodes and users.")
 
 
 class Step(StrEnum):
@@ -175,7 +174,8 @@ def node(
     context: Context, cluster_dir: ClusterDir, name: Name, hosts: Hosts = None, days: Days = 0
 ) -> Result:
     """Issue a certificate for an additional node."""
-    (authority := _open(cluster_dir)).issue("node", name, hosts or (), days)
+    authority = _open(cluster_dir)
+    authority.issue("node", name, hosts or (), days)
     return _certificates_result(
         authority,
         [name],
@@ -186,7 +186,8 @@ def node(
 @command(group, "user")
 def user(context: Context, cluster_dir: ClusterDir, name: Name, days: Days = 0) -> Result:
     """Issue a certificate for a user."""
-    (authority := _open(cluster_dir)).issue("user", name, days=days)
+    authority = _open(cluster_dir)
+    authority.issue("user", name, days=days)
     return _certificates_result(
         authority, [name], f"the certificate is accepted only if the user exists: kvctl user set {name} ROLE"
     )
@@ -203,7 +204,8 @@ def renew(
     trust_domain: TrustDomain = "",
 ) -> Result:
     """Issue new certificates with new keys. The old certificates stay valid until they expire."""
-    issued = (authority := _open(cluster_dir)).issued
+    authority = _open(cluster_dir)
+    issued = authority.issued
     for name in names or ():
         check_name("certificate", name, issued)
     if trust_domain:

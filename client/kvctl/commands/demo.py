@@ -13,7 +13,7 @@ from kvctl.cli.output import Result
 
 @command(app, "demo", panel=PLAYGROUND)
 def demo(
-    call: Context,
+    context: Context,
     json_file: Annotated[
         Path | None, typer.Option("--json", metavar="FILE", help="Also write the results to FILE as JSON.")
     ] = None,
@@ -33,5 +33,5 @@ def demo(
     """
     from kvctl.demo.run import run_demo
 
-    run_demo(json_path=json_file, transport=transport or "", directory=call.directory, base_port=base_port)
+    run_demo(json_path=json_file, transport=transport or "", directory=context.directory, base_port=base_port)
     return Result()

@@ -5,8 +5,9 @@ This module chooses the nodes to call and formats the results. `kvctl.remote.fau
 
 from __future__ import annotations
 
+import itertools
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -14,23 +15,24 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvctl.cli.completion import complete_node
+from kvctl.cli.completion import node_argument
 from kvctl.cli.errors import NO_ANSWER, CliError, usage
 from kvctl.cli.format import message_json
 from kvctl.cli.format_faults import ends_in, fault_text
-from kvctl.cli.options import CLUSTER, Context, app, command
+from kvctl.cli.options import CLUSTER, Context, command, command_group
 from kvctl.cli.output import Notice, Result
 from kvctl.cli.table import Table
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from kvapi.v1 import fault_pb2
     from kvctl.remote.faults import FaultClient
 
 FOR_S_DEFAULT = 60.0
 FOR_S_MAX = 3600.0
 CALL_TIMEOUT_S_MIN = 0.5
+
+Rows = list[tuple[str, "fault_pb2.InjectedFault"]]
+"""Faults, each with the name of its node."""
 
 
 class Direction(StrEnum):
@@ -41,12 +43,7 @@ class Direction(StrEnum):
     IN = "in"
 
 
-NodeArgument = Annotated[
-    str,
-    typer.Argument(
-        metavar="NODE", help="Name of the node, as shown by kvctl liveness.", autocompletion=complete_node
-    ),
-]
+NodeArgument = Annotated[str, node_argument("NODE", "Name of the node, as shown by kvctl liveness.")]
 ForOption = Annotated[
     float, typer.Option("--for", min=0.001, max=FOR_S_MAX, metavar="SECONDS", help="Duration of the fault.")
 ]
@@ -58,11 +55,12 @@ DelayOption = Annotated[
 
 @dataclass
 class Nodes:
-    """The cluster's nodes. Records which of them turned out to be unreachable."""
+    """The cluster's nodes. Records those that are unreachable or have fault injection disabled."""
 
     client: FaultClient
     addresses: dict[str, str]
     unreachable: dict[str, CliError] = field(default_factory=dict)
+    disabled: dict[str, CliError] = field(default_factory=dict)
 
     def address(self, name: str) -> str:
         """Return a node's address. Raise a usage error for an unknown name."""
@@ -91,20 +89,19 @@ class Nodes:
         disabled, or if no node responds.
         """
         names = list(dict.fromkeys(names))
-        responses = {name: self.try_call(name, self.client.active) for name in names}
-        found = [name for name in names if responses[name] is not None]
+        found = [name for name in names if self.try_call(name, self.client.active) is not None]
         if not found:
             raise self.unreachable[names[0]]
         return found
 
-    def inject(self, name: str, fault: fault_pb2.InjectedFault, for_s: float) -> list[tuple[str, Any]]:
+    def inject(self, name: str, fault: fault_pb2.InjectedFault, for_s: float) -> Rows:
         """Inject a fault and return its result row, or no row if the node is unreachable."""
         response = self.try_call(name, lambda address: self.client.inject(address, fault, for_s))
         return [] if response is None else [(name, response)]
 
     def inject_between(
         self, pairs: list[tuple[str, str]], make: Callable[..., fault_pb2.InjectedFault], for_s: float
-    ) -> list[tuple[str, Any]]:
+    ) -> Rows:
         """Inject a link fault in both directions between each pair of nodes.
 
         Each node applies the fault to its outgoing traffic, so that every request, including a forwarded one,
@@ -113,12 +110,40 @@ class Nodes:
         reachable = self.check_reachable(name for pair in pairs for name in pair)
         rows = []
         for first, other in pairs:
-            ends = [(first, other), (other, first)]
             both = first in reachable and other in reachable
-            for node, peer in ends:
+            for node, peer in ((first, other), (other, first)):
                 if node in reachable:
                     rows += self.inject(node, make(peer, direction="out" if both else "both"), for_s)
         return rows
+
+    def collect(self, names: list[str], rpc: Callable[[str], Any]) -> Rows:
+        """Call each node, and return the faults that the calls return.
+
+        Raises `CliError` if fault injection is disabled on every node that responded.
+        """
+        from kvctl.remote.faults import DISABLED
+
+        rows = []
+        for name in names:
+            try:
+                rows += [(name, fault) for fault in self.try_call(name, rpc) or ()]
+            except CliError as failure:
+                if failure.reason != DISABLED:
+                    raise
+                self.disabled[name] = failure
+        if self.disabled and len(self.disabled) + len(self.unreachable) == len(names):
+            raise list(self.disabled.values())[-1]
+        return rows
+
+    def skipped(self) -> dict[str, str]:
+        """Return the reason why each skipped node was skipped, by node name."""
+        reasons = {}
+        for name, failure in self.unreachable.items():
+            if failure.label != NO_ANSWER:
+                reasons[name] = failure.message
+            else:
+                reasons[name] = "timed out" if failure.reason == "DEADLINE_EXCEEDED" else "unreachable"
+        return reasons | dict.fromkeys(self.disabled, "fault injection is disabled (faults.enabled = false)")
 
 
 @contextmanager
@@ -133,8 +158,7 @@ def open_nodes(context: Context) -> Iterator[Nodes]:
         yield Nodes(client, addresses)
 
 
-group = typer.Typer(no_args_is_help=True, help="Inject temporary link, disk and clock faults, for game days.")
-app.add_typer(group, name="fault", rich_help_panel=CLUSTER)
+group = command_group("fault", CLUSTER, "Inject temporary link, disk and clock faults, for game days.")
 
 
 @command(group, "link")
@@ -142,12 +166,7 @@ def link(
     context: Context,
     node: NodeArgument,
     peer: Annotated[
-        str,
-        typer.Argument(
-            metavar="[PEER]",
-            help="Node at the other end of the link (default: all other nodes).",
-            autocompletion=complete_node,
-        ),
+        str, node_argument("[PEER]", "Node at the other end of the link (default: all other nodes).")
     ] = "",
     drop_all: Annotated[bool, typer.Option("--drop-all", help="Drop every message.")] = False,
     loss: Annotated[
@@ -226,9 +245,8 @@ def partition(
             raise usage(
                 "the other side of the partition is empty", f"the nodes are {', '.join(nodes.addresses)}"
             )
-        return injected_result(
-            nodes, nodes.inject_between([(a, b) for a in left for b in right], drop_all, for_)
-        )
+        pairs = list(itertools.product(left, right))
+        return injected_result(nodes, nodes.inject_between(pairs, drop_all, for_))
 
 
 def _group(text: str, nodes: Nodes) -> list[str]:
@@ -305,19 +323,13 @@ def list_(context: Context) -> Result:
     Nodes that are unreachable or have fault injection disabled are listed too.
     """
     with open_nodes(context) as nodes:
-        rows, disabled = _each(nodes, list(nodes.addresses), nodes.client.active)
-        return faults_result(rows, skipped_nodes(nodes, disabled))
+        return faults_result(nodes, nodes.collect(list(nodes.addresses), nodes.client.active))
 
 
 @command(group, "heal")
 def heal(
     context: Context,
-    node: Annotated[
-        str,
-        typer.Argument(
-            metavar="[NODE]", help="Node to heal (default: all nodes).", autocompletion=complete_node
-        ),
-    ] = "",
+    node: Annotated[str, node_argument("[NODE]", "Node to heal (default: all nodes).")] = "",
     fault_id: Annotated[
         str, typer.Option("--id", help="Heal only this fault of NODE, as shown by kvctl fault list.")
     ] = "",
@@ -332,52 +344,15 @@ def heal(
         raise usage("--id requires a NODE", "for example kvctl fault heal n1 --id 3")
     with open_nodes(context) as nodes:
         names = [node] if node else list(nodes.addresses)
-        rows, disabled = _each(nodes, names, lambda address: nodes.client.heal(address, fault_id))
+        rows = nodes.collect(names, lambda address: nodes.client.heal(address, fault_id))
         if node and not rows and (failure := nodes.unreachable.get(node)):
             raise failure
-    skipped = skipped_nodes(nodes, disabled)
+    skipped = nodes.skipped()
     healed = [f"healed  {name}  {fault.id}  {fault_text(fault)}" for name, fault in rows]
     nothing = "there was nothing to heal" + (" on the reachable nodes" if nodes.unreachable else "")
     notes = [Notice(f"{name}: {reason}", terminal_only=True) for name, reason in skipped.items()]
     data = {"healed": [fault_json(name, fault) for name, fault in rows], "skipped": skipped}
     return Result(data, [*(healed or [nothing]), *notes])
-
-
-def _each(
-    nodes: Nodes, names: list[str], rpc: Callable[[str], Any]
-) -> tuple[list[tuple[str, Any]], list[str]]:
-    """Call each node, and return the fault rows and the nodes that have fault injection disabled.
-
-    Raises `CliError` if fault injection is disabled on every node that responded.
-    """
-    from kvctl.remote.faults import DISABLED
-
-    rows = []
-    disabled = []
-    last: CliError | None = None
-    for name in names:
-        try:
-            rows += [(name, fault) for fault in nodes.try_call(name, rpc) or ()]
-        except CliError as failure:
-            if failure.reason != DISABLED:
-                raise
-            last = failure
-            disabled.append(name)
-    if last is not None and len(disabled) + len(nodes.unreachable) == len(names):
-        raise last
-    return rows, disabled
-
-
-def skipped_nodes(nodes: Nodes, disabled: Iterable[str] = ()) -> dict[str, str]:
-    """Return the reason why each skipped node was skipped, by node name."""
-    unreachable = {
-        name: "timed out" if failure.reason == "DEADLINE_EXCEEDED" else "unreachable"
-        for name, failure in nodes.unreachable.items()
-    }
-    unreachable |= {
-        name: failure.message for name, failure in nodes.unreachable.items() if failure.label != NO_ANSWER
-    }
-    return unreachable | dict.fromkeys(disabled, "fault injection is disabled (faults.enabled = false)")
 
 
 def fault_json(node: str, fault: fault_pb2.InjectedFault) -> dict[str, Any]:
@@ -388,16 +363,17 @@ def fault_json(node: str, fault: fault_pb2.InjectedFault) -> dict[str, Any]:
     return {"node": node, "id": fault.id, "kind": kind, **what, **times}
 
 
-def injected_result(nodes: Nodes, rows: list[tuple[str, Any]]) -> Result:
+def injected_result(nodes: Nodes, rows: Rows) -> Result:
     """Return the result for newly injected faults. Raise `CliError` if no node responded."""
     if not rows:
         raise next(iter(nodes.unreachable.values()))
-    return faults_result(rows, skipped_nodes(nodes))
+    return faults_result(nodes, rows)
 
 
-def faults_result(rows: list[tuple[str, Any]], skipped: dict[str, str]) -> Result:
+def faults_result(nodes: Nodes, rows: Rows) -> Result:
     """Return a result that lists faults and skipped nodes."""
-    table: list[list[object]] = [[name, fault.id, fault_text(fault), ends_in(fault)] for name, fault in rows]
+    skipped = nodes.skipped()
+    table = [[name, fault.id, fault_text(fault), ends_in(fault)] for name, fault in rows]
     table += [[name, "", reason, ""] for name, reason in skipped.items()]
     data = {"faults": [fault_json(name, fault) for name, fault in rows], "skipped": skipped}
     return Result(data, [Table(["node", "id", "fault", "ends in"], table)])

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
-from kvctl.cli.errors import CliError, ExitCode
+from kvctl.cli.errors import CliError, ExitCode, successes
 from kvctl.cli.format import enum_name, numbers_text
 from kvctl.cli.format_status import used_text
 from kvctl.cli.options import CLUSTER, Context, app, command
@@ -78,8 +78,6 @@ def health(
 
 def check_health(context: Context) -> Health:
     """Fetch and evaluate every node's status. An unreachable cluster is reported as a problem."""
-    from kvapi.v1 import cluster_pb2
-
     with context.admin() as admin:
         try:
             topology = admin.topology()
@@ -87,10 +85,7 @@ def check_health(context: Context) -> Health:
             if failure.code is not ExitCode.UNAVAILABLE:
                 raise
             return Health([], [failure.message])
-        request = cluster_pb2.StatusRequest()
-        responses = admin.every(
-            lambda stub, timeout_s: stub.Status.future(request, timeout=timeout_s), topology.members
-        )
+        responses = admin.statuses(topology.members)
     return evaluate_health(topology, {member.name: response for member, response in responses.items()})
 
 
@@ -102,8 +97,8 @@ def _check_identity(
         return response
     if response.node.name.partition("~")[0] != name.partition("~")[0]:
         message = f"its address in the cluster map belongs to {response.node.name}; see kvctl node list"
-        return CliError(ExitCode.UNAVAILABLE, "NOT_A_MEMBER", message)
-    message = f"the node is lost, and {response.node.name} is replacing it; see kvctl node list"
+    else:
+        message = f"the node is lost, and {response.node.name} is replacing it; see kvctl node list"
     return CliError(ExitCode.UNAVAILABLE, "NOT_A_MEMBER", message)
 
 
@@ -118,8 +113,8 @@ def _address_problems(
         if member.advertised_address
     ]
     callers: dict[tuple[str, str], list[str]] = {}
-    for name, response in responses.items():
-        for peer in () if isinstance(response, CliError) else sorted(response.unreachable_peers.items()):
+    for name, status in successes(responses).items():
+        for peer in sorted(status.unreachable_peers.items()):
             callers.setdefault(peer, []).append(name)
     for (name, address), names in callers.items():
         problems.append(
@@ -138,8 +133,8 @@ def evaluate_health(
     addresses = {member.name: member.address for member in topology.members}
     responses = {name: _check_identity(name, response) for name, response in responses.items()}
     leaders: dict[int, tuple[int, str, Mapping[str, int]]] = {}
-    for name, response in responses.items():
-        for shard in () if isinstance(response, CliError) else response.shards:
+    for name, status in successes(responses).items():
+        for shard in status.shards:
             # A partitioned leader may still claim leadership, so the highest term wins.
             if shard.role == kv_pb2.ROLE_LEADER and shard.term >= leaders.get(shard.shard, (0, "", {}))[0]:
                 leaders[shard.shard] = (shard.term, name, shard.lag)
@@ -193,7 +188,7 @@ def evaluate_health(
         for number, lag in lags.items():
             if lag > LAG_ENTRIES_MAX:
                 problems.append(f"{name} is {lag:,} entries behind the leader of shard {number}")
-    statuses = [response for response in responses.values() if not isinstance(response, CliError)]
+    statuses = successes(responses).values()
     if split := next((status.split_restore for status in statuses if status.split_restore), ""):
         # The responses describe different clusters, so the other findings would be misleading.
         problems = [split]
@@ -206,12 +201,8 @@ def evaluate_health(
             f"shard{'s' * (len(leaderless) > 1)} {numbers_text(leaderless)} "
             f"{'have' if len(leaderless) > 1 else 'has'} no leader"
         )
-    return Health(
-        nodes,
-        problems,
-        all(len(placement.replicas) >= FAULT_TOLERANT_REPLICAS_MIN for placement in topology.shards),
-        warnings,
-    )
+    can_spare_a_node = all(len(shard.replicas) >= FAULT_TOLERANT_REPLICAS_MIN for shard in topology.shards)
+    return Health(nodes, problems, can_spare_a_node, warnings)
 
 
 def format_health(report: Health) -> list[Part]:
@@ -221,15 +212,8 @@ def format_health(report: Health) -> list[Part]:
         rows: list[list[object]] = []
         for node in report.nodes:
             leads = f"{node['leads']}/{node['shards']}" if node["state"] else ""
-            rows.append(
-                [
-                    node["name"],
-                    node["address"],
-                    node["state"] or node["failure"],
-                    leads,
-                    f"{node['lag']:,}",
-                ]
-            )
+            state = node["state"] or node["failure"]
+            rows.append([node["name"], node["address"], state, leads, f"{node['lag']:,}"])
         parts.append(Table(["node", "address", "state", "leads", "lag"], rows, right="leads lag"))
     parts += [f"warning: {warning}" for warning in report.warnings]
     if not report.problems:

@@ -16,7 +16,7 @@ import typer
 from kvctl.cli.errors import CliError, ExitCode, usage
 from kvctl.cli.files import open_input, open_output, output_name
 from kvctl.cli.format import count_text
-from kvctl.cli.options import KEYS, Context, OperationTimeout, app, command
+from kvctl.cli.options import KEYS, Context, OperationTimeout, PauseOption, app, command
 from kvctl.cli.output import Notice, Result, note
 from kvctl.cli.progress import track_progress
 from kvctl.formats.etcd_import import etcd_to_jsonl
@@ -39,15 +39,7 @@ def export(
         str, typer.Argument(metavar="[PREFIX]", help="Export only keys with this prefix ('' for all keys).")
     ] = "",
     file: Annotated[str, typer.Argument(metavar="[FILE]", help="Output file; - is standard output.")] = "-",
-    pause_ms: Annotated[
-        int,
-        typer.Option(
-            "--pause-ms",
-            min=1,
-            max=300,
-            help="Maximum time in milliseconds to pause commits for the snapshot.",
-        ),
-    ] = 50,
+    pause_ms: PauseOption = 50,
 ) -> Result:
     """Export keys and values as JSON Lines, sorted by key.
 
@@ -74,14 +66,8 @@ def export(
             {"keys": progress.number, "skipped": skipped, "file": file}, [*messages, f"exported  {progress}"]
         )
     if prefix and not progress.number and not skipped:
-        return Result(
-            parts=[
-                Notice(
-                    f"no key has the prefix '{prefix}'; to export all keys to a file, "
-                    "run kvctl export '' FILE"
-                )
-            ]
-        )
+        notice = f"no key has the prefix '{prefix}'; to export all keys to a file, run kvctl export '' FILE"
+        return Result(parts=[Notice(notice)])
     return Result(parts=[*map(Notice, messages), Notice(f"exported  {progress}", terminal_only=True)])
 
 
@@ -95,10 +81,8 @@ def _items(context: Context, prefix: bytes, pause_ms: int) -> Generator[tuple[It
         if failure.reason not in SNAPSHOT_REQUIREMENTS:
             raise
         with open_client(context) as client:
-            yield from (
-                (Item(item.key, item.value, item.ttl_remaining), item.lease or 0)
-                for item in client.range(prefix=prefix)
-            )
+            for item in client.range(prefix=prefix):
+                yield Item(item.key, item.value, item.ttl_remaining), item.lease or 0
         note(
             "the export was read page by page and is not a consistent snapshot, "
             f"which requires {SNAPSHOT_REQUIREMENTS[failure.reason]}"

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvctl.cli.completion import complete_node, complete_shard
+from kvctl.cli.completion import ShardOption, complete_node, complete_shard, node_argument
 from kvctl.cli.errors import CliError, check_name, usage
 from kvctl.cli.format import duration_text, enum_name, hlc_time, message_json, time_text
 from kvctl.cli.options import CLUSTER, Context, LimitOption, app, command
@@ -82,10 +82,8 @@ def topology(context: Context) -> Result:
         for shard in sorted(response.shards, key=lambda shard: shard.shard)
     ]
     title = f"Cluster {response.cluster_id}, epoch {response.epoch}, hash {response.key_hash}"
-    return Result(
-        message_json(response),
-        [Table(["shard", "leader", "term", "replicas"], rows, title, right="shard term")],
-    )
+    table = Table(["shard", "leader", "term", "replicas"], rows, title, right="shard term")
+    return Result(message_json(response), [table])
 
 
 @command(app, "transfer-leader", panel=CLUSTER)
@@ -94,14 +92,7 @@ def transfer_leader(
     shard: Annotated[
         int, typer.Argument(min=0, metavar="SHARD", help="Shard number.", autocompletion=complete_shard)
     ],
-    to: Annotated[
-        str,
-        typer.Argument(
-            metavar="[NODE]",
-            help="New leader (default: the most up-to-date follower).",
-            autocompletion=complete_node,
-        ),
-    ] = "",
+    to: Annotated[str, node_argument("[NODE]", "New leader (default: the most up-to-date follower).")] = "",
 ) -> Result:
     """Transfer a shard's leadership to another node."""
     from kvapi.v1 import cluster_pb2
@@ -110,23 +101,18 @@ def transfer_leader(
     with context.admin() as admin:
         shard_map = admin.topology()
         _prefer_leader(admin, shard_map, shard)  # Only the leader can transfer leadership.
-        placement = next((placement for placement in shard_map.shards if placement.shard == shard), None)
-        already_leader = placement is not None and to != "" and placement.leader == to
         _, response = admin.any(lambda stub, timeout_s: stub.TransferLeadership(request, timeout=timeout_s))
-    already_leader = already_leader and response.leader == to
-    text = f"{response.leader} leads shard {shard} in term {response.term}"
-    if already_leader:
-        text = f"{response.leader} already leads shard {shard} in term {response.term}"
+    led_before = any(placement.shard == shard and placement.leader == to for placement in shard_map.shards)
+    already_leader = to != "" and led_before and response.leader == to
+    verb = "already leads" if already_leader else "leads"
+    text = f"{response.leader} {verb} shard {shard} in term {response.term}"
     return Result({"shard": shard, **message_json(response), "already_leader": already_leader}, [text])
 
 
 @command(app, "superseded", takes_bytes=True, panel=CLUSTER)
 def superseded(
     context: Context,
-    shard: Annotated[
-        int | None,
-        typer.Option("--shard", min=0, help="Show only this shard.", autocompletion=complete_shard),
-    ] = None,
+    shard: ShardOption = None,
     limit: LimitOption = 100,
 ) -> Result:
     """List the eventual writes that had no effect, with the reason and the write that superseded each."""
@@ -168,11 +154,15 @@ def superseded(
     ]
     headers = ["written", "shard", "key", "operation", "revision", "reason", "superseded by"]
     title = f"{total} superseded since the shards were created"
-    right = "shard revision superseded by"
-    wide = "shard operation revision"
-    return Result(
-        {"total": total, "writes": data}, [Table(headers, rows, title, right=right, wide=wide, data="key")]
+    table = Table(
+        headers,
+        rows,
+        title,
+        right="shard revision superseded by",
+        wide="shard operation revision",
+        data="key",
     )
+    return Result({"total": total, "writes": data}, [table])
 
 
 @command(app, "events", panel=CLUSTER)
@@ -193,15 +183,12 @@ def events(
     with context.admin() as admin:
         responses = admin.every(lambda stub, timeout_s: stub.Events.future(request, timeout=timeout_s))
     check_name("node", node, [member.name for member in responses])
+    seen = []
     for member, response in responses.items():
         if isinstance(response, CliError):
             note(f"the events recorded by {member.name} are missing: {response.message}")
-    seen = [
-        (event, member.name)
-        for member, response in responses.items()
-        if not isinstance(response, CliError)
-        for event in response.events
-    ]
+        else:
+            seen += [(event, member.name) for event in response.events]
     seen = sorted(seen, key=lambda row: -row[0].at_ms)[:limit]
     data = [
         {"observer": observer, "time": time_text(event.at_ms), **message_json(event)}

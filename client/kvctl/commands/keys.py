@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from kvctl.atomic_write import atomic_write
-from kvctl.cli.errors import CliError, ExitCode, usage
+from kvctl.cli.errors import CliError, ExitCode, not_found, usage
 from kvctl.cli.format import count_text, duration_text, hlc_time, size_text
 from kvctl.cli.format_kv import item_json, items_json, served_json, served_text
 from kvctl.cli.options import KEYS, Context, ReadConsistency, Results, WriteConsistency, app, command
@@ -106,16 +106,15 @@ def _value(context: Context, text: str) -> bytes:
     return read_input() if text == "-" else context.encoding.decode(text, "VALUE")
 
 
-def _write_result(context: Context, key: bytes, result: Any, **more: Any) -> Result:
-    """Return the result of a put, delete or increment."""
+def _write_result(context: Context, key: bytes, result: Any, text: str = "", **more: Any) -> Result:
+    """Return the result of a put, delete or increment.
+
+    `text` describes a committed write, and defaults to "ok" with the revision. `more` adds JSON fields.
+    """
     if result.operation_id:
         text = f"accepted  operation {result.operation_id}  acks {result.acks}"
-    elif "number" in more:
-        text = str(more["number"])
-    elif more.get("found") is False:
-        text = "did not exist"
-    else:
-        text = f"{'deleted' if 'found' in more else 'ok'}  revision {result.revision}"
+    elif not text:
+        text = f"ok  revision {result.revision}"
     data = {
         **context.encoding.json_field("key", key),
         **more,
@@ -180,25 +179,16 @@ def get(
     if found is None:
         if context.as_json:
             return Result({**key_json, "found": False, "served": served_data}, exit_code=ExitCode.NOT_FOUND)
-        raise CliError(
-            ExitCode.NOT_FOUND,
-            "NOT_FOUND",
-            f"key '{context.encoding.encode(name)}' does not exist ({served})",
-        )
+        raise not_found(f"key '{context.encoding.encode(name)}' does not exist ({served})")
     tentative = "TENTATIVE: may still be superseded; " if found.tentative else ""
-    left = (
-        ""
-        if found.ttl_remaining is None
-        else f", {duration_text(found.ttl_remaining)} left" + f" of lease {found.lease}" * bool(found.lease)
-    )
+    left = ""
+    if found.ttl_remaining is not None:
+        lease = f" of lease {found.lease}" if found.lease else ""
+        left = f", {duration_text(found.ttl_remaining)} left{lease}"
     remark = f"{tentative}revision {found.revision}, version {found.version}{left}; {served}"
-    return Result(
-        {**key_json, "found": True, **item_json(context, name, found), "served": served_data},
-        [
-            found.value if raw else context.encoding.format_value(found.value),
-            Notice(remark, terminal_only=True),
-        ],
-    )
+    data = {**key_json, "found": True, **item_json(context, name, found), "served": served_data}
+    value = found.value if raw else context.encoding.format_value(found.value)
+    return Result(data, [value, Notice(remark, terminal_only=True)])
 
 
 @command(app, "del", "delete", "rm", takes_bytes=True, panel=KEYS)
@@ -234,7 +224,8 @@ def delete(
     name = context.encoding.decode(key, "KEY")
     with open_client(context) as client, _session(client, session) as target:
         result = target.delete(name, consistency=consistency.value, acks=acks, if_revision=if_revision)
-    return _write_result(context, name, result, found=result.found)
+    text = f"deleted  revision {result.revision}" if result.found else "did not exist"
+    return _write_result(context, name, result, text, found=result.found)
 
 
 def _delete_all(context: Context, prefix: bytes, yes: bool) -> Result:
@@ -333,7 +324,7 @@ def incr(
         )
     if result.out_of_bounds:
         raise _out_of_bounds(f"key '{context.encoding.encode(name)}'", result.value or 0, by, low, high)
-    return _write_result(context, name, result, number=result.value)
+    return _write_result(context, name, result, str(result.value), number=result.value)
 
 
 def _out_of_bounds(key: str, number: int, by: int, low: int | None, high: int | None) -> CliError:
@@ -450,14 +441,13 @@ def write_status(
     deadline = time.monotonic() + context.timeout_s
     with open_client(context) as client:
         result = client.write_status(operation_id)
-        while (
-            wait and result.state in (WriteState.PENDING, WriteState.UNKNOWN) and time.monotonic() < deadline
-        ):
+        unsettled = (WriteState.PENDING, WriteState.UNKNOWN)
+        while wait and result.state in unsettled and time.monotonic() < deadline:
             time.sleep(SETTLE_POLL_S)
             result = client.write_status(operation_id)
     is_known = result.state is not WriteState.UNKNOWN
     if not is_known and not context.as_json:
-        raise CliError(ExitCode.NOT_FOUND, "NOT_FOUND", f"unknown operation {operation_id}")
+        raise not_found(f"unknown operation {operation_id}")
     cause_text = ""
     if result.state is WriteState.SUPERSEDED:
         winner = f"revision {result.superseded_by}" if result.superseded_by else "an unknown write"

@@ -30,7 +30,7 @@ SAME_PERIOD_RATIO = 0.9
 
 @command(app, "latency", panel=CLUSTER)
 def latency(
-    call: Context,
+    context: Context,
     files: FilesArgument = None,
     operation: Annotated[
         str,
@@ -72,10 +72,10 @@ def latency(
         return Result(_json(snapshot, rows), _parts(_title(snapshot), rows), refreshes=refreshes)
 
     if files:
-        return _from_files(call, [Path(file) for file in files], sampled_by or "", select_rows)
+        return _from_files(context, [Path(file) for file in files], sampled_by or "", select_rows)
     if watch or every:
-        return (to_result(snapshot, refreshes=True) for snapshot in _intervals(call, every or INTERVAL_S))
-    return to_result(_fetch(call))
+        return (to_result(snapshot, refreshes=True) for snapshot in _intervals(context, every or INTERVAL_S))
+    return to_result(_fetch(context))
 
 
 def _matches(name: str, operation: str) -> bool:
@@ -85,15 +85,15 @@ def _matches(name: str, operation: str) -> bool:
     """
     if not operation:
         return not name.startswith("cluster.")
-    return name.lower() == operation.lower() or name.lower().startswith(
-        (f"{operation.lower()}.", f"{operation.lower()}/")
-    )
+    name = name.lower()
+    operation = operation.lower()
+    return name == operation or name.startswith((f"{operation}.", f"{operation}/"))
 
 
-def _from_files(call: Context, paths: list[Path], sampled_by: str, select_rows: Any) -> Result:
+def _from_files(context: Context, paths: list[Path], sampled_by: str, select_rows: Any) -> Result:
     from kvctl.traces.latency import latency_of_traces
 
-    with open_store(call, paths) as store:
+    with open_store(context, paths) as store:
         rows = select_rows(latency_of_traces(store, sampled_by))
         unsampled = store.count("sampled_by in ('slow', 'failed', 'superseded')")
         total = store.count("not background")
@@ -109,10 +109,10 @@ def _from_files(call: Context, paths: list[Path], sampled_by: str, select_rows: 
     )
 
 
-def _fetch(call: Context) -> Snapshot:
+def _fetch(context: Context) -> Snapshot:
     from kvctl.traces.latency import read_latency
 
-    with call.admin() as admin:
+    with context.admin() as admin:
         snapshot = read_latency(admin)
     if not snapshot.nodes:
         reason = "; ".join(snapshot.unreachable.values())
@@ -120,15 +120,15 @@ def _fetch(call: Context) -> Snapshot:
     return snapshot
 
 
-def _intervals(call: Context, every_s: float) -> Iterator[Snapshot]:
+def _intervals(context: Context, every_s: float) -> Iterator[Snapshot]:
     """Yield the counts of each interval forever. An interval in which no node responds is empty."""
     from kvctl.traces.latency import Snapshot
 
-    earlier = _fetch(call)
+    earlier = _fetch(context)
     while True:
         time.sleep(every_s)
         try:
-            now = _fetch(call)
+            now = _fetch(context)
         except CliError as failure:
             if failure.is_denial:
                 raise
@@ -145,12 +145,11 @@ def _title(snapshot: Snapshot) -> str:
     if min(seconds.values(), default=0.0) >= SAME_PERIOD_RATIO * longest:
         title = f"{', '.join(seconds) or 'no nodes'}, the last {duration_text(longest)}"
     else:
-        title = "since each node's start: " + ", ".join(
-            f"{name} {duration_text(period_s)}" for name, period_s in seconds.items()
-        )
-    return title + (
-        f"; no response from {', '.join(sorted(snapshot.unreachable))}" if snapshot.unreachable else ""
-    )
+        periods = ", ".join(f"{name} {duration_text(period_s)}" for name, period_s in seconds.items())
+        title = f"since each node's start: {periods}"
+    if snapshot.unreachable:
+        title += f"; no response from {', '.join(sorted(snapshot.unreachable))}"
+    return title
 
 
 def _parts(title: str, rows: Sequence[Row]) -> list[Part]:
@@ -168,34 +167,19 @@ def _parts(title: str, rows: Sequence[Row]) -> list[Part]:
         ]
         for row in rows
     ]
-    headers = [
-        "operation",
-        "consistency",
-        "stage",
-        "count",
-        "average",
-        "min",
-        "max",
-        "p50",
-        "p95",
-        "p99",
-        "p99.9",
-    ]
-    return [
-        title,
-        Table(headers, table, right="count average min max p50 p95 p99 p99.9", wide="average min p95 p99.9"),
-    ]
+    numbers = "count average min max p50 p95 p99 p99.9"
+    headers = ["operation", "consistency", "stage", *numbers.split()]
+    return [title, Table(headers, table, right=numbers, wide="average min p95 p99.9")]
 
 
 def _row_json(row: Row) -> dict[str, Any]:
-    figures = {f"{figure}_ms": round(getattr(row.summary, figure) / 1000, 3) for figure in FIGURES}
-    named = {
+    return {
         "operation": row.operation,
         "consistency": row.consistency,
         "stage": row.stage,
         "count": row.summary.count,
+        **{f"{figure}_ms": round(getattr(row.summary, figure) / 1000, 3) for figure in FIGURES},
     }
-    return named | figures
 
 
 def _json(snapshot: Snapshot, rows: Sequence[Row]) -> dict[str, Any]:

@@ -7,17 +7,16 @@ from typing import Annotated
 
 import typer
 
-from kvctl.cli.errors import CliError, ExitCode
+from kvctl.cli.errors import not_found
 from kvctl.cli.format import duration_text
-from kvctl.cli.options import KEYS, Context, OperationTimeout, app, command
+from kvctl.cli.options import KEYS, Context, OperationTimeout, command, command_group
 from kvctl.cli.output import Notice, Part, Result
 from kvctl.cli.table import Table
 from kvctl.remote.store import open_client
 
 KEYS_SHOWN = 3
 
-group = typer.Typer(no_args_is_help=True, help="List and revoke leases, including those of locks.")
-app.add_typer(group, name="lease", rich_help_panel=KEYS)
+group = command_group("lease", KEYS, "List and revoke leases, including those of locks.")
 
 
 @command(group, "list", "ls", takes_bytes=True, timeout=OperationTimeout)
@@ -42,9 +41,8 @@ def list_(
                 "first_keys": keys,
             }
         )
-        shown = " ".join(map(context.encoding.encode, lease.keys[:KEYS_SHOWN])) + " and more" * (
-            len(lease.keys) > KEYS_SHOWN
-        )
+        more = " and more" if len(lease.keys) > KEYS_SHOWN else ""
+        shown = " ".join(map(context.encoding.encode, lease.keys[:KEYS_SHOWN])) + more
         rows.append([str(lease.id), duration_text(lease.ttl), duration_text(lease.ttl_remaining), shown])
     table = Table(["lease", "ttl", "remaining", "keys"], rows, right="ttl remaining", data="keys")
     parts: list[Part] = [table if rows else "no leases"]
@@ -65,10 +63,5 @@ def revoke(
     """
     with open_client(context) as client:
         if not client.revoke_lease(lease):
-            raise CliError(
-                ExitCode.NOT_FOUND,
-                "NOT_FOUND",
-                f"lease {lease} has expired or does not exist",
-                "see kvctl lease list",
-            )
+            raise not_found(f"lease {lease} has expired or does not exist", "see kvctl lease list")
     return Result({"lease": str(lease), "revoked": True}, ["revoked"])

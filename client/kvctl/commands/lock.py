@@ -60,12 +60,8 @@ def lock(
 
     path = shutil.which(argv[0])
     if path is None and os.sep in argv[0] and os.path.exists(argv[0]):
-        raise CliError(
-            ExitCode.NOT_EXECUTABLE,
-            "NOT_EXECUTABLE",
-            f"{argv[0]!r} is not an executable file",
-            "check the file's permissions",
-        )
+        message = f"{argv[0]!r} is not an executable file"
+        raise CliError(ExitCode.NOT_EXECUTABLE, "NOT_EXECUTABLE", message, "check the file's permissions")
     if path is None:
         hint = "to run a shell command, use kvctl lock NAME -- sh -c '...'"
         raise CliError(
@@ -77,14 +73,10 @@ def lock(
     with open_client(context, waits_for_cluster=wait != 0) as client:
         # This message is only informational. Acquiring the lock reports any error that matters.
         with suppress(KvError):
-            if (
-                sys.stderr.isatty()
-                and len(holders := client.lock_queue(name, limit=limit, timeout=1)) >= limit
-            ):
-                note(
-                    f"{name} is held by "
-                    f"{', '.join(context.encoding.shorten(holder.value) for holder in holders)}"
-                )
+            holders = client.lock_queue(name, limit=limit, timeout=1) if sys.stderr.isatty() else []
+            if len(holders) >= limit:
+                names = ", ".join(context.encoding.shorten(holder.value) for holder in holders)
+                note(f"{name} is held by {names}")
         with client.semaphore(name, limit, ttl=ttl, wait_timeout=wait, lock_delay=GRACE_S + 1) as held:
             program.environment[b"KVCTL_LOCK_TOKEN"] = b"%d" % held.fencing_token
             outcome = run_supervised(program, lambda: held.ttl_remaining, GRACE_S)

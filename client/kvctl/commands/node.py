@@ -7,16 +7,16 @@ its progress.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvctl.cli.completion import complete_node
-from kvctl.cli.errors import CliError, ExitCode, usage
+from kvctl.cli.completion import node_argument
+from kvctl.cli.errors import CliError, ExitCode, successes, usage
 from kvctl.cli.format import count_text, enum_name, message_json, size_text
-from kvctl.cli.options import CLUSTER, Context, Results, app, command, parse_endpoints
+from kvctl.cli.options import CLUSTER, Context, Results, command, command_group, parse_endpoints
 from kvctl.cli.output import Notice, Result, spinner
 from kvctl.cli.table import Table
 from kvctl.node_config import render_config
@@ -24,14 +24,14 @@ from kvctl.node_config import render_config
 if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2
 
+    Predicate = Callable[[cluster_pb2.NodesResponse], bool]
+
 POLL_INTERVAL_S = 0.2
 PROGRESS_INTERVAL_S = 2.0
 PLANS = ("", "drained", "removed")
 """The final state of a member for each value of `NodeShards.plan`."""
 
-NodeArgument = Annotated[
-    str, typer.Argument(metavar="NODE", help="Name of the node.", autocompletion=complete_node)
-]
+NodeArgument = Annotated[str, node_argument("NODE", "Name of the node.")]
 WaitOption = Annotated[
     bool, typer.Option("--wait", "-w", help="Wait until all replicas have moved, and show the progress.")
 ]
@@ -39,8 +39,7 @@ ReplicationFactorOption = Annotated[
     int, typer.Option("--replication-factor", min=0, max=7, help="Also set the number of replicas per shard.")
 ]
 
-group = typer.Typer(no_args_is_help=True, help="Add, replace, drain and remove nodes.")
-app.add_typer(group, name="node", rich_help_panel=CLUSTER)
+group = command_group("node", CLUSTER, "Add, replace, drain and remove nodes.")
 
 
 def _nodes(context: Context) -> cluster_pb2.NodesResponse:
@@ -56,7 +55,7 @@ def _nodes(context: Context) -> cluster_pb2.NodesResponse:
         return admin.any(lambda stub, timeout_s: stub.Nodes(cluster_pb2.NodesRequest(), timeout=timeout_s))[1]
 
 
-def _numbers(shards: list[int]) -> str:
+def _numbers(shards: Iterable[int]) -> str:
     return ",".join(map(str, shards)) or "-"
 
 
@@ -74,8 +73,8 @@ def _table(response: cluster_pb2.NodesResponse) -> Result:
                 node.member.address,
                 state,
                 node.zone or "-",
-                _numbers(list(node.shards)),
-                _numbers(list(node.leads)),
+                _numbers(node.shards),
+                _numbers(node.leads),
                 " ".join(moving) or "-",
                 node.waits_for or plan or "-",
             ]
@@ -83,16 +82,14 @@ def _table(response: cluster_pb2.NodesResponse) -> Result:
     headers = ["node", "address", "state", "zone", "shards", "leads", "moves", "note"]
     moves = count_text(response.moving, "shard") if response.moving else "no shards"
     title = f"Epoch {response.epoch}, replication factor {response.copies}, {moves} moving"
-    notes = [Notice(response.waits_for)] if response.waits_for else []
+    notes = [response.waits_for] if response.waits_for else []
     if response.level < response.level_max:
         notes.append(
-            Notice(
-                "an upgrade is not finished: once all nodes run the new release and no rollback is needed, "
-                "run kvctl node finish-upgrade"
-            )
+            "an upgrade is not finished: once all nodes run the new release and no rollback is needed, "
+            "run kvctl node finish-upgrade"
         )
     wide = "" if any(node.zone for node in response.nodes) else "zone"
-    return Result(message_json(response), [Table(headers, rows, title, wide=wide), *notes])
+    return Result(message_json(response), [Table(headers, rows, title, wide=wide), *map(Notice, notes)])
 
 
 @command(group, "list")
@@ -105,29 +102,22 @@ def list_nodes(context: Context) -> Result:
 
 def _fill_leads(context: Context, response: cluster_pb2.NodesResponse) -> None:
     """Fill in the shards that each node leads. A node knows only the leaders of shards that it hosts."""
-    from kvapi.v1 import cluster_pb2, kv_pb2
+    from kvapi.v1 import kv_pb2
 
-    request = cluster_pb2.StatusRequest()
     with context.admin() as admin:
-        members = [node.member for node in response.nodes if node.member.address]
-        statuses = admin.every(
-            lambda stub, timeout_s: stub.Status.future(request, timeout=timeout_s), members
-        )
+        statuses = admin.statuses([node.member for node in response.nodes if node.member.address])
     leads = {
         status.node.name: [shard.shard for shard in status.shards if shard.role == kv_pb2.ROLE_LEADER]
-        for status in statuses.values()
-        if not isinstance(status, CliError)
+        for status in successes(statuses).values()
     }
     for node in response.nodes:
         node.leads[:] = leads.get(node.member.name, [])
 
 
-def _change(
-    context: Context, request: cluster_pb2.ChangeMembersRequest, wait: bool, is_done: Callable[..., bool]
-) -> Results:
+def _change(context: Context, wait: bool, is_done: Predicate, **change: Any) -> Results:
     """Submit a membership change. With `wait`, yield progress until `is_done` holds and no replica moves."""
     with context.admin() as admin:
-        _, response = admin.any(lambda stub, timeout_s: stub.ChangeMembers(request, timeout=timeout_s))
+        response = admin.change_members(**change)
     yield Result(message_json(response), [response.decided, *map(Notice, response.warnings)])
     if not wait:
         return
@@ -136,23 +126,16 @@ def _change(
     with spinner("Shards are moving …", context.as_json):
         while not is_done(current := _nodes(context)) or current.moving:
             arriving = [
-                f"{node.member.name} +{_numbers(list(node.arriving))}"
-                for node in current.nodes
-                if node.arriving
+                f"{node.member.name} +{_numbers(node.arriving)}" for node in current.nodes if node.arriving
             ]
             leaving = [
-                f"{node.member.name} -{_numbers(list(node.leaving))}"
-                for node in current.nodes
-                if node.leaving
+                f"{node.member.name} -{_numbers(node.leaving)}" for node in current.nodes if node.leaving
             ]
             progress = "; ".join([*arriving, *leaving]) or current.waits_for
             if progress != last_progress and not context.as_json:
                 last_progress = progress
-                yield (
-                    Result(parts=[Notice(f"{time.monotonic() - began:5.1f} s  {progress}")])
-                    if progress
-                    else Result(parts=[])
-                )
+                if progress:
+                    yield Result(parts=[Notice(f"{time.monotonic() - began:5.1f} s  {progress}")])
             if context.timeout_option_s and time.monotonic() - began > context.timeout_option_s:
                 raise CliError(
                     ExitCode.UNAVAILABLE,
@@ -164,7 +147,7 @@ def _change(
     yield Result(parts=[Notice(f"done after {time.monotonic() - began:.1f} s")])
 
 
-def _is_settled(name: str) -> Callable[[cluster_pb2.NodesResponse], bool]:
+def _is_settled(name: str) -> Predicate:
     """Return a predicate that holds once the node has joined and is not waiting for anything."""
     return lambda current: any(_matches(node, name) and not node.waits_for for node in current.nodes)
 
@@ -174,11 +157,15 @@ def _matches(node: cluster_pb2.NodeShards, name: str) -> bool:
     return name in (node.member.name, node.member.name.partition("~")[0])
 
 
-def _is_gone(name: str) -> Callable[[cluster_pb2.NodesResponse], bool]:
+def _is_drained(name: str) -> Predicate:
+    return lambda current: not any(node.shards for node in current.nodes if _matches(node, name))
+
+
+def _is_gone(name: str) -> Predicate:
     return lambda current: not any(_matches(node, name) for node in current.nodes)
 
 
-def _is_replaced(name: str, by: str) -> Callable[[cluster_pb2.NodesResponse], bool]:
+def _is_replaced(name: str, by: str) -> Predicate:
     """Return a predicate that holds once the lost member is gone and any same-name replacement has joined."""
     if by not in ("", name):
         return _is_gone(name)
@@ -206,7 +193,6 @@ def add(
     The node joins when it starts, receives its share of the shards, and then begins to serve. Adding a
     drained node makes it host shards again.
     """
-    from kvapi.v1 import cluster_pb2
     from kvcommon.credentials import Credentials
 
     name, _, address = node.partition("=")
@@ -224,9 +210,8 @@ def add(
             )
         with context.admin() as admin:
             topology = admin.topology()
-        members = {member.name.partition("~")[0]: member.address for member in topology.members} | {
-            name: address
-        }
+        members = {member.name.partition("~")[0]: member.address for member in topology.members}
+        members[name] = address
         credentials = Credentials.of_environment()
         has_tls = bool(credentials.ca_certs)
         text = render_config(
@@ -238,8 +223,7 @@ def add(
             trust_domain=credentials.required_trust_domain,
         )
         config.write_text(text)
-    request = cluster_pb2.ChangeMembersRequest(add=cluster_pb2.AddNode(name=name, address=address))
-    return _change(context, request, wait, _is_settled(name))
+    return _change(context, wait, _is_settled(name), add={"name": name, "address": address})
 
 
 @command(group, "replace")
@@ -261,10 +245,7 @@ def replace(
     After a disk failure, start the node with an empty data directory, then run this command. The empty node
     takes over the lost node's shards.
     """
-    from kvapi.v1 import cluster_pb2
-
-    request = cluster_pb2.ChangeMembersRequest(replace=cluster_pb2.ReplaceNode(name=node, by=by))
-    return _change(context, request, wait, _is_replaced(node, by))
+    return _change(context, wait, _is_replaced(node, by), replace={"name": node, "by": by})
 
 
 @command(group, "drain")
@@ -278,16 +259,7 @@ def drain(
 
     The node stays a member. Use kvctl node add to make it host shards again.
     """
-    from kvapi.v1 import cluster_pb2
-
-    change = cluster_pb2.DrainNode(name=node, copies=replication_factor)
-    request = cluster_pb2.ChangeMembersRequest(drain=change)
-    return _change(
-        context,
-        request,
-        wait,
-        lambda current: not any(member.shards for member in current.nodes if _matches(member, node)),
-    )
+    return _change(context, wait, _is_drained(node), drain={"name": node, "copies": replication_factor})
 
 
 @command(group, "remove")
@@ -301,22 +273,13 @@ def remove(
 
     The node may be up or down. A running node shuts down when it has been removed.
     """
-    from kvapi.v1 import cluster_pb2
-
-    change = cluster_pb2.RemoveNode(name=node, copies=replication_factor)
-    request = cluster_pb2.ChangeMembersRequest(remove=change)
-    return _change(context, request, wait, _is_gone(node))
+    return _change(context, wait, _is_gone(node), remove={"name": node, "copies": replication_factor})
 
 
 @command(group, "compact")
 def compact(
     context: Context,
-    node: Annotated[
-        str,
-        typer.Argument(
-            metavar="[NODE]", help="Node to compact (default: all nodes).", autocompletion=complete_node
-        ),
-    ] = "",
+    node: Annotated[str, node_argument("[NODE]", "Node to compact (default: all nodes).")] = "",
 ) -> Results:
     """Return the store's free pages to the file system, one node at a time.
 
@@ -353,10 +316,7 @@ def finish_upgrade(context: Context) -> Results:
 
     Until then, every node can be rolled back to the previous release. Afterwards, no node can.
     """
-    from kvapi.v1 import cluster_pb2
-
-    request = cluster_pb2.ChangeMembersRequest(finish_upgrade=cluster_pb2.FinishUpgrade())
-    return _change(context, request, False, lambda current: current.level == current.level_max)
+    return _change(context, False, lambda current: current.level == current.level_max, finish_upgrade={})
 
 
 @command(group, "replication-factor")
@@ -369,8 +329,4 @@ def set_replication_factor(
 
     If there are too few nodes, the remaining replicas are created when more nodes are added.
     """
-    from kvapi.v1 import cluster_pb2
-
-    return _change(
-        context, cluster_pb2.ChangeMembersRequest(copies=count), wait, lambda current: current.copies == count
-    )
+    return _change(context, wait, lambda current: current.copies == count, copies=count)

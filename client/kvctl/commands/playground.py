@@ -16,8 +16,8 @@ import typer
 from kvctl.cli.completion import complete_daemon
 from kvctl.cli.errors import ExitCode
 from kvctl.cli.format import duration_text
-from kvctl.cli.format_status import failure_notes
-from kvctl.cli.options import PLAYGROUND, Context, Results, Transport, app, command
+from kvctl.cli.format_status import failure_notes, leads_text, state_text, status_json
+from kvctl.cli.options import PLAYGROUND, Context, Results, Transport, app, command, command_group
 from kvctl.cli.output import Notice, Result, note, spinner
 from kvctl.cli.table import Table
 from kvctl.playground.current import directory_of, forget_playground, remember_playground
@@ -41,12 +41,12 @@ LOG_LINES = 20
 LOG_POLL_INTERVAL_S = 0.2
 
 
-def open_playground(call: Context) -> Playground:
+def open_playground(context: Context) -> Playground:
     """Open the playground in --dir, or the default one. Raise PlaygroundError if it does not exist."""
     from kvctl.playground.cluster import Playground, PlaygroundError
 
-    directory = directory_of(call.directory)
-    if call.directory is None and not (directory / "cluster.json").exists():
+    directory = directory_of(context.directory)
+    if context.directory is None and not (directory / "cluster.json").exists():
         raise PlaygroundError(
             "no playground found: none has been started, or it was deleted",
             hint="start one with kvctl cluster up, or specify its directory with --dir DIR",
@@ -69,16 +69,15 @@ def node_json(node: Node) -> dict[str, Any]:
     }
 
 
-group = typer.Typer(
-    no_args_is_help=True, help="Run a local cluster for experiments and tests. Alias: kvctl playground."
+group = command_group(
+    "cluster", PLAYGROUND, "Run a local cluster for experiments and tests. Alias: kvctl playground."
 )
-app.add_typer(group, name="cluster", rich_help_panel=PLAYGROUND)
 app.add_typer(group, name="playground", hidden=True)
 
 
 @command(group, "up")
 def up(
-    call: Context,
+    context: Context,
     nodes: Annotated[
         int | None, typer.Option("--nodes", min=1, max=9, help="Number of nodes (default: 3).")
     ] = None,
@@ -121,14 +120,14 @@ def up(
 
     began = time.monotonic()
     added = dict(parse_setting(text) for text in settings or ())
-    directory = directory_of(call.directory)
+    directory = directory_of(context.directory)
     is_new = not (directory / "cluster.json").exists()
     playground = Playground.create(
         directory, nodes, base_port, shards=shards, zones=zones, transport=transport, settings=added
     )
     try:
-        with spinner(f"Starting {len(playground.names)} nodes …", call.as_json):
-            started = playground.up(call.timeout_option_s or SERVE_TIMEOUT_S)
+        with spinner(f"Starting {len(playground.names)} nodes …", context.as_json):
+            started = playground.up(context.timeout_option_s or SERVE_TIMEOUT_S)
     except PlaygroundError as error:
         if is_new and not error.in_progress:
             # Delete a cluster that never started, so that the next attempt can use different options.
@@ -174,7 +173,7 @@ def _short_path(directory: Path) -> str:
 
 
 def _for_each_node(
-    call: Context, playground: Playground, names: Iterable[str], act: Callable[[str], tuple[str, float]]
+    context: Context, playground: Playground, names: Iterable[str], act: Callable[[str], tuple[str, float]]
 ) -> Results:
     """Call `act` for each node in turn, and yield the results.
 
@@ -187,7 +186,7 @@ def _for_each_node(
     done = []
     for name in names:
         text, seconds = act(name)
-        if not call.as_json:
+        if not context.as_json:
             yield Result(parts=[text])
         done.append({**node_json(playground.node(name)), "seconds": round(seconds, 3)})
     yield Result(done[0] if len(names) == 1 else {"nodes": done})
@@ -200,7 +199,7 @@ def _has_process(playground: Playground, names: list[str]) -> dict[str, bool]:
 
 @command(group, "add")
 def add(
-    call: Context,
+    context: Context,
     zone: Annotated[
         str | None,
         typer.Option(
@@ -209,21 +208,15 @@ def add(
     ] = None,
 ) -> Result:
     """Start a new node and add it to the cluster. Shards are rebalanced automatically."""
-    from kvapi.v1 import cluster_pb2
-
-    playground = open_playground(call)
+    playground = open_playground(context)
     began = time.monotonic()
-    with spinner("Starting a new node …", call.as_json):
+    with spinner("Starting a new node …", context.as_json):
         name = playground.add(zone)
-        added = cluster_pb2.AddNode(name=name, address=playground.node(name).address)
-        with call.admin() as admin:
-            admin.endpoints = [endpoint for endpoint in playground.endpoints if endpoint != added.address]
-            admin.any(
-                lambda stub, wait_s: stub.ChangeMembers(
-                    cluster_pb2.ChangeMembersRequest(add=added), timeout=wait_s
-                )
-            )
-        playground.start(name, call.timeout_option_s or SERVE_TIMEOUT_S, expect_join=True)
+        address = playground.node(name).address
+        with context.admin() as admin:
+            admin.endpoints = [endpoint for endpoint in playground.endpoints if endpoint != address]
+            admin.change_members(add={"name": name, "address": address})
+        playground.start(name, context.timeout_option_s or SERVE_TIMEOUT_S, expect_join=True)
     seconds = time.monotonic() - began
     notice = f"{name} joined after {duration_text(seconds)}; follow the rebalancing with: kvctl node list"
     return Result({**node_json(playground.node(name)), "seconds": round(seconds, 3)}, [name, Notice(notice)])
@@ -231,21 +224,18 @@ def add(
 
 @command(group, "remove")
 def remove(
-    call: Context,
+    context: Context,
     name: Annotated[
         str, typer.Argument(metavar="NAME", help="Node to remove.", autocompletion=complete_daemon)
     ],
 ) -> Result:
     """Move all shards off a node, remove it from the cluster, and delete its files."""
-    from kvapi.v1 import cluster_pb2
-
-    playground = open_playground(call)
+    playground = open_playground(context)
     playground.node(name)
     began = time.monotonic()
-    request = cluster_pb2.ChangeMembersRequest(remove=cluster_pb2.RemoveNode(name=name))
-    with spinner(f"Removing {name} …", call.as_json), call.admin() as admin:
-        admin.any(lambda stub, wait_s: stub.ChangeMembers(request, timeout=wait_s))
-        playground.wait_removed(name, call.timeout_option_s or REMOVE_TIMEOUT_S)
+    with spinner(f"Removing {name} …", context.as_json), context.admin() as admin:
+        admin.change_members(remove={"name": name})
+        playground.wait_removed(name, context.timeout_option_s or REMOVE_TIMEOUT_S)
         playground.forget(name)
     seconds = time.monotonic() - began
     return Result(
@@ -254,53 +244,49 @@ def remove(
 
 
 @command(group, "start")
-def start(call: Context, names: NamesArgument) -> Results:
+def start(context: Context, names: NamesArgument) -> Results:
     """Start nodes and wait until they respond."""
-    playground = open_playground(call)
+    playground = open_playground(context)
 
     def act(name: str) -> tuple[str, float]:
         before = playground.node(name)
-        with spinner(f"Starting {name} …", call.as_json):
-            seconds = playground.start(name, call.timeout_option_s or SERVE_TIMEOUT_S)
+        with spinner(f"Starting {name} …", context.as_json):
+            seconds = playground.start(name, context.timeout_option_s or SERVE_TIMEOUT_S)
         pid = playground.node(name).pid
         if before.state == "running":
             return f"{name} is already running (pid {pid})", seconds
         return f"{name} started in {duration_text(seconds)} (pid {pid})", seconds
 
-    return _for_each_node(call, playground, names, act)
+    return _for_each_node(context, playground, names, act)
 
 
 @command(group, "stop")
-def stop(call: Context, names: NamesArgument) -> Results:
+def stop(context: Context, names: NamesArgument) -> Results:
     """Stop nodes gracefully with SIGTERM, in parallel. Each node first transfers its leaderships."""
     from kvctl.playground.daemons import STOP_TIMEOUT_S
 
-    playground = open_playground(call)
+    playground = open_playground(context)
     was_running = _has_process(playground, names)
-    with spinner(f"Stopping {', '.join(was_running)} …", call.as_json):
-        seconds = playground.stop_all(was_running, call.timeout_option_s or STOP_TIMEOUT_S)
+    with spinner(f"Stopping {', '.join(was_running)} …", context.as_json):
+        seconds = playground.stop_all(was_running, context.timeout_option_s or STOP_TIMEOUT_S)
 
     def act(name: str) -> tuple[str, float]:
-        message = (
-            f"{name} stopped in {duration_text(seconds[name])}"
-            if was_running[name]
-            else f"{name} was not running"
-        )
-        return message, seconds[name]
+        outcome = f"stopped in {duration_text(seconds[name])}" if was_running[name] else "was not running"
+        return f"{name} {outcome}", seconds[name]
 
-    return _for_each_node(call, playground, names, act)
+    return _for_each_node(context, playground, names, act)
 
 
 @command(group, "restart")
-def restart(call: Context, names: OptionalNamesArgument = None) -> Results:
+def restart(context: Context, names: OptionalNamesArgument = None) -> Results:
     """Restart nodes gracefully, one at a time. Each node must respond before the next one is stopped."""
-    playground = open_playground(call)
-    timeout_s = call.timeout_option_s or SERVE_TIMEOUT_S
+    playground = open_playground(context)
+    timeout_s = context.timeout_option_s or SERVE_TIMEOUT_S
     names = names or playground.names
 
     def act(name: str) -> tuple[str, float]:
         began = time.monotonic()
-        with spinner(f"Restarting {name} …", call.as_json):
+        with spinner(f"Restarting {name} …", context.as_json):
             playground.stop(name)
             playground.start(name, timeout_s)
             if len(names) > 1 and all(node.state == "running" for node in playground.nodes):
@@ -309,52 +295,52 @@ def restart(call: Context, names: OptionalNamesArgument = None) -> Results:
         seconds = time.monotonic() - began
         return f"{name} restarted in {duration_text(seconds)} (pid {playground.node(name).pid})", seconds
 
-    return _for_each_node(call, playground, names, act)
+    return _for_each_node(context, playground, names, act)
 
 
 @command(group, "kill")
-def kill(call: Context, names: NamesArgument) -> Results:
+def kill(context: Context, names: NamesArgument) -> Results:
     """Kill nodes with SIGKILL to simulate a crash."""
-    playground = open_playground(call)
+    playground = open_playground(context)
     was_running = _has_process(playground, names)
     seconds = playground.kill_all(was_running)
 
     def act(name: str) -> tuple[str, float]:
         return f"{name} {'killed' if was_running[name] else 'was not running'}", seconds[name]
 
-    return _for_each_node(call, playground, names, act)
+    return _for_each_node(context, playground, names, act)
 
 
 @command(group, "pause")
-def pause(call: Context, names: NamesArgument) -> Results:
+def pause(context: Context, names: NamesArgument) -> Results:
     """Pause nodes with SIGSTOP. They keep their connections open but stop responding."""
-    playground = open_playground(call)
+    playground = open_playground(context)
 
     def act(name: str) -> tuple[str, float]:
         playground.pause(name)
         return f"{name} paused; to resume it: kvctl cluster resume {name}", 0.0
 
-    return _for_each_node(call, playground, names, act)
+    return _for_each_node(context, playground, names, act)
 
 
 @command(group, "resume")
-def resume(call: Context, names: NamesArgument) -> Results:
+def resume(context: Context, names: NamesArgument) -> Results:
     """Resume paused nodes with SIGCONT."""
-    playground = open_playground(call)
+    playground = open_playground(context)
 
     def act(name: str) -> tuple[str, float]:
         was_paused = playground.node(name).state == "paused"
         playground.resume(name)
         return f"{name} resumed" if was_paused else f"{name} was not paused", 0.0
 
-    return _for_each_node(call, playground, names, act)
+    return _for_each_node(context, playground, names, act)
 
 
 @command(group, "status")
-def status(call: Context) -> Result:
+def status(context: Context) -> Result:
     """Show the process state and the status of each node in the playground."""
-    playground = open_playground(call)
-    statuses = playground.status(min(call.timeout_s, 2.0))
+    playground = open_playground(context)
+    statuses = playground.status(min(context.timeout_s, 2.0))
     data = {
         "directory": str(playground.directory),
         "cluster_id": playground.cluster_id,
@@ -371,8 +357,6 @@ def status(call: Context) -> Result:
 
 def _status_json(entry: NodeStatus) -> dict[str, Any]:
     """Return a node's process state and status as JSON. Other tools rely on the proto names in `status`."""
-    from kvctl.cli.format_status import state_text, status_json
-
     if entry.answer is None:
         error = {"error": entry.failure.message} if entry.failure else {}
         return {**node_json(entry.node), "answers": False, "serves": None, "status": None, **error}
@@ -382,8 +366,6 @@ def _status_json(entry: NodeStatus) -> dict[str, Any]:
 
 def processes_table(playground: Playground, statuses: list[NodeStatus]) -> Table:
     """Return the table of `kvctl cluster status`, with one row per node."""
-    from kvctl.cli.format_status import leads_text, state_text
-
     rows: list[list[object]] = []
     for entry in statuses:
         node = entry.node
@@ -395,18 +377,8 @@ def processes_table(playground: Playground, statuses: list[NodeStatus]) -> Table
         else:
             serves = state_text(answer)
             leads = leads_text(answer)
-        rows.append(
-            [
-                node.name,
-                node.address,
-                node.state,
-                node.pid or "",
-                uptime,
-                serves,
-                leads,
-                _short_path(node.log_path),
-            ]
-        )
+        log = _short_path(node.log_path)
+        rows.append([node.name, node.address, node.state, node.pid or "", uptime, serves, leads, log])
     title = (
         f"{_short_path(playground.directory)}: cluster {playground.cluster_id}, {playground.shards} shards"
     )
@@ -416,15 +388,15 @@ def processes_table(playground: Playground, statuses: list[NodeStatus]) -> Table
 
 @command(group, "down")
 def down(
-    call: Context,
+    context: Context,
     purge: Annotated[bool, typer.Option("--purge", help="Also delete all data permanently.")] = False,
 ) -> Result:
     """Stop all nodes. The data is kept, and `up` starts the same cluster again."""
     from kvctl.playground.daemons import STOP_TIMEOUT_S
 
-    playground = open_playground(call)
-    with spinner("Stopping all nodes …", call.as_json):
-        seconds = playground.down(purge=purge, timeout_s=call.timeout_option_s or STOP_TIMEOUT_S)
+    playground = open_playground(context)
+    with spinner("Stopping all nodes …", context.as_json):
+        seconds = playground.down(purge=purge, timeout_s=context.timeout_option_s or STOP_TIMEOUT_S)
     if purge:
         forget_playground(playground.directory)
     longest = max(seconds.values(), default=0.0)
@@ -432,14 +404,14 @@ def down(
     data = {
         "directory": str(playground.directory),
         "purged": purge,
-        "seconds": {k: round(v, 3) for k, v in seconds.items()},
+        "seconds": {name: round(stop_s, 3) for name, stop_s in seconds.items()},
     }
     return Result(data, [f"all nodes stopped in {duration_text(longest)}; data {data_state}"])
 
 
 @command(group, "logs")
 def logs(
-    call: Context,
+    context: Context,
     names: OptionalNamesArgument = None,
     follow: Annotated[
         bool, typer.Option("--follow", "-f", help="Keep printing new lines until Ctrl-C.")
@@ -449,7 +421,7 @@ def logs(
     ] = LOG_LINES,
 ) -> Results:
     """Show the logs of the nodes, merged by time. When piped, the output is the original JSON lines."""
-    playground = open_playground(call)
+    playground = open_playground(context)
     files = [LogFile(playground.node(name).log_path) for name in names or playground.names]
     yield Result(parts=merge_by_time(line for file in files for line in file.tail(lines)))
     while follow:

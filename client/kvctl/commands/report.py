@@ -27,7 +27,7 @@ STDOUT = "-"
 
 @command(app, "report", panel=CLUSTER)
 def report(
-    call: Context,
+    context: Context,
     files: Annotated[
         list[Path] | None,
         typer.Argument(metavar="[FILE]...", help="Trace files or directories. Default: query the cluster."),
@@ -56,7 +56,7 @@ def report(
 
     if output != STDOUT and Path(output).is_dir():
         raise usage(f"{output} is a directory", "pass a file name, for example: kvctl report -o report.html")
-    found = _collect(call, files or [], slowest)
+    found = _collect(context, files or [], slowest)
     content = page(found).encode("utf-8", "backslashreplace")
     if output_name(output) == STDOUT:
         return Result(parts=[content])
@@ -66,7 +66,7 @@ def report(
     return Result(data, [f"{output}: {size_text(len(content))}"])
 
 
-def _collect(call: Context, files: list[Path], limit: int) -> Report:
+def _collect(context: Context, files: list[Path], limit: int) -> Report:
     """Collect the report's data. Missing sources are noted on standard error and in the report."""
     from kvctl.report.fetch import LiveData, fetch_live
     from kvctl.report.gather import build_report
@@ -81,23 +81,20 @@ def _collect(call: Context, files: list[Path], limit: int) -> Report:
         if files:
             store.add(read_files(files, reading))
             sources.files = [str(file) for file in reading.files]
-        if not files or call.endpoints_option or call.directory:
-            sources.queried = call.endpoints
+        if not files or context.endpoints_option or context.directory:
+            sources.queried = context.endpoints
             try:
-                live = fetch_live(sources.queried, call.timeout_option_s or TIMEOUT_S, store)
+                live = fetch_live(sources.queried, context.timeout_option_s or TIMEOUT_S, store)
                 sources.unreachable = live.unreachable
                 sources.denied = live.denied
             except CliError as failure:
                 if not files:
                     raise
-                (sources.denied if failure.is_denial else sources.unreachable)["the cluster"] = (
-                    failure.message
-                )
+                failures = sources.denied if failure.is_denial else sources.unreachable
+                failures["the cluster"] = failure.message
         sources.corrupt_lines = reading.corrupt_lines
-        missing = (
-            f"no data for {node}: {reason}"
-            for node, reason in sorted((sources.unreachable | sources.denied).items())
-        )
-        for text in (*notes(reading), *missing):
+        for text in notes(reading):
             note(text)
+        for node, reason in sorted((sources.unreachable | sources.denied).items()):
+            note(f"no data for {node}: {reason}")
         return build_report(store, live, sources, limit)

@@ -59,7 +59,7 @@ Nodes = Mapping["Member", NodeSample | CliError]
 
 @command(app, "stats", panel=CLUSTER)
 def stats(
-    call: Context,
+    context: Context,
     node: Annotated[
         str, typer.Option("--node", metavar="NAME", help="Show only this node.", autocompletion=complete_node)
     ] = "",
@@ -79,42 +79,42 @@ def stats(
 ) -> Result:
     """Show the key metrics of every node, since it started or for a given duration."""
     if raw:
-        return Result(parts=[verbatim(printable(_raw_metrics(call, node), keep="\n").removesuffix("\n"))])
+        return Result(parts=[verbatim(printable(_raw_metrics(context, node), keep="\n").removesuffix("\n"))])
     before: Nodes = {}
-    answers = _fetch(call, node)
+    answers = _fetch(context, node)
     if duration_s:
         before = answers
         time.sleep(duration_s)
-        answers = _fetch(call, node)
+        answers = _fetch(context, node)
     found = {member: _parsed(answer, before.get(member)) for member, answer in answers.items()}
     data = {"nodes": [node_json(*member, answer) for member, answer in found.items()]}
     return Result(data, [stats_table({name: answer for (name, _), answer in found.items()}, duration_s)])
 
 
-def _fetch(call: Context, node: str) -> Nodes:
+def _fetch(context: Context, node: str) -> Nodes:
     from kvapi.v1 import observability_pb2
 
     def start_calls(stub: cluster_pb2_grpc.ClusterStub, timeout_s: float) -> NodeSample:
         stats = stub.Stats.future(observability_pb2.StatsRequest(), timeout=timeout_s)
         return NodeSample(stats, stub.Latency.future(observability_pb2.LatencyRequest(), timeout=timeout_s))
 
-    with call.admin() as admin:
+    with context.admin() as admin:
         _, known = admin.members()
         check_name("node", node, (member.name for member in known.members))
         return admin.every(start_calls, [member for member in known.members if node in ("", member.name)])
 
 
-def _raw_metrics(call: Context, node: str) -> str:
+def _raw_metrics(context: Context, node: str) -> str:
     """Return the Prometheus text of `node` or, if it is empty, of the first node that responds."""
     from kvapi.v1 import observability_pb2
 
     if node:
-        (answer,) = _fetch(call, node).values()
+        (answer,) = _fetch(context, node).values()
         if isinstance(answer, CliError):
             raise answer
         return str(answer.stats.metrics)
     request = observability_pb2.StatsRequest()
-    with call.admin() as admin:
+    with context.admin() as admin:
         return admin.any(lambda stub, timeout_s: stub.Stats(request, timeout=timeout_s))[1].metrics
 
 
@@ -160,9 +160,9 @@ def _cell(formatter: CellFormatter, answer: NodeStats | CliError, duration_s: fl
 
 def _state(node: NodeStats, duration_s: float) -> str:
     state = next((labels["state"] for labels, value in node.values("kvnode_node_state") if value), NOTHING)
-    return (
-        "no space" if node.sum("kvnode_out_of_space") else "full" if node.sum("kvnode_store_full") else state
-    )
+    if node.sum("kvnode_out_of_space"):
+        return "no space"
+    return "full" if node.sum("kvnode_store_full") else state
 
 
 def _rate(name: str, **wanted: str | frozenset[str]) -> CellFormatter:
@@ -233,9 +233,8 @@ def _leads(node: NodeStats, duration_s: float) -> str:
 
 
 def _suspects(node: NodeStats, duration_s: float) -> str:
-    return (
-        ", ".join(labels["peer"] for labels, value in node.values("kvnode_peer_suspected") if value) or "none"
-    )
+    peers = [labels["peer"] for labels, value in node.values("kvnode_peer_suspected") if value]
+    return ", ".join(peers) or "none"
 
 
 def _cpu(node: NodeStats, duration_s: float) -> str:

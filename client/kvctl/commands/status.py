@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvctl.cli.errors import CliError
+from kvctl.cli.errors import CliError, successes
 from kvctl.cli.format import duration_text, enum_name, size_text
 from kvctl.cli.format_status import failure_notes, leads_text, state_text, status_json, used_text
 from kvctl.cli.options import CLUSTER, Context, Results, app, command
@@ -35,7 +35,8 @@ def status(
     """Show each node's state, leaderships, memory and disk usage, including unreachable nodes."""
 
     def fetch_result() -> Result:
-        nodes = fetch_statuses(context)
+        with context.admin() as admin:
+            nodes = admin.statuses()
         data = {"nodes": [status_json(*member, response) for member, response in nodes.items()]}
         parts: list[Part] = [
             nodes_table(nodes),
@@ -46,16 +47,6 @@ def status(
     return refresh_periodically(fetch_result, every) if watch or every else fetch_result()
 
 
-def fetch_statuses(context: Context) -> Nodes:
-    """Fetch the status of every member."""
-    from kvapi.v1 import cluster_pb2
-
-    with context.admin() as admin:
-        return admin.every(
-            lambda stub, timeout_s: stub.Status.future(cluster_pb2.StatusRequest(), timeout=timeout_s)
-        )
-
-
 def nodes_table(nodes: Nodes) -> Table:
     """Return a table with one row per node."""
     rows: list[list[object]] = []
@@ -64,11 +55,8 @@ def nodes_table(nodes: Nodes) -> Table:
             rows.append([name, address, response.label, *[""] * 11])
             continue
         sizes = (response.free_bytes, response.log_size_bytes, response.store_size_bytes)
-        used = (
-            f"{response.store_used_bytes / response.store_limit_bytes:.0%}"
-            if response.store_limit_bytes
-            else "-"
-        )
+        limit_bytes = response.store_limit_bytes
+        used = f"{response.store_used_bytes / limit_bytes:.0%}" if limit_bytes else "-"
         pending = sum(shard.pending_eventual for shard in response.shards)
         rows.append(
             [
@@ -98,11 +86,8 @@ def shards_table(nodes: Nodes) -> Table:
     from kvapi.v1 import kv_pb2
 
     rows: list[list[object]] = []
-    responses = [response for response in nodes.values() if not isinstance(response, CliError)]
-    for shard, node in sorted(
-        ((shard, response.node.name) for response in responses for shard in response.shards),
-        key=lambda row: (row[0].shard, row[1]),
-    ):
+    replicas = [(shard, status.node.name) for status in successes(nodes).values() for shard in status.shards]
+    for shard, node in sorted(replicas, key=lambda replica: (replica[0].shard, replica[1])):
         lag = ", ".join(f"{follower} {entries}" for follower, entries in sorted(shard.lag.items()))
         indexes = [
             shard.applied_index,
@@ -114,22 +99,8 @@ def shards_table(nodes: Nodes) -> Table:
         counts = [shard.keys, shard.pending_eventual, shard.superseded]
         role = enum_name(kv_pb2.Role, shard.role)
         rows.append([shard.shard, node, role, shard.term, *indexes, *counts, lag, f"{shard.state_hash:016x}"])
-    headers = [
-        "shard",
-        "node",
-        "role",
-        "term",
-        "applied",
-        "commit",
-        "last",
-        "flushed",
-        "first",
-        "keys",
-        "pending",
-    ]
+    numbers = "term applied commit last flushed first keys pending superseded"
+    headers = ["shard", "node", "role", *numbers.split(), "lag", "state hash"]
     return Table(
-        [*headers, "superseded", "lag", "state hash"],
-        rows,
-        right="shard term applied commit last flushed first keys pending superseded",
-        wide="last flushed first pending superseded state hash",
+        headers, rows, right=f"shard {numbers}", wide="last flushed first pending superseded state hash"
     )

@@ -12,8 +12,8 @@ import typer
 
 from kvctl.cli.completion import complete_node
 from kvctl.cli.errors import usage
-from kvctl.cli.options import CLUSTER, Context, app, command
-from kvctl.cli.output import Notice, Result
+from kvctl.cli.options import CLUSTER, Context, command, command_group
+from kvctl.cli.output import Notice, Part, Result
 from kvctl.cli.table import Table
 from kvctl.trace_sources import (
     FilesArgument,
@@ -24,19 +24,11 @@ from kvctl.trace_sources import (
     split,
 )
 
+TRACE_HELP = "A trace id or its prefix, and trace files or directories to read."
 OptionalTraceArgument = Annotated[
-    list[str] | None,
-    typer.Argument(
-        metavar="[TRACE_ID] [FILE]...",
-        help="A trace id or its prefix, and trace files or directories to read.",
-    ),
+    list[str] | None, typer.Argument(metavar="[TRACE_ID] [FILE]...", help=TRACE_HELP)
 ]
-TraceArgument = Annotated[
-    list[str],
-    typer.Argument(
-        metavar="TRACE_ID [FILE]...", help="A trace id or its prefix, and trace files or directories to read."
-    ),
-]
+TraceArgument = Annotated[list[str], typer.Argument(metavar="TRACE_ID [FILE]...", help=TRACE_HELP)]
 OperationOption = Annotated[
     str, typer.Option("--operation", metavar="NAME", help="Only this operation: put, get, txn, ...")
 ]
@@ -69,15 +61,12 @@ WhereOption = Annotated[
 ]
 
 
-group = typer.Typer(
-    no_args_is_help=True, help="Analyse request traces from running nodes or from trace files."
-)
-app.add_typer(group, name="trace", rich_help_panel=CLUSTER)
+group = command_group("trace", CLUSTER, "Analyse request traces from running nodes or from trace files.")
 
 
 @command(group, "list")
 def list_(
-    call: Context,
+    context: Context,
     files: FilesArgument = None,
     limit: Annotated[
         int, typer.Option("--limit", "-n", min=1, help="Show at most this many, the slowest first.")
@@ -99,7 +88,7 @@ def list_(
 
     chosen = build_filter(
         operation=operation,
-        sampled_by=sampled_by or "",
+        sampled_by=sampled_by,
         min_ms=min_ms,
         since=since,
         errors=errors,
@@ -107,30 +96,26 @@ def list_(
         where=where,
         background=background,
     )
-    with open_store(call, _paths(files), operation=operation, node=node) as store:
+    with open_store(context, _paths(files), operation=operation, node=node) as store:
         found = store.requests(chosen.where, chosen.parameters, limit=limit)
         total = store.count(chosen.where, chosen.parameters)
-        remark = (
-            f"showing {len(found)} of {total:,}; use --limit to see more"
-            if found
-            else empty_result_message(store, errors=errors)
-        )
-    notes = [Notice(remark)] if total > len(found) or not found else []
-    table = [tables.requests_table(found)] if found else []
-    return Result(
-        {"total": total, "requests": [tables.request_json(request) for request in found]}, [*table, *notes]
-    )
+        parts: list[Part] = [
+            tables.requests_table(found) if found else Notice(empty_result_message(store, errors=errors))
+        ]
+    if 0 < len(found) < total:
+        parts.append(Notice(f"showing {len(found)} of {total:,}; use --limit to see more"))
+    return Result({"total": total, "requests": [tables.request_json(request) for request in found]}, parts)
 
 
 @command(group, "show")
-def show(call: Context, arguments: TraceArgument) -> Result:
+def show(context: Context, arguments: TraceArgument) -> Result:
     """Draw a trace as a waterfall across all nodes. Bright bars are on the critical path."""
     from kvctl.traces import tables
 
     ids, paths = split(arguments)
     if len(ids) != 1:
         raise usage("exactly one trace id is required", "run kvctl trace list to see the available traces")
-    with open_store(call, paths) as store:
+    with open_store(context, paths) as store:
         trace = store.trace(ids[0])
         explanations = [store.explain(trace, request) for request in trace.requests()[:1]]
     return Result(tables.trace_json(trace, explanations), tables.trace_parts(trace, explanations))
@@ -138,7 +123,7 @@ def show(call: Context, arguments: TraceArgument) -> Result:
 
 @command(group, "explain")
 def explain(
-    call: Context,
+    context: Context,
     arguments: OptionalTraceArgument = None,
     slowest: Annotated[
         int | None,
@@ -160,9 +145,9 @@ def explain(
             "a trace id and --slowest cannot be combined", "kvctl trace explain TRACE_ID, or --slowest N"
         )
     chosen = build_filter(
-        operation=operation, sampled_by=sampled_by or "", since=since, errors=errors, node=node, where=where
+        operation=operation, sampled_by=sampled_by, since=since, errors=errors, node=node, where=where
     )
-    with open_store(call, paths, operation=operation, node=node) as store:
+    with open_store(context, paths, operation=operation, node=node) as store:
         if ids:
             wanted = [(trace, request) for trace in map(store.trace, ids) for request in trace.requests()]
         else:
@@ -175,7 +160,7 @@ def explain(
 
 @command(group, "critical-path")
 def critical_path(
-    call: Context,
+    context: Context,
     arguments: OptionalTraceArgument = None,
     operation: OperationOption = "",
     sampled_by: SampledByOption = None,
@@ -198,15 +183,13 @@ def critical_path(
             "use kvctl trace critical-path TRACE_ID [FILE]..., or omit the id to aggregate all requests",
         )
     chosen = build_filter(
-        operation=operation, sampled_by=sampled_by or "", min_ms=min_ms, since=since, node=node, where=where
+        operation=operation, sampled_by=sampled_by, min_ms=min_ms, since=since, node=node, where=where
     )
-    with open_store(call, paths, operation=operation, node=node) as store:
+    with open_store(context, paths, operation=operation, node=node) as store:
         if not ids:
             parts = store.paths(chosen.where, chosen.parameters)
-            return Result(
-                tables.paths_json(parts),
-                [tables.paths_table(parts) if parts else Notice(empty_result_message(store))],
-            )
+            table = tables.paths_table(parts) if parts else Notice(empty_result_message(store))
+            return Result(tables.paths_json(parts), [table])
         trace = store.trace(ids[0])
     if not (requests := trace.requests()):
         raise usage(
@@ -218,7 +201,7 @@ def critical_path(
 
 @command(group, "diff")
 def diff(
-    call: Context,
+    context: Context,
     files: Annotated[
         list[str] | None,
         typer.Argument(metavar="[A B]", help="The two trace files or directories to compare."),
@@ -251,9 +234,9 @@ def diff(
         )
     samples = []
     for group in [paths] if a else [paths[:1], paths[1:]]:
-        with open_store(call, group, operation=operation) as store:
+        with open_store(context, group, operation=operation) as store:
             for condition in (a, b) if a else ("",):
-                chosen = build_filter(operation=operation, sampled_by=sampled_by or "", where=condition)
+                chosen = build_filter(operation=operation, sampled_by=sampled_by, where=condition)
                 samples.append(store.samples(chosen.where, chosen.parameters))
     found = compare(samples[0], samples[1])
     parts = tables.difference_parts(found) or [Notice("the two sets have no kind of request in common")]
@@ -262,14 +245,14 @@ def diff(
 
 @command(group, "sql")
 def sql(
-    call: Context,
+    context: Context,
     query: Annotated[str, typer.Argument(metavar="QUERY", help="SQL over spans, requests, steps and waits.")],
     files: FilesArgument = None,
 ) -> Result:
     """Query traces with DuckDB SQL. `describe requests` lists the columns of that table."""
     from kvctl.traces.tables import json_value
 
-    with open_store(call, _paths(files)) as store:
+    with open_store(context, _paths(files)) as store:
         rows = store.query(query)
     cells = [["" if value is None else value for value in row.values()] for row in rows]
     json_rows = [{name: json_value(value) for name, value in row.items()} for row in rows]

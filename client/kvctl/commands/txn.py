@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 import typer
 from typer.core import TyperGroup
 
-from kvctl.cli.completion import complete_shard
-from kvctl.cli.errors import CliError, ExitCode
+from kvctl.cli.completion import ShardOption
+from kvctl.cli.errors import CliError, ExitCode, not_found, successes
 from kvctl.cli.format import count_text, duration_text, hlc_time, message_json
 from kvctl.cli.format_kv import item_json, items_json, served_json, served_text
 from kvctl.cli.format_status import failure_notes
-from kvctl.cli.options import KEYS, Context, LimitOption, app, command
+from kvctl.cli.options import KEYS, Context, LimitOption, command, command_group
 from kvctl.cli.output import Notice, Part, Result, note
 from kvctl.cli.stdio import read_input
 from kvctl.cli.table import Table
@@ -53,10 +53,7 @@ class TxnGroup(TyperGroup):
         return super().resolve_command(ctx, args)
 
 
-group = typer.Typer(
-    cls=TxnGroup, no_args_is_help=True, help="Run transactions, and inspect or resolve those in flight."
-)
-app.add_typer(group, name="txn", rich_help_panel=KEYS)
+group = command_group("txn", KEYS, "Run transactions, and inspect or resolve those in flight.", cls=TxnGroup)
 
 
 # Running a transaction.
@@ -135,8 +132,7 @@ def _operation(operation: Operation) -> Any:
             ttl=operation.ttl,
             keep_ttl=operation.keep_ttl,
         )
-    limit = {} if operation.limit is None else {"limit": operation.limit}
-    return kvclient.Range(prefix=operation.key, keys_only=operation.keys_only, **limit)
+    return kvclient.Range(prefix=operation.key, limit=operation.limit or 0, keys_only=operation.keys_only)
 
 
 def _result_parts(context: Context, operations: Sequence[Operation], result: TxnResult) -> list[Part]:
@@ -162,15 +158,12 @@ def _outcome_text(context: Context, operation: Operation, outcome: Any) -> str:
     if operation.verb == "delete":
         return f"deleted  revision {outcome.revision}" if outcome.found else "did not exist"
     if operation.verb == "increment":
-        return (
-            f"{outcome.value}  {'out of bounds' if outcome.out_of_bounds else f'revision {outcome.revision}'}"
-        )
+        remark = "out of bounds" if outcome.out_of_bounds else f"revision {outcome.revision}"
+        return f"{outcome.value}  {remark}"
     if operation.verb == "get":
-        return (
-            "does not exist"
-            if outcome is None
-            else f"{context.encoding.shorten(outcome.value)}  revision {outcome.revision}"
-        )
+        if outcome is None:
+            return "does not exist"
+        return f"{context.encoding.shorten(outcome.value)}  revision {outcome.revision}"
     return count_text(len(outcome.items), "key") + (", and there are more" if outcome.next_page_token else "")
 
 
@@ -189,11 +182,8 @@ def _outcome_json(context: Context, operation: Operation, outcome: Any) -> dict[
             "revision": outcome.revision,
         }
     if operation.verb == "get":
-        return {
-            **fields,
-            "found": outcome is not None,
-            **({} if outcome is None else item_json(context, operation.key, outcome)),
-        }
+        item = {} if outcome is None else item_json(context, operation.key, outcome)
+        return {**fields, "found": outcome is not None, **item}
     items = items_json(context, outcome.items, keys_only=operation.keys_only)
     return {**fields, "items": items, "more": bool(outcome.next_page_token)}
 
@@ -230,23 +220,16 @@ def _collect(admin: Admin, request: cluster_pb2.TransactionsRequest) -> ClusterR
         raise next(iter(failures.values()))
     for explained in failure_notes(failures):
         note(explained.text)
-    reports = [
-        ReplicaTxnStatus(member.name, info)
-        for member, response in responses.items()
-        if not isinstance(response, CliError)
-        for info in response.transactions
-    ]
+    reports = []
+    hot_keys = []
+    for member, response in successes(responses).items():
+        reports += [ReplicaTxnStatus(member.name, info) for info in response.transactions]
+        hot_keys += response.hot_keys
     leaders = {
         placement.shard: placement.leader
         for placement in topology.shards
         if placement.leader and placement.leader not in failures
     }
-    hot_keys = [
-        hot
-        for response in responses.values()
-        if not isinstance(response, CliError)
-        for hot in response.hot_keys
-    ]
     hot_keys.sort(key=lambda hot: -(hot.in_line + hot.for_locks))
     addresses = {member.name: member.address for member in responses}
     return ClusterReports(sort_reports(reports), leaders, addresses, sorted(failures), hot_keys)
@@ -259,9 +242,7 @@ def _collect_transaction(admin: Admin, transaction_id: str) -> ClusterReports:
     collected = _collect(admin, cluster_pb2.TransactionsRequest(transaction_id=transaction_id, ended=True))
     if not collected.reports:
         unreachable = f"; {', '.join(collected.unreachable)} did not respond" if collected.unreachable else ""
-        raise CliError(
-            ExitCode.NOT_FOUND,
-            "NOT_FOUND",
+        raise not_found(
             f"unknown transaction {transaction_id}{unreachable}",
             "it never existed or finished long ago; kvctl txn list --ended shows the known transactions",
         )
@@ -278,21 +259,19 @@ def _report_json(context: Context, report: ReplicaTxnStatus) -> dict[str, Any]:
     return {"node": report.node, **message_json(info), **keys}
 
 
+def _age_text(info: cluster_pb2.TransactionInfo) -> str:
+    return duration_text(info.age_ms / 1000) if info.age_ms else ""
+
+
 def _unreachable_notices(unreachable: Sequence[str]) -> list[Notice]:
-    return (
-        [Notice(f"no response from {', '.join(unreachable)}; the result may be incomplete")]
-        if unreachable
-        else []
-    )
+    notice = Notice(f"no response from {', '.join(unreachable)}; the result may be incomplete")
+    return [notice] if unreachable else []
 
 
 @command(group, "list", takes_bytes=True)
 def list_(
     context: Context,
-    shard: Annotated[
-        int | None,
-        typer.Option("--shard", min=0, help="Show only this shard.", autocompletion=complete_shard),
-    ] = None,
+    shard: ShardOption = None,
     ended: Annotated[bool, typer.Option("--ended", help="Include recently finished transactions.")] = False,
     all_replicas: Annotated[
         bool, typer.Option("--all-replicas", help="Show every replica's state, not only the leader's.")
@@ -309,23 +288,11 @@ def list_(
     rows = []
     for node, info in reports:
         row = [info.transaction_id, info.shard, *([node] if all_replicas else []), state_name(info.state)]
-        row += [info.anchor if info.participants else ""]
-        row += [
-            ", ".join(map(str, info.participants)),
-            duration_text(info.age_ms / 1000) if info.age_ms else "",
-        ]
-        row += [keys_text(context.encoding, [*info.write_keys, *info.read_keys], info.read_prefixes)]
-        rows.append(row)
-    headers = [
-        "id",
-        "shard",
-        *(["node"] if all_replicas else []),
-        "state",
-        "anchor",
-        "participants",
-        "age",
-        "keys",
-    ]
+        anchor = info.anchor if info.participants else ""
+        keys = keys_text(context.encoding, [*info.write_keys, *info.read_keys], info.read_prefixes)
+        rows.append([*row, anchor, ", ".join(map(str, info.participants)), _age_text(info), keys])
+    node_header = ["node"] if all_replicas else []
+    headers = ["id", "shard", *node_header, "state", "anchor", "participants", "age", "keys"]
     table = Table(headers, rows, right="shard anchor", wide="anchor participants keys")
     data = {
         "transactions": [_report_json(context, report) for report in reports],
@@ -352,9 +319,8 @@ def _hot_keys(context: Context, hot_keys: Sequence[cluster_pb2.HotKey]) -> list[
         for hot in hot_keys
     ]
     headers = ["key", "shard", "queued", "hold time", "lock waiters"]
-    return (
-        [Table(headers, rows, title="Contended keys", right="shard hold time lock waiters")] if rows else []
-    )
+    table = Table(headers, rows, title="Contended keys", right="shard hold time lock waiters")
+    return [table] if rows else []
 
 
 @command(group, "show", takes_bytes=True)
@@ -383,28 +349,14 @@ def show(context: Context, transaction_id: IdArgument) -> Result:
     for node, info in collected.reports:
         role = "leader" if info.leader else "follower"
         reads = keys_text(context.encoding, info.read_keys, info.read_prefixes)
-        age = duration_text(info.age_ms / 1000) if info.age_ms else ""
-        row = [
-            info.shard,
-            node,
-            role,
-            state_name(info.state),
-            info.index or "",
-            age,
-            keys_text(context.encoding, info.write_keys),
-        ]
-        rows.append([*row, reads, info.waiting_eventual])
+        writes = keys_text(context.encoding, info.write_keys)
+        row = [info.shard, node, role, state_name(info.state), info.index or "", _age_text(info)]
+        rows.append([*row, writes, reads, info.waiting_eventual])
     decides = "" if anchor is None else f"; its anchor is shard {anchor}"
     sentences = f"{status.summary}\nStarted {hlc_time(start_hlc(transaction_id))}{decides}."
     headers = ["shard", "node", "role", "state", "vote", "age", "writes", "reads", "waiting"]
-    return Result(
-        data,
-        [
-            sentences,
-            Table(headers, rows, right="shard vote waiting"),
-            *_unreachable_notices(collected.unreachable),
-        ],
-    )
+    table = Table(headers, rows, right="shard vote waiting")
+    return Result(data, [sentences, table, *_unreachable_notices(collected.unreachable)])
 
 
 @command(group, "resolve")

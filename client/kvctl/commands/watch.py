@@ -67,8 +67,6 @@ def watch(
     options: dict[str, Any] = {
         "key" if exact else "prefix": context.encoding.decode(prefix, "PREFIX"),
         "resume_token": token,
-    }
-    options |= {
         "snapshot": snapshot,
         "with_previous": previous,
         "include_superseded": superseded,
@@ -78,11 +76,10 @@ def watch(
         if not context.as_json:
             yield Result(parts=[Notice("watching; press Ctrl-C to stop", terminal_only=True)])
         for change in itertools.islice(_until_interrupted(changes), count):
-            line = (
-                json.dumps(_change_json(context, change, changes.resume_token, explain))
-                if context.as_json
-                else _change_text(context, change, explain)
-            )
+            if context.as_json:
+                line = json.dumps(_change_json(context, change, changes.resume_token, explain))
+            else:
+                line = _change_text(context, change, explain)
             yield Result(parts=[verbatim(line)])
 
 
@@ -117,11 +114,9 @@ def _change_json(context: Context, change: Change | Resync, token: bytes, explai
         return {"kind": "resync", "shard": change.shard, "keys": keys, "resume_token": token.hex()}
     data = {"kind": change.kind, **item_json(context, change.key, change.kv), "cause": change.cause}
     data |= {"shard": change.shard, "shard_revision": change.revision, "txn_continues": change.txn_continues}
-    data |= {
-        name: value
-        for name in ("transaction_id", "operation_id", "traceparent")
-        if (value := getattr(change, name))
-    }
+    for name in ("transaction_id", "operation_id", "traceparent"):
+        if value := getattr(change, name):
+            data[name] = value
     if change.reason:
         data["reason"] = change.reason.name
     if change.previous is not None:
@@ -152,12 +147,8 @@ def _change_text(context: Context, change: Change | Resync, explain: bool) -> st
         f"was {show(change.previous.value)}" if change.previous is not None else "",
         explanation(change) if explain and change.revision and change.cause != "snapshot" else "",
     ]
-    fields = (
-        change.kind,
-        context.encoding.encode(change.key),
-        show(change.value),
-        "; ".join(filter(None, remarks)),
-    )
+    key = context.encoding.encode(change.key)
+    fields = (change.kind, key, show(change.value), "; ".join(filter(None, remarks)))
     return "\t".join(fields).rstrip("\t")
 
 

@@ -94,12 +94,8 @@ class Lines:
 def encode_line(key: bytes, value: bytes, ttl: float | None = None) -> bytes:
     """Return the line for a key, including the newline. Bytes that are not UTF-8 are encoded as base64."""
     encode = Encoding.TEXT.json_field
-    return (
-        json.dumps(
-            encode("key", key) | encode("value", value) | ({} if ttl is None else {"ttl": ttl})
-        ).encode()
-        + b"\n"
-    )
+    fields = encode("key", key) | encode("value", value) | ({} if ttl is None else {"ttl": ttl})
+    return json.dumps(fields).encode() + b"\n"
 
 
 def decode_line(line: bytes) -> Item:

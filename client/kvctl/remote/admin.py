@@ -13,11 +13,13 @@ import grpc
 
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc
 from kvcommon.errors import TLS_ADVICE
-from kvctl.cli.errors import UNREACHABLE_SEPARATOR, CliError
+from kvctl.cli.errors import UNREACHABLE_SEPARATOR, CliError, successes
 from kvctl.remote.channels import Channels
 from kvctl.remote.connection_errors import unreachable_error
 
 Response = TypeVar("Response")
+StartCall = Callable[[cluster_pb2_grpc.ClusterStub, float], Any]
+"""A function that starts a call on a stub, with a timeout in seconds, and returns the call's future."""
 ATTEMPT_TIMEOUT_S_MIN = 0.5
 """The minimum timeout of one attempt.
 
@@ -46,10 +48,6 @@ class Admin(Channels):
         self._deadline = time.monotonic() + timeout_s
         self._timeout_s = timeout_s
 
-    def cluster(self, address: str) -> cluster_pb2_grpc.ClusterStub:
-        """Return a stub for the node at `address`."""
-        return cluster_pb2_grpc.ClusterStub(self.channel(address))
-
     def any(
         self,
         call: Callable[[cluster_pb2_grpc.ClusterStub, float], Response],
@@ -76,13 +74,11 @@ class Admin(Channels):
             failure.message = f"none of {', '.join(self.endpoints)} responded; last error: {failure.message}"
         raise failure
 
-    def each(
-        self, addresses: Sequence[str], call: Callable[[cluster_pb2_grpc.ClusterStub, float], Any]
-    ) -> dict[str, Any]:
+    def each(self, addresses: Sequence[str], call: StartCall) -> dict[str, Any]:
         """Call all addresses concurrently, and return the response or `CliError` of each.
 
-        `call` must return a future. Behind port forwarding or a tunnel, a node's advertised address may be
-        unreachable. Such a node is called again at the configured endpoint that leads to it, if there is one.
+        Behind port forwarding or a tunnel, a node's advertised address may be unreachable. Such a node is
+        called again at the configured endpoint that leads to it, if there is one.
         """
         responses = self._each({address: address for address in addresses}, call)
         unreachable = {
@@ -92,25 +88,14 @@ class Admin(Channels):
         }
         given = [endpoint for endpoint in self.endpoints if endpoint not in responses]
         if unreachable and given:
-            request = cluster_pb2.StatusRequest()
-            found = self._each(
-                {route: route for route in given},
-                lambda stub, wait_s: stub.Status.future(request, timeout=wait_s),
-            )
-            routes = {
-                status.node.address: route
-                for route, status in found.items()
-                if not isinstance(status, CliError)
-            }
-            responses |= self._each(
-                {address: routes[address] for address in unreachable if address in routes}, call
-            )
+            found = successes(self._each({route: route for route in given}, _start_status))
+            routes = {status.node.address: route for route, status in found.items()}
+            rerouted = {address: routes[address] for address in unreachable if address in routes}
+            responses |= self._each(rerouted, call)
         return responses
 
     def every(
-        self,
-        call: Callable[[cluster_pb2_grpc.ClusterStub, float], Any],
-        members: Iterable[cluster_pb2.Member] | None = None,
+        self, call: StartCall, members: Iterable[cluster_pb2.Member] | None = None
     ) -> dict[Member, Any]:
         """Call all `members` concurrently, and return the response or `CliError` of each.
 
@@ -129,19 +114,17 @@ class Admin(Channels):
             raise denials[0]
         return {member: responses[member.address] for member in known}
 
-    def _each(
-        self, routes: Mapping[str, str], call: Callable[[cluster_pb2_grpc.ClusterStub, float], Any]
-    ) -> dict[str, Any]:
+    def _each(self, routes: Mapping[str, str], call: StartCall) -> dict[str, Any]:
         """Call nodes concurrently. `routes` maps each node's address to the endpoint to call it at."""
         timeout_s = min(self._remaining_s(), max(ATTEMPT_TIMEOUT_S_MIN, self._timeout_s / 2))
         futures = {address: call(self.cluster(route), timeout_s) for address, route in routes.items()}
-        responses: dict[str, Any] = {}
-        for address, future in futures.items():
-            try:
-                responses[address] = future.result()
-            except grpc.RpcError as error:
-                responses[address] = self.failure_of(error, address)
-        return responses
+        return {address: self.result_of(future, address) for address, future in futures.items()}
+
+    def statuses(
+        self, members: Iterable[cluster_pb2.Member] | None = None
+    ) -> dict[Member, cluster_pb2.StatusResponse | CliError]:
+        """Return the status or the error of each member. See `every`."""
+        return self.every(_start_status, members)
 
     def members(self) -> tuple[str, cluster_pb2.MembersResponse]:
         """Return the address of the first node that responds, and its list of members."""
@@ -149,9 +132,13 @@ class Admin(Channels):
 
     def topology(self) -> cluster_pb2.TopologyResponse:
         """Return the shard map from the first node that responds."""
-        return self.any(
-            lambda stub, timeout_s: stub.Topology(cluster_pb2.TopologyRequest(), timeout=timeout_s)
-        )[1]
+        request = cluster_pb2.TopologyRequest()
+        return self.any(lambda stub, timeout_s: stub.Topology(request, timeout=timeout_s))[1]
+
+    def change_members(self, **change: Any) -> cluster_pb2.ChangeMembersResponse:
+        """Submit a membership change, which is given as one field of `ChangeMembersRequest`."""
+        request = cluster_pb2.ChangeMembersRequest(**change)
+        return self.any(lambda stub, timeout_s: stub.ChangeMembers(request, timeout=timeout_s))[1]
 
     def _remaining_s(self) -> float:
         return max(0.001, self._deadline - time.monotonic())
@@ -160,3 +147,7 @@ class Admin(Channels):
         """Divide the remaining time among the remaining endpoints."""
         remaining = self._remaining_s()
         return min(remaining, max(ATTEMPT_TIMEOUT_S_MIN, remaining / endpoints_left))
+
+
+def _start_status(stub: cluster_pb2_grpc.ClusterStub, timeout_s: float) -> Any:
+    return stub.Status.future(cluster_pb2.StatusRequest(), timeout=timeout_s)

@@ -6,7 +6,7 @@ import contextlib
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import cycle
 from typing import Any
 
@@ -84,9 +84,9 @@ class BackupStream(Channels):
 
     def __iter__(self) -> Iterator[backup_pb2.BackupChunk]:
         """Yield the chunks of all shards."""
-        return self._read(list(self.shards))
+        return self._read(self.shards)
 
-    def _read(self, shards: list[int]) -> Iterator[backup_pb2.BackupChunk]:
+    def _read(self, shards: Iterable[int]) -> Iterator[backup_pb2.BackupChunk]:
         waiting = deque(
             backup_pb2.ReadBackupRequest(backup=self.begun.backup, shard=shard) for shard in shards
         )
@@ -98,11 +98,10 @@ class BackupStream(Channels):
                     (request, self._stub.ReadBackup.future(request, timeout=self._step_timeout_s))
                 )
             request, future = in_flight.popleft()
-            response = (
-                self._call_with_retries(self._stub.ReadBackup, request)
-                if future.exception()
-                else future.result()
-            )
+            if future.exception():
+                response = self._call_with_retries(self._stub.ReadBackup, request)
+            else:
+                response = future.result()
             # A backup with such a chunk could not be restored, and an export would lack keys.
             if not is_well_formed(response.chunk):
                 message = (

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from functools import partial
-from types import TracebackType
 from typing import Any, Self
 
 import grpc
 
+from kvapi.v1 import cluster_pb2_grpc
 from kvclient.errors import InvalidArgument
 from kvcommon.auth_channel import authenticated
 from kvcommon.credentials import Credentials
@@ -36,9 +36,7 @@ class Channels:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self.close()
 
     def close(self) -> None:
@@ -50,6 +48,17 @@ class Channels:
     def failure_of(self, error: grpc.RpcError, address: str) -> CliError:
         """Convert a failed RPC to the node at `address` to a `CliError`."""
         return from_rpc_error(error, address, self._channels.get(address))
+
+    def result_of(self, future: Any, address: str) -> Any:
+        """Wait for a call to the node at `address`, and return its response or its `CliError`."""
+        try:
+            return future.result()
+        except grpc.RpcError as error:
+            return self.failure_of(error, address)
+
+    def cluster(self, address: str) -> cluster_pb2_grpc.ClusterStub:
+        """Return a stub of the `Cluster` service for the node at `address`."""
+        return cluster_pb2_grpc.ClusterStub(self.channel(address))
 
     def channel(self, address: str) -> grpc.Channel:
         """Return the channel to the node at "host:port", opening it if necessary."""

@@ -29,11 +29,8 @@ def compact(admin: Admin, member: Member) -> Iterator[cluster_pb2.StatusResponse
         started = stub.Compact(cluster_pb2.CompactRequest(), timeout=CALL_TIMEOUT_S)
         while True:
             status = stub.Status(cluster_pb2.StatusRequest(), timeout=CALL_TIMEOUT_S)
-            error = (
-                status.compaction.error
-                if status.node.incarnation == started.incarnation
-                else "the node has restarted"
-            )
+            has_restarted = status.node.incarnation != started.incarnation
+            error = "the node has restarted" if has_restarted else status.compaction.error
             if error:
                 hint = f"no data was lost; run kvctl node compact {member.name} again"
                 raise CliError(ExitCode.UNAVAILABLE, "UNAVAILABLE", f"{member.name}: {error}", hint)

@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc
-from kvctl.cli.errors import CliError
+from kvctl.cli.errors import CliError, successes
 from kvctl.remote.channels import Channels
 
 
@@ -45,9 +45,8 @@ class ClusterProbe(Channels):
         """Return the nodes that are running but have not joined a cluster, each with the reason."""
         found = {}
         for name in names:
-            stub = cluster_pb2_grpc.ClusterStub(self.channel(self.addresses[name]))
             try:
-                stub.Status(cluster_pb2.StatusRequest(), timeout=timeout_s)
+                self.cluster(self.addresses[name]).Status(cluster_pb2.StatusRequest(), timeout=timeout_s)
             except grpc.RpcError as error:
                 failure = self.failure_of(error, self.addresses[name])
                 if failure.reason == "NOT_A_MEMBER":
@@ -57,17 +56,14 @@ class ClusterProbe(Channels):
     def _call_all(
         self, names: Iterable[str], call: Callable[[cluster_pb2_grpc.ClusterStub], Any]
     ) -> dict[str, Any]:
-        futures = {
-            name: call(cluster_pb2_grpc.ClusterStub(self.channel(self.addresses[name]))) for name in names
-        }
-        responses: dict[str, Any] = {}
-        for name, future in futures.items():
-            try:
-                responses[name] = future.result()
+        futures = {name: call(self.cluster(self.addresses[name])) for name in names}
+        responses = {name: self.result_of(future, self.addresses[name]) for name, future in futures.items()}
+        for name, response in responses.items():
+            if isinstance(response, CliError):
+                self.failures[name] = response
+            else:
                 self.failures.pop(name, None)
-            except grpc.RpcError as error:
-                self.failures[name] = self.failure_of(error, self.addresses[name])
-        return responses
+        return successes(responses)
 
 
 def readiness_problems(
@@ -102,9 +98,8 @@ def lagging_shards(name: str, statuses: Mapping[str, cluster_pb2.StatusResponse]
     for status in statuses.values():
         for shard in status.shards:
             if shard.leader == status.node.name:
-                applied_by_leader[shard.shard] = max(
-                    shard.applied_index, applied_by_leader.get(shard.shard, 0)
-                )
+                known = applied_by_leader.get(shard.shard, 0)
+                applied_by_leader[shard.shard] = max(known, shard.applied_index)
     return [
         shard.shard
         for shard in statuses[name].shards

@@ -30,20 +30,16 @@ def open_client(context: Context, *, waits_for_cluster: bool = False) -> Iterato
     endpoints = context.endpoints
     try:
         client = kvclient.connect_sync(f"kv://{','.join(endpoints)}?timeout={context.timeout_s}")
-    except kvclient.KvError as error:
-        raise failure_of(error, context) from None
-    try:
-        client.open()
-    except kvclient.KvError as error:
-        tls_advice = error.metadata.get(TLS_ADVICE, "")
-        if error.reason not in CONNECTION_FAILURE_REASONS:
-            client.close()
-            raise failure_of(error, context) from None
-        if tls_advice or not waits_for_cluster:
-            client.close()
-            raise unreachable_error(endpoints, error.message.rstrip("."), error.reason, tls_advice) from None
-    try:
         with closing(client):
+            try:
+                client.open()
+            except kvclient.KvError as error:
+                if error.reason not in CONNECTION_FAILURE_REASONS:
+                    raise
+                tls_advice = error.metadata.get(TLS_ADVICE, "")
+                if tls_advice or not waits_for_cluster:
+                    cause = error.message.rstrip(".")
+                    raise unreachable_error(endpoints, cause, error.reason, tls_advice) from None
             yield client
     except kvclient.KvError as error:
         raise failure_of(error, context) from None
