@@ -84,8 +84,7 @@ def show(
     found = availability(collected.answers, collected.missing, collected.replicas, window, clients)
     if found.window.ms <= 0:
         raise usage(
-            f"no records exist before {time_text(found.window.to_ms)}",
-            "omit --to, or pass a later time",
+            f"no records exist before {time_text(found.window.to_ms)}", "omit --to, or pass a later time"
         )
     return Result(as_json(found), [*map(Notice, _warnings(found)), *_text_parts(found, outages)])
 

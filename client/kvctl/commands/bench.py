@@ -84,15 +84,12 @@ def bench(
         ),
     ] = None,
     arrivals: Annotated[
-        Arrivals,
-        _load_option("--arrivals", help="How operations are spaced in time with --rate."),
+        Arrivals, _load_option("--arrivals", help="How operations are spaced in time with --rate.")
     ] = Arrivals.POISSON,
     duration: Annotated[
         str | None,
         _load_option(
-            "--duration",
-            metavar="TIME",
-            help="How long to measure, such as 500ms or 2min (default: 10s).",
+            "--duration", metavar="TIME", help="How long to measure, such as 500ms or 2min (default: 10s)."
         ),
     ] = None,
     operations: Annotated[
@@ -105,12 +102,7 @@ def bench(
         ),
     ] = None,
     warmup: Annotated[
-        str,
-        _load_option(
-            "--warmup",
-            metavar="TIME",
-            help="How long to run the load before measuring.",
-        ),
+        str, _load_option("--warmup", metavar="TIME", help="How long to run the load before measuring.")
     ] = "1s",
     mix: Annotated[
         str,
@@ -120,19 +112,14 @@ def bench(
             help="Relative shares of the operations read, write, delete, cas, txn and range.",
         ),
     ] = "read=90,write=10",
-    keys: Annotated[
-        int,
-        _keys_option("--keys", min=1, max=KEYS_MAX, help="Number of distinct keys."),
-    ] = KEYS,
+    keys: Annotated[int, _keys_option("--keys", min=1, max=KEYS_MAX, help="Number of distinct keys.")] = KEYS,
     distribution: Annotated[
-        Distribution,
-        _keys_option("--distribution", help="How operations choose their keys."),
+        Distribution, _keys_option("--distribution", help="How operations choose their keys.")
     ] = Distribution.UNIFORM,
     zipf_theta: Annotated[
         float,
         _keys_option(
-            "--zipf-theta",
-            help="Skew of zipf and latest, from near 0 (uniform) to near 1 (a few hot keys).",
+            "--zipf-theta", help="Skew of zipf and latest, from near 0 (uniform) to near 1 (a few hot keys)."
         ),
     ] = 0.99,
     value_size: Annotated[
@@ -144,23 +131,15 @@ def bench(
         ),
     ] = "100",
     prefix: Annotated[
-        str,
-        _keys_option(
-            "--prefix",
-            help="Prefix of the benchmark's keys. No other keys are touched.",
-        ),
+        str, _keys_option("--prefix", help="Prefix of the benchmark's keys. No other keys are touched.")
     ] = PREFIX,
     load: Annotated[bool, _keys_option("--load/--no-load", help="Write every key before the run.")] = True,
     clean: Annotated[
         bool, _keys_option("--clean", help="Delete the benchmark's keys after the run.")
     ] = False,
-    seed: Annotated[
-        int,
-        _keys_option("--seed", help="Random seed for the operations, keys and values."),
-    ] = 1,
+    seed: Annotated[int, _keys_option("--seed", help="Random seed for the operations, keys and values.")] = 1,
     read_consistency: Annotated[
-        ReadConsistency,
-        _consistency_option("--read-consistency", help="Consistency of reads and ranges."),
+        ReadConsistency, _consistency_option("--read-consistency", help="Consistency of reads and ranges.")
     ] = ReadConsistency.STRONG,
     max_staleness: Annotated[
         float | None,
@@ -178,18 +157,13 @@ def bench(
     acks: Annotated[
         int | None,
         _consistency_option(
-            "--acks",
-            min=1,
-            help="Number of replicas that must acknowledge an eventual write (default: 1).",
+            "--acks", min=1, help="Number of replicas that must acknowledge an eventual write (default: 1)."
         ),
     ] = None,
     processes: Annotated[
         int,
         _generator_option(
-            "--processes",
-            min=1,
-            max=256,
-            help="Number of worker processes. Each can use one CPU core.",
+            "--processes", min=1, max=256, help="Number of worker processes. Each can use one CPU core."
         ),
     ] = 1,
     clients: Annotated[
@@ -202,8 +176,7 @@ def bench(
         ),
     ] = 1,
     transport: Annotated[
-        Transport,
-        _generator_option("--transport", help="gRPC implementation of the clients."),
+        Transport, _generator_option("--transport", help="gRPC implementation of the clients.")
     ] = Transport.KVWIRE,
     hdr: Annotated[
         Path | None,
@@ -216,18 +189,12 @@ def bench(
     interval: Annotated[
         str,
         _results_option(
-            "--interval",
-            metavar="TIME",
-            help="Length of the intervals in --hdr and --timeline.",
+            "--interval", metavar="TIME", help="Length of the intervals in --hdr and --timeline."
         ),
     ] = "1s",
     traces: Annotated[
         Path | None,
-        _results_option(
-            "--traces",
-            metavar="FILE",
-            help="Write client spans to FILE as OTLP JSON lines.",
-        ),
+        _results_option("--traces", metavar="FILE", help="Write client spans to FILE as OTLP JSON lines."),
     ] = None,
     sample_ratio: Annotated[
         float | None,
@@ -240,8 +207,7 @@ def bench(
         ),
     ] = None,
     timeline: Annotated[
-        bool,
-        _results_option("--timeline", help="Include the results of each interval. Needs -o json."),
+        bool, _results_option("--timeline", help="Include the results of each interval. Needs -o json.")
     ] = False,
 ) -> Results:
     """Measure the throughput and latency of a cluster.

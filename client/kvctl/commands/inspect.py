@@ -110,11 +110,7 @@ def transfer_leader(
 
 
 @command(app, "superseded", takes_bytes=True, panel=CLUSTER)
-def superseded(
-    context: Context,
-    shard: ShardOption = None,
-    limit: LimitOption = 100,
-) -> Result:
+def superseded(context: Context, shard: ShardOption = None, limit: LimitOption = 100) -> Result:
     """List the eventual writes that had no effect, with the reason and the write that superseded each."""
     from kvapi.v1 import cluster_pb2, kv_pb2
 

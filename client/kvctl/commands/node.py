@@ -205,8 +205,7 @@ def add(
     if config is not None:
         if not address:
             raise usage(
-                "--config requires the node's address",
-                f"for example: kvctl node add {name}=10.0.0.4:7401",
+                "--config requires the node's address", f"for example: kvctl node add {name}=10.0.0.4:7401"
             )
         with context.admin() as admin:
             topology = admin.topology()
