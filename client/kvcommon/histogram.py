@@ -49,6 +49,16 @@ class Histogram:
         self.max_us = 0
         self.min_us = VALUE_US_MAX
 
+    def __eq__(self, other: object) -> bool:
+        return (
+            isinstance(other, Histogram)
+            and self.counts == other.counts
+            and self.count == other.count
+            and self.sum_us == other.sum_us
+            and self.min_us == other.min_us
+            and self.max_us == other.max_us
+        )
+
     @property
     def counts(self) -> dict[int, int]:
         """A new dict with the count of each non-empty bucket, in ascending order of the buckets."""

@@ -23,6 +23,7 @@ from kvclient._lease_requests import LEASE_TTL_S, leases_call, revoke_call
 from kvclient._lock_options import checked_count, lock_options, queue_prefix
 from kvclient._requests import locate_call, seconds, wait_seconds
 from kvclient._tracing import Tracing
+from kvclient.errors import ClientClosed
 from kvclient.types import Duration, KeyValue, LeaseStatus, Location, Statistics, StrOrBytes
 from kvclient.uri import ClusterUri
 
@@ -58,7 +59,7 @@ class AsyncClient(AsyncKeyspace):
     async def open(self, *, wait_timeout: Duration | None = 0) -> None:
         """Connect and fetch the cluster map, unless the client already has one.
 
-        After an error, the client can still be used or opened again.
+        If the cluster could not be reached, the client can still be used or opened again.
 
         Args:
             wait_timeout: Seconds to wait for a cluster that is still starting. None waits indefinitely. The
@@ -67,7 +68,10 @@ class AsyncClient(AsyncKeyspace):
         Raises:
             Unavailable: No node could be reached.
             DeadlineExceeded: The only given node did not respond in time.
+            ClientClosed: The client was closed. Create a new one.
         """
+        if self._context.is_closed:
+            raise ClientClosed("the client is closed", definite=True)
         deadline = self._context.deadline(None)
         wait_s = wait_seconds(wait_timeout)
         if wait_s != 0:

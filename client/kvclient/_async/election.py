@@ -11,6 +11,7 @@ from typing import Self
 from kvclient._async.context import ClientContext
 from kvclient._async.keyspace import AsyncKeyspace
 from kvclient._async.lock import AsyncLock, acquired_lock
+from kvclient._async.lock_key import Withdrawal
 from kvclient._lock_options import LockOptions
 from kvclient._requests import value_bytes, wait_seconds
 from kvclient.errors import InvalidArgument
@@ -35,6 +36,8 @@ class AsyncElection:
         self._keyspace = AsyncKeyspace(context)
         self._options = options
         self._leadership: AsyncLock | None = None
+        self._campaigns: list[Withdrawal] = []
+        """The campaigns that are still waiting, in order."""
 
     async def __aenter__(self) -> Self:
         return self
@@ -62,25 +65,37 @@ class AsyncElection:
         Raises:
             LockTimeout: After `wait_timeout`, another candidate was still the leader or the cluster was
                 unreachable.
+            LockLost: `resign` withdrew the campaign while it was waiting.
             KvError: The cluster rejected the caller, or was unreachable for a caller that does not wait.
         """
         wait_s = wait_seconds(wait_timeout)
         options = replace(self._options, value=None if value is None else value_bytes(value))
-        lock = await acquired_lock(self._context, options, wait_s)
-        self._leadership = lock
+        withdrawal = Withdrawal()
+        self._campaigns.append(withdrawal)
+        try:
+            lock = await acquired_lock(self._context, options, wait_s, withdrawal)
+            self._leadership = lock
+        finally:
+            self._campaigns.remove(withdrawal)
         return lock
 
     async def resign(self) -> None:
-        """Release the leadership. This does nothing if this candidate is not the leader.
+        """Release the leadership, and withdraw any `campaign` of this object that is still waiting.
 
-        A `campaign` that is still waiting is not withdrawn, and may be elected later. It ends when its
-        `wait_timeout` expires, its asyncio task is cancelled, or the client is closed.
+        A withdrawn campaign raises `LockLost`. This does nothing if this candidate neither leads nor waits.
         """
+        # A campaign on another thread sets `_leadership` before it leaves the list, so read the list first.
+        campaigns = self._campaigns.copy()
         lock = self._leadership
         self._leadership = None
-        if lock is not None:
-            with suppress(InvalidArgument):  # The application has released the lock itself.
-                await lock.release()
+        try:
+            # The newest goes first, so that no departure elects another campaign of this candidate.
+            for withdrawal in reversed(campaigns):
+                await withdrawal.request()
+        finally:
+            if lock is not None:
+                with suppress(InvalidArgument):  # The application has released the lock itself.
+                    await lock.release()
 
     async def leader(self, *, timeout: Duration | None = None) -> KeyValue | None:
         """Read the current leader with a strong read.

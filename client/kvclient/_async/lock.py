@@ -19,7 +19,7 @@ from typing import Self
 
 from kvclient._async.context import ClientContext
 from kvclient._async.lease import AsyncLossEvent
-from kvclient._async.lock_key import LockKey, read_queue, this_process, wait_in_queue
+from kvclient._async.lock_key import LockKey, Withdrawal, read_queue, this_process, wait_in_queue
 from kvclient._backend import async_ as _backend
 from kvclient._lock_options import LockOptions, queue_name
 from kvclient._requests import MISSING, invalid, wait_seconds
@@ -214,7 +214,7 @@ class AsyncLock:
             raise invalid("lock", f"{self._name} has not been acquired; use `async with`, or call acquire()")
         return self._entry
 
-    async def _acquire(self, use: _Use, timeout: float | None) -> None:
+    async def _acquire(self, use: _Use, timeout: float | None, withdrawal: Withdrawal | None = None) -> None:
         timeout_message = (
             f"{self._name} was not free within {timeout:g} s" if timeout else f"{self._name} is held"
         )
@@ -226,7 +226,7 @@ class AsyncLock:
                 raise LockTimeout(timeout_message)
             step = self._try if timeout is not None and timeout < QUEUE_TIMEOUT_S_MIN else self._advance
             left = timeout and max(until - time.monotonic(), 1e-6)
-            use.entry = await wait_in_queue(self._new_entry, step, left, timeout_message)
+            use.entry = await wait_in_queue(self._new_entry, step, left, timeout_message, withdrawal)
             self._entry = use.entry
             self._to_release = [use]
         except BaseException:
@@ -321,9 +321,9 @@ class AsyncLock:
 
 
 async def acquired_lock(  # noqa: DOC101, DOC103, DOC201
-    context: ClientContext, options: LockOptions, wait_s: float | None
+    context: ClientContext, options: LockOptions, wait_s: float | None, withdrawal: Withdrawal
 ) -> AsyncLock:
     """Create a lock and acquire it. Unlike `acquire`, raise the `LockTimeout` that says what went wrong."""
     lock = AsyncLock(context, options)
-    await lock._acquire(_Use(is_block=False), wait_s)
+    await lock._acquire(_Use(is_block=False), wait_s, withdrawal)
     return lock

@@ -123,7 +123,7 @@ class LockKey:
     def check(self) -> None:
         """Raise `LockLost` if the key's lease is lost."""
         if reason := self.state.loss_reason():
-            raise self._lost(reason)
+            raise self.lost_error(reason)
 
     def report(self, failure: str) -> None:
         """Log a warning when a failure starts to delay the waiter. `failure` is empty if there is none."""
@@ -131,7 +131,8 @@ class LockKey:
             logger.warning("still waiting for %s: %s", queue_name(self._prefix), failure)
         self.is_failing = bool(failure)
 
-    def _lost(self, reason: str) -> LockLost:
+    def lost_error(self, reason: str) -> LockLost:
+        """Return the error that reports the loss of this key."""
         return LockLost(f"{queue_name(self._prefix)} is lost: {reason}")
 
     async def join(self, value: StrOrBytes, count: int) -> None:
@@ -190,7 +191,7 @@ class LockKey:
             self._context, self._prefix, key, count + 1, since, self.call_timeout
         )
         if not found or found[0].key != key:
-            raise self._lost("its entry in the queue was deleted, or its lease revoked")
+            raise self.lost_error("its entry in the queue was deleted, or its lease revoked")
         return found[1:], token_at(since, revision)
 
     async def wait(self, start: bytes, end: bytes) -> bytes:
@@ -245,11 +246,36 @@ class LockKey:
                     raise
 
 
+class Withdrawal:
+    """Lets another task or thread end a `wait_in_queue`.
+
+    Each side writes its own field before it reads the other's. So without a lock, either `request` revokes a
+    new lock key, or the waiter sees the request before it uses that key.
+    """
+
+    def __init__(self) -> None:
+        self._is_requested = False
+        self._entry: LockKey | None = None
+
+    async def request(self) -> None:
+        """Remove the waiter's lock key, which also wakes the waiter, and keep it from creating another."""
+        self._is_requested = True
+        if self._entry is not None:
+            await self._entry.lease.revoke()
+
+    def check(self, entry: LockKey) -> None:
+        """Record the waiter's current lock key. Raise `LockLost` if the withdrawal has been requested."""
+        self._entry = entry
+        if self._is_requested:
+            raise entry.lost_error("its entry in the queue was withdrawn")
+
+
 async def wait_in_queue(
     new_entry: Callable[[float], LockKey],
     step: Callable[[LockKey], Awaitable[bool]],
     timeout: float | None,
     timeout_message: str,
+    withdrawal: Withdrawal | None = None,
 ) -> LockKey:
     """Repeat `step` until it returns True, through any outage of the cluster. Replace a lost lock key.
 
@@ -258,6 +284,7 @@ async def wait_in_queue(
         step: Joins the queue if the key is not in it yet, or waits for a change. Returns True when done.
         timeout: Seconds to wait. None waits indefinitely. With 0, errors are raised and not retried.
         timeout_message: The message of `LockTimeout`.
+        withdrawal: Ends the wait with `LockLost` when it is requested.
 
     Returns:
         The lock key, which the caller must release. After an error or a cancellation it is already released.
@@ -268,11 +295,14 @@ async def wait_in_queue(
     failure = ""
     try:
         while True:
+            if withdrawal is not None:
+                withdrawal.check(entry)
             try:
                 if is_stale:
                     await entry.discard()
                     entry = new_entry(until)
                     is_stale = False
+                    continue
                 if await step(entry):
                     return entry
                 failure = ""

@@ -23,7 +23,7 @@ from kvclient._lock_options import LockOptions, queue_name
 from kvclient._requests import MISSING, invalid, wait_seconds
 from kvclient._sync.context import ClientContext
 from kvclient._sync.lease import LossEvent
-from kvclient._sync.lock_key import LockKey, read_queue, this_process, wait_in_queue
+from kvclient._sync.lock_key import LockKey, Withdrawal, read_queue, this_process, wait_in_queue
 from kvclient.errors import ClientClosed, LockTimeout
 from kvclient.expressions import Compare, Key
 from kvclient.types import Duration
@@ -215,7 +215,7 @@ class Lock:
             raise invalid("lock", f"{self._name} has not been acquired; use `with`, or call acquire()")
         return self._entry
 
-    def _acquire(self, use: _Use, timeout: float | None) -> None:
+    def _acquire(self, use: _Use, timeout: float | None, withdrawal: Withdrawal | None = None) -> None:
         timeout_message = (
             f"{self._name} was not free within {timeout:g} s" if timeout else f"{self._name} is held"
         )
@@ -227,7 +227,7 @@ class Lock:
                 raise LockTimeout(timeout_message)
             step = self._try if timeout is not None and timeout < QUEUE_TIMEOUT_S_MIN else self._advance
             left = timeout and max(until - time.monotonic(), 1e-6)
-            use.entry = wait_in_queue(self._new_entry, step, left, timeout_message)
+            use.entry = wait_in_queue(self._new_entry, step, left, timeout_message, withdrawal)
             self._entry = use.entry
             self._to_release = [use]
         except BaseException:
@@ -322,9 +322,9 @@ class Lock:
 
 
 def acquired_lock(  # noqa: DOC101, DOC103, DOC201
-    context: ClientContext, options: LockOptions, wait_s: float | None
+    context: ClientContext, options: LockOptions, wait_s: float | None, withdrawal: Withdrawal
 ) -> Lock:
     """Create a lock and acquire it. Unlike `acquire`, raise the `LockTimeout` that says what went wrong."""
     lock = Lock(context, options)
-    lock._acquire(_Use(is_block=False), wait_s)
+    lock._acquire(_Use(is_block=False), wait_s, withdrawal)
     return lock

@@ -370,6 +370,17 @@ async def test_close_from_another_loop_is_rejected_while_the_first_loop_runs(
     assert await kv.get("k") is not None
 
 
+async def test_closed_client_cannot_be_opened_again(cluster: FakeCluster) -> None:
+    async with kvclient.connect(cluster.uri) as client:
+        pass
+    with pytest.raises(errors.ClientClosed) as caught:
+        await client.open()
+    assert caught.value.definite
+    with pytest.raises(errors.ClientClosed):
+        async with client:
+            pass
+
+
 async def test_unopened_client_fetches_the_cluster_map_with_its_first_operation(cluster: FakeCluster) -> None:
     client = kvclient.connect(cluster.uri)
     assert cluster.calls("Topology") == 0

@@ -92,6 +92,15 @@ async def test_results_are_frozen_and_not_tuples(kv: kvclient.AsyncClient) -> No
             result.revision = 0  # type: ignore[misc]
 
 
+async def test_statistics_compare_by_value(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", "v")
+    statistics = kv.statistics()
+    clone = pickle.loads(pickle.dumps(statistics))
+    assert clone == statistics
+    clone.operations[0].queue.record(1)
+    assert clone != statistics
+
+
 async def test_durations_may_be_timedeltas(kv: kvclient.AsyncClient) -> None:
     minute = timedelta(minutes=1)
     await kv.open(wait_timeout=minute)

@@ -32,6 +32,38 @@ async def test_election_elects_the_next_candidate_when_the_leader_resigns(
     assert await first.leader() is None
 
 
+@pytest.mark.parametrize("delay_s", [0, 0.0005, 0.002, 0.005, 2])
+@on_simulated_cluster(nodes=1)
+async def test_resign_withdraws_a_waiting_campaign(
+    cluster: SimulatedCluster, kv: AsyncClient, delay_s: float
+) -> None:
+    """The short delays make the candidate resign while it is still joining the queue."""
+    first = kv.election("job")
+    second = kv.election("job")
+    await first.campaign("ada")
+    campaign = asyncio.create_task(second.campaign("bob"))
+    await asyncio.sleep(delay_s)
+    await second.resign()
+    assert [entry.text for entry in await kv.lock_queue("job")] == ["ada"]
+    await first.resign()
+    with pytest.raises(errors.LockLost, match="withdrawn"):
+        await asyncio.wait_for(campaign, 0.5)
+    assert await first.leader() is None
+    assert not (await second.campaign("bob")).lost
+
+
+@on_simulated_cluster(nodes=1)
+async def test_resign_withdraws_a_campaign_during_an_outage(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    cluster.nodes["n1"].kill()
+    async with kv.election("job") as election:
+        campaign = asyncio.create_task(election.campaign())
+        await asyncio.sleep(20)
+    with pytest.raises(errors.LockLost, match="withdrawn"):
+        await asyncio.wait_for(campaign, 60)
+
+
 @on_simulated_cluster(nodes=1)
 async def test_wait_timeout_of_none_overrides_that_of_the_semaphore(
     cluster: SimulatedCluster, kv: AsyncClient
