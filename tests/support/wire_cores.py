@@ -166,7 +166,7 @@ class FakeCall:
     def on_writable(self) -> None:
         """Do nothing, because no writer ever waits."""
 
-    def on_unprocessed(self, stream: ClientStream, status: Status) -> None:
+    def on_unprocessed(self, status: Status) -> None:
         assert not self.unprocessed
         self.unprocessed = True
 

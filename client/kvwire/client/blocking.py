@@ -33,10 +33,6 @@ def _error(code: grpc.StatusCode, details: str) -> grpc.RpcError:
     return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), details)
 
 
-def _cancelled() -> grpc.RpcError:
-    return _error(grpc.StatusCode.CANCELLED, "the call was cancelled, or its channel was closed")
-
-
 class BlockingChannel:
     """Makes the calls of an asyncio channel available to any number of threads.
 
@@ -152,11 +148,9 @@ class CallFuture:
 
     def _wait(self) -> tuple[Any, Exception | None]:
         if self._outcome is None:
-            timeout = (
-                -1
-                if self._deadline is None
-                else max(0.0, self._deadline - time.monotonic()) + DEADLINE_SLACK_S
-            )
+            timeout = -1.0
+            if self._deadline is not None:
+                timeout = max(0.0, self._deadline - time.monotonic()) + DEADLINE_SLACK_S
             if self._pending.acquire(timeout=timeout):
                 self._pending.release()
         return self._outcome or (None, _error(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded"))
@@ -227,4 +221,5 @@ class ResponseStream:
         try:
             return self._channel.thread.submit(step(self._call.result())).result()
         except (ValueError, concurrent.futures.CancelledError, asyncio.CancelledError):
-            raise _cancelled() from None
+            details = "the call was cancelled, or its channel was closed"
+            raise _error(grpc.StatusCode.CANCELLED, details) from None

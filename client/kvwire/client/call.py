@@ -105,7 +105,7 @@ class Call(grpc.aio.Call):
         """Wake the writers, because the send queue has drained."""
         self._wake()
 
-    def on_unprocessed(self, stream: ClientStream, status: Status) -> None:
+    def on_unprocessed(self, status: Status) -> None:
         """Retry a call that the server did not process, or end it with `status` if it cannot be retried."""
         if self._status is not None:
             return
@@ -232,7 +232,7 @@ class Call(grpc.aio.Call):
     async def debug_error_string(self) -> str:
         """Wait for the call to end and return its code and details as text, or "" if it succeeded."""
         status = await self._ended()
-        return f"{CODES[status.code].name}: {status.details}" if status.code else ""
+        return _describe(status) if status.code else ""
 
     async def wait_for_connection(self) -> None:
         """Wait until the call has a stream on a connection. Raises AioRpcError if the call has failed."""
@@ -253,22 +253,17 @@ class Call(grpc.aio.Call):
             raise self._error(status)
 
     def _error(self, status: Status) -> grpc.aio.AioRpcError:
-        debug = f"{CODES[status.code].name}: {status.details}"
-        return grpc.aio.AioRpcError(
-            CODES[status.code],
-            metadata_of(self._initial),
-            metadata_of(status.trailers),
-            status.details,
-            debug,
-        )
+        initial = metadata_of(self._initial)
+        trailing = metadata_of(status.trailers)
+        return grpc.aio.AioRpcError(CODES[status.code], initial, trailing, status.details, _describe(status))
 
     def __repr__(self) -> str:
-        state = (
-            "in flight"
-            if self._status is None
-            else f"ended with {CODES[self._status.code].name}: {self._status.details}"
-        )
+        state = "in flight" if self._status is None else f"ended with {_describe(self._status)}"
         return f"<{type(self).__name__} to {self._target.path}, {state}>"
+
+
+def _describe(status: Status) -> str:
+    return f"{CODES[status.code].name}: {status.details}"
 
 
 def _expire(reference: Call | weakref.ref[Call]) -> None:
@@ -281,7 +276,9 @@ def _too_large(size: int, size_max: int) -> Status:
     return Status(RESOURCE_EXHAUSTED, f"CLIENT: Sent message larger than max ({size} vs. {size_max})")
 
 
-def _deserialization_failed(error: Exception) -> Status:
+def _decoding_failed(error: Exception) -> Status:
+    if isinstance(error, MessageRejected):
+        return rejection_status(error)
     return Status(INTERNAL, f"Failed to deserialize response: {error}")
 
 
@@ -291,8 +288,9 @@ class _OneRequest(Call):
     _message: bytes = b""
     _compressed = 0
 
-    def _set_request(self, request: Any) -> None:
+    def __init__(self, request: Any, *shared: Any) -> None:
         """Serialize and compress the request. Errors of the serializer propagate."""
+        super().__init__(*shared)
         data = self._target.serialized(request)
         size_max = self._channel.options.send_size_max
         if size_max is not None and len(data) > size_max:
@@ -340,7 +338,8 @@ class _ManyRequests(Call):
     _poller: asyncio.Task[None] | None = None
     _is_done_writing = False
 
-    def _set_requests(self, requests: Any) -> None:
+    def __init__(self, requests: Any, *shared: Any) -> None:
+        super().__init__(*shared)
         self._retry_buffer: list[tuple[bytes, int]] | None = []
         self._retry_buffer_size = 0
         self._uses_write = requests is None
@@ -488,7 +487,10 @@ class _OneResponse(Call):
 
     _raw_response: tuple[int, bytes] | None = None
     _response: Any = None
-    _future: asyncio.Future[None]
+
+    def __init__(self, *shared: Any) -> None:
+        super().__init__(*shared)
+        self._future: asyncio.Future[None] = self._loop.create_future()
 
     def on_message(self, compressed: int, message: bytes) -> None:
         """Store the response. A second one fails the call."""
@@ -508,10 +510,8 @@ class _OneResponse(Call):
                     if compressed and stream is not None:
                         message = stream.decompress(compressed, message)
                     self._response = self._target.deserialized(message)
-                except MessageRejected as error:
-                    status = rejection_status(error)
                 except Exception as error:
-                    status = _deserialization_failed(error)
+                    status = _decoding_failed(error)
         self.end(status)
 
     def _on_end(self) -> None:
@@ -599,13 +599,12 @@ class _ManyResponses(Call):
         else:
             self.end(status)
 
-    def on_unprocessed(self, stream: ClientStream, status: Status) -> None:
+    def on_unprocessed(self, status: Status) -> None:
         """End this attempt's queue before the retry, so that a waiting reader moves to the next one."""
-        queue = self._queue
-        self._queue = None
-        if queue is not None:
-            queue.end()
-        super().on_unprocessed(stream, status)
+        if self._queue is not None:
+            self._queue.end()
+            self._queue = None
+        super().on_unprocessed(status)
 
     def _on_end(self) -> None:
         self._listener = None  # Its owner usually refers to the call, which would be a reference cycle.
@@ -634,11 +633,7 @@ class _ManyResponses(Call):
         try:
             return self._target.deserialized(stream.decompress(compressed, message))
         except Exception as error:
-            status = (
-                rejection_status(error)
-                if isinstance(error, MessageRejected)
-                else _deserialization_failed(error)
-            )
+            status = _decoding_failed(error)
             self.end(status)
             raise self._error(status) from error
 
@@ -674,32 +669,14 @@ class _ManyResponses(Call):
 class UnaryUnaryCall(_OneRequest, _OneResponse, grpc.aio.UnaryUnaryCall[Any, Any]):
     """A call with one request and one response."""
 
-    def __init__(self, request: Any, *shared: Any) -> None:
-        super().__init__(*shared)
-        self._future = self._loop.create_future()
-        self._set_request(request)
-
 
 class UnaryStreamCall(_OneRequest, _ManyResponses, grpc.aio.UnaryStreamCall[Any, Any]):
     """A call with one request and a stream of responses."""
-
-    def __init__(self, request: Any, *shared: Any) -> None:
-        super().__init__(*shared)
-        self._set_request(request)
 
 
 class StreamUnaryCall(_ManyRequests, _OneResponse, grpc.aio.StreamUnaryCall[Any, Any]):
     """A call with a stream of requests and one response."""
 
-    def __init__(self, requests: Any, *shared: Any) -> None:
-        super().__init__(*shared)
-        self._future = self._loop.create_future()
-        self._set_requests(requests)
-
 
 class StreamStreamCall(_ManyRequests, _ManyResponses, grpc.aio.StreamStreamCall[Any, Any]):
     """A call with a stream of requests and a stream of responses."""
-
-    def __init__(self, requests: Any, *shared: Any) -> None:
-        super().__init__(*shared)
-        self._set_requests(requests)

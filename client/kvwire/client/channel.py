@@ -16,8 +16,9 @@ import grpc.aio
 from kvwire.client.call import Call, StreamStreamCall, StreamUnaryCall, UnaryStreamCall, UnaryUnaryCall
 from kvwire.client.stream import Status
 from kvwire.client.subchannel import IDLE, SHUTDOWN, TRANSIENT_FAILURE, Subchannel
-from kvwire.core import addresses, compression
+from kvwire.core import addresses
 from kvwire.core.codes import UNAVAILABLE
+from kvwire.core.compression import ACCEPTED, IDENTITY, encoding_of
 from kvwire.core.credentials import ChannelCredentials
 from kvwire.core.hpack import encode
 from kvwire.core.metadata import encode_metadata, encode_timeout
@@ -28,26 +29,54 @@ CLOSED = "Channel is closed."
 
 
 class Target:
-    """A remote method with its encoded request headers and its serializers."""
+    """A remote method with its encoded request headers and its serializers. Calling it starts a call."""
 
-    __slots__ = ("block", "deserialize", "path", "serialize")
+    _kind: Callable[..., Any]
 
     def __init__(self, channel: Channel, path: str, serialize: Any, deserialize: Any) -> None:
         self.path = path
-        self.serialize = serialize
-        self.deserialize = deserialize
-        self.block = channel.header_block(path)
+        self._channel = channel
+        self._serialize = serialize
+        self._deserialize = deserialize
+        self._block = channel.header_block(path)
+
+    def __call__(
+        self,
+        request: Any = None,
+        timeout: float | None = None,
+        metadata: Any = None,
+        credentials: grpc.CallCredentials | None = None,
+        wait_for_ready: bool | None = None,
+        compression: grpc.Compression | None = None,
+    ) -> Any:
+        """Start a call. Raises ValueError for invalid metadata, and UsageError on a closed channel."""
+        if credentials is not None:
+            raise ValueError("kvwire does not support call credentials; pass them as metadata instead")
+        channel = self._channel
+        channel.ensure_open()
+        block = self._block
+        if timeout is not None:
+            block += encode(b"grpc-timeout", encode_timeout(timeout))
+        if metadata:
+            block += encode_metadata(metadata)
+        encoding = channel.default_encoding if compression is None else encoding_of(compression)
+        if encoding != IDENTITY:
+            block += encode(b"grpc-encoding", encoding)
+        call = self._kind(request, channel, self, block, timeout, bool(wait_for_ready), encoding)
+        if not call.done():
+            channel.start(call)
+        return call
 
     def serialized(self, request: Any) -> bytes:
         """Serialize a request. Raises TypeError if the result is not bytes, and any serializer error."""
-        data = self.serialize(request) if self.serialize is not None else request
+        data = self._serialize(request) if self._serialize is not None else request
         if not isinstance(data, bytes):
             raise TypeError(f"a request to {self.path} must serialize to bytes, not {type(data).__name__}")
         return data
 
     def deserialized(self, message: bytes) -> Any:
         """Deserialize a response. Errors of the deserializer propagate."""
-        return message if self.deserialize is None else self.deserialize(message)
+        return message if self._deserialize is None else self._deserialize(message)
 
 
 if TYPE_CHECKING:
@@ -62,51 +91,25 @@ else:  # These classes are not generic at run time in grpcio 1.76.
     StreamStreamBase = grpc.aio.StreamStreamMultiCallable
 
 
-class _MultiCallable:
-    """A callable that starts calls to one method."""
-
-    _kind: Callable[..., Any]
-
-    def __init__(self, channel: Channel, path: str, serialize: Any, deserialize: Any) -> None:
-        self._channel = channel
-        self._target = Target(channel, path, serialize, deserialize)
-
-    def __call__(
-        self,
-        request: Any = None,
-        timeout: float | None = None,
-        metadata: Any = None,
-        credentials: grpc.CallCredentials | None = None,
-        wait_for_ready: bool | None = None,
-        compression: grpc.Compression | None = None,
-    ) -> Any:
-        """Start a call. Raises ValueError for invalid metadata, and UsageError on a closed channel."""
-        if credentials is not None:
-            raise ValueError("kvwire does not support call credentials; pass them as metadata instead")
-        return self._channel.make(
-            self._kind, self._target, request, timeout, metadata, bool(wait_for_ready), compression
-        )
-
-
-class UnaryUnaryMultiCallable(_MultiCallable, UnaryUnaryBase):
+class UnaryUnaryMultiCallable(Target, UnaryUnaryBase):
     """Starts calls with one request and one response."""
 
     _kind = UnaryUnaryCall
 
 
-class UnaryStreamMultiCallable(_MultiCallable, UnaryStreamBase):
+class UnaryStreamMultiCallable(Target, UnaryStreamBase):
     """Starts calls with one request and a stream of responses."""
 
     _kind = UnaryStreamCall
 
 
-class StreamUnaryMultiCallable(_MultiCallable, StreamUnaryBase):
+class StreamUnaryMultiCallable(Target, StreamUnaryBase):
     """Starts calls with a stream of requests and one response."""
 
     _kind = StreamUnaryCall
 
 
-class StreamStreamMultiCallable(_MultiCallable, StreamStreamBase):
+class StreamStreamMultiCallable(Target, StreamStreamBase):
     """Starts calls with a stream of requests and a stream of responses."""
 
     _kind = StreamStreamCall
@@ -124,7 +127,7 @@ class Channel(grpc.aio.Channel):
     ) -> None:
         self.options = Options(options)
         self._credentials = credentials
-        self._compression = default_compression
+        self.default_encoding = encoding_of(default_compression)
         self._address = addresses.parse(target)
         self._waiting: dict[Call, None] = {}
         self._subchannel: Subchannel | None = None
@@ -147,40 +150,16 @@ class Channel(grpc.aio.Channel):
             (b"te", b"trailers"),
             (b"content-type", b"application/grpc"),
             (b"user-agent", user_agent.encode()),
-            (b"grpc-accept-encoding", compression.ACCEPTED),
+            (b"grpc-accept-encoding", ACCEPTED),
         )
         return b"".join(encode(name, value) for name, value in fields)
 
-    def make(
-        self,
-        kind: Callable[..., Any],
-        target: Target,
-        request: Any,
-        timeout: float | None,
-        metadata: Any,
-        wait_for_ready: bool,
-        algorithm: grpc.Compression | None,
-    ) -> Any:
-        """Create a call of the class `kind` and start it."""
+    def ensure_open(self) -> None:
+        """Bind the channel to the running loop at its first use. Raises UsageError if it is closed."""
         if self._closed:
             raise grpc.aio.UsageError(CLOSED)
         if self._subchannel is None:
             self._open()
-        block = target.block
-        encoding = compression.IDENTITY
-        if timeout is not None:
-            block += encode(b"grpc-timeout", encode_timeout(timeout))
-        if metadata:
-            block += encode_metadata(metadata)
-        algorithm = self._compression if algorithm is None else algorithm
-        if algorithm is not None:
-            encoding = compression.encoding_of(algorithm)
-            if encoding != compression.IDENTITY:
-                block += encode(b"grpc-encoding", encoding)
-        call = kind(request, self, target, block, timeout, wait_for_ready, encoding)
-        if not call.done():
-            self.start(call)
-        return call
 
     def _open(self) -> Subchannel:
         if self._subchannel is None:

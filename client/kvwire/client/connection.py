@@ -56,16 +56,15 @@ class ClientConnection(Connection["ClientStream"]):
             self._on_frame_without_stream(stream_id, 0)
         elif headers.malformed:
             self.reset_stream(stream_id, frames.PROTOCOL_ERROR, headers.malformed)
+        elif not headers.is_informational:
+            self.has_responded = True
+            stream.on_headers(headers, ended)
+        elif ended:
+            self.reset_stream(
+                stream_id, frames.PROTOCOL_ERROR, "informational (1xx) response with END_STREAM"
+            )
         else:
-            if headers.is_informational and ended:
-                self.reset_stream(
-                    stream_id, frames.PROTOCOL_ERROR, "informational (1xx) response with END_STREAM"
-                )
-            elif headers.is_informational:
-                self.rate_limits.on_control()
-            else:
-                self.has_responded = True
-                stream.on_headers(headers, ended)
+            self.rate_limits.on_control()
 
     def _on_headers_too_large(self, stream_id: int, error: HeadersTooLarge, ended: bool) -> None:
         stream = self.streams.get(stream_id)
@@ -86,8 +85,8 @@ class ClientConnection(Connection["ClientStream"]):
     def _on_goaway(self, flags: int, stream_id: int, payload: bytes) -> None:
         self.rate_limits.on_control()
         frames.check_goaway(stream_id, payload)
-        last = frames.read_word(payload[:4]) & frames.STREAM_ID_MAX
-        code = frames.read_word(payload[4:8])
+        last = frames.word_at(payload, 0) & frames.STREAM_ID_MAX
+        code = frames.word_at(payload, 4)
         self.is_going_away = True
         text = payload[8:264].decode("utf-8", "replace")
         self.goaway_reason = (

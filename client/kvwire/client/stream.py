@@ -105,22 +105,16 @@ class ClientStream(Stream["ClientConnection"]):
             self.reset(frames.PROTOCOL_ERROR)
             self._end(Status(INTERNAL, "unexpected HEADERS frame in the middle of a response"))
             return
-        if head.is_valid_initial:
-            self._accept_initial(head)
-            return
-        error_status = _non_grpc_status(head)
-        if error_status is not None:
-            self.reset(frames.CANCEL)
-            self._end(error_status)
-        elif not compression.is_supported(head.encoding):
-            self.reset(frames.CANCEL)
-            encoding = head.encoding.decode("latin-1")
-            self._end(Status(INTERNAL, f"the server uses the unsupported grpc-encoding {encoding!r}"))
-        else:
+        if not head.is_valid_initial:
+            error_status = _non_grpc_status(head)
+            if error_status is None and not compression.is_supported(head.encoding):
+                encoding = head.encoding.decode("latin-1")
+                error_status = Status(INTERNAL, f"the server uses the unsupported grpc-encoding {encoding!r}")
+            if error_status is not None:
+                self.reset(frames.CANCEL)
+                self._end(error_status)
+                return
             head.is_valid_initial = True
-            self._accept_initial(head)
-
-    def _accept_initial(self, head: ResponseHeaders) -> None:
         self.initial = head
         self.content_left = head.content_length
         call = self.call
@@ -164,7 +158,7 @@ class ClientStream(Stream["ClientConnection"]):
         call = self.call
         self.close()
         if call is not None:
-            call.on_unprocessed(self, Status(UNAVAILABLE, reason))
+            call.on_unprocessed(Status(UNAVAILABLE, reason))
 
     def on_writable(self) -> None:
         """Notify the call that the send queue has drained."""

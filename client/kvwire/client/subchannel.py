@@ -122,7 +122,7 @@ class Subchannel:
         self._ready_at = 0.0
         self._retry: asyncio.TimerHandle | None = None
         self._keepalive_interval = options.keepalive_interval
-        self._watchers: list[asyncio.Future[None]] = []
+        self._state_changed = asyncio.Event()
 
     # ---- used by `Channel` ---------------------------------------------------------------------------------
 
@@ -143,16 +143,12 @@ class Subchannel:
 
     def connect(self) -> None:
         """Start connecting, unless the subchannel is connected, connecting or backing off."""
-        if self.state is READY and self._protocol is not None and self._is_exhausted(self._protocol):
+        if self.state is READY and self._protocol is not None and self._protocol.connection.is_going_away:
             self._protocol = None
             self._set(IDLE)
         if self.state is IDLE:
             self._set(CONNECTING)
             self._begin_attempt()
-
-    @staticmethod
-    def _is_exhausted(protocol: ClientProtocol) -> bool:
-        return protocol.connection.is_going_away
 
     def calls(self) -> list[Any]:
         """Return the calls in flight on all connections, including draining ones."""
@@ -163,13 +159,7 @@ class Subchannel:
 
     async def changed(self) -> None:
         """Wait for the next change of the connectivity state."""
-        watcher = self._loop.create_future()
-        self._watchers.append(watcher)
-        try:
-            await watcher
-        finally:
-            if watcher in self._watchers:
-                self._watchers.remove(watcher)
+        await self._state_changed.wait()
 
     async def close(self) -> None:
         """Close all connections. The remaining calls end with UNAVAILABLE."""
@@ -189,11 +179,8 @@ class Subchannel:
         if self.state is state or self.state is SHUTDOWN:
             return
         self.state = state
-        watchers = self._watchers
-        self._watchers = []
-        for watcher in watchers:
-            if not watcher.done():
-                watcher.set_result(None)
+        self._state_changed.set()  # This wakes the current waiters, even though the event is cleared again.
+        self._state_changed.clear()
 
     def _begin_attempt(self) -> None:
         self._retry = None
@@ -218,12 +205,9 @@ class Subchannel:
         except OSError as error:
             # The local variables of these frames form reference cycles, which would keep the TLS state alive.
             traceback.clear_frames(error.__traceback__)
-            is_system_error = error.errno and error.errno > 0 and not isinstance(error, ssl.SSLError)
-            reason = (
-                f"connect: {os.strerror(error.errno)} ({error.errno})"
-                if error.errno and is_system_error
-                else str(error)
-            )
+            reason = str(error)
+            if error.errno and error.errno > 0 and not isinstance(error, ssl.SSLError):
+                reason = f"connect: {os.strerror(error.errno)} ({error.errno})"
             self._fail(f"Failed to connect to remote host: {reason}", began + backoff)
         except Exception as error:
             if not isinstance(error, ValueError):  # An invalid host name raises UnicodeError, a ValueError.

@@ -15,6 +15,8 @@ import urllib.parse
 from collections import defaultdict
 from typing import Any, NamedTuple
 
+DEFAULT_PORT = 443
+
 
 class Address(NamedTuple):
     """A socket address: either a host and a port, or the path of a Unix socket with an empty host."""
@@ -34,16 +36,12 @@ class Address(NamedTuple):
     @property
     def authority(self) -> str:
         """The value of the `:authority` pseudo-header for calls to this address."""
-        return (
-            "localhost"
-            if self.path
-            else f"[{self.host}]:{self.port}"
-            if ":" in self.host
-            else f"{self.host}:{self.port}"
-        )
+        if self.path:
+            return "localhost"
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-def parse(target: str, default_port: int = 443) -> Address:
+def parse(target: str) -> Address:
     """Parse a gRPC target. Raises ValueError if it is not a valid address."""
     scheme, separator, rest = target.partition(":")
     if scheme in ("unix", "unix-abstract") and separator:
@@ -66,7 +64,7 @@ def parse(target: str, default_port: int = 443) -> Address:
         host, _, port = target.partition(":")
     if not host or (port and not (port.isdigit() and int(port) < 65_536)):
         raise ValueError(f"invalid address {target!r}: expected host:port")
-    return Address(host, int(port) if port else default_port)
+    return Address(host, int(port) if port else DEFAULT_PORT)
 
 
 async def resolve(address: Address, loop: asyncio.AbstractEventLoop) -> list[Address]:

@@ -73,9 +73,11 @@ class Connection(Generic[AnyStream]):
         self.frame_size_max = limits.FRAME_SIZE_BYTES_MAX
         """The largest frame payload to send to the peer, in bytes."""
         self._out: list[bytes | memoryview] = []
-        self._out_size = 0
+        self.output_size = 0
+        """The size of the output buffer in bytes."""
         self._has_views = False
-        self._table_size_sent = False
+        self.table_size_sent = False
+        """True once the dynamic table size update was sent, so that blocks may bypass `header_frames`."""
         self.streams: dict[int, AnyStream] = {}
         self.closed: str | None = None
         """The reason why the connection was closed, or None while it is open."""
@@ -163,10 +165,10 @@ class Connection(Generic[AnyStream]):
         """Append encoded frames to the output buffer."""
         out = self._out
         out.append(data)
-        self._out_size += len(data)
+        self.output_size += len(data)
         if len(out) == 1:
             self.on_output_ready()
-        elif self._out_size > limits.OUTPUT_BATCH_BYTES_MAX:
+        elif self.output_size > limits.OUTPUT_BATCH_BYTES_MAX:
             self.on_output_full()
 
     def put_data(self, head: bytes, payload: memoryview) -> None:
@@ -175,13 +177,12 @@ class Connection(Generic[AnyStream]):
             self.put(head + payload)
             return
         self._has_views = True
-        self._out_size += len(payload)
         is_first = not self._out
         self._out += (head, payload)
-        self._out_size += len(head)
+        self.output_size += len(head) + len(payload)
         if is_first:
             self.on_output_ready()
-        if self._out_size > limits.OUTPUT_BATCH_BYTES_MAX:
+        if self.output_size > limits.OUTPUT_BATCH_BYTES_MAX:
             self.on_output_full()
 
     def take_parts(self) -> list[bytes | memoryview]:
@@ -189,30 +190,20 @@ class Connection(Generic[AnyStream]):
         out = self._out
         has_views = self._has_views
         self._out = []
-        self._out_size = 0
+        self.output_size = 0
         self._has_views = False
         return out if has_views or len(out) < 2 else [b"".join(out)]
-
-    @property
-    def output_size(self) -> int:
-        """The size of the output buffer in bytes."""
-        return self._out_size
 
     def header_frames(self, stream_id: int, block: bytes, flags: int) -> bytes:
         """Encode a header block as frames. It must be the next block that is sent.
 
         The first block of a connection starts with a dynamic table size update to 0 (RFC 7541 §4.2).
         """
-        if not self._table_size_sent:
-            self._table_size_sent = True
+        if not self.table_size_sent:
+            self.table_size_sent = True
             block = b"\x20" + block
         self.has_sent = True
         return frames.headers(stream_id, block, flags, self.frame_size_max)
-
-    @property
-    def table_size_sent(self) -> bool:
-        """True once the dynamic table size update was sent, so that blocks may bypass `header_frames`."""
-        return self._table_size_sent
 
     # ---- input ---------------------------------------------------------------------------------------------
 
@@ -338,7 +329,7 @@ class Connection(Generic[AnyStream]):
         if flags & PRIORITY_FLAG:
             if len(payload) < PRIORITY_SIZE:
                 raise ProtocolError(frames.FRAME_SIZE_ERROR, "HEADERS frame with truncated priority fields")
-            if int.from_bytes(payload[:4], "big") & frames.STREAM_ID_MAX == stream_id:
+            if frames.word_at(payload, 0) & frames.STREAM_ID_MAX == stream_id:
                 raise ProtocolError(frames.PROTOCOL_ERROR, f"stream {stream_id} depends on itself")
             payload = payload[PRIORITY_SIZE:]
         return payload
@@ -399,7 +390,7 @@ class Connection(Generic[AnyStream]):
             return
         if not stream.discards and self.received_at - stream.began < limits.RESET_SECONDS_MIN:
             self.rate_limits.on_reset()
-        stream.on_reset(code := frames.read_word(payload), f"Received RST_STREAM with error code {code}")
+        stream.on_reset(code := frames.word_at(payload, 0), f"Received RST_STREAM with error code {code}")
 
     def _on_settings(self, flags: int, stream_id: int, payload: bytes) -> None:
         self.rate_limits.on_settings()
@@ -470,7 +461,7 @@ class Connection(Generic[AnyStream]):
             raise ProtocolError(
                 frames.FRAME_SIZE_ERROR, f"WINDOW_UPDATE frame with invalid length {len(payload)}"
             )
-        increment = frames.read_word(payload) & frames.WINDOW_MAX
+        increment = frames.word_at(payload, 0) & frames.WINDOW_MAX
         if not stream_id:
             self.send_window += increment
             if not increment:

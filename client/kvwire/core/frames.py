@@ -32,18 +32,14 @@ PRIORITY_FLAG: Final = 0x20
 
 NO_ERROR: Final = 0x0
 PROTOCOL_ERROR: Final = 0x1
-INTERNAL_ERROR: Final = 0x2
 FLOW_CONTROL_ERROR: Final = 0x3
-SETTINGS_TIMEOUT: Final = 0x4
 STREAM_CLOSED: Final = 0x5
 FRAME_SIZE_ERROR: Final = 0x6
 REFUSED_STREAM: Final = 0x7
 CANCEL: Final = 0x8
 COMPRESSION_ERROR: Final = 0x9
-CONNECT_ERROR: Final = 0xA
 ENHANCE_YOUR_CALM: Final = 0xB
 INADEQUATE_SECURITY: Final = 0xC
-HTTP_1_1_REQUIRED: Final = 0xD
 
 HEADER_TABLE_SIZE: Final = 0x1
 ENABLE_PUSH: Final = 0x2
@@ -130,12 +126,6 @@ def rst_stream(stream: int, code: int) -> bytes:
 def goaway(last_stream: int, code: int, debug: bytes = b"") -> bytes:
     """Encode a GOAWAY frame, which promises that streams above `last_stream` are not processed."""
     return frame(GOAWAY, 0, 0, _goaway.pack(last_stream, code) + debug)
-
-
-def read_word(payload: bytes) -> int:
-    """Decode the 32-bit payload of a WINDOW_UPDATE or RST_STREAM frame."""
-    word: int = _word.unpack(payload)[0]
-    return word
 
 
 def check_goaway(stream_id: int, payload: bytes) -> None:

@@ -12,15 +12,13 @@ import functools
 import re
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
+from urllib.parse import unquote
 
 from kvwire.core.hpack import Field, integer
-
-MetadataPairs = Iterable[tuple[str, str | bytes]]
 
 _KEY: Final = re.compile(rb"[0-9a-z_.\-]+")
 _VALUE: Final = re.compile(rb"[\x20-\x7e]*")
 _ESCAPED: Final = re.compile(rb"[^\x20-\x24\x26-\x7e]")
-_ESCAPE: Final = re.compile(rb"%([0-9A-Fa-f]{2})")
 _ILLEGAL: Final = (
     "metadata value of {!r} is illegal: use printable ASCII, or a key that ends in '-bin' for binary data"
 )
@@ -139,6 +137,4 @@ def encode_message(details: str) -> bytes:
 
 def decode_message(value: bytes) -> str:
     """Decode a `grpc-message` value. Invalid percent escapes are left as they are."""
-    if b"%" in value:
-        value = _ESCAPE.sub(lambda match: bytes((int(match[1], 16),)), value)
-    return value.decode("utf-8", "replace")
+    return unquote(value, errors="replace")

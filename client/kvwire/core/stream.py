@@ -34,17 +34,12 @@ CONTENT_LENGTH_MISMATCH: Final = "the length of the DATA frames does not match c
 
 
 class MessageRejected(Exception):
-    """A received message is too large, truncated or badly compressed. The call ends with `code`."""
+    """A message is too large, truncated or cannot be decoded. The call ends with `code`."""
 
     def __init__(self, code: int, details: str) -> None:
         super().__init__(details)
         self.code = code
         self.details = details
-
-
-def prefix(size: int, compressed: int = 0) -> bytes:
-    """Encode the prefix for a message of `size` bytes."""
-    return _prefix(compressed, size)
 
 
 def framed(message: bytes, compressed: int = 0) -> bytes:
@@ -135,9 +130,8 @@ class Stream(Generic[AnyConnection]):
         connection = self.connection
         if connection.quota_released:
             return
-        connection.buffered_bytes += (
-            size  # `Connection.charge` is inlined here, because this runs for every call.
-        )
+        # `Connection.charge` is inlined here, because this runs for every call.
+        connection.buffered_bytes += size
         memory = connection.memory
         memory.buffered_bytes += size
         if size > 0 and memory.buffered_bytes > memory.limit:
@@ -317,7 +311,7 @@ class Stream(Generic[AnyConnection]):
             connection.send_window -= size
             connection.has_sent = True
             head = frames.frame_header(DATA, END_STREAM if ends else 0, self.id, size)
-            connection.put(head + prefix(len(message), compressed) + message)
+            connection.put(head + _prefix(compressed, len(message)) + message)
             if ends:
                 self.local_ended = True
                 self.on_local_end()
@@ -325,7 +319,7 @@ class Stream(Generic[AnyConnection]):
         if self._unsent is None:
             self._unsent = deque()
         # Only the first frame is copied, to join it with the prefix.
-        first = prefix(len(message), compressed) + message[: connection.frame_size_max - PREFIX_SIZE]
+        first = _prefix(compressed, len(message)) + message[: connection.frame_size_max - PREFIX_SIZE]
         for part in (memoryview(first), memoryview(message)[connection.frame_size_max - PREFIX_SIZE :]):
             if part:
                 self._unsent.append(part)

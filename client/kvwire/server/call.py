@@ -33,14 +33,7 @@ from kvwire.core.message_queue import MessageQueue
 from kvwire.core.stream import PREFIX_SIZE, MessageRejected, Stream
 from kvwire.server import handler
 from kvwire.server.request_validation import LIMIT_EXCEEDED, Rejection, validate_request
-from kvwire.server.responses import (
-    RESPONSE,
-    CallRejected,
-    Shedding,
-    rejection_details,
-    trailers,
-    unary_response_frames,
-)
+from kvwire.server.responses import RESPONSE, Shedding, rejection_details, trailers, unary_response_frames
 from kvwire.server.servicer_context import ServicerContext
 
 if TYPE_CHECKING:
@@ -146,7 +139,7 @@ class ServerCall(Stream["ServerConnection"]):
             self.request_queue = MessageQueue(self)
             if ended:
                 self.request_queue.end()
-            self._start()
+            self.serve()
         elif ended:
             self._on_end_without_message()
 
@@ -208,7 +201,7 @@ class ServerCall(Stream["ServerConnection"]):
         elif self.method.inline_handler is None or self.message[0] or not self._run_inline(*self.message):
             # The handler starts only now, because the request could have been malformed or had a second
             # message.
-            self._start()
+            self.serve()
 
     def _on_end_without_message(self) -> None:
         """Handle a request that ends with no message left to dispatch."""
@@ -239,8 +232,6 @@ class ServerCall(Stream["ServerConnection"]):
 
     def on_reset(self, code: int | None, reason: str) -> None:
         """Cancel the call because the stream was reset or the connection was lost."""
-        self.skip_next_compression = False
-        self.writes_since_yield = self.decompressed_size = 0
         self.done = self.is_cancelled = True
         self.close()
         self._cancel()
@@ -349,17 +340,14 @@ class ServerCall(Stream["ServerConnection"]):
         return self.head.path.decode("latin-1")
 
     def serve(self) -> None:
-        """Fall back to the async handler for a call that the inline handler accepted but cannot complete."""
-        self._start()
-
-    def _start(self) -> None:
+        """Start the async handler. An inline handler may call this for a call that it cannot complete."""
         if not self.done:
             self.task = self.server.loop.create_task(handler.run(self))
 
     def serialized(self, response: Any) -> bytes:
         """Serialize a response. None becomes an empty message.
 
-        Raises `CallRejected` if it is too large, TypeError if it is not bytes, and any error of the
+        Raises `MessageRejected` if it is too large, TypeError if it is not bytes, and any error of the
         serializer.
         """
         serialize = self.method.serialize
@@ -370,7 +358,7 @@ class ServerCall(Stream["ServerConnection"]):
             raise TypeError(f"the response of {self.path} must serialize to bytes, not {type(data).__name__}")
         size_max = self.server.options.send_size_max
         if size_max is not None and len(data) > size_max:
-            raise CallRejected(
+            raise MessageRejected(
                 RESOURCE_EXHAUSTED, f"SERVER: Sent message larger than max ({len(data)} vs. {size_max})"
             )
         return data

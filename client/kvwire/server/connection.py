@@ -68,8 +68,8 @@ class ServerConnection(Connection["ServerCall"]):
         self._pinged_at = float("-inf")
         self._ping_strikes = 0
         self._ping_strikes_max = ping_strikes_max
-        self.on_drained: Callable[[], None] = lambda: None
-        self.on_limit: Callable[[str], None] = lambda limit: None
+        self.on_drained: Callable[[], None] = noop
+        self.on_limit: Callable[[str], None] = noop
         """Called with a name from `limits.LIMIT_NAMES` when the peer exceeds that limit."""
         super().__init__(memory, metadata_size_max, ((frames.MAX_CONCURRENT_STREAMS, streams_max),))
 

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 import grpc.aio
 
 from kvwire.core.codes import CANCELLED, UNKNOWN
+from kvwire.core.stream import MessageRejected
 from kvwire.server.requests import decompress_request, deserialized, request_stream
-from kvwire.server.responses import CallRejected
 from kvwire.server.servicer_context import ServicerContext, write_response
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ async def run(call: ServerCall) -> None:
             call.finish_with(context)
     except grpc.aio.AbortError:
         call.finish_with(context)
-    except CallRejected as error:
+    except MessageRejected as error:
         call.finish(error.code, error.details)
     except asyncio.CancelledError:
         if call.done:

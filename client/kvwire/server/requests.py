@@ -13,14 +13,14 @@ from kvwire.core import compression
 from kvwire.core.codes import RESOURCE_EXHAUSTED, UNKNOWN
 from kvwire.core.stream import MessageRejected
 from kvwire.server.method import Method
-from kvwire.server.responses import CallRejected, rejection_details
+from kvwire.server.responses import rejection_details
 
 if TYPE_CHECKING:
     from kvwire.server.call import ServerCall
 
 
 async def read_request(call: ServerCall) -> Any:
-    """Return the next request of a stream, or `grpc.aio.EOF` at its end. Raises `CallRejected`."""
+    """Return the next request of a stream, or `grpc.aio.EOF` at its end. Raises `MessageRejected`."""
     received = None if call.request_queue is None else await call.request_queue.get()
     if received is None:
         return grpc.aio.EOF
@@ -37,7 +37,7 @@ async def request_stream(call: ServerCall) -> AsyncIterator[Any]:
 
 
 async def decompress_request(call: ServerCall, compressed: int, message: bytes) -> bytes:
-    """Decompress a message in a worker thread. Raises `CallRejected` if it is invalid or too large."""
+    """Decompress a message in a worker thread. Raises `MessageRejected` if it is invalid or too large."""
     work = functools.partial(
         compression.decompress, compressed, message, call.head.encoding, call.message_size_max
     )
@@ -45,14 +45,13 @@ async def decompress_request(call: ServerCall, compressed: int, message: bytes) 
         # The lock ensures that each result is charged to the memory quota before the thread produces another.
         async with next(call.server.decompression_locks):
             content = await call.server.loop.run_in_executor(call.server.decompression_executor, work)
-            call.charge(
-                len(content) - call.decompressed_size
-            )  # The handler is done with the previous message.
+            # The handler is done with the previous message.
+            call.charge(len(content) - call.decompressed_size)
             call.decompressed_size = len(content)
     except MessageRejected as error:
         if error.code == RESOURCE_EXHAUSTED:
             call.server.on_limit("message_size")
-        raise CallRejected(error.code, rejection_details(error)) from None
+        raise MessageRejected(error.code, rejection_details(error)) from None
     if call.done:
         raise asyncio.CancelledError("the call has ended")
     return content
@@ -61,11 +60,11 @@ async def decompress_request(call: ServerCall, compressed: int, message: bytes) 
 def deserialized(method: Method, message: bytes) -> Any:
     """Deserialize a request.
 
-    A failure raises `CallRejected` and is not logged, because any client can send invalid data.
+    A failure raises `MessageRejected` and is not logged, because any client can send invalid data.
     """
     if method.deserialize is None:
         return message
     try:
         return method.deserialize(message)
     except Exception as error:
-        raise CallRejected(UNKNOWN, f"Unexpected {type(error)}: {error}") from None
+        raise MessageRejected(UNKNOWN, f"Unexpected {type(error)}: {error}") from None

@@ -73,15 +73,6 @@ class Shedding:
         return True
 
 
-class CallRejected(Exception):
-    """Ends a call with a status that the transport chose, not the handler."""
-
-    def __init__(self, code: int, details: str) -> None:
-        super().__init__(details)
-        self.code = code
-        self.details = details
-
-
 def rejection_details(error: MessageRejected) -> str:
     """Return the status details for a rejected request message, with grpcio's prefix for size errors."""
     return f"SERVER: {error.details}" if error.code == RESOURCE_EXHAUSTED else error.details

@@ -249,13 +249,10 @@ class Server(grpc.aio.Server):
     def _on_lost(self, protocol: Any) -> None:
         self._protocols.pop(protocol, None)
         self.unauthenticated.pop(protocol, None)
-        if protocol.connection.violation is not None:
-            self._violation_log.warning(
-                self.loop.time(),
-                "closed the connection from %s: %s",
-                protocol.peer,
-                protocol.connection.violation,
-            )
+        violation = protocol.connection.violation
+        if violation is not None:
+            now = self.loop.time()
+            self._violation_log.warning(now, "closed the connection from %s: %s", protocol.peer, violation)
         else:
             logger.debug("the connection from %s ended: %s", protocol.peer, protocol.connection.closed)
         if self._stopping is not None:
@@ -342,26 +339,13 @@ class Server(grpc.aio.Server):
                 os.unlink(path)
 
     async def _stop(self, grace: float | None) -> None:
-        assert self._idle is not None
         if grace:
-            try:
-                async with asyncio.timeout(grace):
-                    while self.in_flight:
-                        self._idle.clear()
-                        await self._idle.wait()
-            except TimeoutError:
-                pass
+            await self._wait_until(lambda: not self.in_flight, grace)
         self._cancel_calls()
         if self._cancelled_handlers:
             await asyncio.wait(list(self._cancelled_handlers), timeout=limits.CLOSE_SECONDS_MAX)
         if grace:
-            try:
-                async with asyncio.timeout(CLIENT_CLOSE_WAIT_SECONDS):
-                    while self._protocols:
-                        self._idle.clear()
-                        await self._idle.wait()
-            except TimeoutError:
-                pass
+            await self._wait_until(lambda: not self._protocols, CLIENT_CLOSE_WAIT_SECONDS)
         for protocol in list(self._protocols):
             protocol.close()
         if self._decompression_executor is not None:
@@ -370,6 +354,15 @@ class Server(grpc.aio.Server):
             if timer is not None:
                 timer.cancel()
         self._stopped.set()
+
+    async def _wait_until(self, is_done: Callable[[], bool], timeout: float) -> None:
+        """Wait up to `timeout` seconds for a condition that changes when a call or a connection ends."""
+        assert self._idle is not None
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                while not is_done():
+                    self._idle.clear()
+                    await self._idle.wait()
 
     def _cancel_calls(self) -> None:
         for protocol in list(self._protocols):

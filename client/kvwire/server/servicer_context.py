@@ -176,7 +176,7 @@ class ServicerContext(grpc.aio.ServicerContext[Any, Any]):
 async def write_response(call: ServerCall, response: Any) -> None:
     """Send a response, and wait while flow control or backpressure blocks it.
 
-    Raises `CallRejected` if the response is too large, and CancelledError if the call has ended.
+    Raises `MessageRejected` if the response is too large, and CancelledError if the call has ended.
     """
     data = call.serialized(response)
     if call.done:

@@ -45,7 +45,7 @@ def test_control_frame_encoding_matches_reference(
     assert frames.rst_stream(stream, word) == h2.rst(stream, word)
     assert frames.window_update(stream, word) == h2.window_update(stream, word)
     assert frames.goaway(stream, code, text) == h2.goaway(stream, code, text)
-    assert frames.read_word(h2.rst(stream, word)[9:]) == word
+    assert frames.word_at(h2.rst(stream, word), 9) == word
     assert list(frames.read_settings(frames.settings(pairs)[9:])) == pairs
     assert frames.settings(dict(pairs).items()) == h2.settings(dict(pairs))
 
