@@ -10,7 +10,6 @@ Invariant: any waiter can take the next step, so a cancelled caller never leaves
 from __future__ import annotations
 
 import copy
-import math
 from collections.abc import Sequence
 
 from kvclient import _retry
@@ -59,7 +58,7 @@ class SeedDiscovery:
         """Return the time at which to call `next` again, unless a response arrives first."""
         if self._untried or not self._in_flight:
             return self._next_at
-        return min(self._in_flight.values(), default=math.inf)
+        return min(self._in_flight.values())
 
     def on_failure(self, node: str, error: KvError, now: float) -> None:
         """Record that a seed did not return a map."""
@@ -79,16 +78,12 @@ class SeedDiscovery:
         failed = list(self._failed.values())
         if len(failed) == 1 == len(self._endpoints):
             return copy.copy(failed[0])
-        is_incomplete = len(failed) < len(self._endpoints)
         details = [
             f"{node}: {self._failed[node].message}" if node in self._failed else node
             for node in self._endpoints
         ]
-        reason = (
-            CONNECT_FAILED
-            if not is_incomplete and all(error.reason == CONNECT_FAILED for error in failed)
-            else None
-        )
+        unreachable = sum(error.reason == CONNECT_FAILED for error in failed)
+        reason = CONNECT_FAILED if unreachable == len(self._endpoints) else None
         metadata = next((error.metadata for error in failed if TLS_ADVICE in error.metadata), None)
         return Unavailable(
             f"no node responds; {'; '.join(details)}", reason=reason, definite=True, metadata=metadata

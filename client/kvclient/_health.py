@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 SMOOTHING = 0.2
 """The weight of a new sample in the exponentially weighted moving average of the latency."""
@@ -18,19 +19,17 @@ AVOID_S_MIN = 0.1
 AVOID_S_MAX = 2.0
 
 
+@dataclass(slots=True, eq=False)
 class NodeHealth:
     """The health of one node."""
 
-    __slots__ = ("failures", "is_usable", "latency_s", "probe_at")
-
-    def __init__(self) -> None:
-        self.is_usable = True
-        self.latency_s = 0.0
-        """The average latency of local reads. It is 0 until measured, so that a new node is tried."""
-        self.failures = 0
-        """The number of consecutive failures since the last successful operation."""
-        self.probe_at = 0.0
-        """The time at which an unusable node is due for a probe."""
+    is_usable: bool = True
+    latency_s: float = 0.0
+    """The average latency of local reads. It is 0 until measured, so that a new node is tried."""
+    failures: int = 0
+    """The number of consecutive failures since the last successful operation."""
+    probe_at: float = 0.0
+    """The time at which an unusable node is due for a probe."""
 
     def on_response(self) -> None:
         """Record a successful operation."""
@@ -56,9 +55,8 @@ class NodeHealth:
     def back_off(self, now: float, rng: random.Random) -> None:
         """Schedule the next probe, with a jittered backoff that doubles from 0.1 s to 2 s."""
         self.failures += 1
-        self.probe_at = now + min(AVOID_S_MAX, AVOID_S_MIN * 2.0 ** min(self.failures - 1, 8)) * rng.uniform(
-            0.75, 1.25
-        )
+        backoff = min(AVOID_S_MAX, AVOID_S_MIN * 2.0 ** min(self.failures - 1, 8))
+        self.probe_at = now + backoff * rng.uniform(0.75, 1.25)
 
 
 class Health:

@@ -12,16 +12,16 @@ from collections.abc import Sequence
 from typing import Any
 
 from kvapi.v1 import kv_pb2
-from kvclient._requests import PUT, Call, Method, invalid, quoted, seconds
+from kvclient._requests import PUT, Call, Method, invalid, is_whole, quoted, seconds
 from kvclient.types import Consistency, Duration, StrOrBytes
 
 KEY_TTL_S = (0.1, 100 * 365 * 86_400)
 LEASE_TTL_S = (5, 86_400)
 RENEW_LEASES_MAX = 10_000
-GRANT = Method("Grant", "kvapi.v1.KV", False, "")
-RENEW = Method("Renew", "kvapi.v1.KV", False, "")
-REVOKE = Method("Revoke", "kvapi.v1.KV", False, "")
-LEASES = Method("Leases", "kvapi.v1.KV", False, "")
+GRANT = Method("Grant")
+RENEW = Method("Renew")
+REVOKE = Method("Revoke")
+LEASES = Method("Leases")
 
 
 class LeaseHandle(ABC):
@@ -39,9 +39,7 @@ def ttl_ms(ttl: Duration | None) -> int:
 
 def lease_number(lease: int | None) -> int:
     """Validate a lease id and return it. None becomes 0."""
-    if lease is not None and (
-        isinstance(lease, bool) or not isinstance(lease, int) or not 0 < lease < 1 << 63
-    ):
+    if lease is not None and not (is_whole(lease) and 0 < lease < 1 << 63):
         raise invalid("lease", f"{quoted(lease)} is not a valid lease id; get a lease from kv.lease()")
     return lease or 0
 

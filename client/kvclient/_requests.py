@@ -44,26 +44,26 @@ class Method(NamedTuple):
     """The properties of an RPC that routing, batching and retries depend on."""
 
     name: str
-    service: str
-    is_write: bool
-    batched: str
+    is_write: bool = False
+    batched: str = ""
     """The method's field in `BatchOperation` and `BatchResult`. It is empty if the method is never batched.
     """
+    service: str = "kvapi.v1.KV"
 
 
-GET = Method("Get", "kvapi.v1.KV", False, "get")
-GET_RESERVED = Method("Get", "kvapi.v1.KV", False, "")
+GET = Method("Get", batched="get")
+GET_RESERVED = Method("Get")
 """A get that may wait for a reservation. It is never batched, because the whole batch would wait."""
-PUT = Method("Put", "kvapi.v1.KV", True, "put")
-DELETE = Method("Delete", "kvapi.v1.KV", True, "delete")
-INCREMENT = Method("Increment", "kvapi.v1.KV", True, "increment")
-RANGE = Method("Range", "kvapi.v1.KV", False, "")
-OPERATION = Method("Operation", "kvapi.v1.KV", False, "")
-BATCH = Method("Batch", "kvapi.v1.KV", True, "")
-TXN = Method("Txn", "kvapi.v1.KV", True, "")
-TXN_READ_ONLY = Method("Txn", "kvapi.v1.KV", False, "")
-TOPOLOGY = Method("Topology", "kvapi.v1.Cluster", False, "")
-LOCATE = Method("Locate", "kvapi.v1.Cluster", False, "")
+PUT = Method("Put", is_write=True, batched="put")
+DELETE = Method("Delete", is_write=True, batched="delete")
+INCREMENT = Method("Increment", is_write=True, batched="increment")
+RANGE = Method("Range")
+OPERATION = Method("Operation")
+BATCH = Method("Batch", is_write=True)
+TXN = Method("Txn", is_write=True)
+TXN_READ_ONLY = Method("Txn")
+TOPOLOGY = Method("Topology", service="kvapi.v1.Cluster")
+LOCATE = Method("Locate", service="kvapi.v1.Cluster")
 
 
 class Call:
@@ -220,11 +220,10 @@ def range_call(
     reverse: bool = False,
 ) -> Call:
     """Build a request for one page of a range, or for its count."""
-    if not _is_whole(limit) or not 0 <= limit <= RANGE_LIMIT_MAX:
+    if not is_whole(limit) or not 0 <= limit <= RANGE_LIMIT_MAX:
         raise invalid("limit", f"{quoted(limit)} is not a whole number from 0 to {RANGE_LIMIT_MAX}")
-    for name, flag in (("keys_only", keys_only), ("reverse", reverse)):
-        if not isinstance(flag, bool):
-            raise invalid(name, f"{quoted(flag)} is neither True nor False")
+    check_flag("keys_only", keys_only)
+    check_flag("reverse", reverse)
     request = kv_pb2.RangeRequest(
         prefix=b"" if prefix is None else _bytes("prefix", prefix),
         start=b"" if start is None else _bytes("start", start),
@@ -340,15 +339,12 @@ def value_bytes(value: StrOrBytes) -> bytes:
 
 def content(value: StrOrBytes, document: Any) -> StrOrBytes:
     """Return `value`, or `document` encoded as JSON. Exactly one of them must be `MISSING`."""
-    if (value is MISSING) == (document is MISSING):
-        raise invalid(
-            "value",
-            "is missing; give a value, or json=..."
-            if value is MISSING
-            else "cannot be given together with json=",
-        )
     if document is MISSING:
+        if value is MISSING:
+            raise invalid("value", "is missing; give a value, or json=...")
         return value
+    if value is not MISSING:
+        raise invalid("value", "cannot be given together with json=")
     try:
         return json.dumps(document, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
     except (TypeError, ValueError, RecursionError) as error:
@@ -418,9 +414,20 @@ def wait_seconds(wait_timeout: Duration | None) -> float | None:
     return None if wait_timeout is None else seconds("wait_timeout", wait_timeout, (0, TIMEOUT_S_MAX))
 
 
+def deadline_after(wait_s: float | None) -> float:
+    """Return the monotonic time at which a wait of `wait_s` seconds ends, which is infinite for None."""
+    return math.inf if wait_s is None else time.monotonic() + wait_s
+
+
+def check_flag(field: str, flag: bool) -> None:
+    """Raise `InvalidArgument` unless `flag` is a bool."""
+    if not isinstance(flag, bool):
+        raise invalid(field, f"{quoted(flag)} is neither True nor False")
+
+
 def revision_of(field: str, revision: int) -> int:
     """Validate an expected revision and return it."""
-    if not _is_whole(revision) or not 0 <= revision < 1 << 64:
+    if not is_whole(revision) or not 0 <= revision < 1 << 64:
         message = f"{quoted(revision)} is not a whole number from 0 to 2**64 - 1"
         raise invalid(field, f"{message}; 0 means that the key must not exist")
     return revision
@@ -428,7 +435,7 @@ def revision_of(field: str, revision: int) -> int:
 
 def number_of(field: str, number: int) -> int:
     """Validate a signed 64-bit integer and return it."""
-    if not _is_whole(number) or not -(1 << 63) <= number < 1 << 63:
+    if not is_whole(number) or not -(1 << 63) <= number < 1 << 63:
         raise invalid(field, f"{quoted(number)} is not a whole number from -2**63 to 2**63 - 1")
     return number
 
@@ -458,7 +465,8 @@ def _is_number(value: object) -> TypeGuard[float]:
     return isinstance(value, (int, float)) and not isinstance(value, bool)
 
 
-def _is_whole(value: object) -> bool:
+def is_whole(value: object) -> bool:
+    """Return True for an int that is not a bool."""
     return isinstance(value, int) and not isinstance(value, bool)
 
 
@@ -489,6 +497,6 @@ def _set_write_options(
     if acks is not None:
         if consistency is not Consistency.EVENTUAL:
             raise invalid("acks", "requires an eventual write; a strong write always waits for a majority")
-        if not _is_whole(acks) or not 1 <= acks < 1 << 32:
+        if not is_whole(acks) or not 1 <= acks < 1 << 32:
             raise invalid("acks", f"{quoted(acks)} is not a whole number of replicas, 1 or more")
         request.acks = acks

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import random
 
-from kvclient._routing import STALLED_S_MIN
+from kvclient._routing import STALLED_S_MIN, reason_of
 from kvclient.errors import CompareFailed, KvError, QueueTimeout
 from kvcommon.status import CONNECT_FAILED, CONNECTION_LOST, unknown
 
@@ -40,7 +40,7 @@ def may_retry(error: KvError, *, is_repeatable: bool, in_doubt: bool = False) ->
     """Return True if `error` may be retried. `in_doubt` is True if any attempt has an unknown outcome."""
     if not is_repeatable:
         return error.definite and error.reason in DEFINITE_RETRYABLE
-    reason = _reason(error)
+    reason = reason_of(error)
     return reason in REPEATABLE_RETRYABLE or (in_doubt and reason == "CONFLICT")
 
 
@@ -51,7 +51,7 @@ def may_retry_corruption(error: KvError, attempt: int) -> bool:
 
 def is_overload(error: KvError, waited_s: float) -> bool:
     """Return True if `error`, received after `waited_s` seconds, indicates an overloaded node."""
-    reason = _reason(error)
+    reason = reason_of(error)
     return reason == "OVERLOADED" or (reason == "DEADLINE_EXCEEDED" and waited_s >= STALLED_S_MIN)
 
 
@@ -72,7 +72,7 @@ def backoff_after(error: KvError, attempt: int, rng: random.Random) -> float:
     The backoff grows exponentially from 20 ms to 1 s, has jitter in its upper half, and is at least the
     server's `retry_after`. The first redirect or connection failure has no backoff.
     """
-    if attempt == 1 and _reason(error) in AT_ONCE:
+    if attempt == 1 and reason_of(error) in AT_ONCE:
         return error.retry_after or 0.0
     backoff: float = min(BACKOFF_S_MAX, BACKOFF_S_MIN * 2.0 ** min(attempt - 1, 16))
     return max(backoff * rng.uniform(0.5, 1.0), (error.retry_after or 0.0) * rng.uniform(1.0, 1.25))
@@ -86,9 +86,3 @@ def attempt_share(attempt: int, *, is_repeatable: bool) -> float:
     its outcome unknown.
     """
     return 1.0 / max(1, 4 - attempt) if is_repeatable else 1.0
-
-
-def _reason(error: KvError) -> str:
-    """Return the reason of an error, or of its cause if it is an `OutcomeUnknown`."""
-    cause: KvError | None = getattr(error, "cause", None)
-    return error.reason if cause is None else cause.reason

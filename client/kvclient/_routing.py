@@ -33,6 +33,12 @@ STALLED_S_MIN = 0.25
 _DOWN = (message_pb2.NODE_STATE_FAILED, message_pb2.NODE_STATE_INACTIVE)
 
 
+def reason_of(error: KvError) -> str:
+    """Return the reason of an error, or of its cause if it is an `OutcomeUnknown`."""
+    cause: KvError | None = getattr(error, "cause", None)
+    return error.reason if cause is None else cause.reason
+
+
 class ShardMap:
     """A cluster map in which node names are resolved to addresses."""
 
@@ -48,9 +54,8 @@ class ShardMap:
         up = {member.address for member in topology.members if member.state not in _DOWN}
         self.down = tuple(address for address in self.nodes if address not in up)
         known = sorted(topology.shards, key=lambda placement: placement.shard)
-        if topology.key_hash != KEY_HASH or [placement.shard for placement in known] != list(
-            range(len(known))
-        ):
+        is_complete = all(placement.shard == number for number, placement in enumerate(known))
+        if topology.key_hash != KEY_HASH or not is_complete:
             known = []
         self.leaders: list[str | None] = [self.address_of.get(placement.leader) for placement in known]
         self.terms = [placement.term for placement in known]
@@ -160,10 +165,7 @@ class Router:
 
     def on_error(self, call: Call, node: str, error: KvError, now: float, waited_s: float) -> bool:
         """Record a failure after `waited_s` seconds. Return True if the map should be refreshed."""
-        reason = error.reason
-        cause = getattr(error, "cause", None)
-        if cause is not None:
-            reason = cause.reason
+        reason = reason_of(error)
         if reason == "DEADLINE_EXCEEDED" and waited_s < STALLED_S_MIN:
             return False
         if reason in UNHEALTHY_REASONS:
@@ -171,8 +173,8 @@ class Router:
         shard_map = self.map
         shard = self.shard_for(call) if reason in ("NOT_LEADER", "NO_LEADER") else None
         if shard is not None and shard_map is not None:
-            hinted = error.metadata.get("leader") or None
-            if hinted is not None and hinted in shard_map.nodes:
+            hinted = error.metadata.get("leader")
+            if hinted in shard_map.nodes:
                 shard_map.leaders[shard] = hinted
             elif shard_map.leaders[shard] == node:
                 shard_map.leaders[shard] = None

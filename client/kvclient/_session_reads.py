@@ -9,7 +9,6 @@ operation.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from google.protobuf.message import DecodeError
@@ -175,7 +174,6 @@ def _lower(positions: Positions, others: Positions) -> Positions:
 
 def _positions_of(token: bytes) -> list[kv_pb2.SessionPosition]:
     try:
-        positions: Iterable[kv_pb2.SessionPosition] = kv_pb2.SessionToken.FromString(token).positions
+        return list(kv_pb2.SessionToken.FromString(token).positions)
     except DecodeError:
         return []  # The server rejects such a token with a proper error.
-    return list(positions)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections import deque
+from collections import defaultdict, deque
 
 from kvclient._requests import Call
 from kvclient.types import Consistency, OperationStatistics, Statistics
@@ -28,7 +28,7 @@ class _Series:
 
     def __init__(self) -> None:
         self.attempts = 0
-        self.outcomes: dict[str, Histogram] = {}
+        self.outcomes: defaultdict[str, Histogram] = defaultdict(Histogram)
         self.queue = Histogram()
 
 
@@ -41,7 +41,7 @@ class Counters:
         """The operation, level, outcome, duration, attempts and queue time of each uncounted operation."""
         self._mutex = threading.Lock()
         """Guards `_series`."""
-        self._series: dict[tuple[str, Consistency | None], _Series] = {}
+        self._series: defaultdict[tuple[str, Consistency | None], _Series] = defaultdict(_Series)
 
     def count(self, call: Call, error: BaseException | None) -> None:
         """Record that `call` has just completed, with `error` if it failed."""
@@ -77,13 +77,8 @@ class Counters:
     def _flush(self) -> None:
         for _ in range(len(self._buffer)):
             name, consistency, outcome, duration_s, attempts, queued_s = self._buffer.popleft()
-            series = self._series.get((name, consistency))
-            if series is None:
-                series = self._series[name, consistency] = _Series()
-            durations = series.outcomes.get(outcome)
-            if durations is None:
-                durations = series.outcomes[outcome] = Histogram()
-            durations.record(int(duration_s * 1e6))
+            series = self._series[name, consistency]
+            series.outcomes[outcome].record(int(duration_s * 1e6))
             series.attempts += attempts
             if queued_s:
                 series.queue.record(int(queued_s * 1e6))

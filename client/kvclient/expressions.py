@@ -9,7 +9,9 @@ Example:
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Generic, NoReturn, TypeVar
 
 from kvclient._lease_requests import LeaseHandle, keep_ttl_of, lease_number, ttl_ms
@@ -70,25 +72,25 @@ class Key:
         self._key = key_bytes(key)
 
     @property
-    def value(self) -> _ValueOperand:
+    def value(self) -> _Operand[StrOrBytes]:
         """The key's value, compared byte by byte, so "10" is less than "5".
 
         The value of a missing key is unequal to every value, and neither less nor greater.
         """
-        return _ValueOperand(self._key)
+        return _Operand(self._key, "value", value_bytes)
 
     @property
-    def number(self) -> _NumberOperand:
+    def number(self) -> _Operand[int]:
         """The key's value as a decimal integer, which is 0 for a missing key.
 
         The transaction raises `NotANumber` if the key has any other value.
         """
-        return _NumberOperand(self._key)
+        return _Operand(self._key, "number", partial(number_of, "number"))
 
     @property
-    def revision(self) -> _RevisionOperand:
+    def revision(self) -> _Operand[int]:
         """The log index of the key's last write, which is 0 for a missing key."""
-        return _RevisionOperand(self._key)
+        return _Operand(self._key, "revision", partial(revision_of, "revision"))
 
     def exists(self) -> Compare:
         """Test that the key exists.
@@ -111,16 +113,17 @@ class Key:
 
 
 class _Operand(Generic[T]):
-    """The left side of a comparison."""
+    """The left side of a comparison. `validate` checks the right side and returns its encoded form."""
 
-    __slots__ = ("_key",)
     __hash__ = None  # type: ignore[assignment]
 
-    def __init__(self, key: bytes) -> None:  # noqa: DOC101, DOC103
+    def __init__(self, key: bytes, subject: str, validate: Callable[[T], bytes | int]) -> None:  # noqa: DOC101, DOC103
         self._key = key
+        self._subject = subject
+        self._validate = validate
 
     def _compare(self, operator: str, operand: T) -> Compare:
-        raise NotImplementedError
+        return Compare(self._key, self._subject, operator, self._validate(operand))
 
     def __eq__(self, other: T) -> Compare:  # type: ignore[override]
         return self._compare("==", other)
@@ -144,33 +147,6 @@ class _Operand(Generic[T]):
             "compare",
             "is incomplete; write Key(...).value == ..., Key(...).exists(), or Key(...).absent()",
         )
-
-
-class _ValueOperand(_Operand[StrOrBytes]):
-    """A key's value, to be compared with bytes or str."""
-
-    __slots__ = ()
-
-    def _compare(self, operator: str, operand: StrOrBytes) -> Compare:
-        return Compare(self._key, "value", operator, value_bytes(operand))
-
-
-class _NumberOperand(_Operand[int]):
-    """A key's number, to be compared with an int."""
-
-    __slots__ = ()
-
-    def _compare(self, operator: str, operand: int) -> Compare:
-        return Compare(self._key, "number", operator, number_of("number", operand))
-
-
-class _RevisionOperand(_Operand[int]):
-    """A key's revision, to be compared with an int."""
-
-    __slots__ = ()
-
-    def _compare(self, operator: str, operand: int) -> Compare:
-        return Compare(self._key, "revision", operator, revision_of("revision", operand))
 
 
 @dataclass(frozen=True, slots=True, init=False)
@@ -274,15 +250,8 @@ class Increment:
         keep_ttl: bool | None = None,
     ) -> None:
         request = increment_request(key, by, min, max)
-        _set(
-            self,
-            key=request.key,
-            by=by,
-            min=min,
-            max=max,
-            ttl_ms=ttl_ms(ttl),
-            keep_ttl=keep_ttl_of(keep_ttl, True),
-        )
+        _set(self, key=request.key, by=by, min=min, max=max)
+        _set(self, ttl_ms=ttl_ms(ttl), keep_ttl=keep_ttl_of(keep_ttl, True))
 
 
 @dataclass(frozen=True, slots=True, init=False)

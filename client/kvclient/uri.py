@@ -108,7 +108,7 @@ def _seconds(name: str, text: str) -> float:
 
 
 def _count(name: str, text: str) -> int:
-    if not _is_count(text) or not 0 < int(text) <= 1_024:
+    if not (text.isascii() and text.isdigit() and len(text) <= 5 and 0 < int(text) <= 1_024):
         raise invalid(name, f"{text!r} is not a number from 1 to 1024")
     return int(text)
 
@@ -117,10 +117,6 @@ def _transport(name: str, text: str) -> str:
     if text not in TRANSPORTS:
         raise invalid(name, f"{quoted(text)} is not a transport; expected {' or '.join(TRANSPORTS)}")
     return text
-
-
-def _is_count(text: str) -> bool:
-    return text.isascii() and text.isdigit() and len(text) <= 5
 
 
 _SETTINGS: dict[str, Callable[[str, str], Any]] = {

@@ -54,10 +54,8 @@ def is_well_formed(chunk: BackupChunk) -> bool:
         chunk.hlcs,
         chunk.ttls_ms,
     )
-    return all(len(column) == len(chunk.keys) for column in columns) and len(chunk.leases) in (
-        0,
-        len(chunk.keys),
-    )
+    keys = len(chunk.keys)
+    return all(len(column) == keys for column in columns) and len(chunk.leases) in (0, keys)
 
 
 class BackupFile:

@@ -92,14 +92,11 @@ class Credentials:
         texts = _normalize(self.directory, self.ca_certs, self.cert_chain, self.private_key)
         for name, text in zip(("ca_certs", "cert_chain", "private_key"), texts, strict=True):
             object.__setattr__(self, name, text)
-        if (
-            self.cert_chain
-            and (key_type := describe_certificates(self.cert_chain)[0].key_type) not in KEY_TYPES
-        ):
+        if self.cert_chain and self._key_type not in KEY_TYPES:
             supported = f"{', '.join(KEY_TYPES)}; RSA with at least {RSA_BITS_MIN} bits"
             raise _unusable(
                 self.directory,
-                f"{CERTIFICATE} has a key of type {key_type}; the supported types are {supported}",
+                f"{CERTIFICATE} has a key of type {self._key_type}; the supported types are {supported}",
             )
         if self.ca_certs:
             self._check_loadable()
@@ -111,6 +108,10 @@ class Credentials:
         # Nodes get new certificates one at a time, so only their settings make them require a domain.
         is_user = any(uri.startswith("kvnode:user:") for uri in uris)
         return self.trust_domain or (next(iter(trust_domains(uris)), "") if is_user else "")
+
+    @property
+    def _key_type(self) -> str:
+        return describe_certificates(self.cert_chain)[0].key_type
 
     def _check_loadable(self) -> None:
         import kvwire
@@ -134,14 +135,12 @@ class Credentials:
         Raises:
             InvalidArgument: The transport does not support the key type.
         """
-        if transport == "grpcio" and self.cert_chain:
-            key_type = describe_certificates(self.cert_chain)[0].key_type
-            if key_type not in GRPCIO_KEY_TYPES:
-                raise _unusable(
-                    self.directory,
-                    f"{CERTIFICATE} has a key of type {key_type}, which the transport grpcio does not "
-                    f"support; use the transport kvwire, or one of {', '.join(GRPCIO_KEY_TYPES)}",
-                )
+        if transport == "grpcio" and self.cert_chain and self._key_type not in GRPCIO_KEY_TYPES:
+            raise _unusable(
+                self.directory,
+                f"{CERTIFICATE} has a key of type {self._key_type}, which the transport grpcio does not "
+                f"support; use the transport kvwire, or one of {', '.join(GRPCIO_KEY_TYPES)}",
+            )
 
     @classmethod
     def read(cls, directory: str | os.PathLike[str]) -> Credentials:
@@ -199,13 +198,8 @@ class Credentials:
         trust_domain = (
             _content(self.directory, TRUST_DOMAIN).decode("utf-8-sig", "replace").strip() or self.trust_domain
         )
-        is_same = (*found, trust_domain) == (
-            self.ca_certs,
-            self.cert_chain,
-            self.private_key,
-            self.token,
-            self.trust_domain,
-        )
+        current = self.ca_certs, self.cert_chain, self.private_key, self.token
+        is_same = found == current and trust_domain == self.trust_domain
         return self if is_same else Credentials(*found, self.directory, trust_domain)
 
 

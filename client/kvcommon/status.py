@@ -13,7 +13,7 @@ Invariants:
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import grpc
@@ -79,13 +79,11 @@ _BY_CODE: dict[grpc.StatusCode, type[KvError]] = {
     grpc.StatusCode.CANCELLED: errors.ClientClosed,
     grpc.StatusCode.RESOURCE_EXHAUSTED: errors.Overloaded,
 }
-_DEFINITE_CODES = frozenset(
-    (
-        grpc.StatusCode.UNIMPLEMENTED,
-        grpc.StatusCode.UNAUTHENTICATED,
-        grpc.StatusCode.PERMISSION_DENIED,
-        grpc.StatusCode.INVALID_ARGUMENT,
-    )
+_DEFINITE_CODES = (
+    grpc.StatusCode.UNIMPLEMENTED,
+    grpc.StatusCode.UNAUTHENTICATED,
+    grpc.StatusCode.PERMISSION_DENIED,
+    grpc.StatusCode.INVALID_ARGUMENT,
 )
 _CODES: dict[int, grpc.StatusCode] = {code.value[0]: code for code in grpc.StatusCode}
 
@@ -138,18 +136,16 @@ def failure_of_call(
         if name == DETAILS_KEY and isinstance(value, bytes):
             return _failure_of_details(code, message, value)
     reason = ""
+    advice: dict[str, str] = {}
     if code is grpc.StatusCode.UNAVAILABLE:
         reason = CONNECT_FAILED if not trailing and never_connected(message, node) else CONNECTION_LOST
     if reason == CONNECT_FAILED:
         if problem := explain_tls_failure(message, credentials):
-            return Failure(
-                code, problem.cause, reason, {TLS_ADVICE: problem.advice, "grpc_message": message}, None
-            )
+            advice = {TLS_ADVICE: problem.advice, "grpc_message": message}
+            return Failure(code, problem.cause, reason, advice, None)
         if not credentials.ca_certs and _HUNG_UP.search(message):
-            return Failure(
-                code, _describe(code, reason, message), reason, {TLS_ADVICE: _MAY_EXPECT_TLS}, None
-            )
-    return Failure(code, _describe(code, reason, message), reason, {}, None)
+            advice = {TLS_ADVICE: _MAY_EXPECT_TLS}
+    return Failure(code, _describe(code, reason, message), reason, advice, None)
 
 
 def failure_of_rpc_error(caught: Any, node: str, channel: Any) -> Failure:
@@ -229,7 +225,7 @@ def _failure_of_details(code: grpc.StatusCode, message: str, raw: bytes) -> Fail
             info = error_details_pb2.ErrorInfo.FromString(detail.value)
             if info.domain == DOMAIN:
                 reason = info.reason
-                metadata.update(_text(info.metadata))
+                metadata.update(info.metadata)
         elif detail.Is(error_details_pb2.RetryInfo.DESCRIPTOR):
             delay = error_details_pb2.RetryInfo.FromString(detail.value).retry_delay
             retry_after = delay.seconds + delay.nanos / 1e9
@@ -250,7 +246,3 @@ def _describe(code: grpc.StatusCode, reason: str, message: str) -> str:
         description = _DESCRIPTIONS[grpc.StatusCode.DEADLINE_EXCEEDED]
     adds_detail = message and message.lower() != "deadline exceeded"
     return f"{description} (gRPC: {message.rstrip('.')})" if adds_detail else description
-
-
-def _text(metadata: Mapping[str, str]) -> dict[str, str]:
-    return {str(name): str(value) for name, value in metadata.items()}

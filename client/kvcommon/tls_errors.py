@@ -155,11 +155,7 @@ def _explain_rejection(message: str, credentials: Credentials, is_rejected: bool
             f"probably because {own} has a key of type {chain[0].key_type}",
             "a node with node.transport=grpcio does not support it; use an ECDSA P-256 key",
         )
-    cause = (
-        f"the node rejected {own}"
-        if is_rejected
-        else f"the node closed the TLS connection, and may have rejected {own}"
-    )
-    return TlsProblem(
-        cause, f"check that the node's {CA_CERTS_FILE} contains the CA that issued it; {_SEE_LOG}"
-    )
+    advice = f"check that the node's {CA_CERTS_FILE} contains the CA that issued it; {_SEE_LOG}"
+    if is_rejected:
+        return TlsProblem(f"the node rejected {own}", advice)
+    return TlsProblem(f"the node closed the TLS connection, and may have rejected {own}", advice)

@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
 
@@ -57,39 +58,35 @@ class Sink(Protocol):
         """Handle the permanent failure of a watch."""
 
 
+@dataclass(eq=False)
 class ShardWatch:
     """The state of one watch in one shard."""
 
-    def __init__(
-        self, request: kv_pb2.WatchRequest, shard: int, credit: int, sink: Sink, is_patient: bool
-    ) -> None:
-        self.request = request
-        self.shard = shard
-        self.credit = credit
-        self.sink = sink
-        self.is_patient = is_patient
-        self.token = request.resume
-        self.link: _Link | None = None
-        self.number = 0
-        self.unread = 0
-        """The credit that unconsumed responses use."""
-        self.ungranted = 0
-        """The credit that is free again but has not been granted to the node yet."""
-        self.fresh_at = -math.inf
-        """The last time at which the watch was known to be up to date."""
-        self.failed: dict[str, KvError] = {}
-        """The errors of the current round of attempts, by node."""
-        self.rounds = 0
-        self.needs_resync = False
-        self.error: KvError | None = None
-        """The error of the last attempt, until a node serves the watch again."""
-        self.denial_grace_s = 0.0
-        """The seconds for which rejected credentials are retried, because they may be replaced."""
-        self.denial: KvError | None = None
-        """The rejection of the credentials in a round in which all nodes failed, until a node serves the
-        watch.
-        """
-        self.denied_since = math.inf
+    request: kv_pb2.WatchRequest
+    shard: int
+    credit: int
+    sink: Sink
+    is_patient: bool
+    token: bytes
+    link: _Link | None = None
+    number: int = 0
+    unread: int = 0
+    """The credit that unconsumed responses use."""
+    ungranted: int = 0
+    """The credit that is free again but has not been granted to the node yet."""
+    fresh_at: float = -math.inf
+    """The last time at which the watch was known to be up to date."""
+    failed: dict[str, KvError] = field(default_factory=dict)
+    """The errors of the current round of attempts, by node."""
+    rounds: int = 0
+    needs_resync: bool = False
+    error: KvError | None = None
+    """The error of the last attempt, until a node serves the watch again."""
+    denial_grace_s: float = 0.0
+    """The seconds for which rejected credentials are retried, because they may be replaced."""
+    denial: KvError | None = None
+    """The rejection of the credentials in a round in which all nodes failed, until one serves the watch."""
+    denied_since: float = math.inf
 
 
 class _Link:
@@ -108,7 +105,7 @@ class WatchMultiplexer:
     """Runs the watches of one client.
 
     `nodes_of(shard)` returns the nodes to try, the best first, with True for each that is believed to be a
-    replica.
+    replica. `on_failure(error)` is called whenever a watch fails at a node.
     """
 
     def __init__(
@@ -117,16 +114,17 @@ class WatchMultiplexer:
         nodes_of: Callable[[int], Mapping[str, bool]],
         clock: Callable[[], float],
         rng: random.Random,
+        on_failure: Callable[[KvError], None] = lambda error: None,
     ) -> None:
         self._connect = connect
         self._nodes_of = nodes_of
         self._clock = clock
         self._rng = rng
+        self._on_failure = on_failure
         self._links: dict[str, _Link] = {}
         self._waiting: dict[ShardWatch, float] = {}
         """The watches without a node, each with the time of its next attempt."""
         self._stepped_at = clock()
-        self.on_failure: Callable[[str, KvError], None] = lambda node, error: None
 
     @property
     def is_idle(self) -> bool:
@@ -140,7 +138,7 @@ class WatchMultiplexer:
 
         With `is_patient` it retries indefinitely, and otherwise until all nodes have failed.
         """
-        watch = ShardWatch(request, shard, credit, sink, is_patient)
+        watch = ShardWatch(request, shard, credit, sink, is_patient, request.resume)
         self._attach(watch)
         return watch
 
@@ -175,22 +173,18 @@ class WatchMultiplexer:
         for link in list(self._links.values()):
             link.silent_s += passed
             if link.silent_s > SILENCE_S_MAX:
-                self._on_end(
-                    link,
-                    errors.Unavailable(f"the node sent nothing for {SILENCE_S_MAX:.0f} s", node=link.node),
-                )
-        for watch in [
-            watch for watch, due in self._waiting.items() if due <= now and watch.unread < watch.credit
-        ]:
+                message = f"the node sent nothing for {SILENCE_S_MAX:.0f} s"
+                self._on_end(link, errors.Unavailable(message, node=link.node))
+        due = [watch for watch, at in self._waiting.items() if at <= now and watch.unread < watch.credit]
+        for watch in due:
             if self._waiting.pop(watch, None) is not None:
                 self._attach(watch)
 
     def close(self, reason: str = "the client was closed") -> None:
         """End all watches with `ClientClosed`."""
-        watches = [
-            *self._waiting,
-            *(watch for link in list(self._links.values()) for watch in self._drop(link)),
-        ]
+        watches = list(self._waiting)
+        for link in list(self._links.values()):
+            watches += self._drop(link)
         self._waiting.clear()
         for watch in watches:
             watch.sink.on_error(errors.ClientClosed(reason, definite=True))
@@ -287,7 +281,7 @@ class WatchMultiplexer:
             watch.sink.on_error(error)
         else:
             self._waiting[watch] = self._clock() + self._rng.uniform(0.0, SPREAD_S - STEP_S)
-        self.on_failure(node, error)
+        self._on_failure(error)
 
     def _on_all_failed(self, watch: ShardWatch) -> None:
         failed = list(watch.failed.values())
@@ -303,9 +297,8 @@ class WatchMultiplexer:
             watch.sink.on_error(compacted)
         elif watch.is_patient:
             watch.rounds += 1
-            self._waiting[watch] = self._clock() + min(
-                PAUSE_S_MAX, STEP_S * watch.rounds
-            ) * self._rng.uniform(0.5, 1.0)
+            pause = min(PAUSE_S_MAX, STEP_S * watch.rounds)
+            self._waiting[watch] = self._clock() + pause * self._rng.uniform(0.5, 1.0)
         else:
             reason = failed[-1].message if failed else "there is no other replica"
             watch.sink.on_error(

@@ -130,14 +130,11 @@ def _describe(der: bytes) -> CertificateInfo:
 
 def _extensions(der: bytes) -> dict[str, bytes]:
     """Return the contents of the extensions that this module reads, by their object identifiers."""
-    found = (
-        {parts[0].hex(): parts[-1] for parts in map(_contents, _contents(_contents(der)[0]))} if der else {}
-    )
-    return {
-        oid: _contents(found[oid])[0]
-        for oid in (_SUBJECT_KEY_ID, _ALTERNATIVE_NAMES, _AUTHORITY_KEY_ID)
-        if oid in found
-    }
+    if not der:
+        return {}
+    found = {parts[0].hex(): parts[-1] for parts in map(_contents, _contents(_contents(der)[0]))}
+    wanted = (_SUBJECT_KEY_ID, _ALTERNATIVE_NAMES, _AUTHORITY_KEY_ID)
+    return {oid: _contents(found[oid])[0] for oid in wanted if oid in found}
 
 
 def _time(tag: int, text: str) -> datetime:

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import math
 import random
-import time
 from collections.abc import AsyncIterator
-from types import TracebackType
 from typing import Literal
 
 from opentelemetry.trace import TracerProvider
@@ -21,7 +18,7 @@ from kvclient._async.lock import AsyncLock
 from kvclient._async.session import AsyncSession
 from kvclient._lease_requests import LEASE_TTL_S, leases_call, revoke_call
 from kvclient._lock_options import checked_count, lock_options, queue_prefix
-from kvclient._requests import locate_call, seconds, wait_seconds
+from kvclient._requests import deadline_after, locate_call, seconds, wait_seconds
 from kvclient._tracing import Tracing
 from kvclient.errors import ClientClosed
 from kvclient.types import Duration, KeyValue, LeaseStatus, Location, Statistics, StrOrBytes
@@ -51,9 +48,7 @@ class AsyncClient(AsyncKeyspace):
             raise
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.close()
 
     async def open(self, *, wait_timeout: Duration | None = 0) -> None:
@@ -75,7 +70,7 @@ class AsyncClient(AsyncKeyspace):
         deadline = self._context.deadline(None)
         wait_s = wait_seconds(wait_timeout)
         if wait_s != 0:
-            deadline = math.inf if wait_s is None else time.monotonic() + wait_s
+            deadline = deadline_after(wait_s)
         await self._context.executor.topology.wait_for_map(deadline, retry=wait_s != 0)
 
     async def close(self) -> None:

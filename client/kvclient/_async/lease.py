@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import math
 import time
-from types import TracebackType
 from typing import Self
 
 from kvclient._async.context import ClientContext
 from kvclient._async.keepalive import LeaseState, ShardLease
 from kvclient._lease_requests import LeaseHandle, grant_call
-from kvclient._requests import key_bytes, wait_seconds
+from kvclient._requests import deadline_after, key_bytes, wait_seconds
 from kvclient.errors import DeadlineExceeded, LeaseExpired
 from kvclient.types import Duration, StrOrBytes
 from kvcommon.hashing import shard_of
@@ -47,8 +45,7 @@ class AsyncLossEvent:
             True if the lease is lost, False if the time ran out first.
         """
         state = self._state
-        wait_s = wait_seconds(wait_timeout)
-        until = math.inf if wait_s is None else time.monotonic() + wait_s
+        until = deadline_after(wait_seconds(wait_timeout))
         if not self:
             with state.keepalive.mutex:
                 while not state.end_reason and time.monotonic() < until:
@@ -71,9 +68,7 @@ class AsyncLease(LeaseHandle):
         self._state.keepalive.bind(self._state, self, "a lease")
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.revoke()
 
     @property

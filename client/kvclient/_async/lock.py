@@ -10,7 +10,6 @@ garbage-collected. It does not depend on the task or thread that acquired it.
 
 from __future__ import annotations
 
-import math
 import os
 import time
 import weakref
@@ -22,7 +21,7 @@ from kvclient._async.lease import AsyncLossEvent
 from kvclient._async.lock_key import LockKey, Withdrawal, read_queue, this_process, wait_in_queue
 from kvclient._backend import async_ as _backend
 from kvclient._lock_options import LockOptions, queue_name
-from kvclient._requests import MISSING, invalid, wait_seconds
+from kvclient._requests import MISSING, deadline_after, invalid, wait_seconds
 from kvclient.errors import ClientClosed, LockTimeout
 from kvclient.expressions import Compare, Key
 from kvclient.types import Duration
@@ -220,7 +219,7 @@ class AsyncLock:
         )
         # This rejects a wrong event loop, and replaces the state of a forked client.
         self._context.until(None)
-        until = math.inf if timeout is None else time.monotonic() + timeout
+        until = deadline_after(timeout)
         try:
             if not await self._wait_for_earlier_uses(use, until):
                 raise LockTimeout(timeout_message)

@@ -9,7 +9,6 @@ create it that is still in flight.
 from __future__ import annotations
 
 import logging
-import math
 import os
 import socket
 import time
@@ -27,7 +26,7 @@ from kvclient._backend import async_ as _backend
 from kvclient._decoding import key_value_from
 from kvclient._lease_requests import revoke_call
 from kvclient._lock_options import queue_name
-from kvclient._requests import range_call
+from kvclient._requests import deadline_after, range_call
 from kvclient.errors import KvError, LeaseExpired, LockLost, LockTimeout, SessionInvalid
 from kvclient.expressions import Get, Key, Put, Range
 from kvclient.types import Consistency, KeyValue, StrOrBytes
@@ -164,9 +163,8 @@ class LockKey:
         )
         if guard_revision is not None:
             guard = self._prefix[:-1]
-            txn.if_(Key(guard).revision == guard_revision).then(Put(guard, value, lease=lease)).else_(
-                Get(guard)
-            )
+            txn.if_(Key(guard).revision == guard_revision)
+            txn.then(Put(guard, value, lease=lease)).else_(Get(guard))
         result: Any = await txn.commit(timeout=self.call_timeout)
         if not result.succeeded:
             return int(result.results[0].revision) if result.results[0] is not None else 0
@@ -289,7 +287,7 @@ async def wait_in_queue(
     Returns:
         The lock key, which the caller must release. After an error or a cancellation it is already released.
     """
-    until = math.inf if timeout is None else time.monotonic() + timeout
+    until = deadline_after(timeout)
     entry = new_entry(until)
     is_stale = False
     failure = ""
@@ -320,11 +318,9 @@ async def wait_in_queue(
                 await _backend.sleep(_retry.BACKOFF_S_MIN)
             if time.monotonic() >= until:
                 failure = failure or entry.state.renewal_error
-                raise LockTimeout(
-                    f"{timeout_message}; the cluster did not respond: {failure}"
-                    if failure
-                    else timeout_message
-                )
+                if failure:
+                    timeout_message += f"; the cluster did not respond: {failure}"
+                raise LockTimeout(timeout_message)
     except BaseException:
         await entry.state.keepalive.release(entry.state, wait_s=CALL_TIMEOUT_S_MIN)
         raise

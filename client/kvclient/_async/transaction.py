@@ -138,9 +138,8 @@ class AsyncOptimisticTransaction:
     async def _fetch(self, key: bytes) -> Value | None:
         left = self._time_left()
         if self._reservation is None:
-            return value_from(
-                await self._execute(requests.get_call(key, Consistency.STRONG, None), left), key
-            )
+            call = requests.get_call(key, Consistency.STRONG, None)
+            return value_from(await self._execute(call, left), key)
         try:
             call = requests.reserved_get_call(key, self._reservation.encode(left))
             return value_from(await self._execute(call, left), key)
@@ -201,9 +200,8 @@ class AsyncOptimisticTransaction:
         self._check_open()
         raw = requests.key_bytes(key)
         keep_ttl = keep_ttl_of(keep_ttl, raw in self._requested and ttl is None and lease is None)
-        self._writes[raw] = _replacing(
-            self._writes.get(raw), Put(raw, value, json=json, ttl=ttl, lease=lease, keep_ttl=keep_ttl)
-        )
+        put = Put(raw, value, json=json, ttl=ttl, lease=lease, keep_ttl=keep_ttl)
+        self._writes[raw] = _replacing(self._writes.get(raw), put)
 
     def delete(self, key: StrOrBytes) -> None:
         """Delete a key at commit.
@@ -251,9 +249,8 @@ class AsyncOptimisticTransaction:
         # The first write chooses the coordinating shard. Keys that were read may be contended, so they go
         # first.
         writes = sorted(self._writes.values(), key=lambda write: write.key not in self._read)
-        txn = AsyncTxn(
-            self._execute, self._reservation.transaction if self._reservation is not None else b""
-        ).then(*writes)
+        reservation_id = b"" if self._reservation is None else self._reservation.transaction
+        txn = AsyncTxn(self._execute, reservation_id).then(*writes)
         for key, value in self._read.items():
             txn.if_(Key(key).revision == (0 if value is None else value.revision))
         self.result = await txn.commit(timeout=self._time_left())

@@ -20,6 +20,7 @@ import grpc
 import grpc.aio
 
 from kvclient._backend.channels import OPTIONS, ChannelClosed, not_iterable, usable_transport
+from kvclient._requests import invalid
 from kvclient._tracing import Metadata
 from kvclient.errors import InvalidArgument
 from kvclient.types import StrOrBytes
@@ -193,6 +194,12 @@ def _wake(waiter: asyncio.Future[None]) -> None:
         waiter.set_result(None)
 
 
+def _retain(future: asyncio.Future[Any], running: set[Any]) -> None:
+    """Keep `future` in `running` until it is done."""
+    running.add(future)
+    future.add_done_callback(running.discard)
+
+
 class Task:
     """Background work that ends by itself. Cancelling the task that started it does not affect it."""
 
@@ -218,8 +225,7 @@ class TaskGroup:
     def start(self, run: Callable[[], Coroutine[Any, Any, None]]) -> Task:
         """Start a task in the group."""
         started = Task(run, self._name)
-        self._tasks.add(started.task)
-        started.task.add_done_callback(self._tasks.discard)
+        _retain(started.task, self._tasks)
         return started
 
     async def ended(self, deadline: float) -> None:
@@ -231,8 +237,7 @@ class TaskGroup:
 async def run_to_completion(run: Callable[[], Coroutine[Any, Any, None]]) -> None:
     """Run cleanup work and wait for it. If the caller is cancelled, the work continues in the background."""
     task = asyncio.get_running_loop().create_task(run(), name="kvclient close")
-    _closing.add(task)
-    task.add_done_callback(_closing.discard)
+    _retain(task, _closing)
     await asyncio.shield(task)
 
 
@@ -299,23 +304,19 @@ class Background:
         self, method: Any, request: Any, timeout: float | None, metadata: Metadata | None, on_done: OnDone
     ) -> None:
         """Start an RPC. `on_done(response, error)` is called exactly once."""
-        task = asyncio.get_running_loop().create_task(self._call(method, request, timeout, metadata, on_done))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
 
-    async def _call(
-        self, method: Any, request: Any, timeout: float | None, metadata: Metadata | None, on_done: OnDone
-    ) -> None:
-        response = None
-        error = None
-        try:
-            response = await invoke(method, request, timeout, metadata)
-        except Exception as caught:
-            error = caught
-        except BaseException:
-            on_done(None, ChannelClosed(sent=True))
-            raise
-        on_done(response, error)
+        async def run() -> None:
+            try:
+                response = await invoke(method, request, timeout, metadata)
+            except Exception as error:
+                on_done(None, error)
+            except BaseException:
+                on_done(None, ChannelClosed(sent=True))
+                raise
+            else:
+                on_done(response, None)
+
+        _retain(asyncio.create_task(run()), self._tasks)
 
     async def close(self) -> None:
         """Wait until all RPCs have ended. Their channels must already be closed."""
@@ -366,8 +367,9 @@ async def run_body(body: Callable[[Any], Any], transaction: Any) -> Any:
     if not (callable(body) and inspect.isawaitable(result)):
         if inspect.iscoroutine(result):
             result.close()
-        message = "body: expected an async function that takes the transaction, such as `async def f(t): ...`"
-        raise InvalidArgument(message, metadata={"field": "body"})
+        raise invalid(
+            "body", "expected an async function that takes the transaction, such as `async def f(t): ...`"
+        )
     return await result
 
 
@@ -387,18 +389,12 @@ async def sleep(seconds: float) -> None:
     await asyncio.sleep(seconds)
 
 
-async def close_channel(channel: Channel) -> None:
-    """Close a channel and cancel its RPCs in flight."""
-    await channel.close()
-
-
 def abandon(binding: LoopBinding, channels: Sequence[Channel]) -> None:
     """Close the channels of a garbage-collected client on its event loop."""
 
     def close() -> None:
         closing = asyncio.gather(*(channel.close() for channel in channels), return_exceptions=True)
-        _closing.add(closing)
-        closing.add_done_callback(_closing.discard)
+        _retain(closing, _closing)
 
     binding.later(close)
 

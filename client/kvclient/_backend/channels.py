@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import threading
 
+from kvclient._requests import invalid
 from kvclient.errors import InvalidArgument
 
 OPTIONS: tuple[tuple[str, int], ...] = (
@@ -61,5 +62,5 @@ def usable_transport(transport: str) -> str:
 
 def not_iterable(items: object) -> InvalidArgument:
     """Return the error for an `items` argument that is not iterable."""
-    message = f"items: expected a mapping or an iterable of (key, value) pairs, got {type(items).__name__}"
-    return InvalidArgument(message, metadata={"field": "items"})
+    message = f"expected a mapping or an iterable of (key, value) pairs, got {type(items).__name__}"
+    return invalid("items", message)

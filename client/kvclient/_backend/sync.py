@@ -20,8 +20,8 @@ from typing import Any
 import grpc
 
 from kvclient._backend.channels import OPTIONS, ChannelClosed, not_iterable, usable_transport
+from kvclient._requests import invalid
 from kvclient._tracing import Metadata
-from kvclient.errors import InvalidArgument
 from kvclient.types import StrOrBytes
 from kvcommon.auth_channel import authenticated
 from kvcommon.credentials import Credentials
@@ -271,8 +271,9 @@ def run_body(body: Callable[[Any], Any], transaction: Any) -> Any:
     if not callable(body) or inspect.isawaitable(result):
         if inspect.iscoroutine(result):
             result.close()
-        message = "body: expected a regular function that takes the transaction, such as `def f(t): ...`"
-        raise InvalidArgument(message, metadata={"field": "body"})
+        raise invalid(
+            "body", "expected a regular function that takes the transaction, such as `def f(t): ...`"
+        )
     return result
 
 
@@ -285,11 +286,6 @@ def each(items: Any) -> Iterator[Any]:
 
 def sleep(seconds: float) -> None:
     time.sleep(seconds)
-
-
-def close_channel(channel: Channel) -> None:
-    """Close a channel and cancel its RPCs in flight."""
-    channel.close()
 
 
 def abandon(binding: LoopBinding, channels: Sequence[Channel]) -> None:

@@ -3,18 +3,15 @@
 
 from __future__ import annotations
 
-import math
 import random
-import time
 from collections.abc import Iterator
-from types import TracebackType
 from typing import Literal
 
 from opentelemetry.trace import TracerProvider
 
 from kvclient._lease_requests import LEASE_TTL_S, leases_call, revoke_call
 from kvclient._lock_options import checked_count, lock_options, queue_prefix
-from kvclient._requests import locate_call, seconds, wait_seconds
+from kvclient._requests import deadline_after, locate_call, seconds, wait_seconds
 from kvclient._sync.barrier import Party
 from kvclient._sync.context import ClientContext
 from kvclient._sync.election import Election
@@ -52,9 +49,7 @@ class Client(Keyspace):
             raise
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def open(self, *, wait_timeout: Duration | None = 0) -> None:
@@ -76,7 +71,7 @@ class Client(Keyspace):
         deadline = self._context.deadline(None)
         wait_s = wait_seconds(wait_timeout)
         if wait_s != 0:
-            deadline = math.inf if wait_s is None else time.monotonic() + wait_s
+            deadline = deadline_after(wait_s)
         self._context.executor.topology.wait_for_map(deadline, retry=wait_s != 0)
 
     def close(self) -> None:

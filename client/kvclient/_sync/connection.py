@@ -30,6 +30,8 @@ from kvclient.uri import ClusterUri
 from kvcommon.lease_ids import boot_time
 from kvcommon.status import error_from, failure_of_operation, failure_of_rpc_error, unknown
 
+NOT_SENT = "the timeout expired before the operation was sent"
+
 
 class Connection:
     """The channel to one node, and the queue of operations that wait for it."""
@@ -46,12 +48,10 @@ class Connection:
         self._batcher = Batcher(settings.max_inflight)
         self._closed = False
         self.channel = _backend.open_channel(address, settings.transport, settings.credentials)
-        stubs: dict[str, Any] = {
+        self._stubs: dict[str, Any] = {
             "kvapi.v1.KV": kv_pb2_grpc.KVStub(self.channel),
             "kvapi.v1.Cluster": cluster_pb2_grpc.ClusterStub(self.channel),
         }
-        self._stubs = stubs
-        self._batch = stubs[BATCH.service].Batch
 
     def run(self, call: Call) -> Any:
         """Send one operation and return its response message. Raise `KvError` if it fails."""
@@ -81,9 +81,7 @@ class Connection:
         with self._mutex:
             batches = None if self._closed else self._batcher.offer(entries)
         if batches is None:
-            for queued in entries:
-                queued.error = self._closed_error(queued.call, False)
-                self._wake(queued)
+            self._fail_closed(entries)
             return entries
         now = time.monotonic()
         for queued in entries:
@@ -102,9 +100,7 @@ class Connection:
             self._reclaim()
             call = queued.call
             if withdrawn:
-                raise QueueTimeout(
-                    "the timeout expired before the operation was sent", key=call.key, node=self.address
-                )
+                raise QueueTimeout(NOT_SENT, key=call.key, node=self.address)
             late = DeadlineExceeded("no response before the deadline", key=call.key, node=self.address)
             raise unknown(late) if call.method.is_write else late
         if queued.error is not None:
@@ -124,7 +120,7 @@ class Connection:
         call = topology_call()
 
         def on_done(response: Any, error: Exception | None) -> None:
-            on_topology(response, None if error is None else self._error_of_any(call, error))
+            on_topology(response, None if error is None else self._error_of(call, error))
 
         self._background.call(self._stubs[call.method.service].Topology, call.request, timeout, None, on_done)
 
@@ -133,27 +129,21 @@ class Connection:
         with self._mutex:
             self._closed = True
             waiting = self._batcher.drain()
-        for queued in waiting:
-            queued.error = self._closed_error(queued.call, False)
-            self._wake(queued)
-        _backend.close_channel(self.channel)
+        self._fail_closed(waiting)
+        self.channel.close()
 
     def _send_alone(self, call: Call) -> Any:
         """Send one operation in its own RPC."""
         started = time.monotonic()
         timeout = call.attempt_deadline - started
         if timeout <= 0:
-            raise QueueTimeout(
-                "the timeout expired before the operation was sent", key=call.key, node=self.address
-            )
+            raise QueueTimeout(NOT_SENT, key=call.key, node=self.address)
         span = None if call.span is None else call.span.start_call(started, self._server, {})
         method = getattr(self._stubs[call.method.service], call.method.name)
         try:
             response = _backend.invoke(method, call.request, timeout, _tracing.metadata_of(span))
-        except grpc.RpcError as caught:
+        except (grpc.RpcError, ChannelClosed) as caught:
             raise self._error_of(call, caught) from None
-        except ChannelClosed as caught:
-            raise self._closed_error(call, caught.sent) from None
         self._health.on_response()
         if call.method is GET:
             self._batcher.on_value(len(response.value))
@@ -186,16 +176,14 @@ class Connection:
         now = time.monotonic()
         timeout = max(call.attempt_deadline for call in calls) - now
         if timeout <= 0:
-            self._fail(
-                batch, QueueTimeout("the timeout expired before the operation was sent", node=self.address)
-            )
+            self._fail(batch, QueueTimeout(NOT_SENT, node=self.address))
             return
         spans = _tracing.start_rpc(calls, now, self._server)
         if len(calls) == 1:
             method = getattr(self._stubs[calls[0].method.service], calls[0].method.name)
             request = calls[0].request
         else:
-            method = self._batch
+            method = self._stubs[BATCH.service].Batch
             request = kv_pb2.BatchRequest()
             add = request.operations.add
             for call in calls:
@@ -217,16 +205,13 @@ class Connection:
         self._release(batch[0])
         if error is not None:
             for queued in batch:
-                queued.error = self._error_of_any(queued.call, error)
+                queued.error = self._error_of(queued.call, error)
         else:
             self._health.on_response()
             self._distribute(batch, response)
         if spans is not None:
-            spans.end(
-                completed_at,
-                batch[0].error if error is not None else None,
-                [queued.error for queued in batch],
-            )
+            errors = [queued.error for queued in batch]
+            spans.end(completed_at, None if error is None else errors[0], errors)
         for queued in batch:
             self._wake(queued)
 
@@ -272,19 +257,20 @@ class Connection:
             queued.error = error
             self._wake(queued)
 
-    def _error_of_any(self, call: Call, error: Exception) -> KvError:
-        if isinstance(error, grpc.RpcError):
-            return self._error_of(call, error)
-        if isinstance(error, ChannelClosed):
-            return self._closed_error(call, error.sent)
-        internal = InternalError(f"the call failed in the client: {error!r}", key=call.key, node=self.address)
-        return unknown(internal) if call.method.is_write else internal
+    def _fail_closed(self, unsent: list[QueuedCall]) -> None:
+        for queued in unsent:
+            queued.error = self._error_of(queued.call, ChannelClosed(sent=False))
+            self._wake(queued)
 
-    def _error_of(self, call: Call, caught: Any) -> KvError:
-        failure = failure_of_rpc_error(caught, self.address, self.channel)
-        return error_from(failure, is_write=call.method.is_write, key=call.key, node=self.address)
-
-    def _closed_error(self, call: Call, sent: bool) -> KvError:
-        definite = not sent or not call.method.is_write
-        error = ClientClosed("the client was closed", definite=definite, key=call.key, node=self.address)
-        return error if definite else unknown(error)
+    def _error_of(self, call: Call, caught: Exception) -> KvError:
+        """Translate the failure of an RPC into the error of one of its operations."""
+        is_write = call.method.is_write
+        if isinstance(caught, grpc.RpcError):
+            failure = failure_of_rpc_error(caught, self.address, self.channel)
+            return error_from(failure, is_write=is_write, key=call.key, node=self.address)
+        if isinstance(caught, ChannelClosed):
+            definite = not caught.sent or not is_write
+            closed = ClientClosed("the client was closed", definite=definite, key=call.key, node=self.address)
+            return closed if definite else unknown(closed)
+        error = InternalError(f"the call failed in the client: {caught!r}", key=call.key, node=self.address)
+        return unknown(error) if is_write else error

@@ -67,11 +67,9 @@ class ClientContext:
                 f"a client of {', '.join(self.uri.endpoints)} was not closed: use `with`, or call close()"
             )
             warnings.warn(message, ResourceWarning, source=self, stacklevel=1)
-            connections = [
-                *self.executor.pool.connections.values(),
-                *self.keepalive.pool.connections.values(),
-            ]
-            _backend.abandon(self.binding, [connection.channel for connection in connections])
+            pools = (self.executor.pool, self.keepalive.pool)
+            channels = [connection.channel for pool in pools for connection in pool.connections.values()]
+            _backend.abandon(self.binding, channels)
 
     def enter_process(self) -> None:
         """Replace the inherited state if this process is a forked child. The cluster map is kept."""

@@ -6,7 +6,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
-from types import TracebackType
 from typing import Self
 
 from kvclient._lock_options import LockOptions
@@ -43,9 +42,7 @@ class Election:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.resign()
 
     def campaign(self, value: StrOrBytes | None = None, *, wait_timeout: Duration | None = None) -> Lock:

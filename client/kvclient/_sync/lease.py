@@ -3,13 +3,11 @@
 
 from __future__ import annotations
 
-import math
 import time
-from types import TracebackType
 from typing import Self
 
 from kvclient._lease_requests import LeaseHandle, grant_call
-from kvclient._requests import key_bytes, wait_seconds
+from kvclient._requests import deadline_after, key_bytes, wait_seconds
 from kvclient._sync.context import ClientContext
 from kvclient._sync.keepalive import LeaseState, ShardLease
 from kvclient.errors import DeadlineExceeded, LeaseExpired
@@ -48,8 +46,7 @@ class LossEvent:
             True if the lease is lost, False if the time ran out first.
         """
         state = self._state
-        wait_s = wait_seconds(wait_timeout)
-        until = math.inf if wait_s is None else time.monotonic() + wait_s
+        until = deadline_after(wait_seconds(wait_timeout))
         if not self:
             with state.keepalive.mutex:
                 while not state.end_reason and time.monotonic() < until:
@@ -72,9 +69,7 @@ class Lease(LeaseHandle):
         self._state.keepalive.bind(self._state, self, "a lease")
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.revoke()
 
     @property

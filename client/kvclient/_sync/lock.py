@@ -11,7 +11,6 @@ garbage-collected. It does not depend on the task or thread that acquired it.
 
 from __future__ import annotations
 
-import math
 import os
 import time
 import weakref
@@ -20,7 +19,7 @@ from typing import Self
 
 from kvclient._backend import sync as _backend
 from kvclient._lock_options import LockOptions, queue_name
-from kvclient._requests import MISSING, invalid, wait_seconds
+from kvclient._requests import MISSING, deadline_after, invalid, wait_seconds
 from kvclient._sync.context import ClientContext
 from kvclient._sync.lease import LossEvent
 from kvclient._sync.lock_key import LockKey, Withdrawal, read_queue, this_process, wait_in_queue
@@ -221,7 +220,7 @@ class Lock:
         )
         # This rejects a wrong event loop, and replaces the state of a forked client.
         self._context.until(None)
-        until = math.inf if timeout is None else time.monotonic() + timeout
+        until = deadline_after(timeout)
         try:
             if not self._wait_for_earlier_uses(use, until):
                 raise LockTimeout(timeout_message)

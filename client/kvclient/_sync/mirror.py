@@ -18,8 +18,7 @@ from kvapi.v1 import kv_pb2
 from kvclient._backend import sync as _backend
 from kvclient._backend.channels import process_lock
 from kvclient._decoding import key_value_from
-from kvclient._requests import invalid, wait_seconds
-from kvclient._sync.context import ClientContext
+from kvclient._requests import deadline_after, invalid, wait_seconds
 from kvclient._sync.subscription import Subscription
 from kvclient.errors import ClientClosed, DeadlineExceeded, KvError
 from kvclient.types import Duration, KeyValue, StrOrBytes
@@ -41,12 +40,8 @@ class Mirror(Subscription, Mapping[StrOrBytes, KeyValue]):
     again with `open`.
     """
 
-    def __init__(  # noqa: DOC101, DOC103
-        self, context: ClientContext, request: kv_pb2.WatchRequest, timeout: Duration | None
-    ) -> None:
-        super().__init__(context, request, timeout)
-        self._pid = 0
-        """The process in which the subscription is complete, or 0 until the mirror has been opened."""
+    _pid = 0
+    """The process in which the subscription is complete, or 0 until the mirror has been opened."""
 
     def _reset(self) -> None:
         super()._reset()
@@ -113,10 +108,10 @@ class Mirror(Subscription, Mapping[StrOrBytes, KeyValue]):
     def __getitem__(self, key: StrOrBytes) -> KeyValue:
         self._check_opened()
         raw = key.encode() if isinstance(key, str) else key
+        if not isinstance(raw, bytes):
+            raise KeyError(key)
         with self._mutex:
-            found = (
-                self._rows.get(shard_of(raw, self._shards), {}).get(raw) if isinstance(raw, bytes) else None
-            )
+            found = self._rows.get(shard_of(raw, self._shards), {}).get(raw)
         if found is None:
             raise KeyError(key)
         return found
@@ -172,7 +167,7 @@ class Mirror(Subscription, Mapping[StrOrBytes, KeyValue]):
         """
         self._context.until(None)
         wait_s = wait_seconds(wait_timeout)
-        until = math.inf if wait_s is None else time.monotonic() + wait_s
+        until = deadline_after(wait_s)
         evaluated = None
         while True:
             self._check_opened()

@@ -104,9 +104,8 @@ class Operations:
             if (greeting := kv.get("greeting")) is not None:
                 print(greeting.text, greeting.revision)
         """
-        call = requests.get_call(
-            key, read_consistency(consistency, max_staleness, self._default_read), max_staleness
-        )
+        resolved = read_consistency(consistency, max_staleness, self._default_read)
+        call = requests.get_call(key, resolved, max_staleness)
         value = decoding.value_from(self._execute(call, timeout), call.request.key)
         return default if value is None else value
 
@@ -130,9 +129,8 @@ class Operations:
         Returns:
             A `GetResult`, which is true if the key exists.
         """
-        call = requests.get_call(
-            key, read_consistency(consistency, max_staleness, self._default_read), max_staleness
-        )
+        resolved = read_consistency(consistency, max_staleness, self._default_read)
+        call = requests.get_call(key, resolved, max_staleness)
         return decoding.get_result_from(self._execute(call, timeout), call.request.key)
 
     def get_many(
@@ -192,9 +190,8 @@ class Operations:
         Returns:
             True if the key exists.
         """
-        return (
-            self.get(key, consistency=consistency, max_staleness=max_staleness, timeout=timeout) is not None
-        )
+        found = self.get(key, consistency=consistency, max_staleness=max_staleness, timeout=timeout)
+        return found is not None
 
     def put(
         self,
@@ -390,8 +387,7 @@ class Operations:
         resolved = consistency_of(consistency)
         if not isinstance(prefix, (str, bytes, bytearray, memoryview)):
             raise invalid("prefix", f"expected bytes or str, got {type(prefix).__name__}")
-        if not isinstance(all_keys, bool):
-            raise invalid("all_keys", f"{quoted(all_keys)} is neither True nor False")
+        requests.check_flag("all_keys", all_keys)
         if prefix and all_keys:
             raise invalid("prefix", "must be empty with all_keys=True")
         if not prefix and not all_keys:
@@ -453,7 +449,8 @@ class Operations:
                 print("sold out")
         """
         call = requests.increment_call(key, by, min, max, consistency_of(consistency), acks)
-        return decoding.increment_result_from(self._execute(expiring(call, ttl, None, keep_ttl), timeout))
+        response = self._execute(expiring(call, ttl, None, keep_ttl), timeout)
+        return decoding.increment_result_from(response)
 
     def range(
         self,
@@ -495,7 +492,7 @@ class Operations:
             for item in kv.range(prefix="user/"):
                 print(item.key, item.text)
         """
-        if limit is not None and (not isinstance(limit, int) or isinstance(limit, bool) or limit < 0):
+        if limit is not None and (not requests.is_whole(limit) or limit < 0):
             raise invalid("limit", f"{quoted(limit)} is not a whole number, 0 or more")
         if timeout is not None:
             requests.timeout_seconds(timeout)
@@ -680,4 +677,5 @@ class Operations:
         Returns:
             A `WriteStatus`, which is false if the write was superseded or is unknown.
         """
-        return decoding.write_status_from(self._execute(requests.write_status_call(operation_id), timeout))
+        response = self._execute(requests.write_status_call(operation_id), timeout)
+        return decoding.write_status_from(response)

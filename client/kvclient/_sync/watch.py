@@ -7,14 +7,13 @@ only arrived.
 
 from __future__ import annotations
 
-import math
 import time
 from collections import Counter, deque
 from collections.abc import Iterator
 
 from kvapi.v1 import kv_pb2
 from kvclient._decoding import change_from
-from kvclient._requests import wait_seconds
+from kvclient._requests import deadline_after, wait_seconds
 from kvclient._sync.context import ClientContext
 from kvclient._sync.subscription import Subscription
 from kvclient.changes import Change, Resync
@@ -85,7 +84,7 @@ class Watch(Subscription):
         wait_s = wait_seconds(wait_timeout)
         if wait_s != 0:
             self._context.until(None)
-        until = math.inf if wait_s is None else time.monotonic() + wait_s
+        until = deadline_after(wait_s)
         self._check_opened()
         if self._streams.binding.is_gone() and not self._is_closed:
             raise ClientClosed(

@@ -29,8 +29,9 @@ class WatchStreams:
     ) -> None:
         self.binding = binding
         self.mutex = _backend.Mutex()
-        self.multiplexer = WatchMultiplexer(self._connect, self._nodes_of, time.monotonic, rng)
-        self.multiplexer.on_failure = self._on_failure
+        self.multiplexer = WatchMultiplexer(
+            self._connect, self._nodes_of, time.monotonic, rng, self._on_failure
+        )
         self._uri = uri
         self._router = router
         self._topology = topology
@@ -131,6 +132,6 @@ class WatchStreams:
         nodes |= {node: False for node in router.endpoints if node not in nodes}
         return dict(sorted(nodes.items(), key=lambda item: not router.health.is_usable(item[0], now)))
 
-    def _on_failure(self, node: str, error: KvError) -> None:
+    def _on_failure(self, error: KvError) -> None:
         if error.reason in REFRESH_REASONS:
             self._topology.refresh_soon()
