@@ -10,7 +10,6 @@ garbage-collected. It does not depend on the task or thread that acquired it.
 
 from __future__ import annotations
 
-import math
 import os
 import time
 import weakref
@@ -19,10 +18,10 @@ from typing import Self
 
 from kvclient._async.context import ClientContext
 from kvclient._async.lease import AsyncLossEvent
-from kvclient._async.lock_key import LockKey, read_queue, this_process, wait_in_queue
+from kvclient._async.lock_key import LockKey, Withdrawal, read_queue, this_process, wait_in_queue
 from kvclient._backend import async_ as _backend
 from kvclient._lock_options import LockOptions, queue_name
-from kvclient._requests import MISSING, invalid, wait_seconds
+from kvclient._requests import MISSING, deadline_after, invalid, wait_seconds
 from kvclient.errors import ClientClosed, LockTimeout
 from kvclient.expressions import Compare, Key
 from kvclient.types import Duration
@@ -214,19 +213,19 @@ class AsyncLock:
             raise invalid("lock", f"{self._name} has not been acquired; use `async with`, or call acquire()")
         return self._entry
 
-    async def _acquire(self, use: _Use, timeout: float | None) -> None:
+    async def _acquire(self, use: _Use, timeout: float | None, withdrawal: Withdrawal | None = None) -> None:
         timeout_message = (
             f"{self._name} was not free within {timeout:g} s" if timeout else f"{self._name} is held"
         )
         # This rejects a wrong event loop, and replaces the state of a forked client.
         self._context.until(None)
-        until = math.inf if timeout is None else time.monotonic() + timeout
+        until = deadline_after(timeout)
         try:
             if not await self._wait_for_earlier_uses(use, until):
                 raise LockTimeout(timeout_message)
             step = self._try if timeout is not None and timeout < QUEUE_TIMEOUT_S_MIN else self._advance
             left = timeout and max(until - time.monotonic(), 1e-6)
-            use.entry = await wait_in_queue(self._new_entry, step, left, timeout_message)
+            use.entry = await wait_in_queue(self._new_entry, step, left, timeout_message, withdrawal)
             self._entry = use.entry
             self._to_release = [use]
         except BaseException:
@@ -321,9 +320,9 @@ class AsyncLock:
 
 
 async def acquired_lock(  # noqa: DOC101, DOC103, DOC201
-    context: ClientContext, options: LockOptions, wait_s: float | None
+    context: ClientContext, options: LockOptions, wait_s: float | None, withdrawal: Withdrawal
 ) -> AsyncLock:
     """Create a lock and acquire it. Unlike `acquire`, raise the `LockTimeout` that says what went wrong."""
     lock = AsyncLock(context, options)
-    await lock._acquire(_Use(is_block=False), wait_s)
+    await lock._acquire(_Use(is_block=False), wait_s, withdrawal)
     return lock

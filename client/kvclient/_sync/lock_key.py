@@ -10,7 +10,6 @@ create it that is still in flight.
 from __future__ import annotations
 
 import logging
-import math
 import os
 import socket
 import time
@@ -23,7 +22,7 @@ from kvclient._backend import sync as _backend
 from kvclient._decoding import key_value_from
 from kvclient._lease_requests import revoke_call
 from kvclient._lock_options import queue_name
-from kvclient._requests import range_call
+from kvclient._requests import deadline_after, range_call
 from kvclient._sync.context import ClientContext
 from kvclient._sync.keepalive import LeaseState
 from kvclient._sync.keyspace import Keyspace
@@ -124,7 +123,7 @@ class LockKey:
     def check(self) -> None:
         """Raise `LockLost` if the key's lease is lost."""
         if reason := self.state.loss_reason():
-            raise self._lost(reason)
+            raise self.lost_error(reason)
 
     def report(self, failure: str) -> None:
         """Log a warning when a failure starts to delay the waiter. `failure` is empty if there is none."""
@@ -132,7 +131,8 @@ class LockKey:
             logger.warning("still waiting for %s: %s", queue_name(self._prefix), failure)
         self.is_failing = bool(failure)
 
-    def _lost(self, reason: str) -> LockLost:
+    def lost_error(self, reason: str) -> LockLost:
+        """Return the error that reports the loss of this key."""
         return LockLost(f"{queue_name(self._prefix)} is lost: {reason}")
 
     def join(self, value: StrOrBytes, count: int) -> None:
@@ -164,9 +164,8 @@ class LockKey:
         )
         if guard_revision is not None:
             guard = self._prefix[:-1]
-            txn.if_(Key(guard).revision == guard_revision).then(Put(guard, value, lease=lease)).else_(
-                Get(guard)
-            )
+            txn.if_(Key(guard).revision == guard_revision)
+            txn.then(Put(guard, value, lease=lease)).else_(Get(guard))
         result: Any = txn.commit(timeout=self.call_timeout)
         if not result.succeeded:
             return int(result.results[0].revision) if result.results[0] is not None else 0
@@ -189,7 +188,7 @@ class LockKey:
     def _read_predecessors(self, key: bytes, count: int, since: bytes) -> tuple[list[KeyValue], bytes]:
         found, revision = read_queue(self._context, self._prefix, key, count + 1, since, self.call_timeout)
         if not found or found[0].key != key:
-            raise self._lost("its entry in the queue was deleted, or its lease revoked")
+            raise self.lost_error("its entry in the queue was deleted, or its lease revoked")
         return found[1:], token_at(since, revision)
 
     def wait(self, start: bytes, end: bytes) -> bytes:
@@ -244,11 +243,36 @@ class LockKey:
                     raise
 
 
+class Withdrawal:
+    """Lets another task or thread end a `wait_in_queue`.
+
+    Each side writes its own field before it reads the other's. So without a lock, either `request` revokes a
+    new lock key, or the waiter sees the request before it uses that key.
+    """
+
+    def __init__(self) -> None:
+        self._is_requested = False
+        self._entry: LockKey | None = None
+
+    def request(self) -> None:
+        """Remove the waiter's lock key, which also wakes the waiter, and keep it from creating another."""
+        self._is_requested = True
+        if self._entry is not None:
+            self._entry.lease.revoke()
+
+    def check(self, entry: LockKey) -> None:
+        """Record the waiter's current lock key. Raise `LockLost` if the withdrawal has been requested."""
+        self._entry = entry
+        if self._is_requested:
+            raise entry.lost_error("its entry in the queue was withdrawn")
+
+
 def wait_in_queue(
     new_entry: Callable[[float], LockKey],
     step: Callable[[LockKey], bool],
     timeout: float | None,
     timeout_message: str,
+    withdrawal: Withdrawal | None = None,
 ) -> LockKey:
     """Repeat `step` until it returns True, through any outage of the cluster. Replace a lost lock key.
 
@@ -257,21 +281,25 @@ def wait_in_queue(
         step: Joins the queue if the key is not in it yet, or waits for a change. Returns True when done.
         timeout: Seconds to wait. None waits indefinitely. With 0, errors are raised and not retried.
         timeout_message: The message of `LockTimeout`.
+        withdrawal: Ends the wait with `LockLost` when it is requested.
 
     Returns:
         The lock key, which the caller must release. After an error or a cancellation it is already released.
     """
-    until = math.inf if timeout is None else time.monotonic() + timeout
+    until = deadline_after(timeout)
     entry = new_entry(until)
     is_stale = False
     failure = ""
     try:
         while True:
+            if withdrawal is not None:
+                withdrawal.check(entry)
             try:
                 if is_stale:
                     entry.discard()
                     entry = new_entry(until)
                     is_stale = False
+                    continue
                 if step(entry):
                     return entry
                 failure = ""
@@ -289,11 +317,9 @@ def wait_in_queue(
                 _backend.sleep(_retry.BACKOFF_S_MIN)
             if time.monotonic() >= until:
                 failure = failure or entry.state.renewal_error
-                raise LockTimeout(
-                    f"{timeout_message}; the cluster did not respond: {failure}"
-                    if failure
-                    else timeout_message
-                )
+                if failure:
+                    timeout_message += f"; the cluster did not respond: {failure}"
+                raise LockTimeout(timeout_message)
     except BaseException:
         entry.state.keepalive.release(entry.state, wait_s=CALL_TIMEOUT_S_MIN)
         raise
