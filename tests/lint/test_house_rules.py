@@ -41,6 +41,7 @@ CLIENT_MAY_IMPORT = {
         "hdrh",
         "cryptography",
         "duckdb",
+        "markupsafe",
         "prometheus_client",
         "psutil",
         "opentelemetry",

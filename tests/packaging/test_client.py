@@ -20,6 +20,7 @@ ABSENT = (
     "duckdb",
     "hdrhistogram",
     "lmdb",
+    "markupsafe",
     "opentelemetry-sdk",
     "prometheus-client",
     "psutil",

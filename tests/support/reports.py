@@ -114,7 +114,7 @@ class ParsedPage(html.parser.HTMLParser):
         self.elements = []
         self._open: list[Element] = []
         super().__init__()
-        self.feed(page)
+        self.feed(str(page))  # A `Markup` would escape the text that the parser concatenates with it.
         self.close()
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:

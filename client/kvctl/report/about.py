@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from markupsafe import Markup
+
 from kvctl.report.format import plural
-from kvctl.report.markup import Markup, tag
+from kvctl.report.markup import tag
 from kvctl.report.model import Report
 from kvctl.report.sections import at, section
 

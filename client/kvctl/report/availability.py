@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from markupsafe import Markup
+
 from kvctl.availability.model import Availability, Election, Figures, Outage
 from kvctl.report import charts, timeline
 from kvctl.report.format import NONE, count, duration_ms_text, percent_text, plural
-from kvctl.report.markup import NOTHING, Markup, join, tag
+from kvctl.report.markup import NOTHING, join, tag
 from kvctl.report.model import Event, Report
 from kvctl.report.sections import at, missing, section
 from kvctl.report.tables import table

@@ -10,10 +10,12 @@ import itertools
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
+from markupsafe import Markup
+
 from kvcommon.histogram import Histogram, lower_bound
 from kvctl.report import palette
 from kvctl.report.format import count, plural, tick_duration, tick_time, time_of_day_text
-from kvctl.report.markup import NOTHING, Markup, join, number, percent, tag, tip
+from kvctl.report.markup import NOTHING, join, number, percent, tag, tip
 from kvctl.report.model import Kind, OverTime
 from kvctl.report.scales import Linear, Log, Nines, log_around, ticks, time_step_ms, time_ticks
 from kvctl.traces.format import format_duration

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from markupsafe import Markup
+
 from kvcommon.histogram import Histogram, Summary, summarize
 from kvctl.report import charts, palette
 from kvctl.report.format import count, plural, tick_duration
-from kvctl.report.markup import Markup, join, tag
+from kvctl.report.markup import join, tag
 from kvctl.report.model import Kind, Latency, Report
 from kvctl.report.scales import Log
 from kvctl.report.sections import at, missing, section

@@ -6,8 +6,9 @@ characters visible. Only this package's own literals are wrapped in `Markup` dir
 
 from __future__ import annotations
 
-import html
 from collections.abc import Iterable, Sequence
+
+from markupsafe import Markup, escape
 
 from kvctl.cli.errors import printable
 
@@ -17,23 +18,17 @@ SHAPES = frozenset({"circle", "line", "path", "rect"})
 """SVG elements that are written as self-closing tags."""
 
 
-class Markup(str):
-    """A string that is already safe HTML and is not escaped again."""
-
-    __slots__ = ()
-
-
 NOTHING = Markup("")
 
 
 def text(value: str) -> Markup:
     """Escape `value`, unless it is already `Markup`."""
-    return value if isinstance(value, Markup) else Markup(html.escape(printable(value, keep="\n\t")))
+    return value if isinstance(value, Markup) else escape(printable(value, keep="\n\t"))
 
 
 def join(parts: Iterable[str], between: str = "") -> Markup:
     """Join `parts` with the separator `between`, escaping any that are not `Markup`."""
-    return Markup(text(between).join(text(part) for part in parts))
+    return text(between).join(text(part) for part in parts)
 
 
 def tag(name: str, /, *children: str, **attributes: object) -> Markup:
@@ -54,11 +49,9 @@ def _attribute(key: str, value: object) -> str:
     if value is None or value is False:
         return ""
     name = key.removesuffix("_").replace("_", "-")
-    return (
-        f" {name}"
-        if value is True
-        else f' {name}="{text(number(value) if isinstance(value, float) else str(value))}"'
-    )
+    if value is True:
+        return f" {name}"
+    return f' {name}="{text(number(value) if isinstance(value, float) else str(value))}"'
 
 
 def number(value: float) -> str:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
+from markupsafe import Markup
+
 from kvctl.availability.model import SuccessRate
 from kvctl.availability.outcomes import ANSWERS, NOT_COUNTED, is_unanswered, lost_counts_text
 from kvctl.report.format import count, percent_text
-from kvctl.report.markup import Markup, join, tag
+from kvctl.report.markup import join, tag
 from kvctl.report.model import Report
 from kvctl.report.sections import missing, section
 from kvctl.report.tables import table

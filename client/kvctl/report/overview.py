@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from markupsafe import Markup
+
 from kvctl.report.findings import findings
 from kvctl.report.format import count, duration_ms_text, percent_text, plural
-from kvctl.report.markup import NOTHING, Markup, join, tag
+from kvctl.report.markup import NOTHING, join, tag
 from kvctl.report.model import Report
 from kvctl.report.outcomes import client_operations
 from kvctl.report.sections import at, prose

@@ -10,11 +10,13 @@ import base64
 import hashlib
 from importlib.resources import files
 
+from markupsafe import Markup
+
 from kvctl.report import palette
 from kvctl.report.about import about_section
 from kvctl.report.availability import availability_section
 from kvctl.report.latency import latency_section
-from kvctl.report.markup import Markup, tag
+from kvctl.report.markup import tag
 from kvctl.report.model import Report
 from kvctl.report.outcomes import outcomes_section
 from kvctl.report.overview import overview

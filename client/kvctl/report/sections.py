@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import re
 
+from markupsafe import Markup
+
 from kvctl.cli.format import time_text
-from kvctl.report.markup import Markup, tag
+from kvctl.report.markup import tag
 
 
 def section(id_: str, title: str, lead: str, *children: str) -> Markup:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
+from markupsafe import Markup
+
 from kvctl.report import charts, palette
 from kvctl.report.format import plural, tick_duration
-from kvctl.report.markup import Markup, join, percent, tag, tip
+from kvctl.report.markup import join, percent, tag, tip
 from kvctl.report.model import Report, SlowRequest
 from kvctl.report.scales import round_up
 from kvctl.report.sections import at, chip, missing, prose, section

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from markupsafe import Markup
+
 from kvcommon.histogram import Histogram
 from kvctl.report import charts, palette
 from kvctl.report.format import count, percent_text, plural
 from kvctl.report.latency import FIGURES, figures, no_requests_message
-from kvctl.report.markup import NOTHING, Markup, join, tag
+from kvctl.report.markup import NOTHING, join, tag
 from kvctl.report.model import Kind, Latency, OverTime, Report
 from kvctl.report.sections import chip, missing, section
 from kvctl.report.tables import table

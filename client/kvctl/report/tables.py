@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from kvctl.report.markup import Markup, tag
+from markupsafe import Markup
+
+from kvctl.report.markup import tag
 
 NUMERIC = "num"
 

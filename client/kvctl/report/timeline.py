@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from markupsafe import Markup
+
 from kvctl.availability.intervals import Interval, subtract
 from kvctl.availability.model import (
     Availability,
@@ -16,7 +18,7 @@ from kvctl.availability.model import (
 from kvctl.cli.format import time_text
 from kvctl.report import palette
 from kvctl.report.format import duration_ms_text, plural, time_of_day_text
-from kvctl.report.markup import NOTHING, Markup, join, percent, tag, tip
+from kvctl.report.markup import NOTHING, join, percent, tag, tip
 from kvctl.report.scales import Linear
 
 HEIGHT = 22

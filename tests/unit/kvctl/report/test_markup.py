@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from hypothesis import given
 from hypothesis import strategies as st
+from markupsafe import Markup
 
 from kvctl.cli.errors import printable
-from kvctl.report.markup import Markup, join, number, percent, tag, text, tip
+from kvctl.report.markup import join, number, percent, tag, text, tip
 from tests.support.reports import ParsedPage
 
 
