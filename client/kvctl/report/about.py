@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from markupsafe import Markup
 
-from kvctl.report.format import plural
+from kvctl.cli.format import count_text
 from kvctl.report.markup import tag
 from kvctl.report.model import Report
 from kvctl.report.sections import at, section
@@ -15,13 +15,8 @@ FILES_NAMED_MAX = 20
 
 
 def about_section(report: Report) -> Markup:
-    facts = [(tag("dt", name), tag("dd", value)) for name, value in _facts(report)]
-    return section(
-        "about",
-        "About this report",
-        "",
-        tag("dl", *(part for fact in facts for part in fact), class_="about"),
-    )
+    facts = [tag("dt", name) + tag("dd", value) for name, value in _facts(report)]
+    return section("about", "About this report", "", tag("dl", *facts, class_="about"))
 
 
 def _facts(report: Report) -> Iterator[tuple[str, str]]:
@@ -31,20 +26,14 @@ def _facts(report: Report) -> Iterator[tuple[str, str]]:
         answered = [member.name for member in report.members if member.name not in sources.unreachable]
         yield "queried", f"{', '.join(answered) or 'no nodes'} at {', '.join(sources.queried)}"
     else:
-        yield (
-            "queried",
-            "no cluster; trace files do not include availability or the counts of all requests",
-        )
+        yield "queried", "no cluster; trace files do not include availability or the counts of all requests"
     for node, reason in sorted((sources.unreachable | sources.denied).items()):
         yield f"missing: {node}", reason
     if sources.files:
-        more = (
-            f" and {len(sources.files) - FILES_NAMED_MAX} more"
-            if len(sources.files) > FILES_NAMED_MAX
-            else ""
-        )
+        unnamed = sources.files[FILES_NAMED_MAX:]
+        more = f" and {len(unnamed)} more" if unnamed else ""
         yield "files", ", ".join(sources.files[:FILES_NAMED_MAX]) + more
-    yield "traces", f"{plural(sources.spans, 'span')} of {plural(sources.requests, 'request')}"
+    yield "traces", f"{count_text(sources.spans, 'span')} of {count_text(sources.requests, 'request')}"
     if sources.corrupt_lines:
-        yield "corrupt", f"{plural(sources.corrupt_lines, 'line')} skipped"
+        yield "corrupt", f"{count_text(sources.corrupt_lines, 'line')} skipped"
     yield "this file", "is self-contained and makes no network requests"

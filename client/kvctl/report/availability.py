@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 
 from markupsafe import Markup
 
 from kvctl.availability.model import Availability, Election, Figures, Outage
+from kvctl.cli.format import count_text
 from kvctl.report import charts, timeline
-from kvctl.report.format import NONE, count, duration_ms_text, percent_text, plural
-from kvctl.report.markup import NOTHING, join, tag
+from kvctl.report.format import NONE, count, duration_ms_text, percent_text
+from kvctl.report.markup import NOTHING, tag
 from kvctl.report.model import Event, Report
-from kvctl.report.sections import at, missing, section
+from kvctl.report.sections import at, footnote, missing, section
 from kvctl.report.tables import table
 from kvctl.traces.format import format_duration
 
@@ -34,19 +35,12 @@ def availability_section(report: Report) -> Markup:
             "availability", "Availability", "", missing(_missing_reason(report)), _events(report.events)
         )
     lead = (
-        f"Based on the durable records of {plural(len(found.observers), 'node')}. A failure is an unplanned "
-        "outage. A shard is available while it has a leader that can serve, and the system is available "
-        "while all shards are."
+        f"Based on the durable records of {count_text(len(found.observers), 'node')}. A failure is an "
+        "unplanned outage. A shard is available while it has a leader that can serve, and the system is "
+        "available while all shards are."
     )
-    return section(
-        "availability",
-        "Availability",
-        lead,
-        _timelines(found),
-        _outages(found),
-        _elections(found),
-        _caveats(found),
-    )
+    parts = [_timelines(found), _outages(found), _elections(found), _caveats(found)]
+    return section("availability", "Availability", lead, *parts)
 
 
 def _missing_reason(report: Report) -> str:
@@ -63,54 +57,39 @@ def _timelines(found: Availability) -> Markup:
     headers = ["", "timeline", "uptime", "failures", "MTTF", "MTTR", "longest"]
     window = found.window
     marks = charts.axis(charts.time_marks(window.from_ms, window.to_ms))
-    groups: list[tuple[str, list[list[str]]]] = [
-        (
-            "System",
-            [["all shards", timeline.system_line(found.system, window), *_figures(found.system.figures)]],
-        ),
-        (
-            "Nodes",
-            [[node.name, timeline.node_line(node, window), *_figures(node.figures)] for node in found.nodes],
-        ),
-        (
-            "Shards",
-            [
-                [str(shard.shard), timeline.shard_line(shard, window, names), *_figures(shard.figures)]
-                for shard in found.shards
-            ],
+
+    def heading(title: str) -> list[str]:
+        return [tag("b", title), marks, *[""] * 5]
+
+    rows = [
+        heading("System"),
+        ["all shards", timeline.system_line(found.system, window), *_figures(found.system.figures)],
+        heading("Nodes"),
+        *([node.name, timeline.node_line(node, window), *_figures(node.figures)] for node in found.nodes),
+        heading("Shards"),
+        *(
+            [str(shard.shard), timeline.shard_line(shard, window, names), *_figures(shard.figures)]
+            for shard in found.shards
         ),
     ]
-    rows = [row for title, lines in groups for row in ([tag("b", title), marks, *[""] * 5], *lines)]
     legend = [
         tag("li", tag("svg", tag("rect", class_=class_, width=14, height=14), class_="key"), text)
         for class_, text in LEGEND
     ]
-    election = tag(
-        "svg",
-        tag("svg", tag("path", d="M0 -5L5 0L0 5L-5 0z"), class_="mark election error", x="7", y="7"),
-        class_="key",
-    )
+    diamond = tag("path", d="M0 -5L5 0L0 5L-5 0z")
+    election = tag("svg", tag("svg", diamond, class_="mark election error", x="7", y="7"), class_="key")
     return tag(
         "figure",
         tag("ul", *legend, tag("li", election, "election"), class_="legend"),
-        table(headers, rows, caption="Availability over time", numeric="|".join(headers[2:]), class_="lines"),
+        table(headers, rows, caption="Availability over time", numeric=headers[2:], class_="lines"),
     )
 
 
 def _figures(figures: Figures) -> list[str]:
     longest = NONE if figures.longest is None else duration_ms_text(figures.longest.interval.ms)
-    mttf = (
-        duration_ms_text(figures.mttf_ms)
-        if figures.mttf_ms is not None
-        else f"> {duration_ms_text(figures.up_ms)}"
-    )
-    return [
-        percent_text(figures.uptime_share),
-        count(figures.failures),
-        mttf,
-        duration_ms_text(figures.mttr_ms),
-        longest,
-    ]
+    mttf = duration_ms_text(figures.mttf_ms) if figures.failures else f"> {duration_ms_text(figures.up_ms)}"
+    mttr = duration_ms_text(figures.mttr_ms)
+    return [percent_text(figures.uptime_share), count(figures.failures), mttf, mttr, longest]
 
 
 def _outages(found: Availability) -> Markup:
@@ -129,7 +108,7 @@ def _outages(found: Availability) -> Markup:
         for outage, name in named[-LISTED_MAX:]
     ]
     headers = ["start", "affected", "duration", "kind", "reason"]
-    return _list("Outages", len(named), table(headers, rows, caption="Outages", numeric="duration"))
+    return _list("Outages", len(named), table(headers, rows, caption="Outages", numeric=["duration"]))
 
 
 def _length(outage: Outage) -> str:
@@ -144,28 +123,21 @@ def _elections(found: Availability) -> Markup:
         key=lambda election: (election.at_ms, election.shard),
     )
     headers = ["time", "shard", "term", "leader", "previous", "leaderless", "cause"]
-    table_ = table(
-        headers,
-        _election_rows(elections[-LISTED_MAX:]),
-        caption="Elections",
-        numeric="shard|term|leaderless",
-    )
-    return _list("Elections", len(elections), table_)
+    rows = [_election_row(election) for election in elections[-LISTED_MAX:]]
+    content = table(headers, rows, caption="Elections", numeric=["shard", "term", "leaderless"])
+    return _list("Elections", len(elections), content)
 
 
-def _election_rows(elections: Iterable[Election]) -> Iterator[list[str]]:
-    for election in elections:
-        reason = timeline.CAUSES.get(election.cause, election.cause.lower())
-        gap = duration_ms_text(election.leaderless_ms)
-        yield [
-            at(election.at_ms),
-            str(election.shard),
-            str(election.term),
-            election.leader,
-            election.previous or NONE,
-            gap,
-            reason,
-        ]
+def _election_row(election: Election) -> list[str]:
+    return [
+        at(election.at_ms),
+        str(election.shard),
+        str(election.term),
+        election.leader,
+        election.previous or NONE,
+        duration_ms_text(election.leaderless_ms),
+        timeline.CAUSES.get(election.cause, election.cause.lower()),
+    ]
 
 
 def _list(title: str, number: int, content: Markup) -> Markup:
@@ -185,7 +157,7 @@ def _caveats(found: Availability) -> Markup:
     text.append(
         "MTTF is the uptime per failure, and MTTR is the failed time per failure. A > marks a lower bound."
     )
-    return tag("p", join(text, " "), class_="remark")
+    return footnote(" ".join(text))
 
 
 def _events(found: Iterable[Event]) -> Markup:
@@ -204,4 +176,4 @@ def _events(found: Iterable[Event]) -> Markup:
         return NOTHING
     headers = ["time", "event", "node", "shard", "duration", "cause"]
     title = "Events in the traces"
-    return tag("div", tag("h3", title), table(headers, rows, caption=title, numeric="shard|duration"))
+    return tag("div", tag("h3", title), table(headers, rows, caption=title, numeric=["shard", "duration"]))

@@ -13,11 +13,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from markupsafe import Markup
 
 from kvcommon.histogram import Histogram, lower_bound
+from kvctl.cli.format import count_text
 from kvctl.report import palette
-from kvctl.report.format import count, plural, tick_duration, tick_time, time_of_day_text
-from kvctl.report.markup import NOTHING, join, number, percent, tag, tip
-from kvctl.report.model import Kind, OverTime
+from kvctl.report.format import count, tick_duration, tick_time, time_of_day_text
+from kvctl.report.markup import NOTHING, number, percent, tag, tip
+from kvctl.report.model import Kind, LatencyBucket, OverTime
 from kvctl.report.scales import Linear, Log, Nines, log_around, ticks, time_step_ms, time_ticks
+from kvctl.report.sections import missing
 from kvctl.traces.format import format_duration
 
 PERCENTILES = (0, 50, 90, 99, 99.9, 99.99, 99.999, 99.9999)
@@ -58,21 +60,20 @@ def frame(
     """
     labels = [(HEIGHT * (1 - share), text) for share, text in y]
     lines = (tag("line", class_="grid", x1="0", x2="100%", y1=at, y2=at) for at, _ in labels)
+    texts = (tag("text", text, x="100%", y=at + 4) for at, text in labels)
     return tag(
         "div",
         tag("div", note, class_="unit"),
         above,
-        tag(
-            "svg",
-            *(tag("text", text, x="100%", y=at + 4) for at, text in labels),
-            class_="y",
-            height=HEIGHT,
-            aria_hidden="true",
-        ),
+        _y_axis(texts, HEIGHT),
         tag("svg", *lines, *plot, class_="plot", height=HEIGHT, role="img", aria_label=label, tabindex=0),
         axis(x),
         class_="chart",
     )
+
+
+def _y_axis(texts: Iterable[Markup], height: int) -> Markup:
+    return tag("svg", *texts, class_="y", height=height, aria_hidden="true")
 
 
 def axis(marks: Sequence[Tick]) -> Markup:
@@ -106,7 +107,7 @@ def percentile_chart(distributions: Mapping[Kind, Histogram]) -> Markup:
         if histogram.count and not kind.is_subrequest
     }
     if not known:
-        return tag("p", "No requests.", class_="none")
+        return missing("No requests.")
     y_scale = log_around(
         max(min(histogram.percentile(1) for histogram in known.values()), 10),
         max(histogram.max_us for histogram in known.values()),
@@ -128,7 +129,7 @@ def percentile_chart(distributions: Mapping[Kind, Histogram]) -> Markup:
         [(x_scale.share(percentile), f"{percentile:g} %") for percentile in named],
         [(y_scale.share(us), tick_duration(us * 1000)) for us in y_scale.ticks()],
         label=(
-            f"Latency by percentile for {plural(len(known), 'kind')} of requests; "
+            f"Latency by percentile for {count_text(len(known), 'kind')} of requests; "
             "the table below has the numbers"
         ),
         note="latency by percentile",
@@ -146,16 +147,18 @@ def percentile_path(histogram: Histogram, x_scale: Nines, y_scale: Log, height: 
     seen = 0
     for bucket, bucket_count in histogram.counts.items():
         seen += bucket_count
-        middle = (lower_bound(bucket) + lower_bound(bucket + 1) - 1) / 2
         longer = max(histogram.count - seen, 1)
-        points.append(
-            (100 * (1 - longer / histogram.count), min(max(middle, histogram.min_us), histogram.max_us))
-        )
+        us = min(max(_middle_us(bucket), histogram.min_us), histogram.max_us)
+        points.append((100 * (1 - longer / histogram.count), us))
     points.append((points[-1][0], float(histogram.max_us)))
     positions = [
         (VIEWBOX_WIDTH * x_scale.share(share), height * (1 - y_scale.share(us))) for share, us in points
     ]
     return "M" + "L".join(f"{number(x)} {number(y)}" for x, y in _thinned(positions))
+
+
+def _middle_us(bucket: int) -> float:
+    return (lower_bound(bucket) + lower_bound(bucket + 1) - 1) / 2
 
 
 def _thinned(positions: Sequence[tuple[float, float]]) -> Iterator[tuple[float, float]]:
@@ -191,16 +194,15 @@ def _percentile_hits(known: Mapping[Kind, Histogram], x_scale: Nines) -> Iterato
         yield _hit(begin, end, tip(f"p{percentile:g}", lines))
 
 
-def _hit(begin: float, end: float, text: str, height: int = HEIGHT) -> Markup:
+def _hit(begin: float, end: float, text: str) -> Markup:
     """Return an invisible rectangle that shows a tooltip on hover."""
+    return band("hit", begin, end - begin, HEIGHT, text)
+
+
+def band(class_: str, begin: float, width: float, height: int | str, tooltip: str, y: int = 0) -> Markup:
+    """Render a rectangle with a tooltip. `begin` and `width` are fractions of the available width."""
     return tag(
-        "rect",
-        class_="hit",
-        x=percent(begin),
-        width=percent(end - begin),
-        y="0",
-        height=height,
-        data_tip=text,
+        "rect", class_=class_, x=percent(begin), width=percent(width), y=y, height=height, data_tip=tooltip
     )
 
 
@@ -219,11 +221,10 @@ def ridge(histogram: Histogram, x_scale: Log, name: str, class_: str) -> Markup:
     """Render a small histogram with markers at the median and p99. An empty histogram renders nothing."""
     bins = [0] * RIDGE_BINS
     for bucket, samples in histogram.counts.items():
-        middle = (lower_bound(bucket) + lower_bound(bucket + 1) - 1) / 2
-        bins[min(int(x_scale.share(middle) * RIDGE_BINS), RIDGE_BINS - 1)] += samples
+        bins[min(int(x_scale.share(_middle_us(bucket)) * RIDGE_BINS), RIDGE_BINS - 1)] += samples
     most = max(bins)
     if not most:
-        return Markup("")
+        return NOTHING
     bin_width = VIEWBOX_WIDTH / RIDGE_BINS
     steps = "".join(
         f"M{number(position * bin_width)} {RIDGE_HEIGHT}v{number(-max(RIDGE_HEIGHT * samples / most, 1))}"
@@ -231,23 +232,12 @@ def ridge(histogram: Histogram, x_scale: Log, name: str, class_: str) -> Markup:
         for position, samples in enumerate(bins)
         if samples
     )
-    marks = [
-        tag("line", class_=f"mark {text}", x1=percent(at), x2=percent(at), y1="0", y2=RIDGE_HEIGHT)
-        for text, at in (
-            ("p50", x_scale.share(histogram.percentile(50))),
-            ("p99", x_scale.share(histogram.percentile(99))),
-        )
-    ]
-    shape = stretched(tag("path", d=steps, class_=f"area {class_}"), height=RIDGE_HEIGHT)
-    return tag(
-        "svg",
-        shape,
-        *marks,
-        class_="ridge",
-        height=RIDGE_HEIGHT,
-        role="img",
-        aria_label=f"Distribution of {name}",
-    )
+    shapes = [stretched(tag("path", d=steps, class_=f"area {class_}"), height=RIDGE_HEIGHT)]
+    for percentile in (50, 99):
+        x = percent(x_scale.share(histogram.percentile(percentile)))
+        shapes.append(tag("line", class_=f"mark p{percentile}", x1=x, x2=x, y1="0", y2=RIDGE_HEIGHT))
+    label = f"Distribution of {name}"
+    return tag("svg", *shapes, class_="ridge", height=RIDGE_HEIGHT, role="img", aria_label=label)
 
 
 # ---- Stages over time ----
@@ -255,11 +245,7 @@ def ridge(histogram: Histogram, x_scale: Log, name: str, class_: str) -> Markup:
 
 def layers(over_time: OverTime) -> list[str]:
     """Return the stages with the most time, in stacking order. A final "" stands for all other stages."""
-    sums: dict[str, float] = {}
-    for interval in over_time.intervals:
-        for stage, mean_ns in interval.means_ns.items():
-            sums[stage] = sums.get(stage, 0) + mean_ns * interval.requests
-    ranked = sorted((stage for stage in sums if sums[stage]), key=lambda stage: (-sums[stage], stage))
+    ranked = [stage for stage, share in over_time.stage_shares().items() if share]
     shown = sorted(ranked[:LAYERS_MAX], key=palette.stage_order)
     return shown + ([""] if len(ranked) > LAYERS_MAX else [])
 
@@ -273,16 +259,14 @@ def _layer_ns(means_ns: Mapping[str, float], stage: str, shown: Sequence[str]) -
 def stages_chart(over_time: OverTime, name: str, above: Markup = NOTHING) -> Markup:
     """Render the mean time per stage as stacked bars over time. Intervals without requests stay blank."""
     if not over_time.intervals:
-        return tag("p", "No requests.", class_="none")
+        return missing("No requests.")
     shown = layers(over_time)
     steps = ticks(max(sum(interval.means_ns.values()) for interval in over_time.intervals) / 1e6)
     y_scale = Linear(0, steps[-1] * 1e6)
-    whole_ms = over_time.to_ms - over_time.from_ms
     paths: dict[str, list[str]] = {stage: [] for stage in shown}
     hits: list[Markup] = []
     for interval in over_time.intervals:
-        begin = (interval.start_ms - over_time.from_ms) / whole_ms
-        end = begin + over_time.step_ms / whole_ms
+        begin, end = _extent(over_time, interval)
         below = 0.0
         lines = []
         for stage in shown:
@@ -292,7 +276,7 @@ def stages_chart(over_time: OverTime, name: str, above: Markup = NOTHING) -> Mar
             paths[stage].append(_block(begin, end, y_scale.share(below), y_scale.share(below + ns), HEIGHT))
             below += ns
             lines.append((palette.stage_class(stage), stage or "other stages", format_duration(ns)))
-        requests = plural(interval.requests, "request")
+        requests = count_text(interval.requests, "request")
         title = f"{time_of_day_text(interval.start_ms)} · {requests} · mean {format_duration(below)}"
         hits.append(_hit(begin, end, tip(title, reversed(lines))))
     areas = (
@@ -310,6 +294,13 @@ def stages_chart(over_time: OverTime, name: str, above: Markup = NOTHING) -> Mar
     )
 
 
+def _extent(over_time: OverTime, interval: LatencyBucket) -> tuple[float, float]:
+    """Return the start and the end of an interval as fractions of the chart's width."""
+    whole_ms = over_time.to_ms - over_time.from_ms
+    begin = (interval.start_ms - over_time.from_ms) / whole_ms
+    return begin, begin + over_time.step_ms / whole_ms
+
+
 def _block(begin: float, end: float, low: float, high: float, height: int) -> str:
     """Return the SVG path commands for a rectangle."""
     left = begin * VIEWBOX_WIDTH
@@ -322,32 +313,16 @@ def _block(begin: float, end: float, low: float, high: float, height: int) -> st
 def requests_strip(over_time: OverTime) -> Markup:
     """Render a small bar chart of the number of requests in each interval."""
     most = max((interval.requests for interval in over_time.intervals), default=1)
-    whole_ms = over_time.to_ms - over_time.from_ms
     blocks = [
-        _block(begin, begin + over_time.step_ms / whole_ms, 0, interval.requests / most, STRIP_HEIGHT)
+        _block(*_extent(over_time, interval), 0, interval.requests / most, STRIP_HEIGHT)
         for interval in over_time.intervals
-        if (begin := (interval.start_ms - over_time.from_ms) / whole_ms) >= 0
     ]
-    return tag(
-        "div",
-        tag(
-            "svg",
-            tag("text", count(most), x="100%", y="10"),
-            class_="y",
-            height=STRIP_HEIGHT,
-            aria_hidden="true",
-        ),
-        tag(
-            "svg",
-            stretched(tag("path", d="".join(blocks), class_="area counts"), height=STRIP_HEIGHT),
-            tag("line", class_="grid", x1="0", x2="100%", y1=STRIP_HEIGHT, y2=STRIP_HEIGHT),
-            class_="plot",
-            height=STRIP_HEIGHT,
-            role="img",
-            aria_label=f"Requests per interval, at most {most:,}",
-        ),
-        class_="chart strip",
-    )
+    bars = stretched(tag("path", d="".join(blocks), class_="area counts"), height=STRIP_HEIGHT)
+    baseline = tag("line", class_="grid", x1="0", x2="100%", y1=STRIP_HEIGHT, y2=STRIP_HEIGHT)
+    label = f"Requests per interval, at most {most:,}"
+    plot = tag("svg", bars, baseline, class_="plot", height=STRIP_HEIGHT, role="img", aria_label=label)
+    y_axis = _y_axis([tag("text", count(most), x="100%", y="10")], STRIP_HEIGHT)
+    return tag("div", y_axis, plot, class_="chart strip")
 
 
 def time_marks(from_ms: int, to_ms: int, about: int = 6) -> list[Tick]:
@@ -362,22 +337,12 @@ def composition(parts: Iterable[tuple[str, str, float]], label: str) -> Markup:
     at = 0.0
     drawn: list[Markup] = []
     for class_, text, share in parts:
-        drawn.append(
-            tag(
-                "rect",
-                class_=f"area {class_}",
-                x=percent(at),
-                width=percent(share),
-                y="0",
-                height="100%",
-                data_tip=text,
-            )
-        )
+        drawn.append(band(f"area {class_}", at, share, "100%", text))
         at += share
-    return tag("svg", join(drawn), class_="composition", role="img", aria_label=label)
+    return tag("svg", *drawn, class_="composition", role="img", aria_label=label)
 
 
-def share_bar(share: float, class_: str = "") -> Markup:
+def share_bar(share: float, class_: str) -> Markup:
     """Render a fraction as a bar for a table cell."""
-    filled = tag("rect", class_=f"area {class_}".strip(), width=percent(min(max(share, 0), 1)), height="100%")
+    filled = tag("rect", class_=f"area {class_}", width=percent(min(max(share, 0), 1)), height="100%")
     return tag("svg", filled, class_="share", aria_hidden="true")

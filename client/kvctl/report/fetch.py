@@ -15,6 +15,7 @@ from kvctl.availability.fetch import collect
 from kvctl.availability.merge import availability
 from kvctl.availability.model import Availability
 from kvctl.cli.errors import CliError
+from kvctl.cli.format import enum_name
 from kvctl.remote.admin import Admin
 from kvctl.report.model import Member
 from kvctl.traces.latency import Snapshot, read_latency
@@ -45,11 +46,9 @@ def fetch_live(endpoints: Sequence[str], timeout_s: float, store: TraceStore) ->
         CliError: No node responded, or access to both latency and traces was denied.
     """
     query_timeout_s = timeout_s / QUERY_COUNT
-    live = LiveData()
     with Admin(endpoints, query_timeout_s) as admin:
         topology = admin.topology()
-    live.cluster_id = topology.cluster_id
-    live.members = _members(topology)
+    live = LiveData(topology.cluster_id, _members(topology))
     addresses = [member.address for member in topology.members]
     denials: dict[str, CliError] = {}
     with Admin(endpoints, query_timeout_s) as admin, _record_denial(denials, "availability"):
@@ -82,7 +81,7 @@ def _members(topology: cluster_pb2.TopologyResponse) -> list[Member]:
         Member(
             member.name,
             member.address,
-            message_pb2.NodeState.Name(member.state).removeprefix("NODE_STATE_"),
+            enum_name(message_pb2.NodeState, member.state),
             member.incarnation,
             sum(member.name in shard.replicas for shard in topology.shards),
             [shard.shard for shard in topology.shards if shard.leader == member.name],

@@ -9,9 +9,9 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 
 from kvctl.availability.model import Availability, NodeAvailability, SuccessRate
-from kvctl.cli.format import time_text
-from kvctl.report.format import count, duration_ms_text, percent_text, plural
-from kvctl.report.model import Kind, OverTime, Report
+from kvctl.cli.format import count_text, time_text
+from kvctl.report.format import count, duration_ms_text, percent_text
+from kvctl.report.model import Kind, Report
 from kvctl.report.outcomes import client_operations, unanswered_counts
 from kvctl.traces.format import format_duration, join_names, times
 
@@ -27,9 +27,8 @@ def findings(report: Report) -> list[str]:
     """Return at most `SENTENCES_MAX` sentences, most severe first."""
     problems = [*_missing_sources(report), *_outages(report.availability), *_unanswered(report)]
     good_news = [*_no_outage(report.availability), *_all_answered(report)]
-    return [*problems[: SENTENCES_MAX - 1], *_slow(report), *problems[SENTENCES_MAX - 1 :], *good_news][
-        :SENTENCES_MAX
-    ]
+    ranked = [*problems[: SENTENCES_MAX - 1], *_slow(report), *problems[SENTENCES_MAX - 1 :], *good_news]
+    return ranked[:SENTENCES_MAX]
 
 
 def _missing_sources(report: Report) -> Iterator[str]:
@@ -49,27 +48,20 @@ def _outages(found: Availability | None) -> Iterator[str]:
     )
     if failed:
         named = "; ".join(_failures(node) for node in failed[:FAILED_NAMED_MAX])
-        others = (
-            f"; {plural(len(failed) - FAILED_NAMED_MAX, 'more node')} also failed"
-            if len(failed) > FAILED_NAMED_MAX
-            else ""
-        )
-        yield f"{named}{others}{_leaderless(found)}."
+        unnamed = failed[FAILED_NAMED_MAX:]
+        others = f"; {count_text(len(unnamed), 'more node')} also failed" if unnamed else ""
+        yield f"{named}{others}; {_leaderless(found)}."
     elif found.system.figures.failures:
-        yield f"No node failed, but {_leaderless(found).removeprefix('; ')}."
+        yield f"No node failed, but {_leaderless(found)}."
 
 
 def _failures(node: NodeAvailability) -> str:
     figures = node.figures
     longest = figures.longest
     if figures.failures == 1 and longest is not None:
-        since = f" at {time_text(longest.interval.from_ms)}"
-        end = (
-            f"has been down for {duration_ms_text(longest.interval.ms)}"
-            if longest.ongoing
-            else f"was down for {duration_ms_text(longest.interval.ms)}"
-        )
-        return f"{node.name} failed{since} and {end}"
+        since = time_text(longest.interval.from_ms)
+        verb = "has been" if longest.ongoing else "was"
+        return f"{node.name} failed at {since} and {verb} down for {duration_ms_text(longest.interval.ms)}"
     downtime = duration_ms_text(figures.failed_ms)
     return f"{node.name} failed {times(figures.failures)} and was down for {downtime} in total"
 
@@ -77,18 +69,14 @@ def _failures(node: NodeAvailability) -> str:
 def _leaderless(found: Availability) -> str:
     shards = [str(shard.shard) for shard in found.shards if shard.figures.failures]
     if not shards:
-        return "; no shard lost its leader"
+        return "no shard lost its leader"
     longest = max(
         shard.figures.longest.interval.ms for shard in found.shards if shard.figures.longest is not None
     )
-    named = (
-        f"shard {shards[0]}"
-        if len(shards) == 1
-        else f"shards {join_names(shards)}"
-        if len(shards) <= 6
-        else f"{len(shards)} shards"
-    )
-    return f"; {named} had no leader for {'' if len(shards) == 1 else 'up to '}{duration_ms_text(longest)}"
+    if len(shards) == 1:
+        return f"shard {shards[0]} had no leader for {duration_ms_text(longest)}"
+    named = f"shards {join_names(shards)}" if len(shards) <= 6 else f"{len(shards)} shards"
+    return f"{named} had no leader for up to {duration_ms_text(longest)}"
 
 
 def _unanswered(report: Report) -> Iterator[str]:
@@ -111,14 +99,10 @@ def _unanswered(report: Report) -> Iterator[str]:
     for rate in rates:
         reasons.update(unanswered_counts(rate))
     named = join_names([f"{reason} ({count(number)})" for reason, number in reasons.most_common(3)])
-    of = (
-        f"of {count(total)} requests ({percent_text(missing / total)}) were"
-        if measured
-        else "traced requests were"
-    )
+    of = f"of {count(total)} requests ({percent_text(missing / total)})" if measured else "traced requests"
     where = " according to clients" if measured and measured is report.outcomes_of_clients else ""
     lost = _lost_counts(report) if measured is report.outcomes else ""
-    yield f"{count(missing)} {of} not answered{where}: {named}{lost}."
+    yield f"{count(missing)} {of} were not answered{where}: {named}{lost}."
 
 
 def _count_unanswered(rates: Iterable[SuccessRate]) -> int:
@@ -127,7 +111,7 @@ def _count_unanswered(rates: Iterable[SuccessRate]) -> int:
 
 def _lost_counts(report: Report) -> str:
     """Return a clause that names the nodes whose counters were reset by a restart, or "" if none."""
-    lost = report.availability.lost_counts if report.availability is not None else ()
+    lost = report.lost_counts
     return f"; counts from before the restart of {join_names(lost)} are missing" if lost else ""
 
 
@@ -149,33 +133,15 @@ def _waits(report: Report, kind: Kind) -> str:
     over_time = report.over_time.get(kind) or report.over_time.get(kind._replace(by_client=True))
     if over_time is None:
         return ""
-    shares = stage_shares(over_time)
-    named = [
-        f"{stage} ({share:.0%})".replace("%)", " %)")
-        for stage, share in list(shares.items())[:2]
-        if share >= SHARE_MIN
-    ]
+    largest = list(over_time.stage_shares().items())[:2]
+    named = [f"{stage} ({100 * share:.0f} %)" for stage, share in largest if share >= SHARE_MIN]
     return f"; traced requests spent most of it in {join_names(named)}" if named else ""
 
 
-def stage_shares(over_time: OverTime) -> dict[str, float]:
-    """Return each stage's fraction of the total time of the traced requests, largest first."""
-    sums: dict[str, float] = {}
-    for interval in over_time.intervals:
-        for stage, mean_ns in interval.means_ns.items():
-            sums[stage] = sums.get(stage, 0) + mean_ns * interval.requests
-    total = sum(sums.values()) or 1
-    return {stage: sums[stage] / total for stage in sorted(sums, key=lambda stage: (-sums[stage], stage))}
-
-
 def _no_outage(found: Availability | None) -> Iterator[str]:
-    if (
-        found is not None
-        and not any(node.figures.failures for node in found.nodes)
-        and not found.system.figures.failures
-    ):
-        window = duration_ms_text(found.window.ms)
-        yield f"No node failed and no shard lost its leader in the {window} on record."
+    if found is None or found.system.figures.failures or any(node.figures.failures for node in found.nodes):
+        return
+    yield f"No node failed and no shard lost its leader in the {duration_ms_text(found.window.ms)} on record."
 
 
 def _all_answered(report: Report) -> Iterator[str]:

@@ -44,15 +44,10 @@ def tick_time(unix_ms: int, step_ms: int) -> str:
     date, _, time = time_text(unix_ms).partition("T")
     if step_ms >= 86_400_000:
         return date
-    return f"{time[:12]}" if step_ms < 1000 else time[:8] if step_ms < 60_000 else time[:5]
+    return time[:12] if step_ms < 1000 else time[:8] if step_ms < 60_000 else time[:5]
 
 
 def tick_duration(ns: float) -> str:
     """Format a duration axis label, such as "0.1 ms", "10 ms" or "2 s"."""
     ms = ns / 1e6
     return f"{ms / 1000:g} s" if ms >= 1000 else f"{ms:g} ms"
-
-
-def plural(number: int, noun: str) -> str:
-    """Format a count with its noun, such as "1 node" or "3 nodes"."""
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"

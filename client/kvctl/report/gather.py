@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
-from kvcommon.histogram import Histogram, merged
+from kvcommon.histogram import Histogram
 from kvctl.availability.clients import client_success_rates
 from kvctl.availability.model import Availability, SuccessRate
 from kvctl.availability.outcomes import success_rates
@@ -28,11 +28,10 @@ from kvctl.report.model import (
 )
 from kvctl.report.scales import time_step_ms
 from kvctl.traces.critical_path import by_part, critical_path
-from kvctl.traces.latency import CONSISTENCIES, Snapshot, latency_of_traces
 from kvctl.traces.latency import Row as StageRow
+from kvctl.traces.latency import Snapshot, latency_of_traces
 from kvctl.traces.node import Node
 from kvctl.traces.request import describe
-from kvctl.traces.span import Span
 from kvctl.traces.store import TraceStore
 from kvctl.traces.tree import Trace
 from kvctl.traces.waterfall import Row, rows
@@ -51,21 +50,17 @@ TOTAL_ROWS_MAX = 12_000
 """The row limit for all waterfalls together, which keeps the page below 3 MB. `ROWS_MAX` limits each one."""
 EVENT_NAMES = ("election", "snapshot.install", "snapshot.send", "disk_stall")
 EVENTS_MAX = 200
-NO_LIMIT = 1_000_000
 
 
 def latency_of_nodes(snapshot: Snapshot) -> Latency | None:
     """Return the latency of all requests from the nodes' histograms, or None if there were no requests."""
-    series: dict[Kind, list[Histogram]] = defaultdict(list)
-    for node in snapshot.nodes.values():
-        for (operation, consistency, stage), histogram in node.series.items():
-            if not stage and not operation.startswith(ADMIN_PREFIX):
-                name = CONSISTENCIES[consistency] if consistency < len(CONSISTENCIES) else str(consistency)
-                series[Kind(operation, name)].append(histogram)
-    found = {kind: merged(histograms) for kind, histograms in series.items()}
-    return _latency(
-        min((node.since_ms for node in snapshot.nodes.values()), default=0), found, snapshot.rows()
-    )
+    found = {
+        Kind(operation, consistency): histogram
+        for (operation, consistency, stage), histogram in snapshot.histograms().items()
+        if not stage and not operation.startswith(ADMIN_PREFIX)
+    }
+    since_ms = min((node.since_ms for node in snapshot.nodes.values()), default=0)
+    return _latency(since_ms, found, snapshot.rows())
 
 
 def latency_of_spans(store: TraceStore) -> Latency | None:
@@ -75,7 +70,7 @@ def latency_of_spans(store: TraceStore) -> Latency | None:
     found: dict[Kind, Histogram] = {}
     for row in store.query(query):
         histogram = Histogram()
-        found[Kind(row["operation"], row["consistency"], row["by_client"])] = histogram
+        found[_kind(row)] = histogram
         for us in row["us"]:
             histogram.record(us)
     return _latency(None, found, latency_of_traces(store))
@@ -92,18 +87,15 @@ def with_clients(counted: Latency, traced: Latency) -> Latency:
 def _latency(
     since_ms: int | None, found: Mapping[Kind, Histogram], stage_rows: Iterable[StageRow]
 ) -> Latency | None:
-    distributions = {kind: found[kind] for kind in sorted(found, key=_sort_key(found)) if found[kind].count}
+    """Order the kinds by descending total time, with sub-requests last, and assign the stages to them."""
+    ranked = sorted(found, key=lambda kind: (kind.is_subrequest, -found[kind].sum_us, kind))
+    distributions = {kind: found[kind] for kind in ranked if found[kind].count}
     stages: dict[Kind, list[StageRow]] = {kind: [] for kind in distributions}
     for row in stage_rows:
         kind = Kind(row.operation, row.consistency, row.stage.startswith("client"))
         if kind in stages and row.stage not in ("", "client"):
             stages[kind].append(row)
     return Latency(since_ms, distributions, stages) if distributions else None
-
-
-def _sort_key(found: Mapping[Kind, Histogram]) -> Callable[[Kind], tuple[bool, int, Kind]]:
-    """Return a sort key that orders kinds by descending total time, with sub-requests last."""
-    return lambda kind: (kind.is_subrequest, -found[kind].sum_us, kind)
 
 
 def over_time(store: TraceStore) -> dict[Kind, OverTime]:
@@ -128,28 +120,21 @@ def _over_time(
     begin_ms = window[0] // step_ms * step_ms
     position = f"(start_ns // 1000000 - {begin_ms}) // {step_ms} as bucket"
     chosen = "not background and operation = ? and consistency = ? and by_client = ?"
-    counts = {
-        row["bucket"]: row["n"]
-        for row in store.query(
-            f"select {position}, count(*) as n from requests where {chosen} group by all", kind
-        )
-    }
-    sums: dict[int, dict[str, int]] = defaultdict(dict)
+    counts = store.query(f"select {position}, count(*) as n from requests where {chosen} group by all", kind)
+    requests = {row["bucket"]: row["n"] for row in counts}
+    means_ns: dict[int, dict[str, float]] = defaultdict(dict)
     for row in store.query(
         f"""select {position}, stage, sum(ns)::bigint as ns
         from steps join requests using (trace_id, span_id) where {chosen} group by all""",
         kind,
     ):
-        sums[row["bucket"]][row["stage"]] = row["ns"]
+        means_ns[row["bucket"]][row["stage"]] = row["ns"] / requests[row["bucket"]]
     intervals = [
-        LatencyBucket(
-            begin_ms + position * step_ms, n, {stage: ns / n for stage, ns in sums[position].items()}
-        )
-        for position, n in sorted(counts.items())
+        LatencyBucket(begin_ms + bucket * step_ms, requests[bucket], means_ns[bucket])
+        for bucket in sorted(requests)
     ]
-    return OverTime(
-        step_ms, begin_ms, max(window[1], intervals[-1].start_ms + step_ms), intervals, sampled_by
-    )
+    end_ms = max(window[1], intervals[-1].start_ms + step_ms)
+    return OverTime(step_ms, begin_ms, end_ms, intervals, sampled_by)
 
 
 def _kind(row: Mapping[str, object]) -> Kind:
@@ -162,7 +147,7 @@ def slowest(store: TraceStore, limit: int) -> list[SlowRequest]:
         qualify row_number() over (order by duration_ns desc, trace_id, span_id) <= {limit}
         or row_number() over (partition by {_KIND} order by duration_ns desc, trace_id, span_id)
           <= {PER_KIND})"""
-    found = store.slowest(f"not background and {chosen}", limit=NO_LIMIT)
+    found = store.slowest(f"not background and {chosen}", limit=None)
     rows_max = min(ROWS_MAX, TOTAL_ROWS_MAX // max(len(found), 1))
     return [_slow(store, trace, node, rows_max) for trace, node in found]
 
@@ -218,21 +203,15 @@ def background_events(store: TraceStore) -> list[Event]:
             row["operation"],
             row["node"],
             row["shard"],
-            _cause(row["attributes"]),
+            str(json.loads(row["attributes"]).get("kvnode.cause", "")),
         )
         for row in reversed(found)
     ]
 
 
-def _cause(attributes: str) -> str:
-    return str(json.loads(attributes).get("kvnode.cause", ""))
-
-
 def outcomes_of_clients(store: TraceStore) -> tuple[SuccessRate, ...]:
     """Return the success rates from the clients' spans."""
-    columns = "trace_id, span_id, parent_id, name, kind, start_ns, end_ns, service, instance, failed, message"
-    rows = store.query(f"select {columns}, attributes from spans where kind = 'client' and operation <> ''")
-    return client_success_rates(Span(**row | {"attributes": json.loads(row["attributes"])}) for row in rows)
+    return client_success_rates(store.spans("where kind = 'client' and operation <> ''"))
 
 
 def outcomes_of_traces(store: TraceStore) -> tuple[SuccessRate, ...]:
@@ -248,27 +227,25 @@ def outcomes_of_traces(store: TraceStore) -> tuple[SuccessRate, ...]:
 
 def window_of_spans(store: TraceStore) -> tuple[int, int] | None:
     """Return the start of the first request and the end of the last in Unix milliseconds, or None."""
-    ((first, last),) = (
-        row.values()
-        for row in store.query(
-            """select min(start_ns) // 1000000, max(start_ns + duration_ns) // 1000000 + 1
-            from requests where not background"""
-        )
+    (row,) = store.query(
+        """select min(start_ns) // 1000000 as from_ms, max(start_ns + duration_ns) // 1000000 + 1 as to_ms
+        from requests where not background"""
     )
-    return None if first is None else (first, last)
+    return None if row["from_ms"] is None else (row["from_ms"], row["to_ms"])
 
 
 def build_report(store: TraceStore, live: LiveData | None, sources: Sources, limit: int) -> Report:
     """Build the report from the traces in `store` and the cluster's data, with `limit` slowest requests."""
-    ((sources.spans,),) = (row.values() for row in store.query("select count(*) as spans from spans"))
+    live = live or LiveData(members=[Member(name) for name in _nodes(store)])
+    sources.spans = store.span_count()
     sources.requests = store.count("not background")
-    found = live.availability if live is not None else None
-    counted = latency_of_nodes(live.latency) if live is not None else None
+    found = live.availability
+    counted = latency_of_nodes(live.latency)
     traced = latency_of_spans(store)
     return Report(
         sources,
-        cluster_id=live.cluster_id if live is not None else "",
-        members=live.members if live is not None else [Member(name) for name in _nodes(store)],
+        cluster_id=live.cluster_id,
+        members=live.members,
         window=_window(found, store),
         latency=with_clients(counted, traced) if counted and traced else counted or traced,
         over_time=over_time(store),
@@ -283,9 +260,8 @@ def build_report(store: TraceStore, live: LiveData | None, sources: Sources, lim
 
 
 def _nodes(store: TraceStore) -> list[str]:
-    return [
-        row["node"] for row in store.query("select distinct node from spans where node <> '' order by node")
-    ]
+    found = store.query("select distinct node from spans where node <> '' order by node")
+    return [row["node"] for row in found]
 
 
 def _window(found: Availability | None, store: TraceStore) -> tuple[int, int] | None:

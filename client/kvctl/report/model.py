@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -71,6 +72,15 @@ class OverTime:
     """The intervals that contain requests, in chronological order."""
     sampled_by: Mapping[str, int]
     """The number of traced requests by reason: sampled, slow, failed or superseded."""
+
+    def stage_shares(self) -> dict[str, float]:
+        """Return each stage's fraction of the total time of the traced requests, largest first."""
+        sums: dict[str, float] = defaultdict(float)
+        for interval in self.intervals:
+            for stage, mean_ns in interval.means_ns.items():
+                sums[stage] += mean_ns * interval.requests
+        total = sum(sums.values()) or 1
+        return {stage: sums[stage] / total for stage in sorted(sums, key=lambda stage: (-sums[stage], stage))}
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,3 +162,8 @@ class Report:
     """The success rates from the clients' traces."""
     outcomes_of_traces: Sequence[SuccessRate] = ()
     """The success rates from the nodes' traces."""
+
+    @property
+    def lost_counts(self) -> tuple[str, ...]:
+        """The nodes that are known to have lost their request counts in a restart."""
+        return self.availability.lost_counts if self.availability is not None else ()

@@ -11,7 +11,7 @@ from kvctl.availability.outcomes import ANSWERS, NOT_COUNTED, is_unanswered, los
 from kvctl.report.format import count, percent_text
 from kvctl.report.markup import join, tag
 from kvctl.report.model import Report
-from kvctl.report.sections import missing, section
+from kvctl.report.sections import footnote, missing, section
 from kvctl.report.tables import table
 
 BATCH = "batch"
@@ -45,18 +45,13 @@ def _node_outcomes(report: Report) -> Iterator[Markup]:
         remark = "Counted since each node started. A forwarded request counts once, on the first node."
         if report.availability is not None and (lost := lost_counts_text(report.availability)):
             remark = f"{remark} {lost}"
-        yield from (
-            tag("h3", "Seen by nodes"),
-            _rates(report.outcomes, exact=True),
-            tag("p", remark, class_="remark"),
-        )
+        yield _rates("Seen by nodes", report.outcomes, remark, exact=True)
     elif report.outcomes_of_traces:
         remark = (
             "These are traced requests only. Failed requests are always traced, but successful ones only if "
             "they are sampled or slow, so no success rate is shown. Query a running cluster to get one."
         )
-        rates = _rates(report.outcomes_of_traces, exact=False)
-        yield from (tag("h3", "Seen by nodes"), rates, tag("p", remark, class_="remark"))
+        yield _rates("Seen by nodes", report.outcomes_of_traces, remark, exact=False)
 
 
 def _client_outcomes(report: Report) -> Iterator[Markup]:
@@ -65,23 +60,17 @@ def _client_outcomes(report: Report) -> Iterator[Markup]:
             "Each traced operation counts once, including its retries. The rates are accurate only if "
             "clients sample operations regardless of their outcome."
         )
-        rates = _rates(report.outcomes_of_clients, exact=True)
-        yield from (tag("h3", "Seen by clients"), rates, tag("p", remark, class_="remark"))
+        yield _rates("Seen by clients", report.outcomes_of_clients, remark, exact=True)
 
 
-def _rates(rates: Iterable[SuccessRate], *, exact: bool) -> Markup:
-    headers = [
-        "operation",
-        "consistency",
-        *(["success rate"] if exact else []),
-        "answered",
-        "not answered",
-        "outcomes",
-    ]
+def _rates(title: str, rates: Iterable[SuccessRate], remark: str, *, exact: bool) -> Markup:
+    """Render a table with its heading and footnote. Success rates are shown only if they are `exact`."""
+    numeric = [*(["success rate"] if exact else []), "answered", "not answered"]
+    headers = ["operation", "consistency", *numeric, "outcomes"]
     rows = [
         [
             rate.operation,
-            _consistency(rate),
+            "" if rate.consistency == "UNSPECIFIED" else rate.consistency.lower(),
             *([percent_text(rate.share)] if exact else []),
             count(rate.answered),
             tag("strong", count(rate.unanswered), class_="error") if rate.unanswered else "0",
@@ -89,34 +78,16 @@ def _rates(rates: Iterable[SuccessRate], *, exact: bool) -> Markup:
         ]
         for rate in sorted(rates, key=lambda rate: ("/" in rate.operation, rate.operation, rate.consistency))
     ]
-    return table(
-        headers,
-        rows,
-        caption="Outcomes by operation",
-        numeric="success rate|answered|not answered",
-        class_="rates",
-    )
-
-
-def _consistency(rate: SuccessRate) -> str:
-    return "" if rate.consistency == "UNSPECIFIED" else rate.consistency.lower()
+    content = table(headers, rows, caption="Outcomes by operation", numeric=numeric, class_="rates")
+    return join([tag("h3", title), content, footnote(remark)])
 
 
 def _outcome_badges(rate: SuccessRate) -> Markup:
     """Render each outcome with its count, most frequent first."""
     ranked = sorted(rate.counts.items(), key=lambda item: (-item[1], item[0]))
-    return join(
-        (
-            tag(
-                "span",
-                f"{outcome} {count(number)}",
-                class_="ending"
-                if outcome in ANSWERS
-                else "ending expected"
-                if outcome in NOT_COUNTED
-                else "ending error",
-            )
-            for outcome, number in ranked
-        ),
-        " ",
-    )
+    return join((_badge(outcome, number) for outcome, number in ranked), " ")
+
+
+def _badge(outcome: str, number: int) -> Markup:
+    style = "" if outcome in ANSWERS else " expected" if outcome in NOT_COUNTED else " error"
+    return tag("span", f"{outcome} {count(number)}", class_=f"ending{style}")

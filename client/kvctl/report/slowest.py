@@ -6,12 +6,13 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from markupsafe import Markup
 
+from kvctl.cli.format import count_text
 from kvctl.report import charts, palette
-from kvctl.report.format import plural, tick_duration
+from kvctl.report.format import tick_duration
 from kvctl.report.markup import join, percent, tag, tip
 from kvctl.report.model import Report, SlowRequest
 from kvctl.report.scales import round_up
-from kvctl.report.sections import at, chip, missing, prose, section
+from kvctl.report.sections import at, footnote, missing, prose, section, stage_legend
 from kvctl.traces.format import format_duration
 from kvctl.traces.waterfall import Row
 
@@ -48,14 +49,8 @@ def slowest_section(report: Report) -> Markup:
 
 def _legend(slowest: Iterable[SlowRequest]) -> Markup:
     """Render a legend of the stages that occur in any bar."""
-    stages = {
-        part.stage for slow in slowest for part in slow.parts if palette.stage_class(part.stage) != "s-rest"
-    }
-    entries = (
-        tag("li", chip(palette.stage_class(stage)), stage)
-        for stage in sorted(stages, key=palette.stage_order)
-    )
-    return tag("ul", *entries, class_="legend")
+    stages = {part.stage for slow in slowest for part in slow.parts if part.stage in palette.STAGES}
+    return stage_legend(sorted(stages, key=palette.stage_order))
 
 
 def _cards(requests: Sequence[SlowRequest]) -> Markup:
@@ -65,19 +60,18 @@ def _cards(requests: Sequence[SlowRequest]) -> Markup:
 
 
 def _missing_reason(report: Report) -> str:
+    if not report.sources.queried:
+        return "The trace files contain no requests."
     return (
         "No requests were traced. Nodes keep only requests that were sampled (tracing.sample_ratio), slow or "
         "failed, and lose them on restart."
-        if report.sources.queried
-        else "The trace files contain no requests."
     )
 
 
 def _card(slow: SlowRequest, position: int, longest_ns: int) -> Markup:
     request = slow.request
-    where = " · ".join(
-        filter(None, (request.node, "" if request.shard is None else f"shard {request.shard}"))
-    )
+    shard = "" if request.shard is None else f"shard {request.shard}"
+    where = " · ".join(filter(None, (request.node, shard)))
     facts = [
         tag("span", str(position), class_="rank"),
         tag("span", tag("b", request.operation), f" {request.consistency}", class_="what"),
@@ -98,14 +92,11 @@ def _card(slow: SlowRequest, position: int, longest_ns: int) -> Markup:
 def _path(slow: SlowRequest, longest_ns: int) -> Markup:
     """Render the critical path as a stacked bar, scaled so that `longest_ns` fills the width."""
     ranked = sorted(slow.parts.items(), key=lambda item: (palette.stage_order(item[0].stage), item[0].where))
-    parts = [
-        (
-            palette.stage_class(part.stage),
-            tip(f"{part.stage}{f' on {part.where}' if part.where else ''}", [("", "", format_duration(ns))]),
-            ns / max(longest_ns, 1),
-        )
-        for part, ns in ranked
-    ]
+    parts = []
+    for part, ns in ranked:
+        title = f"{part.stage} on {part.where}" if part.where else part.stage
+        tooltip = tip(title, [("", "", format_duration(ns))])
+        parts.append((palette.stage_class(part.stage), tooltip, ns / max(longest_ns, 1)))
     return charts.composition(parts, "Critical path")
 
 
@@ -119,12 +110,9 @@ def _waterfall(slow: SlowRequest) -> Markup:
         tag("th", "time", scope="col", class_="num"),
         tag("th", charts.axis(marks), scope="col", class_="bars", aria_label="timeline"),
     )
-    body = tag(
-        "tbody",
-        *(_row(row, whole_ns, on_path) for row, on_path in zip(slow.rows, _on_path(slow.rows), strict=True)),
-    )
-    table = tag("table", tag("thead", head), body, class_="waterfall")
-    return tag("div", table, tag("p", join(_remarks(slow), " "), class_="remark"), class_="opened")
+    rows = [_row(row, whole_ns, on_path) for row, on_path in zip(slow.rows, _on_path(slow.rows), strict=True)]
+    table = tag("table", tag("thead", head), tag("tbody", *rows), class_="waterfall")
+    return tag("div", table, footnote(join(_remarks(slow), " ")), class_="opened")
 
 
 def _on_path(rows: Sequence[Row]) -> list[bool]:
@@ -176,7 +164,7 @@ def _stage(row: Row) -> str:
 
 def _remarks(slow: SlowRequest) -> Iterator[str]:
     if slow.omitted_rows:
-        yield f"{plural(slow.omitted_rows, 'more span')} with the least impact are not drawn."
+        yield f"{count_text(slow.omitted_rows, 'more span')} with the least impact are not drawn."
     yield "Pale: not on the critical path. Italic: derived from other spans."
     yield "∥: concurrent with its parent. Trace"
     yield tag("code", slow.request.trace_id)

@@ -7,12 +7,13 @@ from collections.abc import Iterator, Sequence
 from markupsafe import Markup
 
 from kvcommon.histogram import Histogram
+from kvctl.cli.format import count_text
 from kvctl.report import charts, palette
-from kvctl.report.format import count, percent_text, plural
+from kvctl.report.format import count, percent_text
 from kvctl.report.latency import FIGURES, figures, no_requests_message
 from kvctl.report.markup import NOTHING, join, tag
 from kvctl.report.model import Kind, Latency, OverTime, Report
-from kvctl.report.sections import chip, missing, section
+from kvctl.report.sections import chip, missing, section, stage_legend
 from kvctl.report.tables import table
 from kvctl.report.timeline import events_strip
 from kvctl.traces.latency import Row as StageRow
@@ -41,12 +42,8 @@ def stages_section(report: Report) -> Markup:
         for position, kind in enumerate(kinds)
     ]
     panels = [_panel(report, kind, position) for position, kind in enumerate(kinds)]
-    return section(
-        "stages",
-        "Stages",
-        lead,
-        tag("div", tag("div", *tabs, role="tablist", aria_label="Kinds of requests"), *panels, class_="tabs"),
-    )
+    tab_list = tag("div", *tabs, role="tablist", aria_label="Kinds of requests")
+    return section("stages", "Stages", lead, tag("div", tab_list, *panels, class_="tabs"))
 
 
 def _table_source(report: Report) -> str:
@@ -85,19 +82,13 @@ def _panel(report: Report, kind: Kind, position: int) -> Markup:
 
 
 def _over_time(report: Report, kind: Kind, found: OverTime) -> Markup:
-    stages = charts.layers(found)
-    legend = tag("ul", *(_entry(stage) for stage in stages), class_="legend")
     return tag(
         "figure",
-        legend,
+        stage_legend(charts.layers(found)),
         charts.stages_chart(found, kind.label, events_strip(report.availability, found.from_ms, found.to_ms)),
         charts.requests_strip(found),
         tag("figcaption", _caption(kind, found)),
     )
-
-
-def _entry(stage: str) -> Markup:
-    return tag("li", chip(palette.stage_class(stage)), stage or "other stages")
 
 
 def _caption(kind: Kind, found: OverTime) -> str:
@@ -109,7 +100,7 @@ def _caption(kind: Kind, found: OverTime) -> str:
     caveat = " Slow and failed requests are always traced, so the true mean is lower." if skewed else ""
     view = "seen by clients" if kind.by_client else "seen by nodes"
     return (
-        f"{plural(total, 'traced request')}, {view}: {named}.{caveat} "
+        f"{count_text(total, 'traced request')}, {view}: {named}.{caveat} "
         "The lower chart shows how many started in each interval."
     )
 
@@ -118,13 +109,11 @@ def _table(found: Latency, kind: Kind) -> Markup:
     rows = found.stages.get(kind, ())
     if not rows:
         return NOTHING
-    whole = found.distributions[kind]
     first = "in the client" if kind.by_client else "on the nodes"
-    headers = [first, "share of the time", "", "count", *(header for _, header in FIGURES)]
-    numeric = "|".join(["share of the time", "count", *(header for _, header in FIGURES)])
-    return table(
-        headers, _rows(rows, whole), caption=f"Stages of {kind.label}", numeric=numeric, class_="stages"
-    )
+    headers = [first, "share of the time", "", "count", *FIGURES.values()]
+    numeric = ["share of the time", "count", *FIGURES.values()]
+    cells = _rows(rows, found.distributions[kind])
+    return table(headers, cells, caption=f"Stages of {kind.label}", numeric=numeric, class_="stages")
 
 
 def _rows(rows: Sequence[StageRow], whole: Histogram) -> Iterator[list[str]]:

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from markupsafe import Markup
 
 from kvctl.report.markup import tag
-
-NUMERIC = "num"
 
 
 def table(
@@ -16,33 +14,20 @@ def table(
     rows: Iterable[Sequence[str]],
     *,
     caption: str,
-    numeric: str = "",
+    numeric: Collection[str] = (),
     class_: str = "",
 ) -> Markup:
     """Render a table.
 
-    `numeric` lists the headers of right-aligned columns, separated by "|". `caption` is for screen readers.
+    `numeric` lists the headers of right-aligned columns. `caption` is for screen readers.
     """
-    right = set(numeric.split("|"))
-    classes = [NUMERIC if header in right else None for header in headers]
-    head = tag(
-        "tr",
-        *(
-            tag("th", header, scope="col", class_=cell_class)
-            for header, cell_class in zip(headers, classes, strict=True)
-        ),
-    )
-    body = [
-        tag(
-            "tr", *(tag("td", cell, class_=cell_class) for cell, cell_class in zip(row, classes, strict=True))
-        )
-        for row in rows
-    ]
-    element = tag(
-        "table",
-        tag("caption", caption, class_="unseen"),
-        tag("thead", head),
-        tag("tbody", *body),
-        class_=class_ or None,
-    )
+    classes = ["num" if header in numeric else None for header in headers]
+
+    def row(element: str, cells: Sequence[str], **attributes: str) -> Markup:
+        columns = zip(cells, classes, strict=True)
+        return tag("tr", *(tag(element, cell, **attributes, class_=style) for cell, style in columns))
+
+    head = tag("thead", row("th", headers, scope="col"))
+    body = tag("tbody", *(row("td", cells) for cells in rows))
+    element = tag("table", tag("caption", caption, class_="unseen"), head, body, class_=class_ or None)
     return tag("div", element, class_="scroll", tabindex=0, role="region", aria_label=caption)

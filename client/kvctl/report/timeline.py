@@ -15,10 +15,10 @@ from kvctl.availability.model import (
     ShardAvailability,
     SystemAvailability,
 )
-from kvctl.cli.format import time_text
-from kvctl.report import palette
-from kvctl.report.format import duration_ms_text, plural, time_of_day_text
-from kvctl.report.markup import NOTHING, join, percent, tag, tip
+from kvctl.cli.format import count_text, time_text
+from kvctl.report import charts, palette
+from kvctl.report.format import duration_ms_text, time_of_day_text
+from kvctl.report.markup import NOTHING, percent, tag, tip
 from kvctl.report.scales import Linear
 
 HEIGHT = 22
@@ -36,16 +36,9 @@ CAUSES = {
 def node_line(node: NodeAvailability, window: Interval) -> Markup:
     """Render a node's uptime, outages and recoveries, with a marker at each start."""
     scale = Linear(window.from_ms, window.to_ms)
-    up = subtract(
-        node.observed,
-        [outage.interval for outage in sorted(node.outages, key=lambda outage: outage.interval)],
-    )
     shapes = [
-        *(_block(scale, interval, "up", tip(f"{node.name} up", [_when(interval)])) for interval in up),
-        *(
-            _block(scale, interval, "recovering", tip(f"{node.name} recovering", [_when(interval)]))
-            for interval in node.recovering
-        ),
+        *_periods(scale, _uptime(node), "up", f"{node.name} up"),
+        *_periods(scale, node.recovering, "recovering", f"{node.name} recovering"),
         *(_outage(scale, outage, node.name) for outage in node.outages),
         *(
             _mark(scale, start, "start", tip(f"{node.name} started", [("", "", time_text(start))]))
@@ -59,29 +52,20 @@ def shard_line(shard: ShardAvailability, window: Interval, names: list[str]) -> 
     """Render a shard's leaders and outages, with a marker at each election."""
     scale = Linear(window.from_ms, window.to_ms)
     name = f"shard {shard.shard}"
-    shapes = [
-        *(
-            part
-            for leader, interval in shard.leaderships
-            for part in _leadership(scale, leader, interval, name, names)
-        ),
-        *(_outage(scale, outage, name) for outage in shard.outages),
-        *(_election(scale, election) for election in shard.elections),
-    ]
-    return _line(
-        shapes, f"{name}, {_failure_summary(shard.outages)}, {plural(len(shard.elections), 'election')}"
-    )
+    shapes: list[Markup] = []
+    for leader, interval in shard.leaderships:
+        shapes += _leadership(scale, leader, interval, name, names)
+    shapes += [_outage(scale, outage, name) for outage in shard.outages]
+    shapes += [_election(scale, election) for election in shard.elections]
+    elections = count_text(len(shard.elections), "election")
+    return _line(shapes, f"{name}, {_failure_summary(shard.outages)}, {elections}")
 
 
 def system_line(system: SystemAvailability, window: Interval) -> Markup:
     """Render the times at which all shards were available, and the outages in between."""
     scale = Linear(window.from_ms, window.to_ms)
-    up = subtract(
-        system.observed,
-        [outage.interval for outage in sorted(system.outages, key=lambda outage: outage.interval)],
-    )
     shapes = [
-        *(_block(scale, interval, "up", tip("all shards available", [_when(interval)])) for interval in up),
+        *_periods(scale, _uptime(system), "up", "all shards available"),
         *(_outage(scale, outage, "the system") for outage in system.outages),
     ]
     return _line(shapes, f"all shards, {_failure_summary(system.outages)}")
@@ -92,18 +76,17 @@ def events_strip(found: Availability | None, from_ms: int, to_ms: int) -> Markup
     if found is None:
         return NOTHING
     scale = Linear(from_ms, to_ms)
-    window = Interval(from_ms, to_ms)
     shapes = [
         _outage(scale, outage, node.name)
         for node in found.nodes
         for outage in node.outages
-        if outage.interval.to_ms > window.from_ms and outage.interval.from_ms < window.to_ms
+        if outage.interval.to_ms > from_ms and outage.interval.from_ms < to_ms
     ]
     shapes += [
         _election(scale, election, STRIP_HEIGHT / 2)
         for shard in found.shards
         for election in shard.elections
-        if window.from_ms <= election.at_ms <= window.to_ms
+        if from_ms <= election.at_ms <= to_ms
     ]
     if not shapes:
         return NOTHING
@@ -114,29 +97,28 @@ def events_strip(found: Availability | None, from_ms: int, to_ms: int) -> Markup
 
 def _line(shapes: Iterable[str], label: str) -> Markup:
     track = tag("rect", class_="track", x="0", y="3", width="100%", height=HEIGHT - 6)
-    return tag("svg", track, join(shapes), class_="lane", height=HEIGHT, role="img", aria_label=label)
+    return tag("svg", track, *shapes, class_="lane", height=HEIGHT, role="img", aria_label=label)
+
+
+def _uptime(found: NodeAvailability | SystemAvailability) -> Iterable[Interval]:
+    return subtract(found.observed, sorted(outage.interval for outage in found.outages))
+
+
+def _periods(scale: Linear, intervals: Iterable[Interval], class_: str, title: str) -> list[Markup]:
+    """Render a block for each interval, with a tooltip that shows `title` and the interval's times."""
+    return [_block(scale, interval, class_, tip(title, [_when(interval)])) for interval in intervals]
 
 
 def _block(scale: Linear, interval: Interval, class_: str, tooltip: str) -> Markup:
     begin = scale.share(interval.from_ms)
-    end = scale.share(interval.to_ms)
-    return tag(
-        "rect",
-        class_=class_,
-        x=percent(begin),
-        width=percent(end - begin),
-        y="3",
-        height=HEIGHT - 6,
-        data_tip=tooltip,
-    )
+    return charts.band(class_, begin, scale.share(interval.to_ms) - begin, HEIGHT - 6, tooltip, y=3)
 
 
 def _outage(scale: Linear, outage: Outage, name: str) -> Markup:
     """Render an outage. Its border keeps it visible however short it is."""
     kind = "planned outage" if outage.planned else "down"
-    tooltip = tip(
-        f"{name} {kind}", [_when(outage.interval), *([("", "", outage.reason)] if outage.reason else [])]
-    )
+    reason = [("", "", outage.reason)] if outage.reason else []
+    tooltip = tip(f"{name} {kind}", [_when(outage.interval), *reason])
     return _block(scale, outage.interval, "planned" if outage.planned else "failed", tooltip)
 
 
@@ -144,12 +126,7 @@ def _leadership(
     scale: Linear, leader: str, interval: Interval, name: str, names: list[str]
 ) -> Iterator[Markup]:
     """Render one leadership, labelled with the leader's name if there is room."""
-    yield _block(
-        scale,
-        interval,
-        f"led {palette.node_class(names, leader)}",
-        tip(f"{leader} led {name}", [_when(interval)]),
-    )
+    yield from _periods(scale, [interval], f"led {palette.node_class(names, leader)}", f"{leader} led {name}")
     begin = scale.share(interval.from_ms)
     end = scale.share(interval.to_ms)
     if end - begin >= NAME_SHARE:
@@ -165,13 +142,8 @@ def _election(scale: Linear, election: Election, middle: float = HEIGHT / 2) -> 
         ("", "", f"{duration_ms_text(election.leaderless_ms)} without a leader"),
     ]
     tooltip = tip(f"{election.leader} became the leader of shard {election.shard}", lines)
-    return _mark(
-        scale,
-        election.at_ms,
-        f"election {'expected' if election.cause in ('TRANSFER', 'START') else 'error'}",
-        tooltip,
-        middle,
-    )
+    style = "expected" if election.cause in ("TRANSFER", "START") else "error"
+    return _mark(scale, election.at_ms, f"election {style}", tooltip, middle)
 
 
 def _mark(scale: Linear, at_ms: int, class_: str, tooltip: str, middle: float = HEIGHT / 2) -> Markup:
@@ -184,14 +156,11 @@ def _mark(scale: Linear, at_ms: int, class_: str, tooltip: str, middle: float = 
 
 
 def _when(interval: Interval) -> tuple[str, str, str]:
-    return (
-        "",
-        f"{time_of_day_text(interval.from_ms)} – {time_of_day_text(interval.to_ms)}",
-        duration_ms_text(interval.ms),
-    )
+    period = f"{time_of_day_text(interval.from_ms)} – {time_of_day_text(interval.to_ms)}"
+    return "", period, duration_ms_text(interval.ms)
 
 
 def _failure_summary(outages: Iterable[Outage]) -> str:
     failed = [outage for outage in outages if not outage.planned]
     total = duration_ms_text(sum(outage.interval.ms for outage in failed))
-    return f"{plural(len(failed), 'failure')}, {total} in total" if failed else "no failure"
+    return f"{count_text(len(failed), 'failure')}, {total} in total" if failed else "no failure"

@@ -76,9 +76,8 @@ def _elections(related: Iterable[Span], parts: Sequence[Part]) -> Iterator[str]:
         yield f"{leader} was elected leader of {what}{cause and ': '}{cause}"
 
 
-def _needed_follower(nodes: Iterable[Node], steps: Iterable[Step], parts: Sequence[Part]) -> Iterator[str]:
+def _needed_follower(nodes: Sequence[Node], steps: Iterable[Step], parts: Sequence[Part]) -> Iterator[str]:
     """Explain why the quorum depended on a particular follower, for the longest quorum wait in `parts`."""
-    nodes = list(nodes)
     waited = {id(step.node): step.self_ns for step in steps if step.part in parts}
     waits: list[tuple[int, Node, Node, Node]] = []
     for server in nodes:
@@ -90,9 +89,7 @@ def _needed_follower(nodes: Iterable[Node], steps: Iterable[Step], parts: Sequen
         yield from _needed_leader(nodes, waited)
         return
     _, server, quorum, needed = max(waits, key=lambda wait: wait[0])
-    failed = [
-        name for name in server.span.attributes.get("kvnode.nodes.failed") or () if name != needed.where
-    ]
+    failed = [name for name in _failed_peers(server) if name != needed.where]
     others = [child for child in server.children if child.stage == "append" and child.where != needed.where]
     threshold_ns = quorum.end_ns + needed.span.duration_ns // 10
     later = [
@@ -110,16 +107,9 @@ def _needed_follower(nodes: Iterable[Node], steps: Iterable[Step], parts: Sequen
 def _needed_leader(nodes: Iterable[Node], waited: Mapping[int, int]) -> Iterator[str]:
     """Explain a wait for the leader's own disk: with nodes FAILED, the followers alone are no majority."""
     for server in nodes:
-        failed = [
-            name for name in server.span.attributes.get("kvnode.nodes.failed") or () if name != server.where
-        ]
-        own = [
-            node
-            for child in server.children
-            if child.stage in ("wal_queue", "wal_write")
-            for node in child.walk()
-        ]
-        if failed and any(id(node) in waited for node in own):
+        failed = [name for name in _failed_peers(server) if name != server.where]
+        own = [child for child in server.children if child.stage in ("wal_queue", "wal_write")]
+        if failed and any(id(node) in waited for child in own for node in child.walk()):
             yield f"{_were(failed)} FAILED, so the quorum needed the leader's own write on {server.where}"
             return
 
@@ -127,11 +117,14 @@ def _needed_leader(nodes: Iterable[Node], waited: Mapping[int, int]) -> Iterator
 def _failed_nodes(nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str]:
     """Name the FAILED nodes if the request waited for peers, since the trace does not say which responded."""
     if any(part.stage in ("read_index", "quorum", "ack_wait") for part in parts):
-        failed = sorted(
-            {str(name) for node in nodes for name in node.span.attributes.get("kvnode.nodes.failed") or ()}
-        )
+        failed = sorted({name for node in nodes for name in _failed_peers(node)})
         if failed:
             yield f"{_were(failed)} FAILED at the time"
+
+
+def _failed_peers(node: Node) -> list[str]:
+    """Return the cluster nodes that were FAILED when the span was recorded."""
+    return [str(name) for name in node.span.attributes.get("kvnode.nodes.failed") or ()]
 
 
 def _were(names: Sequence[str]) -> str:
@@ -139,11 +132,10 @@ def _were(names: Sequence[str]) -> str:
 
 
 def _stalls(related: Iterable[Span], parts: Sequence[Part]) -> Iterator[str]:
+    hosts = {part.where for part in parts if part.stage in _DISK_STAGES}
     found: dict[str, list[int]] = defaultdict(list)
     for span in related:
-        if span.name == DISK_STALL and any(
-            part.where == span.node and part.stage in _DISK_STAGES for part in parts
-        ):
+        if span.name == DISK_STALL and span.node in hosts:
             found[span.node].append(span.duration_ns)
     for node, stalls in found.items():
         often = f" {times(len(stalls))}," if len(stalls) > 1 else ""
@@ -180,11 +172,9 @@ def _large_commits(nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str
     for where, commits in found.items():
         records = sum(int(span.number("kvnode.batch.records")) for span in commits.values())
         size = sum(int(span.number("kvnode.batch.size_bytes")) for span in commits.values())
-        what = (
-            f"{len(commits)} group commits on {where} together"
-            if len(commits) > 1
-            else f"group commit on {where}"
-        )
+        what = f"group commit on {where}"
+        if len(commits) > 1:
+            what = f"{len(commits)} group commits on {where} together"
         yield f"its {what} held {records:,} records" + (f", {size_text(size)}" if size else "")
 
 

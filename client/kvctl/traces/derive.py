@@ -25,19 +25,15 @@ def insert_batches(roots: Sequence[Node], related: Related) -> None:
     """Insert the batch RPC, where known, between each SDK call and its operation on the server."""
     nodes = [node for root in roots for node in root.walk()]
     local_batches = {node.span.batch_id: node for node in nodes if is_client_batch(node.span)}
-    for call in [
-        node for node in nodes if node.stage == "client.call" and node.span.batch_id and node.children
-    ]:
-        batch = local_batches.get(call.span.batch_id)
-        rpc = (
-            next((child.span for child in batch.children), None)
-            if batch
-            else related.batch_on_node(call.span.batch_id)
-        )
+    calls = [node for node in nodes if node.stage == "client.call" and node.span.batch_id and node.children]
+    for call in calls:
+        if batch := local_batches.get(call.span.batch_id):
+            rpc = next((child.span for child in batch.children), None)
+        else:
+            rpc = related.batch_on_node(call.span.batch_id)
         if rpc is not None:
-            between = Node(
-                rpc, BATCH, rpc.node, rpc.start_ns, rpc.end_ns, derived=True, children=call.children
-            )
+            between = Node(rpc, BATCH, rpc.node, rpc.start_ns, rpc.end_ns, derived=True)
+            between.children = call.children
             call.children = [between]
 
 

@@ -9,6 +9,7 @@ percentiles do not.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -88,6 +89,11 @@ class Change:
         return self.after.p50 - self.before.p50
 
     @property
+    def mean_delta_ns(self) -> float:
+        """The change in the mean."""
+        return self.after.mean - self.before.mean
+
+    @property
     def ratio(self) -> float | None:
         """The ratio of the medians, or None if the first median is 0."""
         return self.after.p50 / self.before.p50 if self.before.p50 else None
@@ -142,21 +148,18 @@ class Difference:
     def has_reasons(self) -> bool:
         """True if the stages' shares are meaningful: the change is significant and the mean agrees."""
         is_slower = self.total.verdict in (Verdict.SLOWER, Verdict.SLOWER_TAIL)
-        return self.total.is_significant and is_slower == (self.total.after.mean > self.total.before.mean)
+        return self.total.is_significant and is_slower == (self.total.mean_delta_ns > 0)
 
     def _reasons(self) -> str:
         """Return a clause that attributes the change in the mean to stages."""
-        mean = self.total.after.mean - self.total.before.mean
         clauses = [
-            f"{change.stage} {format_signed(change.after.mean - change.before.mean)} ({change.share:.0%})"
+            f"{change.stage} {format_signed(change.mean_delta_ns)} ({change.share:.0%})"
             for change in self.stages
             if change.share >= MENTIONED_SHARE_MIN
         ]
-        return (
-            f"; mean {format_signed(mean)}, due to {', '.join(clauses)}"
-            if clauses and self.has_reasons
-            else ""
-        )
+        if not clauses or not self.has_reasons:
+            return ""
+        return f"; mean {format_signed(self.total.mean_delta_ns)}, due to {', '.join(clauses)}"
 
 
 def _before_and_after(change: Change, figure: str) -> str:
@@ -187,11 +190,10 @@ def compare(before: Mapping[Kind, Samples], after: Mapping[Kind, Samples]) -> li
 
 def _difference(kind: Kind, before: Samples, after: Samples) -> Difference:
     whole = _change("", before.total, after.total, 0)
-    total = whole.after.mean - whole.before.mean
     stages = []
     for stage in sorted(before.stages.keys() | after.stages.keys()):
         first, second = (side.stages.get(stage, [0.0] * len(side.total)) for side in (before, after))
-        stages.append(_change(stage, first, second, total))
+        stages.append(_change(stage, first, second, whole.mean_delta_ns))
     stages.sort(key=lambda change: (-abs(change.share), change.stage))
     return Difference(*kind, whole, tuple(stages))
 
@@ -216,18 +218,15 @@ def rank_test(before: Sequence[float], after: Sequence[float]) -> SignificanceTe
     """Run a two-sided Mann-Whitney U test, using the normal approximation with a correction for ties."""
     n = len(before)
     m = len(after)
-    ranked = sorted([(value, 0) for value in before] + [(value, 1) for value in after])
+    counts_before = Counter(before)
     rank_sum = 0.0
     ties = 0.0
-    at = 0
-    while at < n + m:
-        end = at
-        while end < n + m and ranked[end][0] == ranked[at][0]:
-            end += 1
-        equal = end - at
-        rank_sum += (at + end + 1) / 2 * sum(1 for _, side in ranked[at:end] if side == 0)
+    smaller = 0
+    for value, equal in sorted(Counter([*before, *after]).items()):
+        # Equal values share the mean of their ranks.
+        rank_sum += (smaller + (equal + 1) / 2) * counts_before[value]
         ties += equal**3 - equal
-        at = end
+        smaller += equal
     expected = n * (n + m + 1) / 2
     variance = n * m / 12 * (n + m + 1 - ties / ((n + m) * (n + m - 1)))
     distance = max(0.0, abs(rank_sum - expected) - 0.5)

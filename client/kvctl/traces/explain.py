@@ -6,7 +6,7 @@ that took longer than usual. Otherwise it names the longest parts. The result is
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from kvctl.traces.causes import causes_of
@@ -81,7 +81,7 @@ class Explanation:
     def _headline(self) -> str:
         name = self.operation[:1].upper() + self.operation[1:]
         took = format_duration(self.duration_ns) + (f" on {self.node}" if self.node else "")
-        usual = "" if self.typical_ns is None else f" (usually {format_duration(self.typical_ns)})"
+        usual = _usually(self.typical_ns)
         if self.error:
             return f"{name} failed with {self.error} after {took}{usual}"
         return f"{name} took {took}, as usual" if self.is_usual else f"{name} took {took}{usual}"
@@ -90,13 +90,13 @@ class Explanation:
         texts: list[str] = []
         for share in self.shares:
             amount = format_duration(share.ns) if texts else format_part_of(share.ns, self.duration_ns)
-            usual = (
-                ""
-                if share.typical_ns is None or self.is_usual
-                else f" (usually {format_duration(share.typical_ns)})"
-            )
+            usual = "" if self.is_usual else _usually(share.typical_ns)
             texts.append(f"{amount} {share.description}{usual}")
         return ", ".join(texts)
+
+
+def _usually(typical_ns: float | None) -> str:
+    return "" if typical_ns is None else f" (usually {format_duration(typical_ns)})"
 
 
 def explain(trace: Trace, request: Node, typical: Typical | None = None) -> Explanation:
@@ -117,11 +117,11 @@ def explain(trace: Trace, request: Node, typical: Typical | None = None) -> Expl
     )
 
 
-def _shares(steps: Iterable[Step], request: Node, typical: Typical | None) -> tuple[Share, ...]:
+def _shares(steps: Sequence[Step], request: Node, typical: Typical | None) -> tuple[Share, ...]:
     """Choose the parts to name: those furthest above their median for a slow request, else the longest."""
-    steps = list(steps)
+    parts = by_part(steps)
     usual = typical.stages_ns if typical and request.duration_ns > USUAL_MAX * typical.duration_ns else {}
-    excess = {part: ns - usual.get(part.stage, 0) for part, ns in by_part(steps).items()}
+    excess = {part: ns - usual.get(part.stage, 0) for part, ns in parts.items()}
     whole = request.duration_ns - (typical.duration_ns if usual and typical else 0)
     chosen: list[Part] = []
     for part in sorted(excess, key=lambda part: (-excess[part], part)):
@@ -130,7 +130,6 @@ def _shares(steps: Iterable[Step], request: Node, typical: Typical | None) -> tu
             break
         chosen.append(part)
     phases = _phases(request)
-    parts = by_part(steps)
     return tuple(
         Share(
             part,

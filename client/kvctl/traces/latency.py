@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -94,20 +95,19 @@ class Snapshot:
         nodes = {name: node.since(earlier.nodes.get(name)) for name, node in self.nodes.items()}
         return Snapshot(nodes, self.unreachable)
 
+    def histograms(self) -> dict[tuple[str, str, str], Histogram]:
+        """Return the histograms by operation, consistency name and stage, merged over all nodes."""
+        series = defaultdict(list)
+        for node in self.nodes.values():
+            for (operation, number, stage), histogram in node.series.items():
+                consistency = CONSISTENCIES[number] if number < len(CONSISTENCIES) else str(number)
+                series[operation, consistency, stage].append(histogram)
+        return {key: merged(histograms) for key, histograms in series.items()}
+
     def rows(self) -> list[Row]:
         """Return the statistics of each non-empty series, merged over all nodes."""
-        keys = {key for node in self.nodes.values() for key in node.series}
-        return ordered(
-            Row(
-                key[0], CONSISTENCIES[key[1]] if key[1] < len(CONSISTENCIES) else str(key[1]), key[2], summary
-            )
-            for key in keys
-            if (
-                summary := summarize(
-                    merged(node.series[key] for node in self.nodes.values() if key in node.series)
-                )
-            ).count
-        )
+        series = self.histograms().items()
+        return ordered(Row(*key, summarize(histogram)) for key, histogram in series if histogram.count)
 
 
 def ordered(rows: Iterable[Row]) -> list[Row]:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from kvctl.cli.errors import usage
+from kvctl.cli.errors import CliError, usage
 from kvctl.traces.span import NotTraces, Span, decode_line
 
 if TYPE_CHECKING:
@@ -103,7 +103,6 @@ def decode(lines: Iterable[str | bytes], reading: ReadStatus) -> Iterator[Span]:
 def read_live(admin: Admin, reading: ReadStatus) -> Iterator[Span]:
     """Yield the spans in the nodes' memory and update `reading`. Raises CliError if no node responds."""
     from kvapi.v1 import observability_pb2
-    from kvctl.cli.errors import CliError
 
     request = observability_pb2.TracesRequest(limit=LIVE_SPANS_MAX)
     answers = admin.every(lambda stub, timeout_s: stub.Traces.future(request, timeout=timeout_s))

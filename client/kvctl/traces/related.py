@@ -63,11 +63,7 @@ class Related:
 
     def group_commit(self, batch_id: str) -> Span | None:
         """Return the span of the group commit with this id, if known."""
-        return (
-            next((span for span in self._batches.get(batch_id, ()) if span.name == LOG_BATCH), None)
-            if batch_id
-            else None
-        )
+        return next((span for span in self._batches.get(batch_id, ()) if span.name == LOG_BATCH), None)
 
     def of(self, spans: Iterable[Span]) -> list[Span]:
         """Return the spans related to the given spans of one trace, sorted by start time."""
@@ -100,9 +96,8 @@ class Related:
         Spans with the same name and location are assumed not to overlap each other.
         """
         candidates = self._by_location.get((name, location), [])
-        for other in reversed(
-            candidates[: bisect_left(candidates, span.end_ns, key=lambda other: other.start_ns)]
-        ):
+        started = bisect_left(candidates, span.end_ns, key=lambda other: other.start_ns)
+        for other in reversed(candidates[:started]):
             if other.end_ns <= span.start_ns:
                 return
             yield other

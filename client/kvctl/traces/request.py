@@ -56,14 +56,7 @@ def describe(trace: Trace, node: Node, parts: Mapping[Part, int]) -> Request:
         shard=next((span.shard for span in spans if span.shard is not None), None),
         start_ns=node.start_ns,
         duration_ns=node.duration_ns,
-        sampled_by=next(
-            (
-                str(span.attributes["kvnode.sampled_by"])
-                for span in spans
-                if "kvnode.sampled_by" in span.attributes
-            ),
-            "",
-        ),
+        sampled_by=next((span.sampled_by for span in spans if span.sampled_by), ""),
         error=next((span.error for span in reversed(spans) if span.error), ""),
         attempts=min(max(1, int(node.span.number("kvnode.attempts"))), ATTEMPTS_MAX),
         by_client=node.span.kind == "client",

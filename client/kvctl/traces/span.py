@@ -101,6 +101,11 @@ class Span:
         return str(self.attributes.get("kvnode.batch.id", ""))
 
     @property
+    def sampled_by(self) -> str:
+        """The reason for tracing the request, such as "slow", or empty if the span does not record it."""
+        return str(self.attributes.get("kvnode.sampled_by", ""))
+
+    @property
     def error(self) -> str:
         """The error reason, such as "NO_LEADER" or "COMPARE_FAILED", or empty on success."""
         found = self.attributes.get("error.type") or self.attributes.get("db.response.status_code", "")

@@ -14,9 +14,7 @@ import itertools
 import json
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import fields
 from operator import attrgetter
-from types import TracebackType
 from typing import Any, Self
 
 import duckdb
@@ -46,7 +44,10 @@ _COLUMNS = {
         worst_ns BIGINT""",
     "steps": "trace_id VARCHAR, span_id VARCHAR, stage VARCHAR, node VARCHAR, ns BIGINT",
 }
-_request_row = attrgetter(*(field.name for field in fields(Request)))
+_TYPES = {table: dict(column.split() for column in text.split(",")) for table, text in _COLUMNS.items()}
+"""The SQL type of each column, by table."""
+_request_row = attrgetter(*_TYPES["requests"])
+_span_scalars = attrgetter(*(column for column, type_ in _TYPES["spans"].items() if type_ != "JSON"))
 _WAITS = """create view waits as
     select trace_id, span_id, stage, coalesce(sum(ns), 0)::bigint as ns
     from requests cross join (select distinct stage from steps)
@@ -73,20 +74,18 @@ class TraceStore:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._database.close()
 
     def add(self, spans: Iterable[Span]) -> int:
         """Add spans, ignoring duplicates by (trace id, span id), and return the number added."""
-        before = self._count()
+        before = self.span_count()
         rows = (_row(span) for span in spans)
         while chunk := list(itertools.islice(rows, CHUNK)):
             self._insert("spans", list({row[:2]: row for row in chunk}.values()))
         self._analysed = False
         self._related_index = None
-        return self._count() - before
+        return self.span_count() - before
 
     def requests(
         self,
@@ -96,12 +95,8 @@ class TraceStore:
         limit: int | None = None,
     ) -> list[Request]:
         """Return the matching requests. `where` and `order` are SQL over the fields of `Request`."""
-        columns = ", ".join(field.name for field in fields(Request))
         bound = f"limit {limit}" if limit is not None else ""
-        sql = (
-            f"select {columns} from requests where {where or 'true'} "
-            f"order by {order}, trace_id, span_id {bound}"
-        )
+        sql = f"select * from requests where {where or 'true'} order by {order}, trace_id, span_id {bound}"
         return [Request(**row) for row in self.query(sql, parameters)]
 
     def count(self, where: str = "", parameters: Sequence[Any] = ()) -> int:
@@ -111,13 +106,11 @@ class TraceStore:
 
     def names(self, column: str) -> list[str]:
         """Return the distinct non-empty values in a column of `requests`."""
-        return [
-            str(name)
-            for (name,) in self._rows(f"select distinct {column} from requests where {column} <> ''")
-        ]
+        found = self._rows(f"select distinct {column} from requests where {column} <> ''")
+        return [str(name) for (name,) in found]
 
     def slowest(
-        self, where: str = "", parameters: Sequence[Any] = (), limit: int = 3
+        self, where: str = "", parameters: Sequence[Any] = (), limit: int | None = 3
     ) -> list[tuple[Trace, Node]]:
         """Return the slowest matching requests, each with its trace."""
         found = []
@@ -146,12 +139,12 @@ class TraceStore:
                 f"several trace ids start with {wanted!r}: {examples}{', …' if len(found) > 3 else ''}",
                 "use a longer prefix",
             )
-        return build(self._spans("where trace_id = ?", found[0]), self._related())
+        return build(self.spans("where trace_id = ?", found[0]), self._related())
 
     def traces(self) -> Iterator[Trace]:
         """Yield all traces in order of their ids."""
         related = self._related()
-        for _, spans in itertools.groupby(self._spans("order by trace_id"), key=lambda span: span.trace_id):
+        for _, spans in itertools.groupby(self.spans("order by trace_id"), key=lambda span: span.trace_id):
             yield build(spans, related)
 
     def typical(self, operation: str, consistency: str, by_client: bool = True) -> Typical | None:
@@ -228,7 +221,7 @@ class TraceStore:
                 "the tables are spans, requests, steps and waits; 'describe TABLE' lists the columns",
             ) from None
 
-    def _count(self) -> int:
+    def span_count(self) -> int:
         return int(self._rows("select count(*) from spans")[0][0])
 
     def _rows(self, sql: str, parameters: Sequence[Any] = ()) -> list[tuple[Any, ...]]:
@@ -236,7 +229,7 @@ class TraceStore:
 
     def _insert(self, table: str, rows: Sequence[Sequence[Any]]) -> None:
         """Insert rows as a single JSON document, which is fast in every DuckDB version."""
-        columns = dict(column.split() for column in _COLUMNS[table].split(","))
+        columns = _TYPES[table]
         form = json.dumps([columns]).replace("JSON", "VARCHAR")
         text = json.dumps([dict(zip(columns, row, strict=True)) for row in rows])
         on_conflict = "or ignore " if table == "spans" else ""
@@ -245,20 +238,18 @@ class TraceStore:
             [text],
         )
 
-    def _spans(self, rest: str, parameters: Sequence[Any] = ()) -> Iterator[Span]:
+    def spans(self, rest: str, parameters: Sequence[Any] = ()) -> Iterator[Span]:
+        """Yield the spans that `rest`, a SQL `where` or `order by` clause, selects."""
         cursor = self._database.cursor().execute(f"select {_SPAN_FIELDS} from spans {rest}", list(parameters))
         while rows := cursor.fetchmany(CHUNK):
             for *scalars, attributes, links in rows:
-                given: list[Any] = [
-                    *scalars,
-                    json.loads(attributes),
-                    tuple(Link(*link) for link in json.loads(links)),
-                ]
+                linked = tuple(Link(*link) for link in json.loads(links))
+                given: list[Any] = [*scalars, json.loads(attributes), linked]
                 yield Span(*given)
 
     def _related(self) -> Related:
         if self._related_index is None:
-            self._related_index = Related(self._spans(f"where {_RELATED_SPANS}"))
+            self._related_index = Related(self.spans(f"where {_RELATED_SPANS}"))
         return self._related_index
 
     def analyse(self) -> None:
@@ -269,39 +260,18 @@ class TraceStore:
             self._database.execute(f"delete from {table}")
         traces = self.traces()
         while chunk := list(itertools.islice(traces, CHUNK // 10)):
-            found = [
-                (trace, node, by_part(critical_path(node))) for trace in chunk for node in trace.requests()
-            ]
-            self._insert("requests", [_request_row(describe(*request)) for request in found])
-            ids = [(trace.trace_id, node.span.span_id, parts) for trace, node, parts in found]
-            self._insert(
-                "steps",
-                [(*key, part.stage, part.where, ns) for *key, parts in ids for part, ns in parts.items()],
-            )
+            requests = []
+            steps = []
+            for trace in chunk:
+                for node in trace.requests():
+                    parts = by_part(critical_path(node))
+                    requests.append(_request_row(describe(trace, node, parts)))
+                    steps += [(trace.trace_id, node.span.span_id, *part, ns) for part, ns in parts.items()]
+            self._insert("requests", requests)
+            self._insert("steps", steps)
         self._analysed = True
 
 
 def _row(span: Span) -> tuple[Any, ...]:
-    return (
-        span.trace_id,
-        span.span_id,
-        span.parent_id,
-        span.name,
-        span.kind,
-        span.service,
-        span.instance,
-        span.node,
-        span.stage,
-        span.operation,
-        span.consistency,
-        span.batch_id,
-        span.error,
-        span.shard,
-        span.start_ns,
-        span.end_ns,
-        span.duration_ns,
-        span.failed,
-        span.message,
-        json.dumps(span.attributes),
-        json.dumps([(link.trace_id, link.span_id) for link in span.links]),
-    )
+    links = [(link.trace_id, link.span_id) for link in span.links]
+    return (*_span_scalars(span), json.dumps(span.attributes), json.dumps(links))

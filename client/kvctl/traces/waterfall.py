@@ -6,12 +6,13 @@
 from __future__ import annotations
 
 import itertools
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from kvctl.cli.errors import printable
-from kvctl.traces.critical_path import Step, critical_path
+from kvctl.traces.critical_path import critical_path
 from kvctl.traces.format import format_duration
 from kvctl.traces.node import Node
 from kvctl.traces.tree import Trace
@@ -38,11 +39,11 @@ class Row:
     start_ns: int
     """The offset from the start of the trace."""
     duration_ns: int
-    critical_ns: int
+    critical_ns: int = 0
     """The time that this span itself, without its children, was on the critical path."""
-    derived: bool
-    concurrent: bool
-    error: str
+    derived: bool = False
+    concurrent: bool = False
+    error: str = ""
 
 
 def rows(trace: Trace, alike_max: int | None = None) -> list[Row]:
@@ -52,27 +53,22 @@ def rows(trace: Trace, alike_max: int | None = None) -> list[Row]:
     then the longest. One more row counts the rest.
     """
     begin_ns = min(node.start_ns for node in trace.walk())
-    waited = _waited(step for request in trace.requests() for step in critical_path(request))
+    waited: Counter[int] = Counter()  # The time on the critical path, by the id() of each tree node.
+    for request in trace.requests():
+        for step in critical_path(request):
+            waited[id(step.node)] += step.self_ns
     return [row for root in trace.roots for row in _rows(root, 0, begin_ns, waited, alike_max)]
 
 
-def _waited(steps: Iterable[Step]) -> dict[int, int]:
-    """Return the time on the critical path, keyed by the id() of each tree node."""
-    sums: dict[int, int] = {}
-    for step in steps:
-        sums[id(step.node)] = sums.get(id(step.node), 0) + step.self_ns
-    return sums
-
-
 def _rows(
-    node: Node, depth: int, begin_ns: int, waited: dict[int, int], alike_max: int | None
+    node: Node, depth: int, begin_ns: int, waited: Counter[int], alike_max: int | None
 ) -> Iterator[Row]:
     if not (node.duration_ns or node.children or node.span.error):
         return  # Omit empty stages.
     start_ns = node.start_ns - begin_ns
     name = node.stage if node.derived else node.span.name
     error = "" if node.derived else node.span.error
-    critical_ns = waited.get(id(node), 0)
+    critical_ns = waited[id(node)]
     yield Row(
         depth, name, node.where, start_ns, node.duration_ns, critical_ns, node.derived, node.concurrent, error
     )
@@ -84,31 +80,20 @@ def _rows(
         group = list(others)
         first = min(sibling.start_ns for sibling in group)
         last = max(sibling.end_ns for sibling in group)
-        yield Row(
-            depth + 1,
-            f"… {len(group)} more {name}",
-            group[0].where,
-            first - begin_ns,
-            last - first,
-            0,
-            True,
-            False,
-            "",
-        )
+        label = f"… {len(group)} more {name}"
+        yield Row(depth + 1, label, group[0].where, first - begin_ns, last - first, derived=True)
 
 
-def _omitted(children: Iterable[Node], waited: dict[int, int], alike_max: int | None) -> dict[int, Node]:
+def _omitted(children: Iterable[Node], waited: Counter[int], alike_max: int | None) -> dict[int, Node]:
     """Return the operations that exceed `alike_max`, keyed by id()."""
+
+    def importance(operation: Node) -> tuple[int, int]:
+        return sum(waited[id(node)] for node in operation.walk()), operation.duration_ns
+
     found: dict[int, Node] = {}
     operations = sorted((child for child in children if child.is_operation), key=_name)
     for _, alike in itertools.groupby(operations if alike_max is not None else (), key=_name):
-        ranked = sorted(
-            alike,
-            key=lambda sibling: (
-                -sum(waited.get(id(node), 0) for node in sibling.walk()),
-                -sibling.duration_ns,
-            ),
-        )
+        ranked = sorted(alike, key=importance, reverse=True)
         found |= {id(sibling): sibling for sibling in ranked[alike_max:]}
     return found
 

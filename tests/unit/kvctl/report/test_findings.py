@@ -7,7 +7,7 @@ from dataclasses import replace
 from kvctl.availability.intervals import Interval
 from kvctl.availability.model import figures
 from kvctl.availability.outcomes import success_rates
-from kvctl.report.findings import findings, stage_shares
+from kvctl.report.findings import findings
 from kvctl.report.model import Sources
 from tests.support.reports import AT_MS, PUT, availability, over_time, report
 
@@ -99,4 +99,4 @@ def test_stage_shares_weigh_intervals_by_their_requests() -> None:
     found = over_time({"fsync": 3.0}, {"network": 1.0})
     few = replace(found.intervals[0], requests=10)
     many = replace(found.intervals[1], requests=30)
-    assert stage_shares(replace(found, intervals=[few, many])) == {"fsync": 0.5, "network": 0.5}
+    assert replace(found, intervals=[few, many]).stage_shares() == {"fsync": 0.5, "network": 0.5}
