@@ -6,9 +6,9 @@ samples operations regardless of their outcome.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 
-from kvctl.availability.intervals import Interval as Window
 from kvctl.availability.model import SuccessRate
 from kvctl.availability.outcomes import success_rates
 from kvctl.traces.span import Span
@@ -21,19 +21,15 @@ def client_success_rates(
 
     Duplicate spans count once.
     """
-    window = Window(0 if from_ms is None else from_ms, 1 << 62 if to_ms is None else to_ms)
-    counts: dict[tuple[str, str, str], int] = {}
-    seen: dict[tuple[str, str], None] = {}
+    counts: Counter[tuple[str, str, str]] = Counter()
+    seen: set[tuple[str, str]] = set()
     for span in spans:
         # Skip the span of a batch RPC, which has no attempts attribute. Its operations have their own spans.
         if span.kind != "client" or not span.operation or "kvnode.attempts" not in span.attributes:
             continue
-        if (
-            span.trace_id,
-            span.span_id,
-        ) in seen or not window.from_ms <= span.start_ns // 1_000_000 < window.to_ms:
-            continue
-        seen[span.trace_id, span.span_id] = None
-        key = span.operation, span.consistency.upper(), span.error or "OK"
-        counts[key] = counts.get(key, 0) + 1
+        start_ms = span.start_ns // 1_000_000
+        in_window = (from_ms is None or from_ms <= start_ms) and (to_ms is None or start_ms < to_ms)
+        if in_window and (span.trace_id, span.span_id) not in seen:
+            seen.add((span.trace_id, span.span_id))
+            counts[span.operation, span.consistency.upper(), span.error or "OK"] += 1
     return success_rates(counts)

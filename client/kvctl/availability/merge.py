@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from itertools import groupby
 
 from kvapi.v1 import cluster_pb2
 from kvctl.availability import nodes, observers, outcomes, shards
@@ -52,20 +53,15 @@ def availability(
     if not answers:
         raise ValueError("cannot compute availability without the record of at least one node")
     missing = dict(missing or {})
+    replicas = replicas or {}
     records = [observers.read(answer) for answer in sorted(answers, key=lambda answer: answer.node)]
-    names = sorted(
-        {
-            *missing,
-            *(answer.node for answer in answers),
-            *_nodes_in_events(answers),
-            *_replica_nodes(replicas or {}),
-        }
-    )
+    answered = {record.name for record in records}
+    reported = {event.node for answer in answers for event in answer.events}
+    names = sorted(answered.union(missing, reported, *replicas.values()))
     end_ms = max(record.runs[-1].to_ms for record in records)
     node_histories = nodes.histories(records, names, end_ms)
-    shard_histories = shards.histories(answers, node_histories, replicas or {}, end_ms)
+    shard_histories = shards.histories(answers, node_histories, replicas, end_ms)
     within = _window(window, node_histories.values(), shard_histories, end_ms)
-    answered = {record.name for record in records}
     shard_availability = tuple(_shard(history, within, end_ms) for history in shard_histories)
     times = [answer.at_ms for answer in answers]
     return Availability(
@@ -80,14 +76,6 @@ def availability(
         clients=clients,
         counted={answer.node: Interval(answer.started_ms, answer.at_ms) for answer in answers},
     )
-
-
-def _nodes_in_events(answers: Iterable[cluster_pb2.AvailabilityResponse]) -> Iterable[str]:
-    return (event.node for answer in answers for event in answer.events)
-
-
-def _replica_nodes(replicas: Mapping[int, Sequence[str]]) -> Iterable[str]:
-    return (name for names in replicas.values() for name in names)
 
 
 def _window(
@@ -123,9 +111,8 @@ def _clip_outages(outages: Iterable[Outage], window: Interval, end_ms: int) -> t
 
 
 def _node(history: nodes.NodeHistory, window: Interval, end_ms: int, answers: bool) -> NodeAvailability:
-    known = clip(
-        history.times(*(state for state in ReportedState if state is not ReportedState.NONE)), window
-    )
+    known = union(period.interval for period in history.periods if period.state is not ReportedState.NONE)
+    observed = clip(known, window)
     outages = _clip_outages(_node_outages(history), window, end_ms)
     at_end = [
         period.state
@@ -136,9 +123,9 @@ def _node(history: nodes.NodeHistory, window: Interval, end_ms: int, answers: bo
     return NodeAvailability(
         name=history.name,
         state=STATES[last],
-        figures=figures(known, outages),
+        figures=figures(observed, outages),
         outages=outages,
-        observed=known,
+        observed=observed,
         recovering=clip(history.times(ReportedState.DEGRADED), window),
         starts=tuple(at_ms for at_ms in history.starts if window.from_ms <= at_ms < window.to_ms),
         responded=answers,
@@ -151,17 +138,11 @@ def _node_outages(history: nodes.NodeHistory) -> list[Outage]:
         Outage(Interval(at_ms, at_ms), reason=f"{observers.RESTARTED}, unnoticed")
         for at_ms in history.restarts
     ]
-    running: Outage | None = None
-    for period in history.periods:
-        if not period.state.down:
-            running = None
-            continue
-        if running is not None:
-            found.remove(running)
-            running = replace(running, interval=Interval(running.interval.from_ms, period.interval.to_ms))
-        else:
-            running = Outage(period.interval, period.state is ReportedState.STOPPED, period.reason)
-        found.append(running)
+    for is_down, group in groupby(history.periods, key=lambda period: period.state.down):
+        if is_down:
+            run = list(group)
+            interval = Interval(run[0].interval.from_ms, run[-1].interval.to_ms)
+            found.append(Outage(interval, run[0].state is ReportedState.STOPPED, run[0].reason))
     return sorted(found, key=lambda outage: outage.interval)
 
 
@@ -194,18 +175,15 @@ def _system(found: Sequence[ShardAvailability]) -> SystemAvailability:
             for outage in shard.outages
             if outage.interval.from_ms < interval.to_ms and outage.interval.to_ms > interval.from_ms
         ]
-        reason = min(parts, key=lambda part: (part[1].planned, part[1].interval.from_ms))[1].reason
-        outages.append(
-            Outage(
-                interval,
-                all(outage.planned for _, outage in parts),
-                f"{_shards_text(sorted({shard for shard, _ in parts}))}: {reason}",
-                any(
-                    outage.began_before for _, outage in parts if outage.interval.from_ms <= interval.from_ms
-                ),
-                any(outage.ongoing for _, outage in parts if outage.interval.to_ms >= interval.to_ms),
-            )
+        causes = [outage for _, outage in parts]
+        first = min(causes, key=lambda outage: (outage.planned, outage.interval.from_ms))
+        reason = f"{_shards_text(sorted({shard for shard, _ in parts}))}: {first.reason}"
+        planned = all(outage.planned for outage in causes)
+        began_before = any(
+            outage.began_before for outage in causes if outage.interval.from_ms <= interval.from_ms
         )
+        ongoing = any(outage.ongoing for outage in causes if outage.interval.to_ms >= interval.to_ms)
+        outages.append(Outage(interval, planned, reason, began_before, ongoing))
     return SystemAvailability(figures(observed, outages), tuple(outages), observed)
 
 

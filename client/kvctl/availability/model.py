@@ -184,7 +184,7 @@ class Availability:
     system: SystemAvailability
     outcomes: tuple[SuccessRate, ...] = ()
     """The success rates that the nodes counted, over the intervals in `counted`."""
-    clients: tuple[SuccessRate, ...] = field(default=())
+    clients: tuple[SuccessRate, ...] = ()
     """The success rates from the clients' traces."""
     counted: Mapping[str, Interval] = field(default_factory=dict)
     """For each responding node, the interval that its request counters cover: the time since it started."""

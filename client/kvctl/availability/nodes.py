@@ -14,9 +14,10 @@ docs/availability.md explains the rules:
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import groupby, pairwise
+from itertools import dropwhile, groupby, pairwise
 from typing import NamedTuple
 
 from kvctl.availability.intervals import Interval, Intervals, contains, union
@@ -49,22 +50,20 @@ class NodeHistory:
     restarts: tuple[int, ...] = ()
     """Restarts that are evident only from a new incarnation number, because no node recorded an outage."""
 
-    def times(self, *states: ReportedState) -> Intervals:
-        """Return the times at which the node was in one of `states`."""
-        return union(period.interval for period in self.periods if period.state in states)
+    def times(self, state: ReportedState) -> Intervals:
+        """Return the times at which the node was in `state`."""
+        return union(period.interval for period in self.periods if period.state is state)
 
     def state_at(self, at_ms: int) -> ReportedState:
-        matching = (
-            period.state
-            for period in self.periods
-            if period.interval.from_ms <= at_ms < period.interval.to_ms
-        )
-        return next(matching, ReportedState.NONE)
+        for period in self.periods:
+            if period.interval.from_ms <= at_ms < period.interval.to_ms:
+                return period.state
+        return ReportedState.NONE
 
     @property
     def dead(self) -> Intervals:
         """The times at which the node was stopped or failed."""
-        return self.times(ReportedState.STOPPED, ReportedState.FAILED)
+        return _dead(self.periods)
 
 
 def histories(observers: Sequence[Observer], names: Sequence[str], end_ms: int) -> dict[str, NodeHistory]:
@@ -131,9 +130,8 @@ def _reports(observers: Sequence[Observer], numbers: Mapping[str, int]) -> Itera
         for node, reports in record.peer_states.items():
             if node in numbers:
                 for reported in reports:
-                    yield _Change(
-                        reported.at_ms, observer, numbers[node], Verdict(reported.state, reported.reason)
-                    )
+                    verdict = Verdict(reported.state, reported.reason)
+                    yield _Change(reported.at_ms, observer, numbers[node], verdict)
 
 
 def _distrusts(
@@ -159,14 +157,9 @@ def _merge_adjacent(periods: Iterable[StateInterval]) -> list[StateInterval]:
     for period in periods:
         if period.interval.ms <= 0:
             continue
-        if (
-            result
-            and result[-1].state is period.state
-            and result[-1].interval.to_ms == period.interval.from_ms
-        ):
-            result[-1] = result[-1]._replace(
-                interval=Interval(result[-1].interval.from_ms, period.interval.to_ms)
-            )
+        last = result[-1] if result else None
+        if last is not None and last.state is period.state and last.interval.to_ms == period.interval.from_ms:
+            result[-1] = last._replace(interval=Interval(last.interval.from_ms, period.interval.to_ms))
         else:
             result.append(period)
     return result
@@ -179,19 +172,10 @@ def _history(
     name: str, voted: list[StateInterval], observers: Sequence[Observer], end_ms: int
 ) -> NodeHistory:
     own = next((observer for observer in observers if observer.name == name), None)
-    periods = voted
-    if own is not None:
-        periods = _overlay(voted, _own_periods(own, voted, end_ms))
+    periods = voted if own is None else _overlay(voted, _own_periods(own, voted, end_ms))
     last = periods[-1].state if periods else ReportedState.NONE
-    served = next(
-        (
-            number
-            for number, period in enumerate(periods)
-            if period.state in (ReportedState.UP, ReportedState.DEGRADED)
-        ),
-        None,
-    )
-    known = _merge_adjacent(_fill_gaps(periods[served:])) if served is not None else []
+    since_first_up = list(dropwhile(lambda period: not period.state.up, periods))
+    known = _merge_adjacent(_fill_gaps(since_first_up))
     if own is not None:
         return NodeHistory(name, tuple(known), last, tuple(run.from_ms for run in own.runs))
     starts = _starts_seen(name, observers)
@@ -222,20 +206,21 @@ def _overlay(left: Sequence[StateInterval], right: Sequence[StateInterval]) -> l
     moments = sorted(
         {at for period in (*left, *right) for at in (period.interval.from_ms, period.interval.to_ms)}
     )
-    result = []
-    positions = [0, 0]
-    for from_ms, to_ms in pairwise(moments):
-        states = []
-        for side, periods in enumerate((left, right)):
-            while positions[side] < len(periods) and periods[positions[side]].interval.to_ms <= from_ms:
-                positions[side] += 1
-            found = periods[positions[side]] if positions[side] < len(periods) else None
-            covers = found is not None and found.interval.from_ms <= from_ms
-            states.append(Verdict(found.state, found.reason) if found is not None and covers else NO_VERDICT)
-        result.append(
-            StateInterval(Interval(from_ms, to_ms), *max(states, key=lambda verdict: verdict.state))
-        )
-    return _merge_adjacent(result)
+    sides = [_verdicts_at(periods, moments[:-1]) for periods in (left, right)]
+    return _merge_adjacent(
+        StateInterval(Interval(*ends), *max(verdicts, key=lambda verdict: verdict.state))
+        for ends, *verdicts in zip(pairwise(moments), *sides, strict=True)
+    )
+
+
+def _verdicts_at(periods: Sequence[StateInterval], moments: Iterable[int]) -> Iterable[Verdict]:
+    """Yield the state at each of `moments`, which must be in ascending order."""
+    remaining = deque(periods)
+    for at_ms in moments:
+        while remaining and remaining[0].interval.to_ms <= at_ms:
+            remaining.popleft()
+        covers = remaining and remaining[0].interval.from_ms <= at_ms
+        yield Verdict(remaining[0].state, remaining[0].reason) if covers else NO_VERDICT
 
 
 def _fill_gaps(periods: Sequence[StateInterval]) -> list[StateInterval]:
@@ -267,9 +252,7 @@ def _unexplained_starts(starts: Sequence[int], known: Sequence[StateInterval]) -
 
     At such a start the node was up just before, and no outage was in progress or had just ended.
     """
-    up = union(
-        period.interval for period in known if period.state in (ReportedState.UP, ReportedState.DEGRADED)
-    )
+    up = union(period.interval for period in known if period.state.up)
     # A dead interval that begins exactly at the start is a separate outage, so shift it by 1 ms. A REPAIR
     # interval that begins then belongs to the start.
     down = union(

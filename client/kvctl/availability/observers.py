@@ -40,6 +40,11 @@ class ReportedState(IntEnum):
     """
 
     @property
+    def up(self) -> bool:
+        """True if the node is known to serve."""
+        return self in (ReportedState.UP, ReportedState.DEGRADED)
+
+    @property
     def down(self) -> bool:
         """True if the node cannot serve."""
         return self >= ReportedState.REPAIR
@@ -121,14 +126,7 @@ class _Reader:
             reports.append(StateChange(at_ms, ReportedState.UP))
         elif event.to == NODE_STATE_RECOVERING:
             previous = reports[-1].state if reports else ReportedState.NONE
-            reports.append(
-                StateChange(
-                    at_ms,
-                    ReportedState.DEGRADED
-                    if previous in (ReportedState.UP, ReportedState.DEGRADED)
-                    else _recovering_state(previous),
-                )
-            )
+            reports.append(StateChange(at_ms, _recovering_state(previous, restarted=False)))
         elif event.to == NODE_STATE_INACTIVE:
             run.stopped = True
             reports.append(StateChange(at_ms, ReportedState.STOPPED, STOPPED))
@@ -149,19 +147,12 @@ class _Reader:
         )
         if not never_heard:  # The incarnation of a node that was never heard from is meaningless.
             self._note_incarnation(event, at_ms - event.silent_ms)
-        restarted = (
-            self._reported_incarnation.get(event.node, 0) < event.incarnation
-            and previous is not ReportedState.NONE
-        )
+        restarted = self._reported_incarnation.get(event.node, 0) < event.incarnation
         reason = ""
         if event.to == NODE_STATE_ACTIVE:
             state = ReportedState.UP
         elif event.to == NODE_STATE_RECOVERING:
-            state = (
-                ReportedState.DEGRADED
-                if previous in (ReportedState.UP, ReportedState.DEGRADED) and not restarted
-                else _recovering_state(previous)
-            )
+            state = _recovering_state(previous, restarted=restarted)
             reason = RESTARTED
         elif event.to == NODE_STATE_INACTIVE:
             state = ReportedState.STOPPED
@@ -200,9 +191,12 @@ class _Reader:
             known.append((at_ms, event.incarnation))
 
 
-def _recovering_state(previous: ReportedState) -> ReportedState:
-    """Return the state of a node that is running but not serving yet.
+def _recovering_state(previous: ReportedState, *, restarted: bool) -> ReportedState:
+    """Return the state of a node that reports RECOVERING.
 
-    This extends a preceding outage. If the previous state is unknown, it stays unknown.
+    A node that was serving and has not restarted is degraded. Otherwise it does not serve yet, which extends
+    a preceding outage. If the previous state is unknown, it stays unknown.
     """
-    return ReportedState.REPAIR if previous is not ReportedState.NONE else ReportedState.NONE
+    if previous is ReportedState.NONE:
+        return ReportedState.NONE
+    return ReportedState.DEGRADED if previous.up and not restarted else ReportedState.REPAIR

@@ -6,12 +6,13 @@ cluster would return the same error.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Final
 
 from kvapi.v1 import cluster_pb2, kv_pb2
 from kvctl.availability.model import Availability, SuccessRate
-from kvctl.cli.format import time_text
+from kvctl.cli.format import enum_name, time_text
 from kvctl.traces.format import join_names
 
 ANSWERS: Final = (
@@ -29,7 +30,6 @@ ANSWERS: Final = (
 """Outcomes that count as answered."""
 NOT_COUNTED: Final = ("CANCELLED",)
 """Outcomes that count neither way, because the caller cancelled the request."""
-PREFIX = "CONSISTENCY_"
 
 
 def is_unanswered(outcome: str) -> bool:
@@ -41,8 +41,7 @@ def success_rates(counts: Mapping[tuple[str, str, str], int]) -> tuple[SuccessRa
     """Group counts keyed by (operation, consistency, outcome) into one rate per operation and consistency."""
     by_kind: dict[tuple[str, str], dict[str, int]] = {}
     for (operation, consistency, outcome), count in sorted(counts.items()):
-        kind = by_kind.setdefault((operation, consistency), {})
-        kind[outcome] = kind.get(outcome, 0) + count
+        by_kind.setdefault((operation, consistency), {})[outcome] = count
     return tuple(
         SuccessRate(
             operation,
@@ -71,10 +70,10 @@ def node_success_rates(answers: Iterable[cluster_pb2.AvailabilityResponse]) -> t
     Calls to other services, such as "cluster.Status", are excluded. So are internal requests, such as
     "txn/prepare", because their transaction has its own outcome.
     """
-    counts: dict[tuple[str, str, str], int] = {}
+    counts: Counter[tuple[str, str, str]] = Counter()
     for answer in answers:
-        for entry in (entry for entry in answer.outcomes if entry.operation.isalpha()):
-            consistency = kv_pb2.Consistency.Name(entry.consistency).removeprefix(PREFIX)
-            key = entry.operation, consistency, entry.outcome
-            counts[key] = counts.get(key, 0) + entry.count
+        for entry in answer.outcomes:
+            if entry.operation.isalpha():
+                consistency = enum_name(kv_pb2.Consistency, entry.consistency).upper()
+                counts[entry.operation, consistency, entry.outcome] += entry.count
     return success_rates(counts)

@@ -15,8 +15,8 @@ from kvctl.availability.intervals import Interval, Intervals, covered_by_at_leas
 from kvctl.availability.model import Election, Outage
 from kvctl.availability.nodes import MARGIN_MS, NodeHistory
 from kvctl.availability.observers import ReportedState
+from kvctl.cli.format import enum_name
 
-PREFIX = "LEADERSHIP_CAUSE_"
 UNKNOWN = "UNSPECIFIED"
 
 
@@ -48,21 +48,17 @@ def histories(
             # earliest.
             candidate = (event.leader != answer.node, election.cause == UNKNOWN, event.at_ms, election)
             by_shard.setdefault(event.shard, {}).setdefault(event.term, []).append(candidate)
-    return tuple(
-        _history(
-            shard,
-            [min(terms[term])[-1] for term in sorted(terms)],
-            nodes,
-            replicas.get(shard, ()),
-            _leaderless_since(answers, shard, replicas.get(shard, ()), end_ms),
-            end_ms,
-        )
-        for shard, terms in sorted(by_shard.items())
-    )
+    found = []
+    for shard, terms in sorted(by_shard.items()):
+        elections = [min(terms[term])[-1] for term in sorted(terms)]
+        hosts = replicas.get(shard, ())
+        leaderless_since = _leaderless_since(answers, shard, hosts, end_ms)
+        found.append(_history(shard, elections, nodes, hosts, leaderless_since, end_ms))
+    return tuple(found)
 
 
 def _election(event: cluster_pb2.LeadershipEvent) -> Election:
-    cause = cluster_pb2.LeadershipCause.Name(event.cause).removeprefix(PREFIX)
+    cause = enum_name(cluster_pb2.LeadershipCause, event.cause)
     return Election(
         event.shard, event.term, event.leader, event.previous, event.at_ms, event.leaderless_ms, cause
     )
@@ -102,12 +98,9 @@ def _history(
         return ShardHistory(shard, (), (), (), ())
     led: list[tuple[str, Interval]] = []
     no_majority = _no_majority(replicas, nodes)
-    for number, election in enumerate(elections):
-        following = elections[number + 1] if number + 1 < len(elections) else None
-        if following is not None:
-            until = following.at_ms - following.leaderless_ms
-        else:
-            until = end_ms if leaderless_since is None else leaderless_since
+    ends = [following.at_ms - following.leaderless_ms for following in elections[1:]]
+    ends.append(end_ms if leaderless_since is None else leaderless_since)
+    for election, until in zip(elections, ends, strict=True):
         until = _end_of_process(nodes.get(election.leader), election.at_ms, until)
         dead = nodes[election.leader].dead if election.leader in nodes else ()
         for interval in subtract(union([Interval(election.at_ms, until)]), union([*dead, *no_majority])):

@@ -68,13 +68,8 @@ def axis(window: Interval, width: int) -> str:
 
 
 def _node_cells(window: Interval, width: int, node: NodeAvailability) -> tuple[Cell, ...]:
-    return _cells(
-        window,
-        width,
-        node.observed,
-        node.outages,
-        [(Cell.RECOVERING, interval) for interval in node.recovering],
-    )
+    recoveries = [(Cell.RECOVERING, interval) for interval in node.recovering]
+    return _cells(window, width, node.observed, node.outages, recoveries)
 
 
 def _shard_cells(window: Interval, width: int, shard: ShardAvailability) -> tuple[Cell, ...]:
@@ -93,10 +88,9 @@ def _cells(
     marks = [(Cell.UP, interval) for interval in observed]
     marks += [(Cell.PLANNED if outage.planned else Cell.FAILED, outage.interval) for outage in outages]
     for cell, interval in (*marks, *extra):
-        for column in range(
-            _column(interval.from_ms, window, width),
-            _column(max(interval.to_ms - 1, interval.from_ms), window, width) + 1,
-        ):
+        first = _column(interval.from_ms, window, width)
+        last = _column(max(interval.to_ms - 1, interval.from_ms), window, width)
+        for column in range(first, last + 1):
             cells[column] = max(cells[column], cell)
     return tuple(cells)
 

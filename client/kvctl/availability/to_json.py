@@ -5,7 +5,15 @@ from __future__ import annotations
 from typing import Any
 
 from kvctl.availability.intervals import Interval, Intervals
-from kvctl.availability.model import Availability, Election, Figures, Outage, SuccessRate
+from kvctl.availability.model import (
+    Availability,
+    Election,
+    Figures,
+    NodeAvailability,
+    Outage,
+    ShardAvailability,
+    SuccessRate,
+)
 from kvctl.cli.format import time_text
 
 
@@ -16,36 +24,36 @@ def as_json(found: Availability) -> dict[str, Any]:
         "missing": dict(found.missing),
         "clock_spread_ms": found.clock_spread_ms,
         "system": _figures(found.system.figures) | {"outages": _outages(found.system.outages)},
-        "nodes": [
-            {"name": node.name, "state": node.state, "answers": node.responded}
-            | _figures(node.figures)
-            | {
-                "outages": _outages(node.outages),
-                "observed": _intervals(node.observed),
-                "recovering": _intervals(node.recovering),
-            }
-            | {"starts": [_timestamp(at_ms) for at_ms in node.starts]}
-            | {
-                "requests_since": _timestamp(found.counted[node.name].from_ms)
-                if node.name in found.counted
-                else None
-            }
-            for node in found.nodes
-        ],
-        "shards": [
-            {"shard": shard.shard, "leader": shard.leader or None}
-            | _figures(shard.figures)
-            | {"outages": _outages(shard.outages), "observed": _intervals(shard.observed)}
-            | {"elections": [_election(election) for election in shard.elections]}
-            | {
-                "leaderships": [
-                    {"leader": leader} | _interval(interval) for leader, interval in shard.leaderships
-                ]
-            }
-            for shard in found.shards
-        ],
+        "nodes": [_node(node, found.counted.get(node.name)) for node in found.nodes],
+        "shards": [_shard(shard) for shard in found.shards],
         "requests": [_rate(rate) for rate in found.outcomes],
         "clients": [_rate(rate) for rate in found.clients],
+    }
+
+
+def _node(node: NodeAvailability, counted: Interval | None) -> dict[str, Any]:
+    return {
+        "name": node.name,
+        "state": node.state,
+        "answers": node.responded,
+        **_figures(node.figures),
+        "outages": _outages(node.outages),
+        "observed": _intervals(node.observed),
+        "recovering": _intervals(node.recovering),
+        "starts": [_timestamp(at_ms) for at_ms in node.starts],
+        "requests_since": None if counted is None else _timestamp(counted.from_ms),
+    }
+
+
+def _shard(shard: ShardAvailability) -> dict[str, Any]:
+    return {
+        "shard": shard.shard,
+        "leader": shard.leader or None,
+        **_figures(shard.figures),
+        "outages": _outages(shard.outages),
+        "observed": _intervals(shard.observed),
+        "elections": [_election(election) for election in shard.elections],
+        "leaderships": [{"leader": leader} | _interval(interval) for leader, interval in shard.leaderships],
     }
 
 

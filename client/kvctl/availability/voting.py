@@ -57,13 +57,7 @@ class ObserverVotes:
             if any(verdict.state.dead for verdict in reports.values())
         ]
         while suspects:
-            worst = {
-                node: (
-                    _share_dead(self._trusted_reports(node, trusted)),
-                    self._count_accusations(node, suspects, trusted),
-                )
-                for node in suspects
-            }
+            worst = {node: self._suspicion(node, suspects, trusted) for node in suspects}
             share, accusations = max(worst.values())
             if share < 0.5:
                 break
@@ -78,18 +72,18 @@ class ObserverVotes:
                 verdicts[node] = _live_verdict(self._trusted_reports(node, trusted))
         return verdicts
 
-    def _count_accusations(self, accuser: int, suspects: Iterable[int], trusted: dict[int, int]) -> int:
-        """Return how many other suspects `accuser` reports dead.
+    def _suspicion(self, suspect: int, suspects: Iterable[int], trusted: dict[int, int]) -> tuple[float, int]:
+        """Return the share of observers that report `suspect` dead, and how many suspects it reports dead.
 
-        This breaks ties: of two equally suspect nodes, the partitioned one reports more nodes dead.
+        The latter breaks ties: of two equally suspect nodes, the partitioned one reports more nodes dead.
         """
-        reports = (
-            verdict
+        accusations = sum(
+            verdict.state.dead
             for node in suspects
             for observer, verdict in self._reports[node].items()
-            if node != accuser and trusted.get(observer) == accuser
+            if node != suspect and trusted.get(observer) == suspect
         )
-        return sum(verdict.state.dead for verdict in reports)
+        return _share_dead(self._trusted_reports(suspect, trusted)), accusations
 
     def _trusted_reports(self, node: int, trusted: dict[int, int]) -> list[Verdict]:
         reports = self._reports[node].items()
