@@ -69,12 +69,8 @@ class Operations:
 
     async def txn(self, target: Target) -> bool:
         """Write two keys in one transaction. The keys are usually on different shards."""
-        first, second = self._workload.two_keys()
-        await (
-            target.txn()
-            .then(Put(first, self._workload.value()), Put(second, self._workload.value()))
-            .commit()
-        )
+        puts = [Put(key, self._workload.value()) for key in self._workload.two_keys()]
+        await target.txn().then(*puts).commit()
         return False
 
     async def range(self, target: Target) -> bool:

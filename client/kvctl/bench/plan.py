@@ -105,15 +105,13 @@ def parse_duration(text: str, option: str) -> float:
 
 def parse_mix(text: str) -> dict[str, float]:
     """Parse "read=90,write=10" into shares that add up to 1, or raise a usage error."""
+    hint = "for example --mix read=90,write=10"
     weights: dict[str, float] = {}
     for part in text.split(","):
         name, equals, number = part.strip().partition("=")
         kind = ALIASES.get(name.strip(), name.strip())
         if kind not in KINDS:
-            raise usage(
-                f"--mix: {name.strip()!r} is not one of {', '.join(KINDS)}",
-                "for example --mix read=90,write=10",
-            )
+            raise usage(f"--mix: {name.strip()!r} is not one of {', '.join(KINDS)}", hint)
         if kind in weights:
             raise usage(f"--mix lists {kind} twice")
         try:
@@ -121,14 +119,11 @@ def parse_mix(text: str) -> dict[str, float]:
         except ValueError:
             weight = math.nan
         if not 0 <= weight < math.inf:
-            raise usage(
-                f"--mix: the share in {part.strip()!r} must be a non-negative number",
-                "for example --mix read=90,write=10",
-            )
+            raise usage(f"--mix: the share in {part.strip()!r} must be a non-negative number", hint)
         weights[kind] = weight
     total = sum(weights.values())
     if not total:
-        raise usage("--mix: all shares are 0", "for example --mix read=90,write=10")
+        raise usage("--mix: all shares are 0", hint)
     return {kind: weights[kind] / total for kind in KINDS if weights.get(kind)}
 
 

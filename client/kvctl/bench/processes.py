@@ -9,10 +9,9 @@ from __future__ import annotations
 import signal
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from multiprocessing import get_context
 from multiprocessing.connection import Connection, wait
-from types import TracebackType
 from typing import Any
 
 from kvctl.bench.plan import Plan
@@ -50,9 +49,7 @@ class Processes:
     def __enter__(self) -> Processes:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         for pipe in self._pipes:
             pipe.close()  # A worker exits when its pipe is closed.
         for process in self._processes:
@@ -84,10 +81,7 @@ class Processes:
             CliError: A worker failed or died.
         """
         self._broadcast(Go(time.monotonic() + BEGIN_IN_S))
-        if not may_end_early:
-            self._wait_ready(on_message, on_tick)
-            return
-        with _sigint_handler(self._interrupt):
+        with _sigint_handler(self._interrupt) if may_end_early else nullcontext():
             self._wait_ready(on_message, on_tick)
 
     def _wait_ready(self, on_message: Callable[[int, Message], None], on_tick: Callable[[], None]) -> None:

@@ -23,9 +23,9 @@ from kvctl.bench.format import (
     seconds_text,
     sparkline,
 )
-from kvctl.bench.latency import Latency
+from kvctl.bench.latency import Latency, Summary
 from kvctl.bench.plan import Plan
-from kvctl.bench.results import OUTCOME_UNKNOWN, KindResult, Recorder
+from kvctl.bench.results import KindResult, Recorder
 from kvctl.bench.samples import INTERRUPTED, microseconds
 from kvctl.cli.errors import CODES_BY_REASON, ExitCode
 from kvctl.cli.format import count_text, time_text
@@ -84,6 +84,9 @@ class Report:
         """Return the command's result. `timeline` adds the results of each interval to the JSON."""
         return Result(self.json(timeline=timeline), self._parts(), self.exit_code)
 
+    def _per_second(self, result: KindResult) -> float:
+        return result.succeeded_in_time / self.seconds if self.seconds else 0.0
+
     # Text output.
 
     def _parts(self) -> list[Part]:
@@ -103,19 +106,9 @@ class Report:
 
     def _row(self, name: str, result: KindResult) -> list[str]:
         found = result.latency.summary()
-        figures = (
-            ["–"] * len(STATISTICS)
-            if found is None
-            else [ms_text(getattr(found, figure)) for figure in STATISTICS]
-        )
-        return [
-            name,
-            f"{result.ended:,}",
-            rate_text(result.succeeded_in_time / self.seconds if self.seconds else 0.0),
-            *figures,
-            f"{result.failed:,}",
-            f"{result.unknown:,}",
-        ]
+        figures = ["–" if found is None else ms_text(getattr(found, figure)) for figure in STATISTICS]
+        rate = rate_text(self._per_second(result))
+        return [name, f"{result.ended:,}", rate, *figures, f"{result.failed:,}", f"{result.unknown:,}"]
 
     def notes(self) -> list[str]:
         """Return the notes that help to interpret the numbers."""
@@ -135,8 +128,7 @@ class Report:
 
     def _throughput_notes(self) -> list[str]:
         plan = self.plan
-        total = self.total
-        throughput = total.succeeded_in_time / self.seconds if self.seconds else 0.0
+        throughput = self._per_second(self.total)
         if plan.rate is not None:
             return self._open_loop_notes(plan.rate, throughput)
         if throughput < 1 or self.interrupted:
@@ -166,11 +158,7 @@ class Report:
             )
         waited = total.latency.summary()
         served = total.service.summary()
-        if (
-            waited is not None
-            and served is not None
-            and (total.unstarted or waited.p99 > QUEUEING_FACTOR * served.p99)
-        ):
+        if waited and served and (total.unstarted or waited.p99 > QUEUEING_FACTOR * served.p99):
             notes.append(
                 f"Once started, operations took {duration_ms_text(served.p50)} (p50) and "
                 f"{duration_ms_text(served.p99)} (p99). The rest of the latency is queueing, because at most "
@@ -196,8 +184,7 @@ class Report:
         reasons = [
             f"{count:,} {reason}"
             + (f" ({ERROR_DESCRIPTIONS[reason]})" if reason in ERROR_DESCRIPTIONS else "")
-            for reason, count in total.errors.most_common()
-            if reason != OUTCOME_UNKNOWN
+            for reason, count in total.failures.items()
         ]
         if reasons:
             notes.append(f"Errors: {', '.join(reasons)}.")
@@ -223,7 +210,7 @@ class Report:
                 f"The load generator was CPU-bound ({percent_text(busiest)} of a core in one process), "
                 f"which affects these results. Try --processes {self.plan.processes * 2}"
             ]
-        late = self._wakeup_delays().summary()
+        late = self._wakeup_delays()
         if late is not None and late.p99 > LATE_MS_MAX:
             return [
                 f"This machine was busy: the load generator woke up {duration_ms_text(late.p99)} late (p99), "
@@ -231,18 +218,17 @@ class Report:
             ]
         return []
 
-    def _wakeup_delays(self) -> Latency:
+    def _wakeup_delays(self) -> Summary | None:
         late = Latency()
         for finished in self.recorder.finished:
             late.record(microseconds(finished.wakeup_delays_us))
-        return late
+        return late.summary()
 
     # JSON output.
 
     def json(self, *, timeline: bool = False) -> dict[str, Any]:
         """Return all results as a JSON-serializable dict."""
         plan = self.plan
-        total = self.total
         recorder = self.recorder
         found = {
             "workload": workload_json(plan),
@@ -251,7 +237,7 @@ class Report:
             "interrupted": self.interrupted,
             "latency_from": "actual start" if plan.rate is None else "intended start",
             "intended_per_second": plan.rate,
-            "total": self._kind_json(total),
+            "total": self._kind_json(self.total),
             "operations": {kind: self._kind_json(result) for kind, result in recorder.kinds.items()},
             "generator": {
                 "cpu_shares": [round(finished.cpu_share, 3) for finished in recorder.finished],
@@ -265,21 +251,21 @@ class Report:
                     "at_s": round(interval.at_s, 3),
                     "per_second": round(interval.per_second, 1),
                     "errors": interval.errors,
-                    "latency_ms": None if interval.latency is None else _rounded(interval.latency._asdict()),
+                    "latency_ms": _latency_json(interval.latency),
                 }
                 for interval in recorder.timeline
             ]
         return found
 
     def _kind_json(self, result: KindResult) -> dict[str, Any]:
-        errors = {reason: count for reason, count in result.errors.most_common() if reason != OUTCOME_UNKNOWN}
+        service = result.latency if self.plan.rate is None else result.service
         return {
             "count": result.ended,
-            "per_second": round(result.succeeded_in_time / self.seconds, 1) if self.seconds else 0.0,
+            "per_second": round(self._per_second(result), 1),
             "not_started": result.unstarted,
-            "latency_ms": _latency_json(result.latency),
-            "service_ms": _latency_json(result.service if self.plan.rate is not None else result.latency),
-            "errors": errors,
+            "latency_ms": _latency_json(result.latency.summary()),
+            "service_ms": _latency_json(service.summary()),
+            "errors": result.failures,
             "outcome_unknown": result.unknown,
             "not_found": result.not_found,
         }
@@ -297,10 +283,5 @@ def workload_json(plan: Plan) -> dict[str, Any]:
     return fields
 
 
-def _latency_json(latency: Latency) -> dict[str, float] | None:
-    found = latency.summary()
-    return None if found is None else _rounded(found._asdict())
-
-
-def _rounded(figures: dict[str, float]) -> dict[str, float]:
-    return {name: round(value, 3) for name, value in figures.items()}
+def _latency_json(found: Summary | None) -> dict[str, float] | None:
+    return None if found is None else {name: round(value, 3) for name, value in found._asdict().items()}

@@ -47,6 +47,11 @@ class KindResult:
         return self.errors[OUTCOME_UNKNOWN]
 
     @property
+    def failures(self) -> dict[str, int]:
+        """The number of failed operations by reason, most frequent first, excluding unknown outcomes."""
+        return {reason: count for reason, count in self.errors.most_common() if reason != OUTCOME_UNKNOWN}
+
+    @property
     def failed(self) -> int:
         """The number of failed operations, excluding those with an unknown outcome."""
         return self.errors.total() - self.unknown
@@ -156,13 +161,9 @@ class Recorder:
 
     def _interval(self, number: int) -> int:
         """Clamp an interval number, so that operations that complete after the end count in the last one."""
-        duration_s = self.plan.duration_s
-        interval_s = self.plan.interval_s
-        return (
-            number
-            if math.isinf(duration_s)
-            else min(number, max(0, math.ceil(duration_s / interval_s - 1e-9) - 1))
-        )
+        if math.isinf(self.plan.duration_s):
+            return number
+        return min(number, max(0, math.ceil(self.plan.duration_s / self.plan.interval_s - 1e-9) - 1))
 
     def _close_before(self, number: int) -> None:
         """Finalize all intervals before `number`, to which no worker will add any more samples."""
@@ -192,14 +193,9 @@ class Recorder:
             latest[rank(len(latest), percent) - 1] / 1e3 if latest else math.nan for percent in (50, 99)
         )
         per_second = len(latest) / max(1e-3, min(LIVE_S, now - self._began))
-        kinds = self.kinds.values()
-        return Live(
-            sum(kind.ended for kind in kinds),
-            per_second,
-            p50,
-            p99,
-            sum(kind.errors.total() for kind in kinds),
-        )
+        ended = sum(result.ended for result in self.kinds.values())
+        errors = sum(result.errors.total() for result in self.kinds.values())
+        return Live(ended, per_second, p50, p99, errors)
 
     @property
     def measured_s(self) -> float:

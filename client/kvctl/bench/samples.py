@@ -8,8 +8,7 @@ from __future__ import annotations
 
 from array import array
 from collections import Counter
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 LATENCY_CODE = "Q"
@@ -41,20 +40,14 @@ class Sample(NamedTuple):
     kinds: Mapping[str, KindSample]
 
 
-@dataclass
 class SampleBuffer:
     """Buffers latencies and errors by kind of operation until they are sent to the parent process."""
 
-    kinds: Iterable[str]
-    latencies: dict[str, array[int]] = field(init=False)
-    services: dict[str, array[int]] = field(init=False)
-    errors: dict[str, Counter[str]] = field(init=False)
-    not_found: Counter[str] = field(init=False, default_factory=Counter)
-
-    def __post_init__(self) -> None:
-        self.latencies = {kind: array(LATENCY_CODE) for kind in self.kinds}
-        self.services = {kind: array(LATENCY_CODE) for kind in self.kinds}
-        self.errors = {kind: Counter() for kind in self.kinds}
+    def __init__(self, kinds: Collection[str]) -> None:
+        self.latencies: dict[str, array[int]] = {kind: array(LATENCY_CODE) for kind in kinds}
+        self.services: dict[str, array[int]] = {kind: array(LATENCY_CODE) for kind in kinds}
+        self.errors: dict[str, Counter[str]] = {kind: Counter() for kind in kinds}
+        self.not_found: Counter[str] = Counter()
 
     def take(self) -> dict[str, KindSample]:
         """Return the buffered data and clear the buffer in place, because callers hold references to it."""
@@ -106,6 +99,4 @@ Message = Ready | Progress | Sample | Finished | Failed
 
 def microseconds(data: bytes) -> array[int]:
     """Decode the bytes of a latency array."""
-    values: array[int] = array(LATENCY_CODE)
-    values.frombytes(data)
-    return values
+    return array(LATENCY_CODE, data)

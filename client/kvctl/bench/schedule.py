@@ -11,6 +11,7 @@ All times are in seconds on the event loop's clock.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 import random
 from abc import ABC, abstractmethod
@@ -132,10 +133,8 @@ class OpenLoop(ArrivalSchedule):
 
 def even(begin: float, rate: float, index: int = 0, processes: int = 1) -> Iterator[float]:
     """Yield evenly spaced arrival times. The arrivals of several workers interleave."""
-    number = index
-    while True:
+    for number in itertools.count(index, processes):
         yield begin + number / rate
-        number += processes
 
 
 def poisson(begin: float, rate: float, rng: random.Random) -> Iterator[float]:

@@ -124,11 +124,9 @@ class Worker:
     def _targets(self, clients: Sequence[AsyncClient]) -> list[Target]:
         """Return a client for each caller, or a separate session if reads use session consistency."""
         assigned = [clients[number % len(clients)] for number in range(self.plan.callers_of(self.index))]
-        return (
-            [client.session() for client in assigned]
-            if self.plan.read_consistency == "session"
-            else list(assigned)
-        )
+        if self.plan.read_consistency == "session":
+            return [client.session() for client in assigned]
+        return list(assigned)
 
     # Warm-up and measurement.
 
@@ -141,9 +139,8 @@ class Worker:
         if plan.arrivals == "even":
             arrivals = even(begin, plan.rate, self.index, plan.processes)
         else:
-            arrivals = poisson(
-                begin, plan.rate / plan.processes, random.Random(f"{plan.seed}/{self.index}/arrivals")
-            )
+            rng = random.Random(f"{plan.seed}/{self.index}/arrivals")
+            arrivals = poisson(begin, plan.rate / plan.processes, rng)
         return OpenLoop(loop, itertools.islice(arrivals, operations), until)
 
     async def _warm_up(self, begin: float, runner: Runner) -> None:
@@ -201,10 +198,8 @@ class Worker:
         batch = client.batch()
         rng = random.Random(f"{plan.seed}/load/{numbers[0]}")
         for number in numbers:
-            batch.put(
-                plan.key(number),
-                rng.randbytes(rng.randint(plan.value_size_bytes_min, plan.value_size_bytes_max)),
-            )
+            size_bytes = rng.randint(plan.value_size_bytes_min, plan.value_size_bytes_max)
+            batch.put(plan.key(number), rng.randbytes(size_bytes))
         _raise_first(await batch.run(timeout=BATCH_TIMEOUT_S))
 
     async def _delete(self, client: AsyncClient, numbers: Sequence[int]) -> None:

@@ -41,15 +41,14 @@ class Checks:
         """Return the number of committed log entries that a node has not yet applied, over all shards."""
         with self._probe() as probe:
             statuses = probe.status(self.playground.names)
+        if name not in statuses:
+            return 0
         commit_indexes: dict[int, int] = {}
         for status in statuses.values():
             for shard in status.shards:
                 commit_indexes[shard.shard] = max(commit_indexes.get(shard.shard, 0), shard.commit_index)
-        return (
-            sum(max(0, commit_indexes[shard.shard] - shard.applied_index) for shard in statuses[name].shards)
-            if name in statuses
-            else 0
-        )
+        shards = statuses[name].shards
+        return sum(max(0, commit_indexes[shard.shard] - shard.applied_index) for shard in shards)
 
     def catch_up(self, name: str) -> float | None:
         """Wait until a node has caught up with the leaders. Return the seconds waited, or None on failure."""
@@ -72,11 +71,8 @@ class Checks:
                 for status in statuses.values():
                     for shard in status.shards:
                         seen.setdefault(shard.shard, set()).add((shard.applied_index, shard.state_hash))
-                equal = (
-                    sum(len(states) == 1 for states in seen.values())
-                    if len(statuses) == len(self.playground.names)
-                    else 0
-                )
+                all_responded = len(statuses) == len(self.playground.names)
+                equal = sum(len(states) == 1 for states in seen.values()) if all_responded else 0
                 if equal == self.playground.shards or time.monotonic() - began > CONVERGENCE_TIMEOUT_S:
                     return equal, time.monotonic() - began
                 time.sleep(POLL_INTERVAL_S)

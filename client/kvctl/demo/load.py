@@ -11,17 +11,17 @@ import asyncio
 import itertools
 import random
 import time
+from array import array
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
-from kvctl.formats.hdr import Histogram
+from kvclient import AsyncClient, KvError, OutcomeUnknown
+from kvctl.bench.latency import Latency
+from kvctl.bench.samples import LATENCY_CODE
 
-if TYPE_CHECKING:
-    from kvclient import AsyncClient
-
-LATENCY_US_MAX = 60_000_000
-SIGNIFICANT_DIGITS = 3
+IN_FLIGHT_MAX = 1024
+"""Operations beyond this number are queued, and the time in the queue counts towards their latency."""
 VALUE_SIZE_BYTES = 100
 BUSY_TAG = "{busy}"
 """The hash tag that places keys on the same shard, which the demo calls the busy shard."""
@@ -85,55 +85,42 @@ class Ledger:
 
 
 class Latencies:
-    """A histogram for each kind of operation."""
+    """The latencies of each kind of operation."""
 
     def __init__(self) -> None:
-        self._histograms = {
-            kind: Histogram(1, LATENCY_US_MAX, SIGNIFICANT_DIGITS) for kind in dict.fromkeys(MIX)
-        }
+        self._latencies_us: dict[Kind, array[int]] = {kind: array(LATENCY_CODE) for kind in MIX}
         self._failed: Counter[Kind] = Counter()
-        self._sums_us: Counter[Kind] = Counter()
 
     def record(self, kind: Kind, seconds: float, ok: bool) -> None:
         """Record the latency of an operation. Failures count too, because the caller waited for them."""
-        us = min(LATENCY_US_MAX, max(1, round(seconds * 1e6)))
-        self._histograms[kind].record_value(us)
-        self._sums_us[kind] += us
+        self._latencies_us[kind].append(max(1, round(seconds * 1e6)))
         self._failed[kind] += not ok
 
     def rows(self) -> list[LatencyRow]:
         """Return one table row for each kind of operation that has been recorded."""
         rows = []
-        for kind, histogram in self._histograms.items():
-            if count := histogram.get_total_count():
-                percentiles = [
-                    histogram.get_value_at_percentile(percentile) / 1e3 for percentile in (50, 95, 99)
-                ]
-                average_ms = self._sums_us[kind] / count / 1e3
-                low_ms = histogram.get_min_value() / 1e3
-                high_ms = histogram.get_max_value() / 1e3
-                rows.append(
-                    LatencyRow(*kind, count, self._failed[kind], average_ms, low_ms, high_ms, *percentiles)
-                )
+        for kind, latencies_us in self._latencies_us.items():
+            latency = Latency()
+            latency.record(latencies_us)
+            if found := latency.summary():
+                figures = (found.average, found.min, found.max, found.p50, found.p95, found.p99)
+                rows.append(LatencyRow(*kind, latency.count, self._failed[kind], *figures))
         return rows
 
 
 class Load:
     """An open-loop load, which starts operations at a fixed rate even if earlier ones have not completed."""
 
-    def __init__(self, client: AsyncClient, rate: float, *, in_flight_max: int = 1024, seed: int = 1) -> None:
-        """Create a load of `rate` operations per second.
-
-        Operations beyond `in_flight_max` are queued, and the time in the queue counts towards their latency.
-        """
+    def __init__(self, client: AsyncClient, rate: float) -> None:
+        """Create a load of `rate` operations per second."""
         self.ledger = Ledger()
         self.latencies = Latencies()
         self.rate = rate
         self.issued = 0
         self.in_flight_peak = 0
         self._client = client
-        self._slots = asyncio.Semaphore(in_flight_max)
-        self._random = random.Random(seed)
+        self._slots = asyncio.Semaphore(IN_FLIGHT_MAX)
+        self._random = random.Random(1)
         self._running: set[asyncio.Task[None]] = set()
         self._written_keys: list[bytes] = []
         self._stop = asyncio.Event()
@@ -171,8 +158,6 @@ class Load:
         self._stop.set()
 
     async def _run_operation(self, kind: Kind, number: int, due: float) -> None:
-        from kvclient import KvError
-
         ok = True
         try:
             if kind.operation == "put":
@@ -187,8 +172,6 @@ class Load:
         self.latencies.record(kind, time.monotonic() - due, ok)
 
     async def _put(self, kind: Kind, number: int) -> None:
-        from kvclient import OutcomeUnknown
-
         self._strong_puts += kind is STRONG_PUT
         busy = kind is STRONG_PUT and self._strong_puts % 2 == 0
         key = f"load/{BUSY_TAG if busy else kind.consistency}/{number:07}".encode()
@@ -210,11 +193,8 @@ class Load:
         # A strong read must see every put acknowledged before it began. An eventual read may be stale.
         key = self._random.choice(self._written_keys) if self._written_keys else b"load/none"
         found = await self._client.get(key, consistency=kind.consistency)
-        if (
-            kind is STRONG_GET
-            and key in self.ledger.strong
-            and (found is None or found.value != self.ledger.strong[key])
-        ):
+        expected = self.ledger.strong.get(key)
+        if kind is STRONG_GET and expected is not None and (found is None or found.value != expected):
             self.ledger.stale_strong_reads.append(key)
 
 

@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from contextlib import AbstractContextManager, nullcontext
 
 from rich.cells import cell_len
 from rich.console import Console
@@ -17,9 +15,7 @@ from rich.markup import escape
 from rich.text import Text
 
 from kvctl.cli.table import Table, layout
-
-if TYPE_CHECKING:
-    from kvctl.demo.load import LatencyRow
+from kvctl.demo.load import LatencyRow
 
 WIDTH_WITHOUT_TERMINAL = 110
 INDENT = 9
@@ -30,13 +26,8 @@ class Narrator:
     """Prints chapters, facts and claims, with colours on a terminal and as plain text otherwise."""
 
     def __init__(self, console: Console | None = None) -> None:
-        if console is None:
-            console = (
-                Console(highlight=False)
-                if sys.stdout.isatty()
-                else Console(width=WIDTH_WITHOUT_TERMINAL, highlight=False)
-            )
-        self._console = console
+        width = None if sys.stdout.isatty() else WIDTH_WITHOUT_TERMINAL
+        self._console = console or Console(width=width, highlight=False)
         self._began = time.monotonic()
         self._chapters = 0
         self.claims: list[tuple[bool, str]] = []
@@ -64,23 +55,19 @@ class Narrator:
 
     def fact(self, text: str) -> None:
         """Print an observation. `text` may contain Rich markup."""
-        self._print_lines(text)
+        for line in Text.from_markup(text).wrap(self._console, self._console.width - INDENT):
+            line.rstrip()
+            self._console.print(Text(" " * INDENT) + line)
 
     def claim(self, ok: bool, text: str) -> bool:
         """Record and print a claim as passed or failed. Return `ok`."""
         self.claims.append((ok, Text.from_markup(text).plain))
-        mark = "[green]✓[/]" if ok else "[bold red]✗[/]"
-        self._print_lines(f"{mark} {text}" if ok else f"{mark} [bold red]{text}[/]")
+        self.fact(f"[green]✓[/] {text}" if ok else f"[bold red]✗[/] [bold red]{text}[/]")
         return ok
 
-    @contextmanager
-    def waiting(self, text: str) -> Iterator[None]:
+    def waiting(self, text: str) -> AbstractContextManager[object]:
         """Show a spinner while the block runs, if the output is a terminal."""
-        if not self._console.is_terminal:
-            yield
-            return
-        with self._console.status(text):
-            yield
+        return self._console.status(text) if self._console.is_terminal else nullcontext()
 
     def table(self, headers: list[str], rows: list[list[str]], *, left: int = 1, wide: str = "") -> None:
         """Print a table whose first `left` columns are left-aligned.
@@ -94,11 +81,6 @@ class Narrator:
             lines = layout(table, width).lines
         for number, line in enumerate(lines):
             self._console.print(Text(" " * INDENT + line, style="" if number else "bold"))
-
-    def _print_lines(self, markup: str) -> None:
-        for line in Text.from_markup(markup).wrap(self._console, self._console.width - INDENT):
-            line.rstrip()
-            self._console.print(Text(" " * INDENT) + line)
 
     def latencies(self, rows: list[LatencyRow]) -> None:
         """Print the latency table."""
@@ -114,24 +96,12 @@ class Narrator:
             "p99",
             "max",
         ]
-        self.table(
-            headers,
-            [
-                [
-                    row.operation,
-                    row.consistency,
-                    f"{row.operations:,}",
-                    f"{row.failed:,}",
-                    *map(
-                        format_ms,
-                        (row.average_ms, row.min_ms, row.p50_ms, row.p95_ms, row.p99_ms, row.max_ms),
-                    ),
-                ]
-                for row in rows
-            ],
-            left=2,
-            wide="failed average min",
-        )
+        cells = []
+        for row in rows:
+            counts = [f"{row.operations:,}", f"{row.failed:,}"]
+            figures_ms = [row.average_ms, row.min_ms, row.p50_ms, row.p95_ms, row.p99_ms, row.max_ms]
+            cells.append([row.operation, row.consistency, *counts, *map(format_ms, figures_ms)])
+        self.table(headers, cells, left=2, wide="failed average min")
 
     def end(self) -> None:
         """Print the summary, including every failed claim."""
@@ -140,12 +110,10 @@ class Narrator:
                 f"\n[bold green]All {len(self.claims)} claims verified[/] in {self.seconds:.1f} s.\n"
             )
             return
-        self._console.print(
-            f"\n[bold red]{sum(not ok for ok, _ in self.claims)} of {len(self.claims)} claims failed:[/]"
-        )
-        for ok, text in self.claims:
-            if not ok:
-                self._console.print(f"  ✗ {escape(text)}")
+        failed = [text for ok, text in self.claims if not ok]
+        self._console.print(f"\n[bold red]{len(failed)} of {len(self.claims)} claims failed:[/]")
+        for text in failed:
+            self._console.print(f"  ✗ {escape(text)}")
 
 
 def format_ms(value_ms: float) -> str:

@@ -16,9 +16,6 @@ import shutil
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -46,32 +43,18 @@ DOWN_S = 3.0
 AFTER_S = 2.0
 
 
-@dataclass
-class Measurements:
-    """The measurements of a run, which --json writes to a file."""
-
-    values: dict[str, Any] = field(default_factory=dict)
-
-    @contextmanager
-    def timed(self, name: str) -> Iterator[Callable[[], float]]:
-        """Store the duration of a block under `name`. Yield a function that returns the seconds so far."""
-        began = time.monotonic()
-        yield lambda: time.monotonic() - began
-        self.values[name] = round(time.monotonic() - began, 4)
-
-
 class Demo:
     """One run of the demo's scenario."""
 
     def __init__(self, playground: Playground, narrator: Narrator, transport: str = "") -> None:
         self.playground = playground
         self.narrator = narrator
-        self.figures = Measurements()
+        self.figures: dict[str, Any] = {}
+        """The measurements of the run, which --json writes to a file."""
         self.transport = transport or TRANSPORT_DEFAULT
         self.checks = Checks(playground)
         self.killed_at = 0.0
         self.victim_shards = set[int]()
-        self.busy_shard = 0
 
     async def run(self) -> None:
         """Run all steps in order."""
@@ -95,19 +78,27 @@ class Demo:
             await self.verify(client, load)
         self.table(load)
 
+    def _elapsed(self, figure: str, began: float) -> str:
+        """Record the seconds since `began` under the name `figure`, and return them as bold text."""
+        seconds = time.monotonic() - began
+        self.figures[figure] = round(seconds, 4)
+        return f"[bold]{format_seconds(seconds)}[/]"
+
     # The steps.
 
     async def start(self) -> None:
         """Start the nodes and wait until the cluster is ready."""
         narrator = self.narrator
         narrator.chapter("Start three nodes")
-        with narrator.waiting("starting …"), self.figures.timed("start_s") as elapsed:
+        began = time.monotonic()
+        with narrator.waiting("starting …"):
             await asyncio.to_thread(self.playground.up)
+        took = self._elapsed("start_s", began)
         for node in self.playground.nodes:
             narrator.fact(f"{node.name}  [bold]{node.address}[/]  pid {node.pid}")
         narrator.fact(
             f"{self.playground.shards} shards, each with {NODES} replicas and an elected leader, "
-            f"are ready after [bold]{format_seconds(elapsed())}[/]"
+            f"are ready after {took}"
         )
 
     async def serve(self, load: Load) -> None:
@@ -122,7 +113,7 @@ class Demo:
         acks = [ack.at for ack in load.ledger.acks if ack.busy]
         now = time.monotonic()
         gap = longest_gap_s(acks, now - STEADY_S * 0.75, now)
-        self.figures.values["steady_gap_s"] = round(gap, 4)
+        self.figures["steady_gap_s"] = round(gap, 4)
         self.narrator.fact(
             f"{len(load.ledger.strong):,} strong and {len(load.ledger.eventual):,} eventual puts were "
             "acknowledged. The longest gap between writes on the busy shard was "
@@ -132,19 +123,17 @@ class Demo:
     async def crash(self, client: kvclient.AsyncClient, transfers: Transfers) -> None:
         """Kill the leader of the busy shard during transfers, then restart it and wait for it to catch up."""
         narrator = self.narrator
-        figures = self.figures
         playground = self.playground
         topology = await asyncio.to_thread(self.checks.topology)
         location = await client.locate(f"load/{BUSY_TAG}/")
         victim = next(member.name for member in topology.members if member.address == location.leader)
         led = sorted(shard.shard for shard in topology.shards if shard.leader == victim)
         self.victim_shards = set(led)
-        self.busy_shard = location.shard
         narrator.chapter(f"Crash {victim}, the leader of the busy shard, with kill -9 during transfers")
         await transfers.burst()
         self.killed_at = time.monotonic()
         playground.kill(victim)
-        figures.values |= {"victim": victim, "busy_shard": location.shard, "shards_led": led}
+        self.figures |= {"victim": victim, "busy_shard": location.shard, "shards_led": led}
         narrator.fact(f"{victim} led shards {', '.join(map(str, led))}. The busy shard is {location.shard}.")
         with narrator.waiting("electing new leaders …"):
             await asyncio.sleep(DOWN_S)
@@ -155,33 +144,27 @@ class Demo:
         narrator.claim(leader not in (victim, "no node"), f"{leader} now leads the busy shard")
 
         narrator.chapter(f"Restart {victim}")
-        with narrator.waiting(f"starting {victim} …"), figures.timed("restart_s") as elapsed:
+        began = time.monotonic()
+        with narrator.waiting(f"starting {victim} …"):
             await asyncio.to_thread(playground.start, victim)
+        took = self._elapsed("restart_s", began)
         behind = await asyncio.to_thread(self.checks.entries_behind, victim)
-        narrator.fact(
-            f"{victim} responded after [bold]{format_seconds(elapsed())}[/], "
-            f"{behind:,} log entries behind the leaders."
-        )
+        narrator.fact(f"{victim} responded after {took}, {behind:,} log entries behind the leaders.")
         with narrator.waiting(f"waiting for {victim} to catch up …"):
             caught_up_s = await asyncio.to_thread(self.checks.catch_up, victim)
-        figures.values |= {"entries_behind": behind, "caught_up_s": caught_up_s and round(caught_up_s, 4)}
+        self.figures |= {"entries_behind": behind, "caught_up_s": caught_up_s and round(caught_up_s, 4)}
         if caught_up_s is None:
             narrator.claim(False, f"{victim} did not catch up with the leaders")
         else:
-            narrator.claim(
-                True,
-                f"{victim} caught up with the leaders in [bold]{format_seconds(caught_up_s)}[/] "
-                "while under load",
-            )
+            took = f"[bold]{format_seconds(caught_up_s)}[/]"
+            narrator.claim(True, f"{victim} caught up with the leaders in {took} while under load")
         with narrator.waiting("running the load …"):
             await asyncio.sleep(AFTER_S)
 
     def crash_report(self, load: Load) -> None:
         """Report how long the crash interrupted writes, and how many operations failed."""
         ledger = load.ledger
-        figures = self.figures
-        until = time.monotonic()
-        since = self.killed_at
+        until = min(time.monotonic(), self.killed_at + DOWN_S)
         groups = {
             "busy": [ack.at for ack in ledger.acks if ack.busy],
             "others_of_victim": [
@@ -193,15 +176,13 @@ class Demo:
             groups["led_by_survivors"] = [
                 ack.at for ack in ledger.acks if ack.shard not in self.victim_shards
             ]
-        gaps = {
-            name: longest_gap_s(times, since, min(until, since + DOWN_S)) for name, times in groups.items()
-        }
-        figures.values |= {f"crash_gap_{name}_s": round(gap, 4) for name, gap in gaps.items()}
-        figures.values["failures"] = dict(ledger.failures)
+        gaps = {name: longest_gap_s(times, self.killed_at, until) for name, times in groups.items()}
+        self.figures |= {f"crash_gap_{name}_s": round(gap, 4) for name, gap in gaps.items()}
+        self.figures["failures"] = dict(ledger.failures)
         self.narrator.chapter("Measure the impact of the crash")
         self.narrator.fact(
             f"The busy shard acknowledged no strong write for [bold]{format_seconds(gaps['busy'])}[/]. "
-            f"Before the crash, its longest gap was {format_seconds(figures.values['steady_gap_s'])}."
+            f"Before the crash, its longest gap was {format_seconds(self.figures['steady_gap_s'])}."
         )
         if survivors_led:
             self.narrator.fact(
@@ -222,7 +203,7 @@ class Demo:
             if transfer.began <= self.killed_at < transfer.ended
         ]
         balanced = await self.checks.retry(transfers.balanced)
-        self.figures.values |= {
+        self.figures |= {
             "transfers": len(book),
             "transfers_without_success": dict(others),
             "transfers_rejected": dict(transfers.rejections),
@@ -256,7 +237,6 @@ class Demo:
     async def isolated(self, client: kvclient.AsyncClient) -> None:
         """Show that an isolated node accepts an eventual write, which is applied once the others return."""
         narrator = self.narrator
-        figures = self.figures
         playground = self.playground
         isolated, *others = playground.names
         narrator.chapter(
@@ -275,13 +255,13 @@ class Demo:
         narrator.fact(f"Resumed {' and '.join(others)} with SIGCONT.")
         with narrator.waiting("converging …"):
             status = await self.checks.wait_for_outcome(client, operation_id)
-        applied_s = time.monotonic() - resumed_at
-        figures.values |= {"isolated_state": state_name(status), "isolated_converged_s": round(applied_s, 4)}
+        self.figures["isolated_state"] = state_name(status)
+        took = self._elapsed("isolated_converged_s", resumed_at)
         value = await client.get(b"isolated")
         seen_s = time.monotonic() - resumed_at
         if narrator.claim(
             state_name(status) == "APPLIED" and value is not None and value.value == b"hello",
-            f"the write is {state_name(status).lower()} after [bold]{format_seconds(applied_s)}[/], "
+            f"the write is {state_name(status).lower()} after {took}, "
             f"and a strong read returns it after [bold]{format_seconds(seen_s)}[/]",
         ):
             assert value is not None
@@ -297,10 +277,10 @@ class Demo:
             kv_pb2.PutRequest(key=key, value=value, consistency=kv_pb2.CONSISTENCY_EVENTUAL),
             timeout=NODE_TIMEOUT_S,
         )
-        self.figures.values[f"{key.decode()}_accepted_s"] = round(time.monotonic() - began, 4)
+        took = self._elapsed(f"{key.decode()}_accepted_s", began)
         self.narrator.fact(
             f"{isolated} wrote the eventual put {key.decode()} = {value.decode()!r} to disk "
-            f"and acknowledged it after [bold]{format_seconds(time.monotonic() - began)}[/]."
+            f"and acknowledged it after {took}."
         )
         get: kv_pb2.GetResponse = await stub.Get(
             kv_pb2.GetRequest(key=key, consistency=kv_pb2.CONSISTENCY_EVENTUAL), timeout=NODE_TIMEOUT_S
@@ -330,7 +310,6 @@ class Demo:
     async def supersede(self, client: kvclient.AsyncClient) -> None:
         """Show that an eventual write is superseded by a strong write that it had not seen."""
         narrator = self.narrator
-        figures = self.figures
         playground = self.playground
         isolated, *others = playground.names
         narrator.chapter("Create a conflict: a strong write supersedes an eventual write")
@@ -348,11 +327,10 @@ class Demo:
                 strong = await self.checks.retry(
                     lambda: client.put(b"contested", b"strong", timeout=NODE_TIMEOUT_S)
                 )
-            majority_s = time.monotonic() - began
-            figures.values["majority_back_s"] = round(majority_s, 4)
+            took = self._elapsed("majority_back_s", began)
             narrator.fact(
                 f"Paused {isolated} and restarted {' and '.join(others)}. "
-                f"Within [bold]{format_seconds(majority_s)}[/], they elected leaders and "
+                f"Within {took}, they elected leaders and "
                 f"committed contested = 'strong' as revision {strong.revision}."
             )
         finally:
@@ -360,20 +338,17 @@ class Demo:
         resumed_at = time.monotonic()
         with narrator.waiting(f"resuming {isolated} …"):
             status = await self.checks.wait_for_outcome(client, operation_id)
-        settled_s = time.monotonic() - resumed_at
+        self.figures["contested_state"] = state_name(status)
+        took = self._elapsed("contested_settled_s", resumed_at)
         value = await client.get(b"contested")
-        figures.values |= {"contested_state": state_name(status), "contested_settled_s": round(settled_s, 4)}
+        outcome = state_name(status).lower()
+        if status is not None:
+            outcome += f" by revision {status.superseded_by} ({status.reason.name.lower().replace('_', ' ')})"
         narrator.claim(
             status is not None
             and state_name(status) == "SUPERSEDED"
             and status.superseded_by == strong.revision,
-            f"[bold]{format_seconds(settled_s)}[/] after {isolated} resumed, "
-            f"its write is {state_name(status).lower()}"
-            + (
-                f" by revision {status.superseded_by} ({status.reason.name.lower().replace('_', ' ')})"
-                if status
-                else ""
-            ),
+            f"{took} after {isolated} resumed, its write is {outcome}",
         )
         narrator.claim(
             value is not None and value.value == b"strong",
@@ -388,27 +363,17 @@ class Demo:
         present = {
             item.key: item.value async for item in client.range(prefix="load/", timeout=CONVERGENCE_TIMEOUT_S)
         }
-        lost = {
-            kind: [key for key, value in acknowledged.items() if present.get(key) != value]
-            for kind, acknowledged in (("strong", ledger.strong), ("eventual", ledger.eventual))
-        }
+        for kind, acknowledged in (("strong", ledger.strong), ("eventual", ledger.eventual)):
+            lost = [key for key, value in acknowledged.items() if present.get(key) != value]
+            self.figures |= {f"{kind}_acknowledged": len(acknowledged), f"{kind}_lost": len(lost)}
+            missing = f"{len(lost)} lost, such as {lost[0].decode()}" if lost else "none lost"
+            narrator.claim(not lost, f"{len(acknowledged):,} {kind} puts acknowledged: [bold]{missing}[/]")
         applied = sum(present.get(key) == value for key, value in ledger.unknown.items())
-        self.figures.values |= {
-            "strong_acknowledged": len(ledger.strong),
-            "strong_lost": len(lost["strong"]),
-            "eventual_acknowledged": len(ledger.eventual),
-            "eventual_lost": len(lost["eventual"]),
+        self.figures |= {
             "unknown": len(ledger.unknown),
             "unknown_applied": applied,
             "stale_strong_reads": len(ledger.stale_strong_reads),
         }
-        for kind, acknowledged in (("strong", ledger.strong), ("eventual", ledger.eventual)):
-            missing = "none lost"
-            if lost[kind]:
-                missing = f"{len(lost[kind])} lost, such as {lost[kind][0].decode()}"
-            narrator.claim(
-                not lost[kind], f"{len(acknowledged):,} {kind} puts acknowledged: [bold]{missing}[/]"
-            )
         if ledger.unknown:
             narrator.fact(
                 f"{len(ledger.unknown)} strong puts raised OutcomeUnknown. Of these, {applied} were applied."
@@ -418,7 +383,7 @@ class Demo:
             f"{len(ledger.stale_strong_reads) or 'no'} strong reads missed an acknowledged write",
         )
         shards, seconds = await asyncio.to_thread(self.checks.wait_for_convergence)
-        self.figures.values |= {"shards_agreeing": shards, "agreement_s": round(seconds, 4)}
+        self.figures |= {"shards_agreeing": shards, "agreement_s": round(seconds, 4)}
         narrator.claim(
             shards == self.playground.shards,
             f"all replicas have the same state hash in {shards} of {self.playground.shards} shards",
@@ -427,8 +392,8 @@ class Demo:
     def table(self, load: Load) -> None:
         """Print the latencies of the whole run."""
         rows = load.latencies.rows()
-        self.figures.values |= {"operations": load.issued, "in_flight_peak": load.in_flight_peak}
-        self.figures.values["latency"] = [row._asdict() for row in rows]
+        self.figures |= {"operations": load.issued, "in_flight_peak": load.in_flight_peak}
+        self.figures["latency"] = [row._asdict() for row in rows]
         self.narrator.chapter("Latencies of the whole run, including the crash")
         self.narrator.fact(
             "[dim]Measured from each operation's scheduled start, so time spent waiting is included. "
@@ -488,11 +453,8 @@ def run_demo(
     finally:
         for node in playground.nodes:
             if node.state == "died":
-                narrator.claim(
-                    False,
-                    f"{node.name} exited unexpectedly; its last log line:\n"
-                    f"{escape(playground.log_tail(node.name, 1))}",
-                )
+                last_line = escape(playground.log_tail(node.name, 1))
+                narrator.claim(False, f"{node.name} exited unexpectedly; its last log line:\n{last_line}")
         playground.down()
         if is_interrupted and directory is None:
             shutil.rmtree(cluster_dir)
@@ -502,7 +464,7 @@ def run_demo(
                 "seconds": round(narrator.seconds, 3),
                 "passed": narrator.passed,
                 "claims": claims,
-                **demo.figures.values,
+                **demo.figures,
             }
             json_path.write_text(json.dumps(figures, indent=2) + "\n")
     narrator.end()

@@ -11,12 +11,10 @@ import asyncio
 import contextlib
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import NamedTuple, cast
 
+from kvclient import AsyncClient, Get, Key, KvError, OutcomeUnknown, Put, PutResult, TxnResult, Value
 from kvctl.demo.load import BUSY_TAG
-
-if TYPE_CHECKING:
-    from kvclient import AsyncClient, PutResult, TxnResult, Value
 
 TELLERS = 4
 OPENING_BALANCE = 1_000
@@ -61,8 +59,6 @@ class Pair:
         Raises:
             KvError: The transaction was rejected and had no effect.
         """
-        from kvclient import Key, OutcomeUnknown, Put
-
         balances = [self.balances[0] - amount, self.balances[1] + amount]
         compares = [
             Key(key).revision == revision for key, revision in zip(self.keys, self.revisions, strict=True)
@@ -99,20 +95,14 @@ class Transfers:
 
     async def open(self) -> None:
         """Create the accounts in one transaction. Each pair has one account on the busy shard."""
-        from kvclient import Put
-
         busy = (await self._client.locate(f"account/{BUSY_TAG}")).shard
         number = 0
         while len(self.pairs) < TELLERS:
             number += 1
             if (await self._client.locate(f"account/{number}")).shard != busy:
                 self.pairs.append(Pair(self._client, (f"account/{BUSY_TAG}/{number}", f"account/{number}")))
-        result = (
-            await self._client.txn()
-            .then(*(Put(key, str(OPENING_BALANCE)) for pair in self.pairs for key in pair.keys))
-            .commit()
-        )
-        revisions = revisions_of(result)
+        puts = [Put(key, str(OPENING_BALANCE)) for pair in self.pairs for key in pair.keys]
+        revisions = revisions_of(await self._client.txn().then(*puts).commit())
         for position, pair in enumerate(self.pairs):
             pair.revisions = revisions[2 * position : 2 * position + 2]
 
@@ -161,8 +151,6 @@ class Transfers:
 
     async def _transfer_with_retries(self, pair: Pair) -> str:
         """Retry a transfer while it is rejected. Return its outcome, or "" if the workload stopped first."""
-        from kvclient import KvError
-
         while True:
             try:
                 return await pair.transfer(1 + len(self.completed) % 9)
@@ -173,8 +161,6 @@ class Transfers:
                 await asyncio.sleep(AUDITOR_PAUSE_S)
 
     async def _audit(self) -> None:
-        from kvclient import KvError
-
         while not self._stop.is_set():
             with contextlib.suppress(KvError):  # A failed read says nothing about the total.
                 total = sum(await self._read())
@@ -185,11 +171,8 @@ class Transfers:
 
     async def _read(self) -> list[int]:
         """Read all balances in one read-only transaction."""
-        from kvclient import Get
-
-        result = (
-            await self._client.txn().then(*(Get(key) for pair in self.pairs for key in pair.keys)).commit()
-        )
+        gets = [Get(key) for pair in self.pairs for key in pair.keys]
+        result = await self._client.txn().then(*gets).commit()
         return [int(value.text) for value in cast("tuple[Value, ...]", result.results)]
 
 

@@ -18,7 +18,6 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 from kvctl.cli.errors import NO_ANSWER, CliError
@@ -215,9 +214,7 @@ class Playground:
             raise
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.down()
 
     def up(self, timeout_s: float = UP_TIMEOUT_S) -> list[str]:
@@ -292,10 +289,9 @@ class Playground:
         from kvctl.remote.probe import lagging_shards
 
         def check(probe: ClusterProbe) -> list[str]:
-            self._running_nodes([name])  # Raises if the node has died.
-            others = [node.name for node in self.nodes if node.name != name and node.state == "running"]
+            self._running_nodes(name)  # Raises if the node has died.
             # Query the other nodes first, because their positions keep advancing under load.
-            statuses = probe.status(others) | probe.status([name])
+            statuses = probe.status(self._others_running(name)) | probe.status([name])
             if name not in statuses:
                 return [f"{name} is not responding"]
             return [f"{name} is behind in shard {shard}" for shard in lagging_shards(name, statuses)]
@@ -306,9 +302,7 @@ class Playground:
         """Wait until no other node lists `name` as a member. Return the seconds waited."""
 
         def check(probe: ClusterProbe) -> list[str]:
-            views = probe.topology(
-                [node.name for node in self.nodes if node.name != name and node.state == "running"]
-            )
+            views = probe.topology(self._others_running(name))
             if not views:
                 return ["no other node is responding"]
             return [
@@ -345,7 +339,7 @@ class Playground:
             self._daemons.start(record, name)
 
         def check(probe: ClusterProbe) -> list[str]:
-            if self._running_nodes([name]) and probe.status([name]):
+            if self._running_nodes(name) and probe.status([name]):
                 return []
             is_overdue = not expect_join and time.monotonic() - began > JOIN_GRACE_PERIOD_S
             if is_overdue and (waiting := probe.waiting([name])):
@@ -424,23 +418,20 @@ class Playground:
 
     def _node(self, name: str, record: NodeRecord) -> Node:
         paths = (self._files.config_path(name), self._files.log_path(name), self._files.data_path(name))
-        process_state = ProcessState.GONE
-        if record.process is not None:
-            process_state = process.state_of(record.process)
-        if process_state is ProcessState.GONE or record.process is None:
-            state = "stopped" if record.process is None else "died"
-            pid = None
-            uptime_s = None
-        else:
-            state = process_state.value
-            pid = record.process.pid
-            uptime_s = process.age_s(record.process)
-        return Node(name, record.address, state, pid, uptime_s, *paths, record.zone)
+        if record.process is None:
+            return Node(name, record.address, "stopped", None, None, *paths, record.zone)
+        state = process.state_of(record.process)
+        if state is ProcessState.GONE:
+            return Node(name, record.address, "died", None, None, *paths, record.zone)
+        uptime_s = process.age_s(record.process)
+        return Node(name, record.address, state.value, record.process.pid, uptime_s, *paths, record.zone)
 
-    def _running_nodes(self, names: Iterable[str] | None = None) -> list[Node]:
-        """Return the running nodes. Raise PlaygroundError, with an excerpt of its log, if a node died."""
-        wanted = None if names is None else set(names)
-        nodes = [node for node in self.nodes if wanted is None or node.name in wanted]
+    def _others_running(self, name: str) -> list[str]:
+        return [node.name for node in self.nodes if node.name != name and node.state == "running"]
+
+    def _running_nodes(self, name: str | None = None) -> list[Node]:
+        """Return the running nodes, or only `name`. Raise PlaygroundError with its log if one has died."""
+        nodes = [node for node in self.nodes if name is None or node.name == name]
         for node in nodes:
             if node.state == "died":
                 raise PlaygroundError(

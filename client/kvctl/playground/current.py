@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+from contextlib import suppress
 from pathlib import Path
 
 
@@ -28,22 +29,28 @@ def state_directory() -> Path:
         raise FileNotFoundError(errno.ENOENT, "no such directory", "the home directory") from None
 
 
-def last_playground() -> Path | None:
-    """Return the directory of the most recently started playground, or None if it no longer exists."""
+def _marker_path() -> Path:
+    return state_directory() / "last-playground.json"
+
+
+def _remembered() -> Path | None:
     try:
-        directory = Path(json.loads((state_directory() / "last-playground.json").read_text())["directory"])
+        return Path(json.loads(_marker_path().read_text())["directory"])
     except (OSError, ValueError, KeyError, TypeError):
         return None
-    return directory if os.path.isfile(directory / "cluster.json") else None
+
+
+def last_playground() -> Path | None:
+    """Return the directory of the most recently started playground, or None if it no longer exists."""
+    directory = _remembered()
+    return directory if directory and os.path.isfile(directory / "cluster.json") else None
 
 
 def remember_playground(directory: Path) -> bool:
     """Make a playground the default for later commands. Return False if that could not be saved."""
     try:
         state_directory().mkdir(parents=True, exist_ok=True)
-        (state_directory() / "last-playground.json").write_text(
-            json.dumps({"directory": str(directory)}) + "\n"
-        )
+        _marker_path().write_text(json.dumps({"directory": str(directory)}) + "\n")
     except OSError:
         return False
     return True
@@ -51,12 +58,9 @@ def remember_playground(directory: Path) -> bool:
 
 def forget_playground(directory: Path) -> None:
     """Clear the default playground if it is `directory`."""
-    try:
-        path = state_directory() / "last-playground.json"
-        if json.loads(path.read_text())["directory"] == str(directory):
-            path.unlink()
-    except (OSError, ValueError, KeyError, TypeError):
-        pass
+    if _remembered() == directory:
+        with suppress(OSError):
+            _marker_path().unlink()
 
 
 def directory_of(given: Path | None) -> Path:

@@ -35,11 +35,8 @@ def environment() -> dict[str, str]:
 
     Environment variables override the configuration files, so these would give all nodes the same identity.
     """
-    return {
-        key: value
-        for key, value in os.environ.items()
-        if not key.startswith(("KVNODE_NODE__", "KVNODE_CLUSTER__"))
-    }
+    prefixes = ("KVNODE_NODE__", "KVNODE_CLUSTER__")
+    return {key: value for key, value in os.environ.items() if not key.startswith(prefixes)}
 
 
 def check_config(files: PlaygroundFiles, record: ClusterRecord) -> None:

@@ -108,9 +108,10 @@ def flatten(settings: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """Return nested settings as a flat dict keyed by "section.field"."""
     flat: dict[str, Any] = {}
     for name, value in settings.items():
-        flat.update(
-            flatten(value, f"{prefix}{name}.") if isinstance(value, Mapping) else {f"{prefix}{name}": value}
-        )
+        if isinstance(value, Mapping):
+            flat |= flatten(value, f"{prefix}{name}.")
+        else:
+            flat[f"{prefix}{name}"] = value
     return flat
 
 
@@ -155,12 +156,10 @@ def check_settings(settings: Mapping[str, Any]) -> None:
 
 
 def _toml_value(name: str, value: Any) -> str:
-    if isinstance(value, bool):
-        return "true" if value else "false"
+    if isinstance(value, bool | str):
+        return json.dumps(value)  # JSON booleans and string escapes are also valid in TOML.
     if isinstance(value, int | float):
         return repr(value)
-    if isinstance(value, str):
-        return json.dumps(value)  # JSON escapes are also valid in TOML basic strings.
     if isinstance(value, list | tuple):
         return "[" + ", ".join(_toml_value(name, item) for item in value) + "]"
     raise PlaygroundError(f"setting {name}: a {type(value).__name__} cannot be written as TOML")
@@ -169,11 +168,9 @@ def _toml_value(name: str, value: Any) -> str:
 def _unusable_directory_error(directory: Path, error: OSError) -> PlaygroundError:
     """Return the error for a directory that cannot be used for a playground."""
     existing = next((path for path in (directory, *directory.parents) if os.path.exists(path)), directory)
-    reason = (
-        f"{existing} is not a directory"
-        if not os.path.isdir(existing)
-        else (error.strerror or str(error)).lower()
-    )
+    reason = (error.strerror or str(error)).lower()
+    if not os.path.isdir(existing):
+        reason = f"{existing} is not a directory"
     return PlaygroundError(
         f"cannot use {directory} for a playground: {reason}", hint="specify another directory with --dir DIR"
     )
@@ -293,15 +290,11 @@ class PlaygroundFiles:
                     f"{self.record_path} has format {raw['format']}, but this kvctl supports only {FORMAT}",
                     hint="use the kvctl version that created it, or start a new playground in another --dir",
                 )
-            nodes = {
-                name: NodeRecord(
-                    **{**node, "process": ProcessId(**node["process"]) if node["process"] else None}
-                )
-                for name, node in raw["nodes"].items()
-            }
-            return ClusterRecord(
-                **{**{key: value for key, value in raw.items() if key != "format"}, "nodes": nodes}
-            )
+            del raw["format"]
+            for name, node in raw["nodes"].items():
+                node["process"] = ProcessId(**node["process"]) if node["process"] else None
+                raw["nodes"][name] = NodeRecord(**node)
+            return ClusterRecord(**raw)
         except FileNotFoundError:
             raise PlaygroundError(
                 f"there is no playground in {self.directory}",
@@ -387,16 +380,10 @@ class PlaygroundFiles:
             sections.setdefault(section, {})[field_name] = value
         lines = [f"# Node {name} of a playground; written by kvctl cluster up."]
         for section, fields in sections.items():
-            lines += [
-                "",
-                f"[{section}]",
-                *(f"{key} = {_toml_value(key, value)}" for key, value in fields.items()),
-            ]
-        lines += [
-            "",
-            "[cluster.members]",
-            *(f'{member} = "{node.address}"' for member, node in record.nodes.items()),
-        ]
+            lines += ["", f"[{section}]"]
+            lines += [f"{key} = {_toml_value(key, value)}" for key, value in fields.items()]
+        lines += ["", "[cluster.members]"]
+        lines += [f'{member} = "{node.address}"' for member, node in record.nodes.items()]
         return "\n".join(lines) + "\n"
 
     def log_size_bytes(self, name: str) -> int:
@@ -413,22 +400,21 @@ class PlaygroundFiles:
         Output from earlier processes of the node is excluded.
         """
         begin = record_of(self.load(), name).log_offset
-        size_bytes = self.log_size_bytes(name)
-        if not size_bytes:
-            return ""
-        with self.log_path(name).open("rb") as file:
-            file.seek(max(begin if begin <= size_bytes else 0, size_bytes - CRASH_LOG_SIZE_BYTES_MAX))
-            lines = file.read().decode(errors="replace").splitlines()
+        lines = self._log_lines(name, CRASH_LOG_SIZE_BYTES_MAX, begin)
         cause = next((line for level in _ERROR_LINE_PATTERNS for line in lines if level.search(line)), None)
         tail = lines[-lines_max:]
         return "\n".join(tail if cause is None else [cause, *(line for line in tail if line != cause)])
 
     def log_tail(self, name: str, lines_max: int = 15) -> str:
         """Return the last lines of a node's log."""
+        return "\n".join(self._log_lines(name, 64 * 1024)[-lines_max:])
+
+    def _log_lines(self, name: str, size_bytes_max: int, begin: int = 0) -> list[str]:
+        """Return the lines in the last bytes of a node's log, from offset `begin` unless it was truncated."""
         try:
             with self.log_path(name).open("rb") as file:
-                file.seek(max(0, file.seek(0, os.SEEK_END) - 64 * 1024))
-                text = file.read().decode(errors="replace")
+                size_bytes = file.seek(0, os.SEEK_END)
+                file.seek(max(begin if begin <= size_bytes else 0, size_bytes - size_bytes_max))
+                return file.read().decode(errors="replace").splitlines()
         except FileNotFoundError:
-            return ""
-        return "\n".join(text.splitlines()[-lines_max:])
+            return []

@@ -75,9 +75,9 @@ def spawn(
     """
     with log_path.open("ab") as log:
         child = subprocess.Popen(
-            list(command),
+            command,
             cwd=cwd,
-            env=None if env is None else dict(env),
+            env=env,
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=subprocess.STDOUT,

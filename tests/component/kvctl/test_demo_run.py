@@ -111,7 +111,7 @@ def test_demo_passes_on_a_correct_cluster(playground: FakePlayground) -> None:
     step_phrases = ("kill -9", "Restart", "all succeeded", "tentative", "superseded")
     for words in (*step_phrases, "none lost", "same state hash", "P99"):
         assert words in text
-    figures = demo.figures.values
+    figures = demo.figures
     assert figures["strong_lost"] == figures["eventual_lost"] == figures["stale_strong_reads"] == 0
     assert (figures["isolated_state"], figures["contested_state"]) == ("APPLIED", "SUPERSEDED")
     assert figures["crash_gap_busy_s"] > 0
@@ -135,8 +135,8 @@ def test_demo_reports_no_gap_for_the_survivors_if_the_killed_node_led_every_shar
     for shard in playground.cluster.shards:
         playground.cluster.elect(shard.number, playground.names[0])
     demo, text = run_demo(playground)
-    assert len(demo.figures.values["shards_led"]) == playground.shards
-    assert "crash_gap_led_by_survivors_s" not in demo.figures.values
+    assert len(demo.figures["shards_led"]) == playground.shards
+    assert "crash_gap_led_by_survivors_s" not in demo.figures
     assert "surviving nodes" not in text
 
 
@@ -155,7 +155,7 @@ def test_demo_fails_if_an_acknowledged_write_is_lost(
     demo, text = run_demo(playground)
     assert not demo.narrator.passed
     assert "1 lost, such as load/" in text
-    assert demo.figures.values["strong_lost"] == 1
+    assert demo.figures["strong_lost"] == 1
 
 
 def test_demo_fails_if_an_eventual_write_stays_pending(
@@ -165,7 +165,7 @@ def test_demo_fails_if_an_eventual_write_stays_pending(
     monkeypatch.setattr(playground.cluster, "settle", lambda: None)
     demo, _ = run_demo(playground)
     assert not demo.narrator.passed
-    assert demo.figures.values["isolated_state"] == "PENDING"
+    assert demo.figures["isolated_state"] == "PENDING"
 
 
 def test_demo_fails_if_a_transfer_is_not_atomic(
