@@ -150,7 +150,7 @@ def main() -> int:
     end_cleanly()
     spec = importlib.util.find_spec("kvnode.protocol.raft.core")
     is_compiled = spec is not None and not str(spec.origin).endswith(".py")
-    program = None if options.admission else etcd_program()
+    program = None if options.overload else etcd_program()
     print(
         f"{machine()}; kvnode is {'compiled' if is_compiled else 'interpreted (make compiled)'}", flush=True
     )
@@ -160,7 +160,7 @@ def main() -> int:
         systems.append(kvnode)
         if program:
             systems.append(Etcd(program))
-        if options.admission:
+        if options.overload:
             overload(kvnode, options.seconds * 8)
         elif options.failover:
             for system in systems:

@@ -127,7 +127,7 @@ async def _measure(
 
 
 async def _run(uri: str, options: argparse.Namespace) -> None:
-    callers = 1 if options.format_value else options.callers
+    callers = 1 if options.alone else options.callers
     async with kvclient.connect(uri) as client:
         for name, operation in _operations(callers).items():
             if options.only and options.only not in name:
@@ -152,7 +152,7 @@ def main() -> int:
     parser.add_argument("--only", default="", help="measure only operations whose name contains this text")
     options = parser.parse_args()
     with cluster(shards=SHARDS) as playground:
-        callers = 1 if options.format_value else options.callers
+        callers = 1 if options.alone else options.callers
         print(f"{machine()}; {callers} caller{'s' * (callers > 1)}, values of 100 bytes")
         print(
             f"{'operation':40} "

@@ -34,7 +34,7 @@ OPTIONS = [
     ("grpc.max_concurrent_streams", STREAMS_MAX),
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
 ]
-WORK_PER_TURN = 8
+WORK_PER_ITERATION = 8
 ITERATIONS = 12
 """The number of event loop iterations to run after each chunk of input."""
 ITERATIONS_MAX = 20_000
@@ -289,7 +289,7 @@ def run(example: Coroutine[Any, Any, None]) -> None:
     """
     loop = Loop()
     work = limits.WORK_PER_ITERATION_MAX
-    limits.WORK_PER_ITERATION_MAX = WORK_PER_TURN
+    limits.WORK_PER_ITERATION_MAX = WORK_PER_ITERATION
     try:
         with VirtualClock(loop).installed():
             loop.run_until_complete(example)

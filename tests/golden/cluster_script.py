@@ -8,9 +8,9 @@ from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode.errors import KvnodeError
 from kvnode.protocol.eventual.write import Write, decode_write, write_of
 from kvnode.protocol.raft.core import RaftSettings
+from kvnode.shard.client_sessions import WriteResult
 from kvnode.shard.ready import Ready, Reply
 from kvnode.shard.replica import QUORUM_AGE_UNKNOWN
-from kvnode.shard.state_machine import WriteResult
 from kvnode.types import Origin
 from tests.golden.notation import format_write, select_messages
 from tests.support.pure_cluster import Message, PureCluster, PureNode

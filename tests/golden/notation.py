@@ -16,7 +16,7 @@ class Sent(Protocol):
     kind: str
 
 
-MessageT = TypeVar("Some", bound=Sent)
+MessageT = TypeVar("MessageT", bound=Sent)
 
 
 def select_messages(network: Iterable[MessageT], words: Sequence[str]) -> list[MessageT]:

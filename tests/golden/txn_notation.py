@@ -15,8 +15,7 @@ from kvnode.protocol.eventual.write import write_of
 from kvnode.protocol.two_phase_commit.attempt import Aborted, Outcome
 from kvnode.protocol.two_phase_commit.messages import txn_of
 from kvnode.shard.apply_result import ApplyResult, Decision
-from kvnode.shard.client_sessions import TxnResult
-from kvnode.shard.state_machine import WriteResult
+from kvnode.shard.client_sessions import TxnResult, WriteResult
 from kvnode.shard.transaction_table import AlreadyResolved, Locked, TxnOutcome, Vote
 from kvnode.types import Txn
 from tests.golden.notation import format_write

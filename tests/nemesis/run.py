@@ -313,13 +313,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
     seed = given.seed or f"{random.randrange(1 << 32)}"
     directory = given.out or Path("build/nemesis") / seed
     if given.plan:
-        for plan in schedule(
+        for planned in schedule(
             seed, given.minutes * 60, [f"n{n + 1}" for n in range(given.nodes)], given.faults
         ):
-            fault = plan.fault
+            fault = planned.fault
             nodes = ",".join(fault.nodes)
             facts = fault.facts or ""
-            print(f"{plan.at_s:7.1f} s  {fault.kind:<14} {nodes:<9} {fault.duration_s:4.1f} s  {facts}")
+            print(f"{planned.at_s:7.1f} s  {fault.kind:<14} {nodes:<9} {fault.duration_s:4.1f} s  {facts}")
         return 0
     if (directory / "cluster").exists():
         print(

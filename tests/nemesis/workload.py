@@ -25,7 +25,7 @@ from tests.sim.history import Outcome
 
 from .record import History, Op, Recorder
 
-T = TypeVar("Answer")
+T = TypeVar("T")
 
 TIMEOUTS_S = (0.3, 1.0, 1.0, 3.0, 5.0)
 FINAL_TIMEOUT_S = 20.0

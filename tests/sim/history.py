@@ -179,13 +179,6 @@ class History:
         operation.revision = revision
         operation.note = note
 
-    def by_key(self) -> dict[bytes, list[Operation]]:
-        """Return each key's operations in invocation order, with the keys in order of first use."""
-        keys: dict[bytes, list[Operation]] = {}
-        for operation in self.operations:
-            keys.setdefault(operation.key, []).append(operation)
-        return keys
-
     def save(self, file: TextIO) -> None:
         """Write the history as JSON lines."""
         for operation in self.operations:

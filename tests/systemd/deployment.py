@@ -12,7 +12,7 @@ import kvclient
 from tests.systemd.sandbox.machine import Machine
 from tests.systemd.sandbox.network import Network
 
-T = TypeVar("Answer")
+T = TypeVar("T")
 
 CERTIFICATES = "/etc/example"
 """The directory on the first host that holds the certificates of all three hosts."""

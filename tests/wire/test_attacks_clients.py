@@ -18,6 +18,7 @@ import grpc
 import pytest
 
 import kvwire
+from kvwire.client.channel import Channel
 from kvwire.core import limits
 from tests.wire import frames as h2
 from tests.wire import raw
@@ -114,7 +115,7 @@ STALLING: dict[str, Parts] = {
 
 
 @contextlib.asynccontextmanager
-async def hostile(make: Parts) -> AsyncIterator[tuple[kvwire.Channel, list[raw.Peer]]]:
+async def hostile(make: Parts) -> AsyncIterator[tuple[Channel, list[raw.Peer]]]:
     """Yield a channel to a server that answers the first request of each connection with `make()`.
 
     The block must not allocate more than `GROWTH_MIB_MAX`.

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvapi.v1 import cluster_pb2
+from kvapi.v1 import cluster_pb2, observability_pb2
 from kvnode import __version__
 from kvnode.api.bootstrap_server import BootstrapServer
 from kvnode.api.listener import Listener
@@ -87,8 +87,8 @@ async def test_clock_offset_is_measured_from_the_midpoint_of_the_call() -> None:
     times = iter([100.0, 100.4])
 
     class Frozen(FakeNode):
-        async def Latency(self, request: object, context: object) -> probe.observability_pb2.LatencyResponse:
-            return probe.observability_pb2.LatencyResponse(at_ms=101_199)
+        async def Latency(self, request: object, context: object) -> observability_pb2.LatencyResponse:
+            return observability_pb2.LatencyResponse(at_ms=101_199)
 
     async with serving(Frozen()) as address:
         answer = await probe_node(address, "kvwire", lambda: next(times))

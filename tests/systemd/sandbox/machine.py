@@ -24,7 +24,7 @@ from typing import TypeVar
 from tests.systemd.sandbox import namespaces
 from tests.systemd.sandbox.journal import Entry, parse
 
-T = TypeVar("Answer")
+T = TypeVar("T")
 
 BOOT = Path(__file__).with_name("boot.sh")
 BOOT_TIMEOUT_S = 30.0

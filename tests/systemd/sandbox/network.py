@@ -13,7 +13,7 @@ from typing import TypeVar
 from tests.systemd.sandbox import namespaces
 from tests.systemd.sandbox.machine import Machine
 
-T = TypeVar("Answer")
+T = TypeVar("T")
 
 PREFIX = "10.0.0"
 """The prefix that the installed example configurations use."""
@@ -67,10 +67,6 @@ class Network:
     def add_address(self, address: str) -> None:
         """Add another source address, such as "192.0.2.254/24", to the bridge."""
         self._ip("address", "add", address, "dev", "bridge")
-
-    def set_cable(self, number: int, plugged: bool) -> None:
-        """Bring a machine's link up or down."""
-        self._ip("link", "set", f"machine{number}", "up" if plugged else "down")
 
     def close(self) -> None:
         """Destroy the network. This method is idempotent."""

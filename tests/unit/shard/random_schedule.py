@@ -30,8 +30,8 @@ from kvnode.protocol.eventual.write import Write, decode_write, write_of
 from kvnode.protocol.raft.core import RaftSettings
 from kvnode.protocol.raft.role import Role
 from kvnode.runtime.wal_replay import ShardRecovery
+from kvnode.shard.client_sessions import WriteResult
 from kvnode.shard.ready import Ready, Reply
-from kvnode.shard.state_machine import WriteResult
 from kvnode.storage.records import EntryRecord, EventualRecord, Record
 from kvnode.types import Entry, Index, NodeName, Origin, Seconds, Term
 from tests.support.pure_cluster import Message, PureCluster, PureNode

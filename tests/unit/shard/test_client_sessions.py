@@ -10,8 +10,7 @@ import pytest
 from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.errors import CompareFailed, InvalidRequest, SessionExpired
-from kvnode.shard.client_sessions import IDLE, SKEW, TxnResult
-from kvnode.shard.state_machine import WriteResult
+from kvnode.shard.client_sessions import IDLE, SKEW, TxnResult, WriteResult
 from kvnode.shard.transaction_table import Locked
 from tests.support.state_machine import (
     NOW,

@@ -6,9 +6,9 @@ import pytest
 
 from kvapi.v1 import failure_detection_pb2, replication_pb2
 from kvnode.errors import NoLeader, OutcomeUnknown
+from kvnode.shard.client_sessions import WriteResult
 from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.replica import QUORUM_AGE_UNKNOWN, UNKNOWN_AFTER
-from kvnode.shard.state_machine import WriteResult
 from kvnode.types import Origin
 from tests.support.pure_cluster import PureCluster
 

@@ -11,8 +11,9 @@ from kvnode import limits
 from kvnode.errors import CompareFailed
 from kvnode.invariant import InvariantViolated
 from kvnode.shard.apply_result import Sequenced
+from kvnode.shard.client_sessions import WriteResult
 from kvnode.shard.row_layout import META
-from kvnode.shard.state_machine import StateMachine, WriteResult
+from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.superseded import operation_id, parse_operation_id
 from kvnode.types import Entry, Origin
 from tests.support.state_machine import NOW, Command, Machine, eventual

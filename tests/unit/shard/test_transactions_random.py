@@ -12,8 +12,7 @@ from hypothesis import strategies as st
 from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.protocol.two_phase_commit.participant import State
-from kvnode.shard.client_sessions import TxnResult
-from kvnode.shard.state_machine import WriteResult
+from kvnode.shard.client_sessions import TxnResult, WriteResult
 from kvnode.shard.transaction_table import Locked, Vote
 from kvnode.types import Txn
 from tests.support.state_machine import (
