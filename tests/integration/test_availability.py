@@ -96,7 +96,7 @@ class Schedule:
         await self._prober.progress()
         ending = now_ms()
         await asyncio.to_thread(up)
-        await asyncio.to_thread(self._cluster.wait_caught_up, name)
+        await asyncio.to_thread(harness.wait_caught_up, self._cluster, name)
         await self.wait_all_active()
         await asyncio.to_thread(
             harness.until, lambda: self._records_itself(name), what=f"{name} ACTIVE in its own record"

@@ -30,7 +30,7 @@ async def test_leader_killed_under_load_loses_no_acknowledged_write(cluster: Pla
                 await asyncio.to_thread(cluster.kill, victim)
                 await writers.progress(20)
                 await asyncio.to_thread(cluster.start, victim)
-                await asyncio.to_thread(cluster.wait_caught_up, victim)
+                await asyncio.to_thread(harness.wait_caught_up, cluster, victim)
         await harness.verify(client, writers.ledger, "kill")
     await asyncio.to_thread(harness.await_agreement, cluster)
 
@@ -180,7 +180,7 @@ async def test_frozen_leader_never_serves_a_stale_strong_read(cluster: Playgroun
                 stop.set()
     assert any(began < resumed_at < ended and node == frozen for began, ended, _, node in history.reads)
     history.check()
-    await asyncio.to_thread(cluster.wait_caught_up, frozen)
+    await asyncio.to_thread(harness.wait_caught_up, cluster, frozen)
     await asyncio.to_thread(harness.await_agreement, cluster)
 
 
@@ -200,7 +200,7 @@ async def test_eventual_write_on_isolated_node_converges_or_is_superseded(
         harness.connect_node(cluster.node(isolated).address) as node,
     ):
         await client.put(contested, "before")
-        await asyncio.to_thread(cluster.wait_caught_up, isolated)
+        await asyncio.to_thread(harness.wait_caught_up, cluster, isolated)
         ids: dict[bytes, str] = {}
         try:
             # The peers are killed, because frozen peers would find the writes in their sockets on resuming.
@@ -264,7 +264,7 @@ async def test_killed_node_is_recorded_as_failed_and_recovers_without_snapshot(c
         )
         await writers.progress()
         await asyncio.to_thread(cluster.start, "n3")
-        await asyncio.to_thread(cluster.wait_caught_up, "n3")
+        await asyncio.to_thread(harness.wait_caught_up, cluster, "n3")
         await writers.progress(20)
     for name in ("n1", "n2"):
         lines = harness.log_lines(cluster, name)[seen[name] :]

@@ -97,7 +97,7 @@ async def test_follower_behind_compacted_log_catches_up_by_snapshot(cluster: Pla
         n3_applied = {shard.shard: shard.flushed_index for shard in harness.statuses(cluster)["n1"].shards}
         assert any(n3_applied.values()), "nothing was flushed: the test writes too little"
         await asyncio.to_thread(cluster.start, "n3")
-        await asyncio.to_thread(cluster.wait_caught_up, "n3")
+        await asyncio.to_thread(harness.wait_caught_up, cluster, "n3")
         await asyncio.to_thread(harness.await_log, cluster, "n3", "snapshot installed")
         await asyncio.to_thread(harness.await_agreement, cluster)
         async with harness.connect_node(cluster.node("n3").address) as node:
@@ -151,7 +151,7 @@ def test_foreign_data_directory_is_rejected_at_startup(
     assert str(node.data_path) in output
     assert "use another data directory" in output
     cluster.start("n1")
-    cluster.wait_caught_up("n1")
+    harness.wait_caught_up(cluster, "n1")
 
 
 def test_newer_data_format_is_rejected_without_modifying_files(cluster: Playground) -> None:
@@ -178,7 +178,7 @@ def test_newer_data_format_is_rejected_without_modifying_files(cluster: Playgrou
     } == before
     format_file.write_text(original)
     cluster.start("n1")
-    cluster.wait_caught_up("n1")
+    harness.wait_caught_up(cluster, "n1")
     assert not leftover.exists()
 
 
@@ -214,7 +214,7 @@ async def test_node_with_lost_disk_does_not_count_toward_quorum(cluster: Playgro
     n3 = cluster.node("n3")
     async with harness.connect(cluster) as client:
         await client.put(key, "before")
-        await asyncio.to_thread(cluster.wait_caught_up, "n2")
+        await asyncio.to_thread(harness.wait_caught_up, cluster, "n2")
         await asyncio.to_thread(cluster.kill, "n2")
         await harness.until_async(lambda: client.put(key, "after", timeout=5), what="a write without n2")
     await asyncio.to_thread(cluster.kill_all, ["n1", "n3"])
@@ -292,7 +292,7 @@ async def test_corrupt_wal_is_rejected_with_file_and_offset(
                 file.seek(offset)
                 file.write(bytes([corrupt[offset] ^ 0xFF]))
         await asyncio.to_thread(cluster.start, "n2")
-        await asyncio.to_thread(cluster.wait_caught_up, "n2")
+        await asyncio.to_thread(harness.wait_caught_up, cluster, "n2")
     await asyncio.to_thread(harness.await_agreement, cluster)
 
 
@@ -309,7 +309,7 @@ async def test_torn_wal_tail_is_truncated_at_startup(cluster: Playground) -> Non
             file.seek(end)
             file.write(b"kvL1" + bytes(8))
         await asyncio.to_thread(cluster.start, "n3")
-        await asyncio.to_thread(cluster.wait_caught_up, "n3")
+        await asyncio.to_thread(harness.wait_caught_up, cluster, "n3")
         await _check(client, written, "torn")
     await asyncio.to_thread(harness.await_agreement, cluster)
 
@@ -429,7 +429,7 @@ async def test_cluster_accepts_writes_while_one_disk_is_full() -> None:
                     what="a write while n1 has no space",  # type: ignore[misc]
                 )
             filler.unlink()
-            await asyncio.to_thread(cluster.wait_caught_up, "n1")
+            await asyncio.to_thread(harness.wait_caught_up, cluster, "n1")
         await asyncio.to_thread(harness.await_agreement, cluster)
 
 

@@ -144,5 +144,5 @@ def test_doctor_does_not_prevent_concurrent_node_start(cluster: Playground) -> N
         cluster.start("n2")
     finally:
         results = [json.loads(doctor.communicate(timeout=60)[0]) for doctor in doctors]
-    cluster.wait_caught_up("n2")
+    harness.wait_caught_up(cluster, "n2")
     assert [result["node"] for result in results] == ["n2", "n2"]

@@ -84,7 +84,7 @@ async def test_partitioned_leader_is_replaced_and_rejoins_after_heal(cluster: Pl
     assert healed.count("healed") == 4, healed
     await harness.until_async(lambda: _get_at(cluster, isolated), what="a strong read at the healed node")
     assert await _get_at(cluster, isolated) in (b"during", b"lost")  # The failed put may have been applied.
-    await asyncio.to_thread(cluster.wait_caught_up, isolated)
+    await asyncio.to_thread(harness.wait_caught_up, cluster, isolated)
     await asyncio.to_thread(harness.await_agreement, cluster)
     async with harness.connect(cluster) as client:
         await harness.until_async(lambda: client.get("alone"), what="the isolated node's eventual write")
@@ -103,7 +103,7 @@ async def test_leader_steps_down_when_inbound_traffic_is_dropped(
         lambda: _put_at(cluster, other, b"one way", timeout=2), what="a write without it"
     )
     faults.heal(address)
-    await asyncio.to_thread(cluster.wait_caught_up, isolated)
+    await asyncio.to_thread(harness.wait_caught_up, cluster, isolated)
     await asyncio.to_thread(harness.await_agreement, cluster)
 
 

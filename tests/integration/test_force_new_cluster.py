@@ -88,7 +88,7 @@ def test_force_new_cluster_recovers_survivor_and_accepts_new_members() -> None:
 
         start_and_await_refusal(cluster, "n2", f"To add it, run: kvctl node add n2={n2.address}")
         run("kvctl", "node", "add", f"n2={n2.address}", "--wait", "--dir", str(cluster.directory))
-        cluster.wait_caught_up("n2")
+        harness.wait_caught_up(cluster, "n2")
         own, taken = harness.until(
             lambda: comparable_hashes(cluster), what="the same applied indexes on n1 and n2"
         )

@@ -122,7 +122,7 @@ def test_node_with_stale_data_directory_exits_with_reason(filled: Playground, tm
     filled.stop("n3")
     shutil.copytree(n3.data_path, tmp_path / "copy")
     filled.start("n3")
-    filled.wait_caught_up("n3")
+    harness.wait_caught_up(filled, "n3")
     filled.stop("n3")
     shutil.rmtree(n3.data_path)
     shutil.copytree(tmp_path / "copy", n3.data_path)

@@ -173,7 +173,7 @@ async def _load(cluster: Playground, clients: Path) -> str:
             what=f"the record that {leader} failed",
         )
         cluster.start(leader)
-        await asyncio.to_thread(cluster.wait_caught_up, leader, harness.CONVERGENCE_TIMEOUT_S)
+        await asyncio.to_thread(harness.wait_caught_up, cluster, leader)
     provider.shutdown()
     return leader
 

@@ -208,7 +208,7 @@ async def test_bank_total_is_preserved_while_random_nodes_are_killed(cluster: Pl
                 await asyncio.to_thread(cluster.kill, victim)
                 await _more_transfers(bank, rng.choice((0, 5)))
                 await asyncio.to_thread(cluster.start, victim)
-                await asyncio.to_thread(cluster.wait_caught_up, victim)
+                await asyncio.to_thread(harness.wait_caught_up, cluster, victim)
             await asyncio.to_thread(
                 harness.until, lambda: min(bank.transfers, bank.audits) > 20, what="21 transfers and audits"
             )
@@ -345,7 +345,7 @@ async def test_strong_writes_while_leaders_are_killed_execute_exactly_once(clust
             await asyncio.to_thread(cluster.kill, victim)
             await all_write_again()
             await asyncio.to_thread(cluster.start, victim)
-            await asyncio.to_thread(cluster.wait_caught_up, victim)
+            await asyncio.to_thread(harness.wait_caught_up, cluster, victim)
         stopping = True
         await asyncio.gather(*tasks)
         versions = {item.key.decode(): item.version async for item in client.range(prefix="once/")}

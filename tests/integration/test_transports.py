@@ -82,7 +82,7 @@ async def test_rolling_transport_change_loses_no_write(cluster: Playground) -> N
             await asyncio.to_thread(cluster.stop, name)
             set_transport(cluster, name, OTHER[before[name]])
             await asyncio.to_thread(cluster.start, name)
-            await asyncio.to_thread(cluster.wait_caught_up, name, harness.CONVERGENCE_TIMEOUT_S)
+            await asyncio.to_thread(harness.wait_caught_up, cluster, name)
             await asyncio.gather(writes.progress(10), more.progress(10))
     assert transports(cluster) == {name: OTHER[transport] for name, transport in before.items()}
     for name, each in (("kvwire", writes), ("grpcio", more)):

@@ -20,6 +20,7 @@ from typing import Any, ClassVar, Self
 from kvapi.v1 import fault_pb2
 from kvctl.cli.errors import CliError
 from kvctl.playground.cluster import Playground, PlaygroundError
+from kvctl.playground.files import REPLICATION_FACTOR
 from kvctl.remote import faults
 from kvctl.remote.probe import ClusterProbe
 
@@ -27,6 +28,11 @@ from .record import Recorder
 
 STOPPING_S = 1.5
 """The time that a node gets to exit after its disk has failed."""
+MINORITY = (REPLICATION_FACTOR - 1) // 2
+"""The number of nodes that may be down while every shard keeps its quorum.
+
+It does not grow with the cluster, because any two nodes may hold replicas of the same shard.
+"""
 
 
 class FaultTarget:
@@ -124,11 +130,6 @@ def _describe(facts: Mapping[str, Any]) -> str:
     return ", ".join(f"{name} {value}" for name, value in facts.items())
 
 
-def minority(names: Sequence[str]) -> int:
-    """Return the number of nodes that the "minority" faults take down at once."""
-    return (min(len(names), 3) - 1) // 2 if len(names) < 5 else 2
-
-
 # ---- process faults ----
 
 
@@ -173,14 +174,14 @@ class Kill(ProcessFault):
 
 
 class KillMinority(Kill):
-    """Kills a minority of the nodes at once with SIGKILL."""
+    """Kills a minority of each shard's replicas at once with SIGKILL."""
 
     kind: ClassVar[str] = "kill-minority"
 
     @classmethod
     def draw(cls, rng: random.Random, names: Sequence[str]) -> Self:
-        """Choose a minority, which is one node in a cluster of three."""
-        return cls(rng.sample(list(names), minority(names)), rng.uniform(0.0, 6.0))
+        """Choose as many nodes as every shard can lose."""
+        return cls(rng.sample(list(names), MINORITY), rng.uniform(0.0, 6.0))
 
 
 class KillAll(Kill):

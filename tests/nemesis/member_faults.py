@@ -17,7 +17,7 @@ from typing import Any, ClassVar, Self
 
 from kvctl.playground.cluster import PlaygroundError
 
-from .faults import Fault, FaultTarget, ProcessFault, minority
+from .faults import MINORITY, Fault, FaultTarget, ProcessFault
 
 CHANGE_S_MAX = 60.0
 """The timeout for a membership change, which may wait while other faults keep a quorum unavailable."""
@@ -72,8 +72,8 @@ class WipeMajority(ProcessFault):
 
     @classmethod
     def draw(cls, rng: random.Random, names: Sequence[str]) -> Self:
-        """Choose a majority, which is two nodes in a cluster of three."""
-        return cls(rng.sample(list(names), len(names) - minority(names)), rng.uniform(0.5, 3.0))
+        """Choose so many nodes that no shard keeps a quorum of intact disks."""
+        return cls(rng.sample(list(names), len(names) - MINORITY), rng.uniform(0.5, 3.0))
 
     async def run(self, target: FaultTarget, number: int) -> None:
         """Run the fault once no other fault has removed a disk."""

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
+
 import pytest
+
+from kvctl.playground.files import REPLICATION_FACTOR
 
 from .kinds import FAULTS
 from .nemesis import schedule
@@ -26,6 +30,17 @@ def test_schedule_of_an_hour_has_every_fault_within_its_bounds(nodes: int) -> No
         assert 0 <= entry.fault.duration_s <= 10
         assert entry.fault.nodes
         assert set(entry.fault.nodes) <= set(names)
+
+
+@pytest.mark.parametrize("nodes", [3, 4, 5, 7])
+@pytest.mark.parametrize(("kind", "keeps_quorum"), [("kill-minority", True), ("wipe-majority", False)])
+def test_minority_and_majority_hold_for_every_shard(nodes: int, kind: str, keeps_quorum: bool) -> None:
+    """A shard's replicas may be on any of the nodes."""
+    names = [f"n{number + 1}" for number in range(nodes)]
+    affected = set(schedule("1", 60, names, [kind])[0].fault.nodes)
+    for replicas in itertools.combinations(names, REPLICATION_FACTOR):
+        intact = set(replicas) - affected
+        assert (2 * len(intact) > REPLICATION_FACTOR) is keeps_quorum
 
 
 def test_schedule_has_overlapping_faults_and_quiet_periods() -> None:

@@ -77,7 +77,17 @@ def heal(cluster: Playground) -> None:
             cluster.resume(node.name)
     cluster.up()
     for name in cluster.names:
-        cluster.wait_caught_up(name, CONVERGENCE_TIMEOUT_S)
+        wait_caught_up(cluster, name)
+
+
+def wait_caught_up(cluster: Playground, name: str) -> None:
+    """Wait until a node has caught up with the leaders, and fail if any node has exited unexpectedly.
+
+    `Playground.wait_caught_up` tolerates the death of other nodes, which would hide a crash from a test.
+    """
+    cluster.wait_caught_up(name, CONVERGENCE_TIMEOUT_S)
+    died = [node.name for node in cluster.nodes if node.state == "died"]
+    assert not died, f"{', '.join(died)} exited unexpectedly; see the logs in {cluster.directory}"
 
 
 def log_lines(cluster: Playground, name: str) -> list[dict[str, Any]]:

@@ -22,6 +22,7 @@ from kvctl.playground.cluster import Playground, PlaygroundError, free_base_port
 from kvctl.playground.current import last_playground, remember_playground, state_directory
 from kvctl.playground.files import PlaygroundFiles
 from tests.component.kvctl.admin_cluster import AdminCluster
+from tests.support import harness
 from tests.support.kvctl_runner import Run
 
 FAKE_DAEMON = (sys.executable, str(Path(__file__).with_name("fake_daemon.py")), "{config}")
@@ -91,6 +92,9 @@ def test_wait_caught_up_fails_only_if_that_node_has_died(directory: Path) -> Non
         assert playground.wait_caught_up("n1", 5.0) < 5.0
         with pytest.raises(PlaygroundError, match=r"n2 .* exited unexpectedly"):
             playground.wait_caught_up("n2", 5.0)
+        # The integration tests use a stricter helper, so that they notice the crash of any node.
+        with pytest.raises(AssertionError, match="n2 exited unexpectedly"):
+            harness.wait_caught_up(playground, "n1")
 
 
 def test_up_timeout_names_the_unresponsive_node_and_its_log(

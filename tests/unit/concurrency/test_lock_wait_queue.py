@@ -25,11 +25,11 @@ PREPARED = two_phase_commit_pb2.TRANSACTION_STATE_PREPARED
 
 
 def vote(
-    harness: TwoPhaseHarness, each: Txn, work: Part
+    harness: TwoPhaseHarness, each: Txn, work: Part, shard: int = 0
 ) -> asyncio.Task[two_phase_commit_pb2.PrepareResponse]:
-    """Start a prepare request for shard 0, as a coordinator would."""
+    """Start a prepare request with shard 0 as the anchor, as a coordinator would."""
     request = two_phase_commit_pb2.PrepareRequest(
-        transaction=txn_to_proto(each), shard=0, anchor=0, participants=[0, 1], part=work
+        transaction=txn_to_proto(each), shard=shard, anchor=0, participants=[0, 1], part=work
     )
     return asyncio.ensure_future(harness.two_phase.participants.serve(request))
 
@@ -220,6 +220,29 @@ async def test_transactions_with_conflicting_locks_all_make_progress(harness: Tw
     assert harness.state(YOUNG) is State.ABORTED
     await harness.decide(OLD)
     assert (await younger).state == PREPARED
+
+
+@pytest.mark.parametrize("older_shard", [0, 1])
+@simulated
+async def test_cycle_of_two_transactions_is_broken_by_aborting_the_younger(
+    harness: TwoPhaseHarness, older_shard: int
+) -> None:
+    """Each transaction holds a key in one shard and waits for the other transaction's key."""
+    younger_shard = 1 - older_shard
+    first = part(put(harness.key(older_shard)))
+    second = part(put(harness.key(younger_shard)))
+    await harness.prepare(OLD, first, shard=older_shard)
+    await harness.prepare(YOUNG, second, shard=younger_shard)
+    older = vote(harness, OLD, second, shard=younger_shard)
+    younger = vote(harness, YOUNG, first, shard=older_shard)
+    await asyncio.sleep(WOUND_AFTER * 0.9)
+    assert (older.done(), younger.done()) == (False, False)
+
+    assert (await older).state == PREPARED
+    assert harness.loop.time() < 2 * WOUND_AFTER
+    assert [harness.state(OLD, shard) for shard in (0, 1)] == [State.PREPARED, State.PREPARED]
+    assert harness.state(YOUNG) is State.ABORTED
+    younger.cancel()
 
 
 # ---- order ----
