@@ -22,7 +22,7 @@ class ScriptCluster(PureCluster):
     def __init__(self, nodes: int, **options: Any) -> None:
         self.output: list[str] = []
         self.quiet = False
-        self.cut_links: dict[tuple[str, str], None] = {}
+        self.partitioned_links: dict[tuple[str, str], None] = {}
         self._printed_state: dict[str, dict[str, object]] = {}
         super().__init__(nodes, **options)
 
@@ -36,24 +36,24 @@ class ScriptCluster(PureCluster):
         cluster.start_all()
         return cluster
 
-    def say(self, line: str) -> None:
+    def emit(self, line: str) -> None:
         """Add a line to the output. In quiet mode, only replies to clients are added."""
-        if not self.quiet or " answers " in line:
+        if not self.quiet or " replies to " in line:
             self.output.append(line)
 
     # ---- event hooks -------------------------------------------------------------------------------------
 
     def on_sent(self, message: Message) -> None:
-        """Print the message, and drop it if its link is cut."""
-        lost = (message.source, message.to) in self.cut_links
-        self.say(f"  {describe(message)}" + ("  (lost)" if lost else ""))
-        if lost:
+        """Print the message, and drop it if its link is partitioned."""
+        is_dropped = (message.source, message.to) in self.partitioned_links
+        self.emit(f"  {describe(message)}" + ("  (dropped)" if is_dropped else ""))
+        if is_dropped:
             self.network.remove(message)
 
     def on_reply(self, node: PureNode, reply: Reply) -> None:
         """Print the outcome of a local request."""
         super().on_reply(node, reply)
-        self.say(f"  {node.name} answers {reply.token}: {outcome(reply.result)}")
+        self.emit(f"  {node.name} replies to {reply.token}: {outcome(reply.result)}")
 
     def on_ready(self, node: PureNode, ready: Ready) -> None:
         """Print the node's state changes and the records that it must persist."""
@@ -68,7 +68,7 @@ class ScriptCluster(PureCluster):
         now |= {
             "commit": raft.commit,
             "applied": replica.applied,
-            "held": replica.pending_writes.size,
+            "pending": replica.pending_writes.size,
             "offset": raft.log.offset,
         }
         before = self._printed_state.get(node.name, {})
@@ -79,14 +79,14 @@ class ScriptCluster(PureCluster):
         ]
         self._printed_state[node.name] = now
         if changed and before:
-            self.say(f"  {node.name}: {', '.join(changed)}")
+            self.emit(f"  {node.name}: {', '.join(changed)}")
         if ready.durable is not None:
             parts = []
             if ready.hard_state:
                 parts.append(f"term {ready.hard_state.term} vote {ready.hard_state.vote or 'none'}")
             parts.extend(f"entry {entry.index}/{entry.term} {command(entry.data)}" for entry in ready.entries)
             parts.extend(format_write(decode_write(data)) for data in ready.eventual)
-            self.say(f"  {node.name} writes {'; '.join(parts)}")
+            self.emit(f"  {node.name} writes {'; '.join(parts)}")
 
     # ---- commands ----------------------------------------------------------------------------------------
 
@@ -94,7 +94,7 @@ class ScriptCluster(PureCluster):
         """Expire the node's election timeout."""
         self.campaign(name)
 
-    def do_time(self, milliseconds: str) -> None:
+    def do_tick(self, milliseconds: str) -> None:
         """Advance the clock and tick every node."""
         self.time += int(milliseconds.removesuffix("ms")) / 1000
         for name in self.names:
@@ -104,7 +104,7 @@ class ScriptCluster(PureCluster):
         """Advance the clock without ticking any node."""
         self.time += int(milliseconds.removesuffix("ms")) / 1000
 
-    def do_durable(self, name: str, writes: str = "") -> None:
+    def do_sync(self, name: str, writes: str = "") -> None:
         """Complete the first `writes` pending disk writes of the node, or all of them."""
         for node_name in self.names if name == "all" else [name]:
             if self.nodes[node_name].up:
@@ -115,7 +115,7 @@ class ScriptCluster(PureCluster):
         for message in select_messages(self.network, words):
             self.deliver(message)
 
-    def do_repeat(self, *words: str) -> None:
+    def do_duplicate(self, *words: str) -> None:
         """Deliver the selected messages and keep them in the network as duplicates."""
         for message in select_messages(self.network, words):
             self.deliver(message, keep=True)
@@ -125,15 +125,15 @@ class ScriptCluster(PureCluster):
         for message in select_messages(self.network, words):
             self.drop(message)
 
-    def do_cut(self, *links: str) -> None:
+    def do_partition(self, *links: str) -> None:
         """Drop all future messages on the given links, such as "1->2"."""
         for link in links:
             source, to = link.split("->")
-            self.cut_links[source, to] = None
+            self.partitioned_links[source, to] = None
 
     def do_heal(self) -> None:
         """Restore all links."""
-        self.cut_links.clear()
+        self.partitioned_links.clear()
 
     def do_settle(self) -> None:
         """Run the cluster until it is idle. Print only the replies to clients and the final state."""
@@ -163,21 +163,21 @@ class ScriptCluster(PureCluster):
         key, _, value = pair.partition("=")
         self.accept(name, key.encode(), value.encode() if what == "put" else None, token)
 
-    def do_spread(self, name: str) -> None:
+    def do_replicate(self, name: str) -> None:
         """Make the node replicate its pending eventual writes."""
         self.replicate_eventual(name)
 
-    def do_beat(self, name: str) -> None:
+    def do_heartbeat(self, name: str) -> None:
         """Make the node send a round of heartbeats."""
         self.send_heartbeats(name)
 
-    def do_failed(self, name: str, peer: str) -> None:
+    def do_peer_failed(self, name: str, peer: str) -> None:
         """Notify the node that its failure detector considers the peer failed."""
         node = self.nodes[name]
         node.replica.raft.on_node_failed(peer, self.now(name))
         self.drain(node)
 
-    def do_stall(self, name: str) -> None:
+    def do_disk_stall(self, name: str) -> None:
         """Notify the node that its disk has stalled."""
         node = self.nodes[name]
         node.replica.raft.on_disk_stalled(True, self.now(name))
@@ -185,7 +185,7 @@ class ScriptCluster(PureCluster):
 
     def do_transfer(self, name: str, to: str) -> None:
         """Start a leadership transfer."""
-        self.say(f"  {'started' if self.transfer_leadership(name, to) else 'refused'}")
+        self.emit(f"  {'started' if self.transfer_leadership(name, to) else 'rejected'}")
 
     def do_flush(self, name: str) -> None:
         """Flush the memtable to the store and compact the log."""
@@ -207,41 +207,43 @@ class ScriptCluster(PureCluster):
         for node_name in self.names if name == "all" else [name]:
             node = self.nodes[node_name]
             if not node.up:
-                self.say(f"  {node_name}: down")
+                self.emit(f"  {node_name}: down")
                 continue
             raft = node.replica.raft
             replica = node.replica
             log = " ".join(f"{e.index}/{e.term}" for e in raft.log.slice(raft.log.first_index, 1 << 62))
-            cut = f"({raft.log.offset}/{raft.log.offset_term}) " if raft.log.offset else ""
-            held = f" holds {replica.pending_writes.size}" if replica.pending_writes.size else ""
-            self.say(
+            compacted = f"({raft.log.offset}/{raft.log.offset_term}) " if raft.log.offset else ""
+            pending = f" pending {replica.pending_writes.size}" if replica.pending_writes.size else ""
+            self.emit(
                 f"  {node_name}: {raft.role.value} term {raft.term} leader {raft.leader or 'none'} "
-                f"commit {raft.commit} applied {replica.applied}{held}  log {cut}{log}".rstrip()
+                f"commit {raft.commit} applied {replica.applied}{pending}  log {compacted}{log}".rstrip()
             )
 
     def do_get(self, name: str, key: str) -> None:
         """Print the node's applied version of a key."""
         version = self.nodes[name].replica.machine.version(key.encode())
         if version is None:
-            self.say("  nothing is known")
+            self.emit("  not found")
         else:
             value = "deleted" if version.value is None else repr(version.value.decode())
             by = f"eventual, from {version.node}" if version.node else "strong"
-            self.say(f"  {value}, revision {version.revision}, {by}")
+            self.emit(f"  {value}, revision {version.revision}, {by}")
 
-    def do_fate(self, name: str, operation: str) -> None:
+    def do_write_status(self, name: str, operation: str) -> None:
         """Print the status of the eventual write NODE.INCARNATION.SEQUENCE."""
         node, incarnation, sequence = operation.split(".")
         replica = self.nodes[name].replica
         origin = Origin(node, int(incarnation))
-        lost = replica.machine.superseded.get((origin, int(sequence)))
-        if lost is not None:
-            reason = kv_pb2.SupersededReason.Name(lost.outcome.reason).removeprefix("SUPERSEDED_REASON_")
-            self.say(f"  superseded at {lost.revision}: {reason} by {lost.outcome.by}")
+        superseded = replica.machine.superseded.get((origin, int(sequence)))
+        if superseded is not None:
+            reason = kv_pb2.SupersededReason.Name(superseded.outcome.reason).removeprefix(
+                "SUPERSEDED_REASON_"
+            )
+            self.emit(f"  superseded at {superseded.revision}: {reason} by {superseded.outcome.by}")
         elif replica.machine.sequenced[origin] >= int(sequence):
-            self.say(f"  applied at {replica.machine.find_eventual(origin, int(sequence))[0]}")
+            self.emit(f"  applied at {replica.machine.find_eventual(origin, int(sequence))[0]}")
         else:
-            self.say("  held" if replica.pending_writes.held(origin) >= int(sequence) else "  unknown")
+            self.emit("  pending" if replica.pending_writes.held(origin) >= int(sequence) else "  unknown")
 
 
 def describe(message: Message) -> str:
@@ -253,7 +255,7 @@ def describe(message: Message) -> str:
         text = f"term {body.term} log {body.last_log_index}/{body.last_log_term}"
         text += " pre-vote" * body.pre_vote + " transfer" * body.leadership_transfer
     elif kind == "vote!":
-        text = f"term {body.term} {'granted' if body.granted else 'refused'}{' pre-vote' * body.pre_vote}"
+        text = f"term {body.term} {'granted' if body.granted else 'rejected'}{' pre-vote' * body.pre_vote}"
     elif kind == "timeout-now":
         text = f"term {body.term}"
     elif kind == "append?":
@@ -262,31 +264,33 @@ def describe(message: Message) -> str:
         text += f"commit {body.commit} [{entries}]"
     elif kind == "append!":
         if body.success:
-            text = f"term {body.term} matches to {body.index}"
+            text = f"term {body.term} matches up to {body.index}"
         else:
-            text = f"term {body.term} refused {body.index}, try {body.hint_index}/{body.hint_term}"
+            text = f"term {body.term} rejected {body.index}, hint {body.hint_index}/{body.hint_term}"
     elif kind == "heartbeat?":
-        lead, round_, _, _ = body
+        heartbeat, round_, _, _ = body
         text = f"round {round_}"
-        if lead is not None:
+        if heartbeat is not None:
             unknown = (
-                " (no entry of the term is committed)" if lead.quorum_age_ms == QUORUM_AGE_UNKNOWN else ""
+                " (no entry of the term is committed)"
+                if heartbeat.quorum_age_ms == QUORUM_AGE_UNKNOWN
+                else ""
             )
-            text += f" term {lead.term} commit {lead.commit} match {lead.match}{unknown}"
+            text += f" term {heartbeat.term} commit {heartbeat.commit} match {heartbeat.match}{unknown}"
     elif kind == "heartbeat!":
         ack, round_, _, _ = body
         text = f"round {round_}" + (
-            f" term {ack.term} {'follows' if ack.accepted else 'does not follow'}" if ack else ""
+            f" term {ack.term} {'accepted' if ack.accepted else 'rejected'}" if ack else ""
         )
     elif kind == "eventual?":
         writes = ", ".join(format_write(write_of(write)) for write in body.writes)
-        text = f"of {body.node}.{body.incarnation}, placed to {body.sequenced}: [{writes}]"
+        text = f"origin {body.node}.{body.incarnation}, sequenced up to {body.sequenced}: [{writes}]"
     elif kind == "eventual!":
-        text = f"of {body.node}.{body.incarnation}: holds to {body.held}"
+        text = f"origin {body.node}.{body.incarnation}: stored up to {body.held}"
     elif kind == "snapshot?":
         text = f"term {body[0]} up to {body[1]}/{body[2]}, {len(body[3])} rows"
     elif kind == "snapshot!":
-        text = f"up to {body[0]} {'installed' if body[1] else 'refused'}"
+        text = f"up to {body[0]} {'installed' if body[1] else 'rejected'}"
     return f"{message.source}->{message.to} {kind} {text}"
 
 
@@ -303,7 +307,7 @@ def command(data: bytes) -> str:
             "sequence [" + ", ".join(format_write(write_of(write)) for write in parsed.sequence.writes) + "]"
         )
     if operation == "collect":
-        return f"collect up to {parsed.collect.horizon}"
+        return f"gc up to {parsed.collect.horizon}"
     return "term start"
 
 

@@ -82,10 +82,10 @@ class ScriptNodes(ExitStack):
         """Restart a node."""
         self._cluster.outside(0.0, self._cluster.nodes[name].start)
 
-    def _say(self, text: str) -> None:
+    def _emit(self, text: str) -> None:
         self.output.append(f"{self._cluster.loop.now - self._began:4.1f} s  {text}")
 
-    def do_cut(self, name: str) -> None:
+    def do_isolate(self, name: str) -> None:
         """Partition a node from all other nodes."""
         self._cluster.cut_off(name)
 
@@ -97,7 +97,7 @@ class ScriptNodes(ExitStack):
         """Flush a node's memtables and compact its log."""
         self._run(self._cluster.node(name).storage.flusher.flush())
 
-    def do_forget(self, name: str) -> None:
+    def do_evict_events(self, name: str) -> None:
         """Evict all events from a node's event buffers."""
         for replica in self._cluster.node(name).replicas.values():
             replica.machine.events.evict(1 << 60, replica.applied)
@@ -112,19 +112,19 @@ class ScriptNodes(ExitStack):
         try:
             self._run(self._kv.put(key, value, **options))
         except KvError as error:
-            self._say(f"put {key}: {error.reason}")
+            self._emit(f"put {key}: {error.reason}")
 
     def do_get(self, key: str) -> None:
         """Read a key, and print its remaining TTL and the node that served the read."""
         found = self._run(self._kv.get_result(key))
         what = (
-            "is gone"
+            "is not found"
             if found.value is None
-            else "stays"
+            else "has no TTL"
             if found.value.ttl_remaining is None
-            else f"has {found.value.ttl_remaining:.1f} s left"
+            else f"expires in {found.value.ttl_remaining:.1f} s"
         )
-        self._say(f"{key} {what}, says {found.served.node}")
+        self._emit(f"{key} {what}, served by {found.served.node}")
 
     def do_delete(self, key: str) -> None:
         """Delete a key with strong consistency."""
@@ -138,7 +138,7 @@ class ScriptNodes(ExitStack):
             .commit()
         )
 
-    def do_accept(self, name: str, key: str, value: str) -> None:
+    def do_put_eventual(self, name: str, key: str, value: str) -> None:
         """Send an eventual put to the given node."""
 
         async def put() -> None:
@@ -161,7 +161,7 @@ class ScriptNodes(ExitStack):
 
         async def renew() -> None:
             response = await self._cluster.stub(name).Renew(kv_pb2.RenewRequest(leases=[self._leases[lease]]))
-            self._say(f"{lease} {'has ended' if response.ended else 'is renewed'}")
+            self._emit(f"{lease} {'has expired' if response.ended else 'is renewed'}")
 
         self._cluster.loop.create_task(renew())
         self._run(asyncio.sleep(0))
@@ -175,10 +175,12 @@ class ScriptNodes(ExitStack):
                 async with (await self._cluster.client(client)).lock(
                     "job", ttl=5, value=client, **_options(words)
                 ) as self._locks[client]:
-                    self._say(f"{client} holds, token {self._locks[client].fencing_token}")
+                    self._emit(
+                        f"{client} acquires the lock, fencing token {self._locks[client].fencing_token}"
+                    )
                     await release.wait()
             except KvError as error:
-                self._say(f"{client}: {error.message}")
+                self._emit(f"{client}: {error.message}")
 
         group.create_task(hold())
         self._run(asyncio.sleep(0))
@@ -188,18 +190,18 @@ class ScriptNodes(ExitStack):
         self._holders[client][1].set()
         self._run(asyncio.sleep(0))
 
-    def do_fenced(self, client: str) -> None:
+    def do_fenced_write(self, client: str) -> None:
         """Run a transaction that is guarded by this client's lock, as if its request had been delayed."""
         result = self._run(
             self._kv.txn().if_(self._locks[client].is_owner()).then(Put("result", client)).commit()
         )
-        self._say(f"the write of {client} {'takes effect' if result else 'is refused'}")
+        self._emit(f"the write of {client} {'takes effect' if result else 'is rejected'}")
 
-    def do_line(self) -> None:
+    def do_lock_queue(self) -> None:
         """Print the lock's queue and the number of watch events that all nodes have sent."""
-        line = " ".join(ticket.text for ticket in self._run(self._kv.lock_queue("job", limit=99)))
-        woken = sum(self._cluster.node(name).serving.watches.events_sent for name in self._cluster.nodes)
-        self._say(f"line: {line}; woken so far: {woken}")
+        queue = " ".join(key.text for key in self._run(self._kv.lock_queue("job", limit=99)))
+        wakeups = sum(self._cluster.node(name).serving.watches.events_sent for name in self._cluster.nodes)
+        self._emit(f"queue: {queue}; wake-ups so far: {wakeups}")
 
     # ---- watches -----------------------------------------------------------------------------------------
 
@@ -212,7 +214,7 @@ class ScriptNodes(ExitStack):
         self._cluster.loop.create_task(self._listen(watch, call))
         self._run(call.write(request))
 
-    def do_grant(self, watch: str, credit: str = "") -> None:
+    def do_grant_credit(self, watch: str, credit: str = "") -> None:
         """Grant flow control credit for shard 0. The default is the cost of the last response."""
         self._run(self._calls[watch].write(kv_pb2.WatchRequest(grant=int(credit or self._cost))))
 
@@ -226,7 +228,7 @@ class ScriptNodes(ExitStack):
             served = response.served
             self._cost = response.cost or self._cost
             if response.HasField("error"):
-                self.output.append(f"{watch}: ended, {response.error.reason}: {response.error.message}")
+                self.output.append(f"{watch}: closed, {response.error.reason}: {response.error.message}")
                 return
             self._tokens.setdefault(watch, {})[served.shard] = served.session
             state = _enum_name(kv_pb2.WatchState, response.state) + " again" * response.again
@@ -246,6 +248,6 @@ def _format_event(event: kv_pb2.WatchEvent) -> str:
         f"was {event.previous.value_text}" if event.HasField("previous") else "",
         f"({_enum_name(kv_pb2.EventCause, event.cause)})" if event.cause > kv_pb2.EVENT_CAUSE_WRITE else "",
         event.operation_id,
-        "and more" * event.more,
+        "(txn continues)" * event.more,
     ]
     return " ".join(filter(None, words))

@@ -42,7 +42,7 @@ class ScriptShards(PureShards):
         """Create the shards from a command such as `shards 2`."""
         return cls(int(shards))
 
-    def say(self, line: str) -> None:
+    def emit(self, line: str) -> None:
         """Add a line to the output."""
         self.output.append(f"  {line}")
 
@@ -50,11 +50,11 @@ class ScriptShards(PureShards):
 
     def on_sent(self, message: Message) -> None:
         """Print the message."""
-        self.say(describe(message))
+        self.emit(describe(message))
 
     def on_applied(self, shard: PureShard, command: Command, result: ApplyResult) -> None:
         """Print the entry, its result, and the changes to the shard's state."""
-        self.say(
+        self.emit(
             f"{shard.number} applies {len(shard.log)}: {format_command(command)} "
             f"-> {format_apply_result(result)}"
         )
@@ -62,30 +62,30 @@ class ScriptShards(PureShards):
         now = shard_facts(shard)
         changes = [f"{what} {value}" for what, value in now.items() if before.get(what) != value]
         changes += [
-            f"{what} {'free' if what.endswith(' locked by') else 'gone'}"
+            f"{what} {'free' if what.endswith(' locked by') else 'removed'}"
             for what in before
             if what not in now
         ]
         if changes:
-            self.say(f"{shard.number}: {', '.join(changes)}".replace(" locked by free", " free"))
+            self.emit(f"{shard.number}: {', '.join(changes)}".replace(" locked by free", " free"))
         self._printed_state[shard.number] = now
 
     def on_waits(self, shard: PureShard, txn: Txn, holders: tuple[Txn, ...]) -> None:
         """Print the lock holders that the transaction waits for and those that it wounds."""
         wounded = wounded_by(txn, holders)
         text = f"{name_of(txn)} waits for {' '.join(map(name_of, holders))}"
-        self.say(
+        self.emit(
             f"{shard.number}: {text}" + f", and wounds {' '.join(map(name_of, wounded))}" * bool(wounded)
         )
 
     def on_outcome(self, attempt: PureAttempt, outcome: Outcome) -> None:
         """Print the result that the client receives."""
-        self.say(f"{attempt.name} answers: {format_outcome(outcome)}")
+        self.emit(f"{attempt.name} replies: {format_outcome(outcome)}")
 
     def on_state_change(self, attempt: PureAttempt) -> None:
         """Print the coordinator's new state."""
         why = f" ({attempt.machine.reason})" if attempt.machine.reason else ""
-        self.say(f"{attempt.name}: {attempt.machine.state}{why}")
+        self.emit(f"{attempt.name}: {attempt.machine.state}{why}")
 
     # ---- transactions ------------------------------------------------------------------------------------
 
@@ -110,7 +110,7 @@ class ScriptShards(PureShards):
         first = self.attempts[old]
         self.coordinate(new, first.request, first)
 
-    def do_again(self, name: str) -> None:
+    def do_resend(self, name: str) -> None:
         """Make the coordinator resend its unanswered requests."""
         self.attempts[name].resend()
 
@@ -172,7 +172,7 @@ class ScriptShards(PureShards):
         for message in select_messages(self.network, words):
             self.deliver(message)
 
-    def do_repeat(self, *words: str) -> None:
+    def do_duplicate(self, *words: str) -> None:
         """Deliver the selected messages and keep them in the network as duplicates."""
         for message in select_messages(self.network, words):
             self.deliver(message, keep=True)
@@ -201,7 +201,7 @@ class ScriptShards(PureShards):
         """Restart the shard from its store and log. Requests that waited for locks must be resent."""
         flushed = len(self.shards[int(shard)].log) - self.restart(int(shard))
         replayed = len(self.shards[int(shard)].log) - flushed
-        self.say(f"{shard}: loads {flushed} entries' rows, applies {replayed} more")
+        self.emit(f"{shard}: loads {flushed} entries from the store, replays {replayed}")
         assert shard_facts(self.shards[int(shard)]) == self._printed_state[int(shard)]
 
     def do_show(self, *names: str) -> None:
@@ -211,7 +211,7 @@ class ScriptShards(PureShards):
                 facts = ", ".join(
                     f"{what} {value}" for what, value in self._printed_state[shard.number].items()
                 )
-                self.say(f"{shard.number}: log {len(shard.log)}; {facts or 'empty'}")
+                self.emit(f"{shard.number}: log {len(shard.log)}; {facts or 'empty'}")
 
 
 def shard_facts(shard: PureShard) -> dict[str, str]:
@@ -226,7 +226,7 @@ def shard_facts(shard: PureShard) -> dict[str, str]:
     for key, holders in sorted(holders_of(transactions).items()):
         facts[f"{key} locked by"] = " ".join(holders)
     for key in sorted(machine.blocked_writes.keys()):
-        facts[f"{key.decode()} awaits"] = " ".join(
+        facts[f"{key.decode()} blocks"] = " ".join(
             f"{w.origin.node}.{w.origin.incarnation}.{w.sequence}" for w in machine.blocked_writes.at_key(key)
         )
     for (origin, sequence), record in machine.superseded.items():
@@ -291,11 +291,11 @@ def describe(message: Message) -> str:
     state = STATES.Name(answer.state).removeprefix("TRANSACTION_STATE_")
     if isinstance(body, PrepareRequest):
         if state == "PREPARED":
-            return f"{text} yes at {answer.index}" + ", its comparison fails" * (not answer.matched)
+            return f"{text} yes at {answer.index}" + ", compare failed" * (not answer.matched)
         return f"{text} no: {state}" + f", horizon {format_time(answer.horizon)}" * bool(answer.horizon)
     text += f" {state}"
     if isinstance(body, DecideRequest):
-        text += ": executed before" * answer.HasField("executed") + ": too old to know" * answer.HasField(
+        text += ": already executed" * answer.HasField("executed") + ": request id expired" * answer.HasField(
             "expired_clock"
         )
     return text

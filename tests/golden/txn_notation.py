@@ -123,7 +123,7 @@ def format_results(results: Iterable[kv_pb2.BatchResult]) -> str:
 def format_outcome(outcome: Outcome) -> str:
     """Format the result that a client receives."""
     if isinstance(outcome, Aborted):
-        return "aborted, to be tried again"
+        return "aborted, retryable"
     if isinstance(outcome, KvnodeError):
         return outcome.reason
     return f"done{' (else)' * (not outcome.succeeded)}: {format_results(outcome.results)}"
@@ -166,13 +166,13 @@ def format_decision(message: replication_pb2.DecideCommand | replication_pb2.Res
 def format_apply_result(result: ApplyResult) -> str:
     """Format the result of applying an entry."""
     if isinstance(result, Vote):
-        return "yes" if result.matched else "yes, its comparison fails"
+        return "yes" if result.matched else "yes, compare failed"
     if isinstance(result, AlreadyResolved):
-        return f"no, {format_txn_outcome(result.outcome)} already"
+        return f"no, already {format_txn_outcome(result.outcome)}"
     if isinstance(result, Locked):
         return "locked by " + " ".join(map(name_of, result.holders))
     if isinstance(result, Decision):
-        why = ": the request was executed before" * (result.executed is not None)
+        why = ": the request was already executed" * (result.executed is not None)
         if result.forgotten:
             return "forgotten"
         return (
