@@ -224,7 +224,7 @@ sim-replay: setup ## Replay SEED in SCENARIO. WITHOUT="kill,pause" disables faul
 	$(BIN)/python -m tests.sim.run --scenario $(SCENARIO) --seed $(SEED) --without "$(WITHOUT)" $(if $(TRACE),--trace $(TRACE))
 
 sim-soak: setup ## Run new simulator seeds for MINUTES (2), and continue after failures.
-	$(BIN)/python -m tests.sim.run --minutes $(MINUTES) --scenario $(SCENARIO) --keep-going --places
+	$(BIN)/python -m tests.sim.run --minutes $(MINUTES) --scenario $(SCENARIO) --keep-going --crash-points
 
 nemesis: wheel-venv ## Inject faults into real nodes for MINUTES (2) and check the clients' history. SEED repeats a run.
 	$(WHEEL_PYTHON) -m tests.nemesis.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))

@@ -65,20 +65,20 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "mixed": (*PROCESS, *NETWORK, *DISK, *CLOCK),
     "transactions": (*PROCESS, *NETWORK),
     "counters": (*PROCESS, *NETWORK),
-    "hot": (*PROCESS, *NETWORK),
+    "hot-key": (*PROCESS, *NETWORK),
     "leases": ("pause", "SIGTERM", "isolate", "cut one way", "bad network", "slow link", "log hangs"),
-    "places": ("die at a place",),
+    "crash-points": ("die at a place",),
     "lost-disk": (*PROCESS, *NETWORK, *LOST),
-    "damage": (*PROCESS, *DAMAGE),
+    "corruption": (*PROCESS, *DAMAGE),
     "members": (*MEMBERS, *PROCESS, *NETWORK),
     "watches": (*MEMBERS[:3], *PROCESS, *NETWORK),
     "expiry": (*PROCESS, *NETWORK, *CLOCK),
     "backup": (*PROCESS, *NETWORK, "clock jumps", "disk slow", "store hangs"),
     "access": (*PROCESS, *NETWORK),
-    "levels": (*PROCESS, *NETWORK),
+    "upgrade": (*PROCESS, *NETWORK),
     "addresses": ("cannot be called", "nodes move", *PROCESS, *NETWORK),
     "space": (*PROCESS, *NETWORK),
-    "founding": ("disk wiped", "old copy", *PROCESS, *NETWORK),
+    "bootstrap": ("disk wiped", "old copy", *PROCESS, *NETWORK),
     "dates": (WRONG_DATE, *CLOCK, *PROCESS, "partition"),
     "restore": (WRONG_DATE, *PROCESS, *NETWORK),
     "import": (*PROCESS, *NETWORK),
@@ -116,7 +116,7 @@ class Faults:
         ]  # Membership changes get extra weight, so that they happen among the other faults.
         self._interval_s_mean = interval_s_mean
         self._without = without
-        self._places = COMMON + 5 * EXTRA_CRASH_POINTS.get(scenario, ())
+        self._crash_points = COMMON + 5 * EXTRA_CRASH_POINTS.get(scenario, ())
         self.directories = Directories(world, lambda: self.running)
         self.operators = Operators(world, lambda: self.running)
         self._actions: dict[str, Callable[[SimNode], Awaitable[None]]] = {
@@ -229,7 +229,7 @@ class Faults:
 
         Most single points are rarely reached.
         """
-        names = self.rng.sample(self._places, self.rng.choice((1, 3, 10)))
+        names = self.rng.sample(self._crash_points, self.rng.choice((1, 3, 10)))
         if self.rng.random() < 0.5:
             names = [name for name in names if self.world.crash_points.reached[name] < 1000] or names
         self.world.crash_points.plan(names, power=self.rng.random() < 0.5)

@@ -192,7 +192,7 @@ class SimNode:
             on_fatal=self._on_fatal,
             on_removed=self._on_removed,
         )
-        is_initial_member = world.is_founded and self.name in world.initial_members and self.disks == 1
+        is_initial_member = world.is_bootstrapped and self.name in world.initial_members and self.disks == 1
         first_map = bootstrap_map(world.config, world.initial_members) if is_initial_member else None
         if first_map is not None and world.first_rules is not None:
             first_map.access.CopyFrom(world.first_rules)
@@ -446,10 +446,10 @@ class SimNode:
 
         self.disk.on_sync = on_sync
 
-    def die(self, place: str, power: bool) -> None:
+    def die(self, point: str, power: bool) -> None:
         """Crash at a named crash point, and restart later."""
-        self.world.faults["died at a place"] += 1
-        self.kill(f"dies {place}" + (", power lost" if power else ""))
+        self.world.faults["died at a point"] += 1
+        self.kill(f"dies {point}" + (", power lost" if power else ""))
         if power:
             self.world.outside(0.0, self._crash_disk, self.life)
         self.world.outside(self.world.rng.uniform(0.01, 2.0), self.start)

@@ -144,7 +144,7 @@ class Network:
         trace: Trace | None = None,
     ) -> None:
         """Create the network outside all groups, so that its timers survive a paused or killed node."""
-        self.on_crash_point: Callable[[str, str], bool] = lambda node, place: False
+        self.on_crash_point: Callable[[str, str], bool] = lambda node, point: False
         """Called with the node and the crash point that a message reaches. Returns True if the node crashed.
         """
         self.quality = quality or LinkQuality()

@@ -71,7 +71,7 @@ def in_restored_cluster(
         nodes=nodes,
         shards=shards,
         replication_factor=min(3, nodes),
-        is_founded=False,
+        is_bootstrapped=False,
     )
     log_to(cluster)
 

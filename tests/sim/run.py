@@ -46,7 +46,7 @@ class Total:
     operations: Counter[str] = field(default_factory=Counter)
     faults: Counter[str] = field(default_factory=Counter)
     counts: Counter[str] = field(default_factory=Counter)
-    places: Counter[str] = field(default_factory=Counter)
+    visits: Counter[str] = field(default_factory=Counter)
     crashes: Counter[str] = field(default_factory=Counter)
     started: float = field(default_factory=time.perf_counter)
     replayed_s: float = 0.0
@@ -61,7 +61,7 @@ class Total:
             (self.operations, result.operations),
             (self.faults, result.faults),
             (self.counts, result.counts),
-            (self.places, result.places),
+            (self.visits, result.visits),
             (self.crashes, result.crashes),
         ):
             mine.update(other)
@@ -81,9 +81,9 @@ class Total:
 
     def summary(self) -> str:
         """Return the multi-line summary."""
-        never = [name for name in CRASH_POINTS if not self.places[name]]
+        never = [name for name in CRASH_POINTS if not self.visits[name]]
         some = (
-            f", and {len(never) - NEVER_SHOWN_MAX} more (--places shows all)"
+            f", and {len(never) - NEVER_SHOWN_MAX} more (--crash-points shows all)"
             if len(never) > NEVER_SHOWN_MAX
             else ""
         )
@@ -229,7 +229,9 @@ def main() -> int:
     parser.add_argument(
         "--tail", type=int, default=60, help="number of trace lines to show for a failure (default: 60)"
     )
-    parser.add_argument("--places", action="store_true", help="print how often each crash point was reached")
+    parser.add_argument(
+        "--crash-points", action="store_true", help="print how often each crash point was reached"
+    )
     parser.add_argument("--seed", help="replay this seed")
     parser.add_argument(
         "--without", default="", help="with --seed: fault kinds or workloads (transactions, sdk) to disable"
@@ -246,8 +248,8 @@ def main() -> int:
     tasks = _tasks(scenarios, names if arguments.minutes else itertools.islice(names, arguments.seeds))
     total = run_many(tasks, arguments.jobs, until, keep_going=arguments.keep_going, tail=arguments.tail)
     print(total.summary())
-    if arguments.places:
-        print(table(total.places, total.crashes))
+    if arguments.crash_points:
+        print(table(total.visits, total.crashes))
     if total.failed:
         print(minimise(total.failed[0], command))
     return bool(total.failed)

@@ -65,6 +65,10 @@ from .workloads.watches import Watchers
 from .world import World, log_to
 
 STEPS_MAX = 6_000_000
+SEED_PREFIXES = {"bootstrap": "founding", "corruption": "damage", "upgrade": "levels"}
+"""A scenario's name is part of its random seed. Renamed scenarios keep their former names for that purpose,
+so that the seeds in `tests/seeds/` still produce the same runs.
+"""
 
 
 class Mix(NamedTuple):
@@ -149,7 +153,7 @@ class Result:
     operations: Counter[str] = field(default_factory=Counter)
     faults: Counter[str] = field(default_factory=Counter)
     counts: Counter[str] = field(default_factory=Counter)
-    places: Counter[str] = field(default_factory=Counter)
+    visits: Counter[str] = field(default_factory=Counter)
     """The number of visits to each crash point."""
     crashes: Counter[str] = field(default_factory=Counter)
     """The number of crashes at each crash point."""
@@ -199,7 +203,7 @@ class Simulation:
             replication_factor=factor,
             leader_lease=leases,
             spares=spares,
-            is_founded=legacy is None,
+            is_bootstrapped=legacy is None,
             clocks_keep_bound=bool(mix.holders),
             is_successor=legacy is not None,
         )
@@ -248,7 +252,7 @@ class Simulation:
         self._successor = legacy and Successor(
             self.world, legacy, migration == "import", self.holders, self.queues
         )
-        self.releases = UpgradeWorkload(self.world, self.faults.operators)
+        self.upgrades = UpgradeWorkload(self.world, self.faults.operators)
         self.fault_time = rng.uniform(5.0, mix.fault_time_s_max) + 10.0 * (scenario == "expiry")
         if scenario in MIGRATIONS:
             self.fault_time /= 2
@@ -260,7 +264,7 @@ class Simulation:
 
     async def run(self) -> None:
         """Run all phases."""
-        with self.releases.installed() if self.scenario == "levels" else nullcontext():
+        with self.upgrades.installed() if self.scenario == "upgrade" else nullcontext():
             await self._run()
 
     async def _run(self) -> None:
@@ -279,8 +283,8 @@ class Simulation:
             workload.start()
         if self._successor is not None:
             self._successor.start()
-        if self.scenario == "levels":
-            self.releases.start()
+        if self.scenario == "upgrade":
+            self.upgrades.start()
         faults = self.loop.create_task(self.faults.run(), name="faults")
         await world.sleep_until_violation(self.fault_time)
         self.faults.running = False
@@ -294,7 +298,7 @@ class Simulation:
             self.faults.heal()  # Bootstrapping a new cluster needs all its nodes.
             await self._demand_progress("in the new cluster", [])
             await self._successor.finish(self.progress_bound)
-        await self.releases.stop()
+        await self.upgrades.stop()
         dead = await self._interrupt_membership_change() or self._choose_dead()
         world.note("", f"a majority is healed; dead: {dead}")
         self.faults.heal(dead)
@@ -305,13 +309,13 @@ class Simulation:
             )  # After a long absence, a returning node may not know any of the current leaders.
         world.note("", "all are healed")
         self.faults.heal()
-        if self.scenario == "levels":
-            await self.releases.finish(self.progress_bound)
+        if self.scenario == "upgrade":
+            await self.upgrades.finish(self.progress_bound)
         await self._demand_progress("with all healed", [])
         if self.scenario == "addresses":
             await self._demand_progress_without_calls_to_a_leader()
         await self._stop_clients()
-        if self.scenario == "hot" and not world.violations:
+        if self.scenario == "hot-key" and not world.violations:
             await check_hot_key(world)
         await self._converge()
         await self.watchers.stop(self.progress_bound)
@@ -565,12 +569,12 @@ def simulate(
     simulation = partial(Simulation, migration=migration)
     phases = (
         BootstrapScenario
-        if scenario == "founding"
+        if scenario == "bootstrap"
         else FullStoreScenario
         if scenario == "space"
         else simulation
     )
-    name = f"{scenario}/{seed}"
+    name = f"{SEED_PREFIXES.get(scenario, scenario)}/{seed}"
     first = _run_cluster(result, name, lambda loop, trace: phases(loop, trace, scenario, without), sink, tail)
     if migration and result.ok:
         second = partial(simulation, scenario=scenario, without=without, legacy=first.legacy)
@@ -611,7 +615,7 @@ def _run_cluster(
     fuzz = _fuzz(result.seed)
     try:
         # When all clients use one key, small limits would reject most of their requests.
-        with nullcontext() if result.scenario == "hot" else small_bounds(random.Random(f"{name}/bounds")):
+        with nullcontext() if result.scenario == "hot-key" else small_bounds(random.Random(f"{name}/bounds")):
             run(lambda loop: main(loop), seed=name, until=600.0, steps_max=STEPS_MAX, strict=False, fuzz=fuzz)
     except SimulationError as error:
         result.violations.append(Violation("the run terminates", str(error)[:3000]))
@@ -627,9 +631,9 @@ def _run_cluster(
         result.violations += world.violations
         result.faults += world.faults + world.network.faults
         result.counts.update({**world.counts, FAST_PATH: world.network.messages[FAST_PATH]})
-        result.places += world.crash_points.reached
+        result.visits += world.crash_points.reached
         result.crashes += world.crash_points.crashes
-        if unlisted_points := unlisted(result.places):
+        if unlisted_points := unlisted(result.visits):
             result.violations.append(
                 Violation("the harness works", f"unlisted crash points: {unlisted_points}")
             )

@@ -23,44 +23,44 @@ def test_crash_point_names_are_unique() -> None:
 
 def test_planned_crash_happens_once_at_the_first_point_reached() -> None:
     died: list[tuple[str, bool]] = []
-    places = CrashPoints(lambda sim, place, power: died.append((place, power)))
-    places.plan(["after sync log", "before apply of put"], power=True)
-    assert not places.reach(_sim(), "before sync log")
-    assert places.reach(_sim(), "after sync log")
-    assert not places.reach(_sim(), "before apply of put")
+    points = CrashPoints(lambda sim, point, power: died.append((point, power)))
+    points.plan(["after sync log", "before apply of put"], power=True)
+    assert not points.reach(_sim(), "before sync log")
+    assert points.reach(_sim(), "after sync log")
+    assert not points.reach(_sim(), "before apply of put")
     assert died == [("after sync log", True)]
-    assert places.reached["before apply of put"] == 1
-    assert places.crashes == {"after sync log": 1}
+    assert points.reached["before apply of put"] == 1
+    assert points.crashes == {"after sync log": 1}
 
 
 def test_crash_before_an_operation_prevents_it() -> None:
     """A crash after the operation leaves it done."""
     done: list[str] = []
-    places = CrashPoints(lambda *_: None)
-    operation = places.around(_sim(), "sync log", done.append)
-    places.plan(["before sync log"], power=False)
+    points = CrashPoints(lambda *_: None)
+    operation = points.around(_sim(), "sync log", done.append)
+    points.plan(["before sync log"], power=False)
     with pytest.raises(PowerCut):
         operation("first")
-    places.plan(["after sync log"], power=False)
+    points.plan(["after sync log"], power=False)
     with pytest.raises(PowerCut):
         operation("second")
     assert done == ["second"]
 
 
 def test_no_crash_of_a_dead_node_or_after_the_fault_phase() -> None:
-    places = CrashPoints(lambda *_: pytest.fail("no node may crash"))
-    places.plan(["steps down"], power=False)
-    assert not places.reach(_sim(up=False), "steps down")
-    assert not places.reach(None, "steps down")
-    places.running = False
-    assert not places.reach(_sim(), "steps down")
+    points = CrashPoints(lambda *_: pytest.fail("no node may crash"))
+    points.plan(["steps down"], power=False)
+    assert not points.reach(_sim(up=False), "steps down")
+    assert not points.reach(None, "steps down")
+    points.running = False
+    assert not points.reach(_sim(), "steps down")
 
 
 def test_unlisted_crash_point_is_reported() -> None:
-    places = CrashPoints(lambda *_: None)
-    places.reach(_sim(), CRASH_POINTS[0])
-    places.reach(_sim(), "nowhere")
-    assert unlisted(places.reached) == ["nowhere"]
+    points = CrashPoints(lambda *_: None)
+    points.reach(_sim(), CRASH_POINTS[0])
+    points.reach(_sim(), "nowhere")
+    assert unlisted(points.reached) == ["nowhere"]
 
 
 def test_message_names_distinguish_entries_and_forwarding() -> None:

@@ -55,7 +55,7 @@ def test_summary_counts_seeds_failures_and_unreached_crash_points() -> None:
     total = run.Total()
     total.add(_result("1"))
     failed = _result("2", "progress", kill=3)
-    failed.places[CRASH_POINTS[0]] = 7
+    failed.visits[CRASH_POINTS[0]] = 7
     failed.crashes[CRASH_POINTS[0]] = 1
     total.add(failed)
     shown = total.summary()
@@ -63,7 +63,7 @@ def test_summary_counts_seeds_failures_and_unreached_crash_points() -> None:
     assert f"crashed at 1 of {len(CRASH_POINTS)} points" in shown
     assert CRASH_POINTS[0] not in shown
     assert CRASH_POINTS[1] in shown
-    assert f"{CRASH_POINTS[0]} " in table(total.places, total.crashes)
+    assert f"{CRASH_POINTS[0]} " in table(total.visits, total.crashes)
 
 
 def test_run_many_stops_at_the_first_failure_without_keep_going(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -463,10 +463,10 @@ class _Connection:
         if call is not None:
             call.cancel()
 
-    def on_answer(self, place: str) -> None:
+    def on_answer(self, point: str) -> None:
         """Reach the crash point just before a response is sent."""
         if self.network._node(self.target).life == self._life:
-            self.network.on_crash_point(self.target, place)
+            self.network.on_crash_point(self.target, point)
 
     def send_status(self, number: int, status: Status) -> None:
         """Send a call's status, unless the server's process has died."""

@@ -48,7 +48,7 @@ class World:
         replication_factor: int,
         leader_lease: bool | None = None,
         spares: int = 0,
-        is_founded: bool = True,
+        is_bootstrapped: bool = True,
         clocks_keep_bound: bool = False,
         is_successor: bool = False,
     ) -> None:
@@ -62,7 +62,7 @@ class World:
             replication_factor: The number of replicas per shard.
             leader_lease: Whether leaders use leases. None lets the seed decide.
             spares: The number of extra machines that may join later.
-            is_founded: True if the nodes start with the initial cluster map, False if they must bootstrap.
+            is_bootstrapped: True if the nodes start with the initial cluster map instead of bootstrapping.
             clocks_keep_bound: Keep the drift within `clock.drift_max` even without leader leases.
             is_successor: True if the cluster replaces a lost one. It starts an hour later with another id.
         """
@@ -90,23 +90,23 @@ class World:
         self.over = False
         """True once the run has ended. Violations during teardown are ignored."""
         self.network = Network(loop, loop.random("network"), trace=trace)
-        self.crash_points = CrashPoints(lambda sim, place, power: sim.die(place, power))
-        self.network.on_crash_point = lambda name, place: (
-            name in self.nodes and self.crash_points.reach(self.nodes[name], place)
+        self.crash_points = CrashPoints(lambda sim, point, power: sim.die(point, power))
+        self.network.on_crash_point = lambda name, point: (
+            name in self.nodes and self.crash_points.reach(self.nodes[name], point)
         )
         self.config = self._random_config(nodes + spares, shards, replication_factor)
         self.initial_members = list(self.config.cluster.members)[:nodes]
-        self.is_founded = is_founded
+        self.is_bootstrapped = is_bootstrapped
         if leader_lease is not None:
             election = self.config.election.model_copy(update={"leader_lease": leader_lease})
             self.config = self.config.model_copy(update={"election": election})
         self.network.addresses = dict(self.config.cluster.members)
         self.listed: dict[NodeName, Mapping[NodeName, str]] = {}
         """The `cluster.members` setting of the nodes whose configuration files are not kept up to date."""
-        if spares and not is_founded:
+        if spares and not is_bootstrapped:
             # Bootstrap waits for all configured nodes, so the initial members list only each other.
-            founders = {name: self.config.cluster.members[name] for name in self.initial_members}
-            self.listed = dict.fromkeys(founders, founders)
+            initial = {name: self.config.cluster.members[name] for name in self.initial_members}
+            self.listed = dict.fromkeys(initial, initial)
         self.nodes = {name: SimNode(self, name) for name in self.config.cluster.members}
         self.counts: Counter[str] = Counter()
         self.on_configured: Callable[[SimNode, Replica], None] = lambda sim, replica: None

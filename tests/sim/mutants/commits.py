@@ -56,7 +56,7 @@ MUTANTS = (
         "commit-forgotten-at-once",
         "The anchor does not record a commit, so a later status request aborts the transaction (CockroachDB "
         "issue 104309).",
-        ("transactions", "places"),
+        ("transactions", "crash-points"),
         (
             Change(
                 TRANSACTIONS,
@@ -216,7 +216,7 @@ MUTANTS = (
         "ended-transactions-without-horizon",
         "A shard evicts a transaction's outcome without advancing its horizon, so a late prepare holds its "
         "locks forever or commits.",
-        ("transactions", "places"),
+        ("transactions", "crash-points"),
         (
             Change(
                 TRANSACTIONS,

@@ -55,7 +55,7 @@ MUTANTS = (
         "recovered-tail-not-synced",
         "After a failed sync, a restart treats the WAL's tail in the page cache as durable, so a later "
         "power failure loses it.",
-        ("mixed", "damage"),
+        ("mixed", "corruption"),
         (
             Change(
                 WAL,
@@ -81,7 +81,7 @@ MUTANTS = (
     Mutant(
         "log-cut-before-flush",
         "The WAL is truncated before the flush has committed to the store.",
-        ("disks", "places", "mixed"),
+        ("disks", "crash-points", "mixed"),
         (
             Change(
                 FLUSHER,
@@ -95,7 +95,7 @@ MUTANTS = (
         "log-cut-to-its-end",
         "The WAL is truncated up to its last entry instead of the flushed index, which loses entries that "
         "are durable but not yet applied.",
-        ("mixed", "places", "crashes"),
+        ("mixed", "crash-points", "crashes"),
         (
             Change(
                 FLUSHER,
@@ -156,7 +156,7 @@ MUTANTS = (
         "corruption-cut-as-torn-tail",
         "A corrupt record in the middle of the WAL is treated as a torn tail, and all later records are "
         "discarded (Alagappan et al., FAST 2018).",
-        ("damage",),
+        ("corruption",),
         (
             Change(WAL, "        if corruption is not None:\n", "        if False:\n"),
             Change(

@@ -144,7 +144,7 @@ MUTANTS = (
         "lost-disk-may-vote",
         "A node that returns with an empty disk keeps its old identity and votes again, although Raft "
         "requires stable storage.",
-        ("lost-disk", "founding"),
+        ("lost-disk", "bootstrap"),
         (
             Change(
                 "kvnode.membership.bootstrap",

@@ -213,7 +213,7 @@ MUTANTS = (
     Mutant(
         "increments-share-a-revision",
         "One log entry applies several eventual increments of a key.",
-        ("counters", "hot"),
+        ("counters", "hot-key"),
         (
             Change(
                 "kvnode.protocol.eventual.pending",

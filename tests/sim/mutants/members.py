@@ -176,7 +176,7 @@ MUTANTS = (
         "upgrade-finished-without-the-silent",
         "An upgrade assumes that an unresponsive member runs the new release, so that member later receives "
         "entries that it does not understand (Consul issue 2889).",
-        ("levels",),
+        ("upgrade",),
         (
             Change(
                 CONTROLLER,
@@ -188,10 +188,10 @@ MUTANTS = (
         ),
     ),
     Mutant(
-        "level-raised-before-the-directories",
+        "cluster-version-raised-before-data-dirs",
         "A member reports that it is ready for the next cluster version without upgrading its data "
         "directory, so the previous release can still open it.",
-        ("levels",),
+        ("upgrade",),
         (
             Change(
                 CONTROLLER,
@@ -201,10 +201,10 @@ MUTANTS = (
         ),
     ),
     Mutant(
-        "founded-by-a-majority",
+        "bootstrapped-by-a-majority",
         "Empty nodes bootstrap a cluster as soon as a majority responds, so nodes that lost their disks "
         "outvote the one that has the data (hashicorp/raft issue 122).",
-        ("founding",),
+        ("bootstrap",),
         (
             Change(
                 BOOTSTRAP,
@@ -239,10 +239,10 @@ MUTANTS = (
         ),
     ),
     Mutant(
-        "old-copies-trusted",
+        "stale-data-dirs-trusted",
         "Peers do not check a node's incarnations, so a stale copy of its data directory votes again "
         "(Redpanda issue 9766, CockroachDB issue 29524).",
-        ("founding",),
+        ("bootstrap",),
         (
             Change(
                 "kvnode.runtime.incarnations",

@@ -136,8 +136,8 @@ class BackupWorkload:
             await self._world.sleep(self._rng.expovariate(1 / self._pause_s_mean))
             await self._try(self._rng.choice([sim.name for sim in self._world.nodes.values() if sim.belongs]))
 
-    def _on_crash_point(self, sim: SimNode | None, place: str) -> None:
-        if place in RISKY_CRASH_POINTS and sim is not None and self._world.loop.now >= self._next_targeted_at:
+    def _on_crash_point(self, sim: SimNode | None, point: str) -> None:
+        if point in RISKY_CRASH_POINTS and sim is not None and self._world.loop.now >= self._next_targeted_at:
             self._next_targeted_at = self._world.loop.now + self._pause_s_mean
             self._world.outside(0.0, self._start_one, sim.name)
 

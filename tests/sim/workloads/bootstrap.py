@@ -45,7 +45,7 @@ class BootstrapScenario:
             shards=rng.choice((1, 2)),
             replication_factor=factor,
             leader_lease=False,
-            is_founded=False,
+            is_bootstrapped=False,
         )
         self.rng = rng
         self.loop = loop

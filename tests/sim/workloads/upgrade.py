@@ -1,4 +1,4 @@
-"""The `levels` scenario: rolling upgrades to a simulated next release, and rollbacks, under faults.
+"""The `upgrade` scenario: rolling upgrades to a simulated next release, and rollbacks, under faults.
 
 The workload tracks the release of each machine. It checks that no node runs in a cluster whose cluster
 version it does not support (ADR 12).
