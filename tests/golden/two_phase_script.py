@@ -67,7 +67,8 @@ class ScriptShards(PureShards):
             if what not in now
         ]
         if changes:
-            self.emit(f"{shard.number}: {', '.join(changes)}".replace(" locked by free", " free"))
+            text = ", ".join(changes).replace(" locked by free", " free")
+            self.emit(f"{shard.number}: {text}".replace(" blocks removed", " unblocked"))
         self._printed_state[shard.number] = now
 
     def on_waits(self, shard: PureShard, txn: Txn, holders: tuple[Txn, ...]) -> None:

@@ -50,7 +50,7 @@ class Directories:
 
     def actions(self) -> dict[str, Callable[[SimNode], Awaitable[None]]]:
         """Return the faults by name."""
-        return {"disk wiped": self._wipe, "old copy": self.copy}
+        return {"disk wiped": self._wipe, "stale data directory": self.copy}
 
     def _later(self, sim: SimNode, low: float, high: float) -> None:
         self.world.outside(self._rng.uniform(low, high), lambda: sim.start() if self._is_running() else None)
@@ -105,7 +105,7 @@ class Directories:
             known = self._peers_with_later_incarnation(sim, copy)
             if known is not None and known == before:
                 if may_still():
-                    self.world.counts["old copies"] += 1
+                    self.world.counts["stale data directories"] += 1
                     sim.lose_disk(copy)
                     sim.start()
                 return

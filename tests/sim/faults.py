@@ -29,32 +29,41 @@ from .world import World
 PROCESS = (
     "kill",
     "power loss",
-    "die within a sync",
-    "die at a place",
+    "crash during a sync",
+    "crash at a crash point",
     "pause",
     "SIGTERM",
-    "power loss of all",
+    "cluster power loss",
 )
-NETWORK = ("partition", "isolate", "cut one way", "flap", "bad network", "slow link", "bridge")
+NETWORK = ("partition", "isolate", "one-way partition", "flap", "bad network", "slow link", "bridge")
 DISK = (
-    "log hangs",
+    "WAL hangs",
     "store hangs",
     "disk slow",
     "write fails",
     "sync fails",
     "commit fails",
     "disk full",
-    "die within a sync",
+    "crash during a sync",
 )
 CLOCK = ("clock jumps", "clock drifts", "clock strobes")
 WRONG_DATE = "clock shows a wrong date"
 WRONG_DATE_MS = (300_000, 3_600_000, 86_400_000, 30 * 86_400_000, 300 * 86_400_000)
 LOST = ("disk lost",)
-DAMAGE = ("bits flip",)
-ALWAYS = (*LOST, *DAMAGE, "node joins", "disk wiped", "old copy", "nodes move", WRONG_DATE, *TARGETED)
-"""The kinds that every run of a scenario that permits them enables. `LOST` and `DAMAGE` strike only once."""
+CORRUPTION = ("bits flip",)
+ALWAYS = (
+    *LOST,
+    *CORRUPTION,
+    "node joins",
+    "disk wiped",
+    "stale data directory",
+    "addresses change",
+    WRONG_DATE,
+    *TARGETED,
+)
+"""The kinds that are always enabled if the scenario permits them. `LOST` and `CORRUPTION` strike once."""
 
-MEMBERS = ("node joins", "node leaves", "node is drained", "node is replaced", "copies change")
+MEMBERS = ("node joins", "node leaves", "node is drained", "node is replaced", "replication factor changes")
 
 SCENARIOS: dict[str, Sequence[str]] = {
     "calm": (),
@@ -66,23 +75,23 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "transactions": (*PROCESS, *NETWORK),
     "counters": (*PROCESS, *NETWORK),
     "hot-key": (*PROCESS, *NETWORK),
-    "leases": ("pause", "SIGTERM", "isolate", "cut one way", "bad network", "slow link", "log hangs"),
-    "crash-points": ("die at a place",),
+    "leases": ("pause", "SIGTERM", "isolate", "one-way partition", "bad network", "slow link", "WAL hangs"),
+    "crash-points": ("crash at a crash point",),
     "lost-disk": (*PROCESS, *NETWORK, *LOST),
-    "corruption": (*PROCESS, *DAMAGE),
+    "corruption": (*PROCESS, *CORRUPTION),
     "members": (*MEMBERS, *PROCESS, *NETWORK),
     "watches": (*MEMBERS[:3], *PROCESS, *NETWORK),
     "expiry": (*PROCESS, *NETWORK, *CLOCK),
     "backup": (*PROCESS, *NETWORK, "clock jumps", "disk slow", "store hangs"),
     "access": (*PROCESS, *NETWORK),
     "upgrade": (*PROCESS, *NETWORK),
-    "addresses": ("cannot be called", "nodes move", *PROCESS, *NETWORK),
+    "addresses": ("inbound calls blocked", "addresses change", *PROCESS, *NETWORK),
     "space": (*PROCESS, *NETWORK),
-    "bootstrap": ("disk wiped", "old copy", *PROCESS, *NETWORK),
+    "bootstrap": ("disk wiped", "stale data directory", *PROCESS, *NETWORK),
     "dates": (WRONG_DATE, *CLOCK, *PROCESS, "partition"),
     "restore": (WRONG_DATE, *PROCESS, *NETWORK),
     "import": (*PROCESS, *NETWORK),
-    "everything": (WRONG_DATE, "cannot be called", *MEMBERS, *PROCESS, *NETWORK, *DISK, *CLOCK),
+    "everything": (WRONG_DATE, "inbound calls blocked", *MEMBERS, *PROCESS, *NETWORK, *DISK, *CLOCK),
     "failover": (BUSY_LEADER_DIES,),
     "lost-acks": (LEADER_LOSES_ACKS,),
     "divergence": (LEADER_DIVERGES,),
@@ -122,21 +131,21 @@ class Faults:
         self._actions: dict[str, Callable[[SimNode], Awaitable[None]]] = {
             "kill": self._kill,
             "power loss": self._power_loss,
-            "power loss of all": self._power_loss_of_all,
-            "die within a sync": self._die_within_a_sync,
-            "die at a place": self._die_at_a_place,
+            "cluster power loss": self._cluster_power_loss,
+            "crash during a sync": self._crash_during_sync,
+            "crash at a crash point": self._crash_at_crash_point,
             "pause": self._pause,
             "SIGTERM": self._sigterm,
             "partition": self._partition,
             "isolate": self._isolate,
-            "cut one way": self._cut_one_way,
+            "one-way partition": self._one_way_partition,
             "flap": self._flap,
             "bad network": self._bad_network,
             "slow link": self._slow_link,
             "bridge": self._bridge,
-            "cannot be called": self._cannot_be_called,
-            "nodes move": self._nodes_move,
-            "log hangs": self._log_hangs,
+            "inbound calls blocked": self._block_inbound_calls,
+            "addresses change": self._change_addresses,
+            "WAL hangs": self._wal_hangs,
             "store hangs": self._store_hangs,
             "disk slow": self._disk_slow,
             "write fails": self._write_fails,
@@ -214,17 +223,17 @@ class Faults:
             node.lose_power()
         self._later(0.01, 3.0, node.start)
 
-    async def _power_loss_of_all(self, _: SimNode) -> None:
+    async def _cluster_power_loss(self, _: SimNode) -> None:
         for node in self.world.nodes.values():
             if node.up:
                 node.lose_power()
             self._later(0.01, 2.0, node.start)
 
-    async def _die_within_a_sync(self, node: SimNode) -> None:
+    async def _crash_during_sync(self, node: SimNode) -> None:
         if node.up and node.disk.on_sync is None:
             node.die_at_sync(self.rng.choice((1, 1, 2, 3, 8, 20)), self.rng.random() < 0.5)
 
-    async def _die_at_a_place(self, _: SimNode) -> None:
+    async def _crash_at_crash_point(self, _: SimNode) -> None:
         """Crash the first node that reaches one of several crash points.
 
         Most single points are rarely reached.
@@ -271,7 +280,7 @@ class Faults:
         first, second = self.rng.sample(list(self.world.nodes), 2)
         return first, second
 
-    async def _cut_one_way(self, _: SimNode) -> None:
+    async def _one_way_partition(self, _: SimNode) -> None:
         source, target = self._random_pair()
         self.world.network.cut(source, target)
         self._later(0.1, 6.0, self.world.network.heal, source, target)
@@ -282,17 +291,17 @@ class Faults:
         self.world.network.partition(others[:half], others[half:])
         self._later(0.1, 6.0, self.world.network.heal)
 
-    async def _cannot_be_called(self, node: SimNode) -> None:
+    async def _block_inbound_calls(self, node: SimNode) -> None:
         self.world.network.set_callable(node.name, False)
         self._later(1.0, 12.0, self.world.network.set_callable, node.name, True)
 
-    async def _nodes_move(self, _: SimNode) -> None:
+    async def _change_addresses(self, _: SimNode) -> None:
         """Restart some nodes at each other's addresses. One of them may get an unused address."""
         world = self.world
         names = self.rng.sample(list(world.nodes), self.rng.choice((1, 1, 2, len(world.nodes))))
         addresses = [world.network.addresses[name] for name in (*names[1:], names[0])]
         if self.rng.random() < 0.7:
-            addresses[0] = f"127.0.0.2:{7400 + world.faults['nodes move']}"
+            addresses[0] = f"127.0.0.2:{7400 + world.faults['addresses change']}"
         for name in names:
             world.nodes[name].kill("moves")
             self._later(0.01, 3.0, world.nodes[name].start)
@@ -314,7 +323,7 @@ class Faults:
 
     # ---- Disks ----
 
-    async def _log_hangs(self, node: SimNode) -> None:
+    async def _wal_hangs(self, node: SimNode) -> None:
         if node.log_worker is not None and node.group is not None:
             node.log_worker.hang()
             self._later(0.05, self.rng.choice((0.5, 5.0)), self._recover, node, node.life)

@@ -210,7 +210,7 @@ class SimNode:
             if isinstance(error, OutOfSpace):
                 world.outside(0.5, self.start)
             elif isinstance(error, Corrupt) and self.damage:
-                world.counts["damage found"] += 1
+                world.counts["corruption detected"] += 1
                 self.lost = True
             elif not isinstance(error, (PowerCut, DiskFailed)):
                 world.violate("a node starts", f"{self.name}: {error!r}")
@@ -352,10 +352,10 @@ class SimNode:
 
     def _on_fatal(self, error: BaseException) -> None:
         if isinstance(error, StaleDataDir) and self.is_copy:
-            self.world.counts["old copies ended"] += 1
+            self.world.counts["stale data directories rejected"] += 1
             self.failed = True
-            self.damage = "an old copy"
-            self.world.outside(0.0, self.kill, "ends: its data directory is an old copy")
+            self.damage = "a stale data directory"
+            self.world.outside(0.0, self.kill, "exits: its data directory is stale")
             return
         by_disk = isinstance(error, (DiskFailed, PowerCut))
         if self.failed or not self.up:
@@ -407,7 +407,7 @@ class SimNode:
 
     def lose_disk(self, copy: Directory | None = None) -> None:
         """Replace the disk with an empty one or a stale copy. The peers must not let the node vote again."""
-        self.kill("its data directory is replaced by an old copy" if copy else "disk lost")
+        self.kill("its data directory is replaced by a stale copy" if copy else "disk lost")
         self.lost = True
         self.former = self.former or self.durable
         self.new_disk(copy)

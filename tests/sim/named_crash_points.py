@@ -84,10 +84,10 @@ COMMANDS = tuple(
 )
 NODE_RECORDS = {
     CLOCK_RECORD: "clock bound",
-    PEERS_RECORD: "others' starts",
-    ALIVE_RECORD: "sign of life",
-    MAP_RECORD: "cluster's map",
-    FORMER_RECORD: "shards given away",
+    PEERS_RECORD: "peer incarnations",
+    ALIVE_RECORD: "liveness record",
+    MAP_RECORD: "cluster map",
+    FORMER_RECORD: "removed replicas",
 }
 RECORDS = ("hard state", "entry", "snapshot mark", "eventual write", *NODE_RECORDS.values(), "failure event")
 DISK_OPERATIONS = (
@@ -113,11 +113,11 @@ DISK_OPERATIONS = (
 STEPS = (
     "change of replicas",
     "freezing",
-    "cut of the log",
+    "WAL truncation",
     "store commit",
     "store replacement",
-    "flush's end",
-    "snapshot's takeover",
+    "flush completion",
+    "snapshot installation",
     "reload",
 )
 ROLES = ("becomes candidate", "becomes leader", "steps down")
@@ -244,7 +244,7 @@ class CrashPoints:
             for kind in kinds:
                 self.within(sim, f"after logging of {kind}")
 
-        log.write, log.truncate = instrumented, self.around(sim, "cut of the log", log.truncate)
+        log.write, log.truncate = instrumented, self.around(sim, "WAL truncation", log.truncate)
 
     def watch_replica(self, sim: SimNode, replica: Replica) -> None:
         """Add crash points to a replica's applies, flushes, snapshot installations and role changes."""
@@ -276,8 +276,10 @@ class CrashPoints:
         watched.ready = ready_within
         watched.configure = self.around(sim, "change of replicas", replica.configure)
         watched.before_freeze = self.around(sim, "freezing", replica.before_freeze)
-        watched.on_flushed = self.around(sim, "flush's end", replica.on_flushed)
-        watched.on_snapshot_installed = self.around(sim, "snapshot's takeover", replica.on_snapshot_installed)
+        watched.on_flushed = self.around(sim, "flush completion", replica.on_flushed)
+        watched.on_snapshot_installed = self.around(
+            sim, "snapshot installation", replica.on_snapshot_installed
+        )
         machine.reload = self.around(sim, "reload", machine.reload)
 
 

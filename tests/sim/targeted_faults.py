@@ -19,7 +19,7 @@ from .world import World
 BUSY_LEADER_DIES = "busy leader dies"
 LEADER_LOSES_ACKS = "leader loses acknowledgements"
 LEADER_DIVERGES = "leader diverges"
-LEADER_STALLS = "leader's log stalls"
+LEADER_STALLS = "leader WAL stalls"
 MEMBER_MISSES_CHANGES = "member misses changes"
 TARGETED = (BUSY_LEADER_DIES, LEADER_LOSES_ACKS, LEADER_DIVERGES, LEADER_STALLS, MEMBER_MISSES_CHANGES)
 

@@ -44,7 +44,7 @@ PURPOSES = {
         "changes of replicas",
         "writes rejected by a full store",
         "restored keys read",
-        "cannot be called",
+        "inbound calls blocked",
         "partition",
         "store hangs",
     ),
@@ -54,12 +54,12 @@ PURPOSES = {
         "writes rejected by a full store",
         "keys imported",
         "imports resumed",
-        "cannot be called",
+        "inbound calls blocked",
         "bridge",
         "disk full",
-        "power loss of all",
+        "cluster power loss",
     ),
-    ("addresses", "8"): ("cannot be called", "nodes move"),
+    ("addresses", "8"): ("inbound calls blocked", "addresses change"),
 }
 """The events and faults that some saved seeds must produce, since a workload that always fails checks
 nothing.

@@ -120,11 +120,11 @@ class BootstrapScenario:
         if known is None:
             if not dead:
                 world.violate(
-                    "a cluster is founded when all of its nodes are there",
+                    "a cluster bootstraps once all its nodes are up",
                     f"no cluster {self.bound} s after all nodes started",
                 )
             return
-        world.counts["clusters founded"] += 1
+        world.counts["clusters bootstrapped"] += 1
         originals = self._originals(known, dead)
         shards = [_is_majority(originals, shard.now.voters) for shard in known.shards]
         if all(shards):
@@ -173,9 +173,7 @@ class BootstrapScenario:
                 return
             await world.sleep(0.1)
         if stale_running and originals:
-            world.violate(
-                "an old copy of a data directory ends its node", f"{stale_running} are still running"
-            )
+            world.violate("a node with a stale data directory exits", f"{stale_running} are still running")
         if different:
             world.violate("replicas converge after healing", different)
 

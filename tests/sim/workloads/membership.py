@@ -45,7 +45,7 @@ class Operators:
             "node leaves": self._leave,
             "node is drained": self._drain,
             "node is replaced": self._replace,
-            "copies change": self._change_replication_factor,
+            "replication factor changes": self._change_replication_factor,
         }
 
     async def ask(self, request: cluster_pb2.ChangeMembersRequest) -> bool:

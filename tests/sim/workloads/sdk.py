@@ -114,7 +114,7 @@ class SdkWorkload:
             for name, address in nodes
             if self.world.nodes[name].belongs and not self.world.nodes[name].lost
         ]
-        has_moved = self.world.faults["nodes move"]
+        has_moved = self.world.faults["addresses change"]
         if (router.map is None or has_moved) and not any(address in alive for address in router.nodes):
             await client.kv.close()  # The client knows no address of a live node.
             return
