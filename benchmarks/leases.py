@@ -22,7 +22,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 from typing import Any
 
 import uvloop
-from measure import machine
+from measure import end_cleanly, machine
 from systems import PUT_STRONG, Etcd, Kvnode, etcd_program, fields_of
 from watch import field
 
@@ -231,6 +231,7 @@ async def main() -> None:
     parser.add_argument("--only", nargs="+", choices=parts, default=list(parts))
     parser.add_argument("--leases", type=int, default=100_000)
     arguments = parser.parse_args()
+    end_cleanly()
     print(machine())
     gc.freeze()
     with closing(Kvnode()) as system:

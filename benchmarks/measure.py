@@ -31,6 +31,7 @@ def cluster(
     nodes: int = 3, shards: int = 8, settings: Mapping[str, Any] | None = None
 ) -> Iterator[Playground]:
     """Run a cluster on the loopback interface in a temporary directory, and delete it afterwards."""
+    end_cleanly()
     directory = Path(tempfile.mkdtemp(prefix="kvnode-bench-"))
     playground = Playground.create(
         directory / "cluster", nodes, free_base_port(nodes), shards=shards, settings=settings

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 import uvloop
-from measure import machine
+from measure import end_cleanly, machine
 from systems import KEYS, PUT_STRONG, Etcd, Kvnode, System, etcd_program
 
 from kvapi.v1 import kv_pb2
@@ -206,6 +206,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", nargs="+", choices=parts, default=list(parts))
     only = parser.parse_args().only
+    end_cleanly()
     print(machine())
     gc.freeze()
     with ExitStack() as stack:
