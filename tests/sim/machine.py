@@ -192,7 +192,7 @@ class SimNode:
             on_fatal=self._on_fatal,
             on_removed=self._on_removed,
         )
-        is_initial_member = world.is_founded and self.name in world.initial_members and self.disks == 1
+        is_initial_member = world.is_bootstrapped and self.name in world.initial_members and self.disks == 1
         first_map = bootstrap_map(world.config, world.initial_members) if is_initial_member else None
         if first_map is not None and world.first_rules is not None:
             first_map.access.CopyFrom(world.first_rules)
@@ -210,7 +210,7 @@ class SimNode:
             if isinstance(error, OutOfSpace):
                 world.outside(0.5, self.start)
             elif isinstance(error, Corrupt) and self.damage:
-                world.counts["damage found"] += 1
+                world.counts["corruption detected"] += 1
                 self.lost = True
             elif not isinstance(error, (PowerCut, DiskFailed)):
                 world.violate("a node starts", f"{self.name}: {error!r}")
@@ -352,10 +352,10 @@ class SimNode:
 
     def _on_fatal(self, error: BaseException) -> None:
         if isinstance(error, StaleDataDir) and self.is_copy:
-            self.world.counts["old copies ended"] += 1
+            self.world.counts["stale data directories rejected"] += 1
             self.failed = True
-            self.damage = "an old copy"
-            self.world.outside(0.0, self.kill, "ends: its data directory is an old copy")
+            self.damage = "a stale data directory"
+            self.world.outside(0.0, self.kill, "exits: its data directory is stale")
             return
         by_disk = isinstance(error, (DiskFailed, PowerCut))
         if self.failed or not self.up:
@@ -407,7 +407,7 @@ class SimNode:
 
     def lose_disk(self, copy: Directory | None = None) -> None:
         """Replace the disk with an empty one or a stale copy. The peers must not let the node vote again."""
-        self.kill("its data directory is replaced by an old copy" if copy else "disk lost")
+        self.kill("its data directory is replaced by a stale copy" if copy else "disk lost")
         self.lost = True
         self.former = self.former or self.durable
         self.new_disk(copy)
@@ -446,10 +446,10 @@ class SimNode:
 
         self.disk.on_sync = on_sync
 
-    def die(self, place: str, power: bool) -> None:
+    def die(self, point: str, power: bool) -> None:
         """Crash at a named crash point, and restart later."""
-        self.world.faults["died at a place"] += 1
-        self.kill(f"dies {place}" + (", power lost" if power else ""))
+        self.world.faults["died at a point"] += 1
+        self.kill(f"dies {point}" + (", power lost" if power else ""))
         if power:
             self.world.outside(0.0, self._crash_disk, self.life)
         self.world.outside(self.world.rng.uniform(0.01, 2.0), self.start)
