@@ -86,9 +86,11 @@ class AsyncElection:
         lock = self._leadership
         self._leadership = None
         try:
-            # The newest goes first, so that no departure elects another campaign of this candidate.
+            # Withdraw all campaigns before the first wait, so that none is elected if this call is cancelled.
             for withdrawal in reversed(campaigns):
                 await withdrawal.request()
+            for withdrawal in campaigns:
+                await withdrawal.wait_removed()
         finally:
             if lock is not None:
                 with suppress(InvalidArgument):  # The application has released the lock itself.

@@ -85,9 +85,11 @@ class Election:
         lock = self._leadership
         self._leadership = None
         try:
-            # The newest goes first, so that no departure elects another campaign of this candidate.
+            # Withdraw all campaigns before the first wait, so that none is elected if this call is cancelled.
             for withdrawal in reversed(campaigns):
                 withdrawal.request()
+            for withdrawal in campaigns:
+                withdrawal.wait_removed()
         finally:
             if lock is not None:
                 with suppress(InvalidArgument):  # The application has released the lock itself.

@@ -255,8 +255,16 @@ class Withdrawal:
         self._entry: LockKey | None = None
 
     def request(self) -> None:
-        """Remove the waiter's lock key, which also wakes the waiter, and keep it from creating another."""
+        """Wake the waiter, start to remove its lock key, and keep it from creating another.
+
+        This never waits, so it cannot be cancelled halfway.
+        """
         self._is_requested = True
+        if self._entry is not None:
+            self._entry.state.keepalive.release(self._entry.state, wait_s=0)
+
+    def wait_removed(self) -> None:
+        """Wait until the lock key is removed, for at most the client's default timeout."""
         if self._entry is not None:
             self._entry.lease.revoke()
 
@@ -301,7 +309,7 @@ def wait_in_queue(
                     is_stale = False
                     continue
                 if step(entry):
-                    return entry
+                    break
                 failure = ""
             except (LeaseExpired, SessionInvalid):
                 is_stale = True
@@ -320,6 +328,9 @@ def wait_in_queue(
                 if failure:
                     timeout_message += f"; the cluster did not respond: {failure}"
                 raise LockTimeout(timeout_message)
+        if withdrawal is not None:
+            withdrawal.check(entry)
+        return entry
     except BaseException:
         entry.state.keepalive.release(entry.state, wait_s=CALL_TIMEOUT_S_MIN)
         raise

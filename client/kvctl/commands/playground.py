@@ -70,7 +70,9 @@ def node_json(node: Node) -> dict[str, Any]:
 
 
 group = command_group(
-    "cluster", PLAYGROUND, "Run a local cluster for experiments and tests. Alias: kvctl playground."
+    "cluster",
+    PLAYGROUND,
+    "Run a local cluster for experiments and tests. `playground` is an alias of `cluster`.",
 )
 app.add_typer(group, name="playground", hidden=True)
 

@@ -53,6 +53,23 @@ async def test_resign_withdraws_a_waiting_campaign(
 
 
 @on_simulated_cluster(nodes=1)
+async def test_cancelled_resign_still_withdraws_every_campaign(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    election = kv.election("job")
+    await election.campaign("leader")
+    campaigns = [asyncio.create_task(election.campaign(name)) for name in ("older", "newer")]
+    await asyncio.sleep(2)
+    resigning = asyncio.create_task(election.resign())
+    await asyncio.sleep(0)
+    assert resigning.cancel()
+    for campaign in campaigns:
+        with pytest.raises(errors.LockLost, match="withdrawn"):
+            await asyncio.wait_for(campaign, 5)
+    assert await election.leader() is None
+
+
+@on_simulated_cluster(nodes=1)
 async def test_resign_withdraws_a_campaign_during_an_outage(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
