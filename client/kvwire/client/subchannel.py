@@ -23,6 +23,7 @@ import grpc
 
 from kvwire.client.connection import ClientConnection
 from kvwire.client.happy_eyeballs import first_success
+from kvwire.client.read_buffer import ReadBuffer
 from kvwire.core.addresses import Address, resolve
 from kvwire.core.credentials import ALPN, ChannelCredentials
 from kvwire.core.options import Options
@@ -47,7 +48,11 @@ BACKOFF_FACTOR = 1.6
 BACKOFF_JITTER = 0.2
 
 
-class ClientProtocol(H2Protocol):
+class ClientTls(Tls, ReadBuffer):
+    """The TLS layer of a client connection."""
+
+
+class ClientProtocol(H2Protocol, ReadBuffer):
     """The asyncio protocol of a client connection, from the connection attempt on."""
 
     connection: ClientConnection
@@ -238,7 +243,7 @@ class Subchannel:
             lambda _: self._protocols.setdefault(protocol),
             lambda _: self._on_lost(protocol),
         )
-        secure = None if credentials is None else Tls(credentials.context, self._server_name)
+        secure = None if credentials is None else ClientTls(credentials.context, self._server_name)
         try:
             if address.path:
                 await self._loop.create_unix_connection(lambda: secure or protocol, address.path)
