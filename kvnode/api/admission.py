@@ -51,7 +51,6 @@ class AdmissionController:
         self._waiting_by_user: dict[str, int] = {}
         self.parked_bytes = limits.SharedLimit("bytes are held by waiting requests", node=me)
         self._renewals_by_caller: dict[str, int] = {}
-        self.rejected = 0
         self._limit = IN_FLIGHT_LIMIT_MIN
         self._done = 0
         self._window_ends: Seconds = 0.0
@@ -123,7 +122,7 @@ class AdmissionController:
     def should_reject(
         self, now: Seconds, waiting: int = 0, *, is_flood: bool = False, user: str = ""
     ) -> bool:
-        """Return True, and count the rejection, if one more request would exceed the limit.
+        """Return True if one more request would exceed the limit.
 
         `waiting` is the number of admitted requests that have not started. `is_flood` means that a request on
         the same connection was just rejected. Such a connection gets only half of the limit, which leaves
@@ -138,10 +137,7 @@ class AdmissionController:
         active = self.in_flight - self.parked + waiting
         if active < (self._limit // 2 if is_flood else self._limit):
             return False
-        if user and active < 2 * self._limit and self._by_user.get(user, 0) < RESERVED_PER_USER:
-            return False
-        self.rejected += 1
-        return True
+        return not (user and active < 2 * self._limit and self._by_user.get(user, 0) < RESERVED_PER_USER)
 
 
 class Admitted(LongWait):

@@ -11,7 +11,7 @@ from kvnode import cluster_version
 from kvnode.errors import NoLeader, OutcomeUnknown
 from kvnode.membership.controller import ClusterMapController
 from kvnode.protocol.failure_detection import FailureDetector
-from kvnode.protocol.placement.cluster_map import held_by
+from kvnode.protocol.placement.cluster_map import held_by, names_in, wanted
 from kvnode.protocol.placement.rebalancer import next_moves
 from kvnode.protocol.two_phase_commit.messages import InDoubt, NotSent
 from kvnode.routing.router import Router
@@ -98,13 +98,9 @@ class MembersAdmin:
             entry = response.nodes.add(member=info, zone=member.zone, plan=member.plan)
             for number in held_by(cluster_map, member.name):
                 placement = cluster_map.shards[number]
-                is_hosted = member.name in (*placement.now.voters, *placement.now.followers)
-                stays = not placement.HasField("next") or member.name in (
-                    *placement.next.voters,
-                    *placement.next.followers,
-                )
+                is_hosted = member.name in names_in(placement.now)
                 (entry.shards if is_hosted else entry.arriving).append(number)
-                if not stays:
+                if member.name not in names_in(wanted(placement)):
                     entry.leaving.append(number)
             entry.leads.extend(number for number, name in enumerate(leaders) if name == member.name)
             if not member.uid:

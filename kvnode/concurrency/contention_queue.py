@@ -70,10 +70,6 @@ class ContentionQueue:
         self._held: dict[bytes, list[bytes]] = {}
         """The keys that each transaction has reserved."""
 
-    def waiting(self, shard: Shard) -> int:
-        """Return the number of transactions that wait for reservations in the shard."""
-        return sum(len(queue.waiters) for queue in self._queues.values() if queue.shard == shard)
-
     def queues(self) -> list[tuple[Shard, bytes, int, Seconds]]:
         """Return the shard, key, queue length and hold time of each reserved key, longest queue first."""
         found = [

@@ -182,7 +182,6 @@ class Mount(NamedTuple):
 
     point: str
     kind: str
-    source: str
     options: frozenset[str]
     """The options of both the mount and the superblock."""
 
@@ -214,7 +213,7 @@ def find_mount(mountinfo: str, path: str) -> Mount | None:
         if path != point and not path.startswith(point.rstrip("/") + "/"):
             continue
         if found is None or len(point) >= len(found.point):
-            found = Mount(point, more[0], more[1], frozenset(words[5].split(",") + more[2].split(",")))
+            found = Mount(point, more[0], frozenset(words[5].split(",") + more[2].split(",")))
     return found
 
 

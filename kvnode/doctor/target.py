@@ -53,12 +53,10 @@ class Target:
         return "Run the doctor as root" + (f" or as {self.user}" if self.uid else "")
 
 
-def inspect_target(
-    config: Config, config_path: str, uid: int | None = None, locks: Path = Path("/proc/locks")
-) -> Target:
+def inspect_target(config: Config, config_path: str, uid: int | None = None) -> Target:
     """Find the node's process and, if `uid` is None, the user that it runs as."""
     path = os.path.abspath(config.node.data_dir)
-    pid = lock_holder(path, locks)
+    pid = lock_holder(path)
     if uid is None:
         uid = _owner(f"/proc/{pid}") if pid else None
     if uid is None:
@@ -67,9 +65,7 @@ def inspect_target(
 
 
 def lock_holder(path: str, locks: Path = Path("/proc/locks")) -> int:
-    """Return the process that holds the directory's lock (`kvnode.storage.disk.claim`), or 0 if none is
-    known.
-    """
+    """Return the process that holds the lock of `kvnode.storage.disk.lock_directory`, or 0 if unknown."""
     try:
         inode = os.stat(path)
         lines = locks.read_text().splitlines()

@@ -125,5 +125,5 @@ class Lessor(Subsystem):
         self._last[shard] = batch
         expire = replication_pb2.ExpireCommand(renew=list(batch.leases))
         command = replication_pb2.Command(hlc=replica.clock(), age_ms=lease_time_ms, expire=expire)
-        replica.propose([(batch, command.SerializeToString())], self._loop.time())
+        replica.propose([(batch, command.SerializeToString())])
         self.driver.wake(shard)

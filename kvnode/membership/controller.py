@@ -35,6 +35,7 @@ from kvnode.protocol.placement.cluster_map import (
     ClusterMap,
     member_of,
     member_with,
+    names_in,
     node_of,
     successor,
 )
@@ -190,13 +191,7 @@ class ClusterMapController(Subsystem):
             for member in self.map.members
             if member.name not in healthy and member.uid and member.plan != REMOVE
         ]
-        arriving = [
-            name
-            for shard in self.map.shards
-            if shard.HasField("next")
-            for name in [*shard.next.voters, *shard.next.followers]
-            if name in unhealthy
-        ]
+        arriving = [name for shard in self.map.shards for name in names_in(shard.next) if name in unhealthy]
         if arriving:
             return f"shards must move to unhealthy nodes: {', '.join(dict.fromkeys(arriving))}"
         return (

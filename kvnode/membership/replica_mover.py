@@ -10,7 +10,7 @@ from kvapi.v1 import members_pb2
 from kvnode.membership.controller import ClusterMapController
 from kvnode.membership.replica_manager import ReplicaSet
 from kvnode.protocol.failure_detection import FailureDetector
-from kvnode.protocol.placement.cluster_map import is_move_obsolete, wanted
+from kvnode.protocol.placement.cluster_map import is_move_obsolete, names_in, wanted
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.reconfiguration import is_reached, next_configuration
 from kvnode.runtime.driver import Driver
@@ -64,7 +64,7 @@ class ReplicaMover(Subsystem):
         if current.outgoing and raft.me not in current.voters:
             self._transfer_leadership(replica)
             return
-        serving = [*placement.now.voters, *placement.now.followers]
+        serving = names_in(placement.now)
         next_step = next_configuration(current, goal.voters, goal.followers, serving, is_caught_up)
         if next_step is not None:
             logger.info(

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from kvapi.v1 import members_pb2, replication_pb2
 from kvnode.errors import UnusableDirectory
 from kvnode.membership import generation
-from kvnode.protocol.placement.cluster_map import ClusterMap, member_of, successor
+from kvnode.protocol.placement.cluster_map import ClusterMap, member_of, names_in, successor
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuration
 from kvnode.protocol.raft.role import ENTRY_COMMAND
 from kvnode.runtime.wal_replay import MAP_RECORD, Recovered, replay
@@ -67,7 +67,7 @@ def read_survivor(wal: Wal, store: Store, path: str) -> Survivor:
     ends = {}
     for shard, placement in enumerate(latest.shards):
         # Ignore shards that are still moving to this node, because their data may be incomplete.
-        if me in [*placement.now.voters, *placement.now.followers]:
+        if me in names_in(placement.now):
             position = StateMachine.position(store.get(shard, META))
             entries = recovered.shard(shard).log(shard, position.index, position.term, 1 << 62)
             if entries.last_index:

@@ -31,7 +31,6 @@ from kvnode.types import NodeName, Seconds, Shard
 logger = structlog.get_logger(__name__)
 
 FAILED = message_pb2.NODE_STATE_FAILED
-ACTIVE = message_pb2.NODE_STATE_ACTIVE
 GOSSIP_TIMEOUT: Seconds = 1.0
 
 

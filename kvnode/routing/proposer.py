@@ -168,7 +168,7 @@ class Proposer:
         self._check_space(replica, growth, len(data))
         timeline.enter(WAL_QUEUE)
         index = replica.raft.log.last_index + 1
-        replica.propose([(waiter, data)], self.driver.time())
+        replica.propose([(waiter, data)])
         self.driver.wake(replica.shard)
         return index
 

@@ -64,9 +64,7 @@ class ShardMap:
         return self.members.get(node, "")
 
 
-def make_shard_map(
-    members: Mapping[NodeName, str], shards: int, replication_factor: int, epoch: int = 1
-) -> ShardMap:
+def make_shard_map(members: Mapping[NodeName, str], shards: int, replication_factor: int) -> ShardMap:
     """Return the shard map of a new cluster with these members."""
     placements = allocate(dict.fromkeys(members, ""), shards, replication_factor)
-    return ShardMap(epoch, dict(members), tuple((*voters, *followers) for voters, followers in placements))
+    return ShardMap(1, dict(members), tuple((*voters, *followers) for voters, followers in placements))

@@ -85,7 +85,6 @@ class Flusher(Subsystem):
         self._flushed_at = self._driver.loop.time()
         self._log_size_bytes = 0
         """The size of the WAL when the last flush began, minus what that flush truncated."""
-        self.flushes = 0
         self.durations = Histogram()
         """The durations of successful flushes in microseconds, with pacing but without WAL truncation."""
         self._flush_task: asyncio.Task[None] | None = None
@@ -193,7 +192,6 @@ class Flusher(Subsystem):
             self._node.on_flushed()
             self._flushed_at = self._driver.loop.time()
             self.durations.record(int((self._flushed_at - began) * 1_000_000))
-            self.flushes += 1
             self._space.has_flush_failed = False
             bytes_before = self._log.size_bytes
             cut = await self._log_worker.submit(self._log.truncate, flushed, segment)

@@ -45,7 +45,5 @@ class ShardGc(Subsystem):
                     if self._detector.state(name) != NODE_STATE_FAILED and not space.blocks_gc(name)
                 ]
                 with suppress(CorruptRow):  # Skip the shard until it is repaired.
-                    replica.maybe_collect(
-                        live, driver.time(), count_max, waits_for_pending=not space.is_full_of_tombstones
-                    )
+                    replica.maybe_collect(live, count_max, waits_for_pending=not space.is_full_of_tombstones)
                 driver.wake(shard)

@@ -179,7 +179,7 @@ class Replica:
 
     # ---- local requests ------------------------------------------------------------------------------------
 
-    def propose(self, proposals: Sequence[tuple[object, bytes]], now: Seconds) -> None:
+    def propose(self, proposals: Sequence[tuple[object, bytes]]) -> None:
         """Append (waiter, command) pairs to the log.
 
         Reply with the definite error `NoLeader` if that is not allowed.
@@ -187,7 +187,7 @@ class Replica:
         if not self.takes_proposals:
             self._replies.extend(Reply(token, self._no_leader()) for token, _ in proposals)
             return
-        index = leader.propose(self.raft, [data for _, data in proposals], now)
+        index = leader.propose(self.raft, [data for _, data in proposals])
         for token, data in proposals:
             replaced = self.proposals.take(index)
             if replaced is not None:
@@ -446,7 +446,6 @@ class Replica:
     def maybe_collect(
         self,
         live: Sequence[NodeName],
-        now: Seconds,
         count_max: int = limits.GC_TOMBSTONES_MAX,
         waits_for_pending: bool = True,
     ) -> None:
@@ -456,7 +455,7 @@ class Replica:
                 self.raft, self.machine, self.pending_writes, live, count_max, waits_for_pending
             ):
                 command.hlc = self.clock()
-                leader.propose(self.raft, [command.SerializeToString()], now)
+                leader.propose(self.raft, [command.SerializeToString()])
 
     def ready(self, now: Seconds) -> Ready:
         """Apply committed entries, and return all work that has become due since the last call."""
@@ -469,7 +468,7 @@ class Replica:
         if self._applied_term_start and self.applied >= raft.commit:
             self._all_applied = (raft.term, now)
         while self.takes_proposals and (writes := self._sequencer.next(now, self.room)):
-            leader.propose(raft, [Sequencing(self.clock(), writes, self.lease_time_ms()).encode()], now)
+            leader.propose(raft, [Sequencing(self.clock(), writes, self.lease_time_ms()).encode()])
         for read in raft.out_reads:
             if read.index is None:
                 self._replies.append(Reply(read.token, self._no_leader()))

@@ -312,5 +312,5 @@ class Coordinators:
         command = replication_pb2.Command(
             hlc=self.clock(), forget=replication_pb2.ForgetCommand(transactions=ids)
         )
-        replica.propose([(None, command.SerializeToString())], self._loop.time())
+        replica.propose([(None, command.SerializeToString())])
         self.local.driver.wake(anchor)

@@ -120,7 +120,11 @@ def nonempty_queues(node: Node) -> Iterator[str]:
             "waits for a leader": len(waits._for_leader),
             "lock waiters": node.serving.local.locks.waiting(shard),
             "claimed locks": lock_queue.claims.count if lock_queue else 0,
-            "transactions in the contention queue": node.serving.local.contention.waiting(shard),
+            "transactions in the contention queue": sum(
+                length
+                for queue_shard, _, length, _ in node.serving.local.contention.queues()
+                if queue_shard == shard
+            ),
             "waits for acks": sum(
                 not future.done() for _, _, future in node.serving.local._ack_waiters.get(shard, ())
             ),
@@ -186,12 +190,12 @@ class LimitInvariants:
                 self.check(sim, replica.shard, state_machine_tables(replica))
             return due
 
-        def propose_and_check(proposals: Any, now: Seconds) -> None:
+        def propose_and_check(proposals: Any) -> None:
             deadline = self._deadline
             self._deadline = None
             if deadline is not None:
-                self.check_deadline(sim, now, deadline)
-            propose(proposals, now)
+                self.check_deadline(sim, node.loop.time(), deadline)
+            propose(proposals)
 
         replica.ready = ready_and_check  # type: ignore[method-assign]
         replica.propose = propose_and_check  # type: ignore[method-assign]

@@ -323,7 +323,7 @@ class PureCluster:
         """Submit a strong write to a node."""
         node = self.nodes[name]
         command.hlc = node.stamp(self.time)
-        node.replica.propose([(token, command.SerializeToString())], self.now(name))
+        node.replica.propose([(token, command.SerializeToString())])
         self.drain(node)
 
     def read(self, name: NodeName, token: object) -> None:

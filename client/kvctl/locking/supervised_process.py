@@ -20,6 +20,7 @@ from typing import NoReturn
 
 import psutil
 
+from kvcommon.lease_ids import boot_time
 from kvctl.locking import supervisor
 from kvctl.locking.supervisor import FORWARDED, POLL_INTERVAL_S, STOP_SIGNALS, Command, Outcome
 
@@ -83,7 +84,7 @@ def run_supervised(command: Command, remaining_s: Callable[[], float], grace_s: 
     def deadline() -> float:
         # Read the clock first. If kvctl is stopped between the two calls, the deadline is then too early,
         # never too late.
-        return supervisor.now() + remaining_s()
+        return boot_time() + remaining_s()
 
     supervisor.become_subreaper()
     # A shell that executes kvctl leaves its own children here, such as `<(...)`.

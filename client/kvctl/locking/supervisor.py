@@ -25,6 +25,8 @@ from typing import NamedTuple, NoReturn
 
 import psutil
 
+from kvcommon.lease_ids import boot_time
+
 POLL_INTERVAL_S = 0.05
 DRAIN_S = 0.5
 """The time for descendants to exit after the command. `exec > >(tee log)` needs it for the last lines."""
@@ -71,11 +73,6 @@ class Outcome(NamedTuple):
     """True if the deadline passed while the command was running."""
 
 
-def now() -> float:
-    """Return the seconds on a system-wide clock that, on Linux, also runs during a suspend."""
-    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
-
-
 def become_subreaper() -> bool:
     """Adopt orphaned descendants from now on. Return False if the system cannot do that."""
     return _prctl(_PR_SET_CHILD_SUBREAPER, 1)
@@ -117,7 +114,7 @@ def supervise(
 
     Args:
         command: The command to run.
-        deadline: The time on the clock `now` at which all descendants receive SIGTERM.
+        deadline: The time on the clock `boot_time` at which all descendants receive SIGTERM.
         grace_s: The seconds between SIGTERM and SIGKILL.
         results_fd: A pipe that receives the command's process id, and later its `Outcome`.
         signals_fd: A pipe that delivers one byte for each signal that kvctl receives.
@@ -134,7 +131,7 @@ def supervise(
     relay = _fork(lambda: _relay(command, pid, signals_fd, results_fd), close=opener)
     os.setsid()
     # The command starts only now, when a signal to kvctl's process group can no longer kill the supervisor.
-    if now() < deadline:
+    if boot_time() < deadline:
         os.write(opener, b"\n")
     release_descriptors(command)
     with suppress(BrokenPipeError):
@@ -180,7 +177,7 @@ class _Supervisor:
             while (child := os.waitpid(-1, os.WNOHANG))[0]:
                 if child[0] == self._pid and self._returncode is None:
                     self._returncode = os.waitstatus_to_exitcode(child[1])
-                    self._terminate_at = min(self._terminate_at, now() + DRAIN_S)
+                    self._terminate_at = min(self._terminate_at, boot_time() + DRAIN_S)
                     signal_all([self._relay], signal.SIGKILL)
         except ChildProcessError:
             return False
@@ -194,10 +191,10 @@ class _Supervisor:
                 self._terminate_at = min(self._terminate_at, deadline) if is_ending else deadline
         except EOFError:
             deadlines.close()
-            self._terminate_at = now() - self._grace_s
+            self._terminate_at = boot_time() - self._grace_s
 
     def _enforce(self) -> None:
-        overdue_s = now() - self._terminate_at
+        overdue_s = boot_time() - self._terminate_at
         if overdue_s >= 0 or not self._is_subreaper:
             self._known = descendants(self._known)
         if overdue_s < 0:
@@ -259,13 +256,13 @@ def _relay(command: Command, pid: int, signals_fd: int, results_fd: int) -> None
     release_descriptors(command)
     received: list[tuple[int, float]] = []
     for forwarded in FORWARDED:
-        signal.signal(forwarded, lambda number, _: received.append((number, now())))
+        signal.signal(forwarded, lambda number, _: received.append((number, boot_time())))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED)
     while numbers := os.read(signals_fd, 4096):
         time.sleep(RELAY_DELAY_S)
         # Pending signals coalesce, so kvctl may report fewer than the relay saw. The surplus must not hide
         # later signals.
-        while received and received[0][1] < now() - GROUP_SIGNAL_AGE_S_MAX:
+        while received and received[0][1] < boot_time() - GROUP_SIGNAL_AGE_S_MAX:
             del received[0]
         for number in numbers:
             copy = next((entry for entry in received if entry[0] == number), None)

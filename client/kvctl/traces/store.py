@@ -88,15 +88,12 @@ class TraceStore:
         return self.span_count() - before
 
     def requests(
-        self,
-        where: str = "",
-        parameters: Sequence[Any] = (),
-        order: str = "duration_ns desc",
-        limit: int | None = None,
+        self, where: str = "", parameters: Sequence[Any] = (), limit: int | None = None
     ) -> list[Request]:
-        """Return the matching requests. `where` and `order` are SQL over the fields of `Request`."""
+        """Return the matching requests, slowest first. `where` is SQL over the fields of `Request`."""
         bound = f"limit {limit}" if limit is not None else ""
-        sql = f"select * from requests where {where or 'true'} order by {order}, trace_id, span_id {bound}"
+        order = "duration_ns desc, trace_id, span_id"
+        sql = f"select * from requests where {where or 'true'} order by {order} {bound}"
         return [Request(**row) for row in self.query(sql, parameters)]
 
     def count(self, where: str = "", parameters: Sequence[Any] = ()) -> int:

@@ -72,5 +72,4 @@ class MemberView:
     """The monotonic time of the last contact in seconds, or None if there was none or this is the local node.
     """
     suspected: bool
-    healthy: bool
     reason: str

@@ -165,12 +165,10 @@ class FailureDetector:
         if known is not None and known.confirmation is not None:
             known.confirmation.on_answer(helper, alive)
 
-    def set_own_state(
-        self, state: NodeState, now: Seconds | None = None, reason: str = "self-reported"
-    ) -> None:
+    def set_own_state(self, state: NodeState, now: Seconds | None = None) -> None:
         """Set this node's own state. The next `step` reports the change as a transition at `now`."""
         if state != self._own_state:
-            self._transitions.append(Transition(self._me, self._own_state, state, reason, 0, now))
+            self._transitions.append(Transition(self._me, self._own_state, state, "self-reported", 0, now))
             self._own_state = state
 
     # Evaluation.
@@ -384,7 +382,6 @@ class FailureDetector:
                 self._phi_of(peer, now),
                 peer.heard_at,
                 self.suspected(peer.name),
-                not peer.health.reason,
                 peer.reason,
             )
             for peer in self._peers.values()

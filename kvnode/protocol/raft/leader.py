@@ -101,7 +101,7 @@ def on_deposed(r: Raft) -> None:
     r.round_wanted = False
 
 
-def propose(r: Raft, commands: Sequence[bytes], now: Seconds) -> Index:
+def propose(r: Raft, commands: Sequence[bytes]) -> Index:
     """Append commands to the log and return the first one's index. No transfer may be in progress."""
     first = r.log.last_index + 1
     r.append([Entry(first + i, r.term, ENTRY_COMMAND, data) for i, data in enumerate(commands)])
@@ -297,7 +297,7 @@ def maybe_commit(r: Raft, now: Seconds) -> None:
         if r.commit_broadcast_at is None:
             r.commit_broadcast_at = now + COMMIT_BROADCAST_DELAY
             r.deadline = min(r.deadline, r.commit_broadcast_at)
-        release_reads(r, now)
+        release_reads(r)
 
 
 def _maybe_send_commit_eagerly(r: Raft) -> None:
@@ -328,7 +328,7 @@ def on_read(r: Raft, token: object, now: Seconds) -> None:
     r.reads.append(PendingRead(token, r.commit if has_committed_in_term(r) else None))
     r.round_wanted = True
     if r.voters == (r.me,):
-        release_reads(r, now)
+        release_reads(r)
 
 
 def on_round_started(r: Raft, round_: int) -> None:
@@ -350,10 +350,10 @@ def on_heartbeat_ack(r: Raft, peer: NodeName, round_: int, sent_at: Seconds, now
     elif progress.mode is Mode.REPLICATE and progress.next <= r.log.last_index:
         r.append_wanted[peer] = None
     if r.reads:
-        release_reads(r, now)
+        release_reads(r)
 
 
-def release_reads(r: Raft, now: Seconds) -> None:
+def release_reads(r: Raft) -> None:
     """Release, in order of arrival, the reads whose heartbeat round a majority has acknowledged."""
     if not r.reads or not has_committed_in_term(r):
         return

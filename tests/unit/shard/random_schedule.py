@@ -372,7 +372,7 @@ class Schedule(PureCluster):
             self.drain(node)
         else:
             self._record(f"collect {node.name}")
-            node.replica.maybe_collect(self.names, self.now(node.name))
+            node.replica.maybe_collect(self.names)
             self.drain(node)
 
     def heal(self) -> None:

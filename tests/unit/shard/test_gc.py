@@ -36,7 +36,7 @@ def restart_and_write(cluster: PureCluster, name: str, times: int) -> None:
 
 def collect(cluster: PureCluster) -> None:
     """Run one round of garbage collection on the leader and replicate the result."""
-    cluster.nodes["1"].replica.maybe_collect(cluster.names, cluster.now("1"))
+    cluster.nodes["1"].replica.maybe_collect(cluster.names)
     cluster.drain(cluster.nodes["1"])
     cluster.settle()
     cluster.send_heartbeats("1")

@@ -388,7 +388,7 @@ def test_tombstone_gc_waits_for_all_live_replicas() -> None:
     cluster.settle()
     replica = cluster.nodes["1"].replica
     before = replica.raft.log.last_index
-    replica.maybe_collect(["1", "2", "3"], cluster.now("1"))
+    replica.maybe_collect(["1", "2", "3"])
     assert replica.raft.log.last_index == before
-    replica.maybe_collect(["1", "2"], cluster.now("1"))
+    replica.maybe_collect(["1", "2"])
     assert replica.raft.log.last_index == before + 1

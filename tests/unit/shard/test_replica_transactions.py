@@ -119,11 +119,11 @@ def test_gc_keeps_tombstones_above_base_of_blocked_write(cluster: PureCluster) -
     settle(cluster)
     leader = cluster.nodes["1"].replica
     for _ in range(2):
-        leader.maybe_collect(cluster.names, cluster.now("1"))
+        leader.maybe_collect(cluster.names)
         settle(cluster)
     assert leader.machine.tombstones == 1
     resolve(cluster)
-    leader.maybe_collect(cluster.names, cluster.now("1"))
+    leader.maybe_collect(cluster.names)
     settle(cluster)
     assert leader.machine.tombstones == 0
 

@@ -24,7 +24,7 @@ async def crash_before_snapshot_marker(
     replica = n1.replicas[0]
     cluster.cut_off("n1")
     command = Command(hlc=replica.clock(), put=PutCommand(key=b"uncommitted"))
-    leader.propose(replica.raft, [command.SerializeToString()] * 30, cluster.loop.now)
+    leader.propose(replica.raft, [command.SerializeToString()] * 30)
     n1.storage.driver.wake(0)
     await asyncio.sleep(5)
     for number in range(5):

@@ -108,7 +108,7 @@ async def test_sequential_put_waits_for_a_lock_on_its_generated_key(
     vote = Command(
         hlc=node.core.clock.now(), prepare={"transaction": transaction, "participants": [0], "part": locked}
     )
-    replica.propose([(cluster.loop.create_future(), vote.SerializeToString())], cluster.loop.time())
+    replica.propose([(cluster.loop.create_future(), vote.SerializeToString())])
     node.storage.driver.wake(0)
     await cluster.until(lambda: replica.machine.transactions.locks)
     applied = replica.applied

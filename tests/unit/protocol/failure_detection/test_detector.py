@@ -414,7 +414,7 @@ def test_snapshot_shows_every_peer() -> None:
     n1.run(5.0, "n3")
     n2, n3 = n1.detector.snapshot(n1.now)
     assert (n2.node, n2.state, n2.last_heard, n2.phi) == ("n2", NODE_STATE_FAILED, None, 0.0)
-    assert (n3.node, n3.state, n3.suspected, n3.healthy) == ("n3", NODE_STATE_ACTIVE, False, True)
+    assert (n3.node, n3.state, n3.suspected) == ("n3", NODE_STATE_ACTIVE, False)
     assert n3.last_heard is not None
 
 

@@ -24,7 +24,7 @@ def test_transfer_to_a_lagging_target_times_out_after_a_quarter_election_timeout
     A node that is shutting down may pass a longer one.
     """
     raft = committed_in_term()
-    leader.propose(raft.core, [b"1"], 100.0)
+    leader.propose(raft.core, [b"1"])
     assert leader.start_transfer(raft.core, "b", 100.0)
     raft.on_time(100.199)
     assert raft.transfer is not None
@@ -41,7 +41,7 @@ def test_transfer_waits_longer_once_timeout_now_is_sent() -> None:
     If writes had resumed, it would depose the leader and lose with a shorter log.
     """
     raft = committed_in_term()
-    leader.propose(raft.core, [b"1"], 100.0)
+    leader.propose(raft.core, [b"1"])
     assert leader.start_transfer(raft.core, "b", 100.0)
     next_append(raft, "b")
     raft.result("b", 2, now=100.15)
@@ -100,7 +100,7 @@ def test_leaving_leader_accepts_writes_until_it_transfers_leadership() -> None:
     raft = committed_in_term()
     raft.on_leaving(100.0)
     assert raft.role is Role.LEADER
-    assert leader.propose(raft.core, [b"1"], 100.0) == 2
+    assert leader.propose(raft.core, [b"1"]) == 2
 
 
 def test_timeout_now_is_accepted_once_per_term() -> None:

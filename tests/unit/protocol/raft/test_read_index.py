@@ -57,7 +57,7 @@ def test_reads_of_one_round_are_released_together_in_order() -> None:
 def test_read_index_is_the_commit_index_at_arrival() -> None:
     raft = committed_in_term()
     leader.on_read(raft.core, "read", 100.0)
-    leader.propose(raft.core, [b""], 100.0)
+    leader.propose(raft.core, [b""])
     raft.write()
     next_append(raft, "b")
     raft.result("b", 2)

@@ -182,7 +182,7 @@ def test_entry_of_an_older_term_on_a_majority_is_not_committed() -> None:
 @pytest.mark.parametrize("acked", [(5,), (5, 5), (0, 5)])
 def test_commit_with_five_voters_needs_three_replicas(acked: tuple[int, ...]) -> None:
     raft = new_leader(voters="abcde")
-    leader.propose(raft.core, [b""] * 4, 100.0)
+    leader.propose(raft.core, [b""] * 4)
     raft.write()
     for peer, index in zip("bc", acked, strict=False):
         next_append(raft, peer)
@@ -232,9 +232,9 @@ def test_probe_mode_sends_one_append_until_a_response_or_timeout() -> None:
 
 def test_replicate_mode_pipelines_appends() -> None:
     raft = committed_in_term()
-    leader.propose(raft.core, [b"1"], 100.0)
+    leader.propose(raft.core, [b"1"])
     first = next_append(raft, "b")
-    leader.propose(raft.core, [b"2"], 100.0)
+    leader.propose(raft.core, [b"2"])
     second = next_append(raft, "b")
     assert first is not None
     assert second is not None
@@ -243,7 +243,7 @@ def test_replicate_mode_pipelines_appends() -> None:
 
 def test_replicate_mode_limits_the_entries_in_flight() -> None:
     raft = committed_in_term(append_ahead_entries_max=2, append_size_bytes_max=1)
-    leader.propose(raft.core, [b"x"] * 9, 100.0)
+    leader.propose(raft.core, [b"x"] * 9)
     sent = [append for _ in range(9) if (append := next_append(raft, "b")) is not None and append.entries]
     assert len(sent) == 2
     raft.result("b", 3)
@@ -253,7 +253,7 @@ def test_replicate_mode_limits_the_entries_in_flight() -> None:
 def test_failed_append_restarts_probing_from_the_match_index() -> None:
     """The appends in flight may have been lost."""
     raft = committed_in_term()
-    leader.propose(raft.core, [b"1", b"2"], 100.0)
+    leader.propose(raft.core, [b"1", b"2"])
     next_append(raft, "b")
     leader.on_append_failed(raft.core, "b", 100.0)
     assert (raft.progress["b"].mode, raft.progress["b"].next) == (Mode.PROBE, 2)
@@ -368,7 +368,7 @@ def test_leader_with_a_full_disk_keeps_leading() -> None:
 def test_transfer_sends_timeout_now_only_once_the_target_has_every_entry() -> None:
     """These are steps 1 to 3 of section 3.10."""
     raft = committed_in_term()
-    leader.propose(raft.core, [b"1"], 100.0)
+    leader.propose(raft.core, [b"1"])
     assert leader.start_transfer(raft.core, "b", 100.0)
     assert raft.sent() == []
     next_append(raft, "b")
