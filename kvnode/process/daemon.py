@@ -47,7 +47,7 @@ from kvnode.peer.grpc_transport import GrpcTransport
 from kvnode.process import reload
 from kvnode.process.cert_reloader import CertificateReloader
 from kvnode.process.exit_codes import EXPECTED_ERRORS, OK, UNUSABLE_CONFIG, exit_code
-from kvnode.process.gc_timer import collect_periodically
+from kvnode.process.memory import collect_periodically, use_one_heap
 from kvnode.process.sd_notify import SystemdNotifier
 from kvnode.process.status_line import status_line
 from kvnode.process.watchdog import Watchdog, report_replay_progress
@@ -84,7 +84,7 @@ ALLOCATIONS_PER_COLLECTION = 100_000
 """The threshold of Python's garbage collector.
 
 With the default of 700, it scans the requests in flight hundreds of times a second, which takes a quarter of
-a busy event loop's time. `kvnode.process.gc_timer` adds periodic full collections.
+a busy event loop's time. `kvnode.process.memory` adds periodic full collections.
 """
 THREAD_SWITCH_INTERVAL: Seconds = 0.0005
 """Keeps the WAL and store threads from holding the GIL for long while the event loop has work."""
@@ -99,6 +99,7 @@ def run_node(config: Config, load: LoadConfig) -> None:
         config: The initial configuration.
         load: Reads the configuration again on SIGHUP, and raises `ConfigError` if it is invalid.
     """
+    use_one_heap()
     configure_logging(config.log, node=config.node.name)
     if not _has_terminal():
         # SIGHUP would end the process by default. Ignore it until the node can reload.

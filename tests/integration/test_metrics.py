@@ -178,7 +178,7 @@ def test_metrics_endpoint_is_disabled_by_default(tmp_path: Path) -> None:
 def test_idle_node_runs_full_garbage_collections(tmp_path: Path) -> None:
     """An idle node allocates too little to trigger them. The launcher shortens their interval."""
     launcher = (
-        "import runpy, kvnode.process.gc_timer as timer; "
+        "import runpy, kvnode.process.memory as timer; "
         "timer.INTERVAL_MIN = 0.1; timer.TIME_SHARE_MAX = 0.5; "
         "runpy.run_module('kvnode', run_name='__main__')"
     )

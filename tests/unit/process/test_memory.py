@@ -1,4 +1,4 @@
-"""Tests of the schedule of a node's full garbage collections, in virtual time."""
+"""Tests of a node's periodic garbage collections and heap trimming, in virtual time."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import weakref
 import psutil
 import pytest
 
-from kvnode.process.gc_timer import INTERVAL_MIN, collect_periodically
+from kvnode.process.memory import INTERVAL_MIN, collect_periodically
 from tests.sim.loop import SimulatedLoop, run
 
 

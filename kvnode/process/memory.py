@@ -1,0 +1,48 @@
+"""Keeps a node's memory close to what it uses, by collecting garbage and returning free pages to the kernel.
+
+A node's allocations rarely trigger a full collection. Failed requests and removed replicas form reference
+cycles, and have often reached an old generation. They hold far more memory than their object count suggests,
+such as a shard's log entries.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import gc
+import os
+import time
+from collections.abc import Callable
+
+from kvnode.types import Seconds
+
+INTERVAL_MIN: Seconds = 60.0
+TIME_SHARE_MAX = 1 / 2_000
+"""A full collection stops the event loop, so collections get at most this share of the time."""
+_LIBC = ctypes.CDLL(None)
+_MALLOC_TRIM = getattr(_LIBC, "malloc_trim", None)
+"""Returns free heap pages to the kernel. Only glibc has it, and keeps arenas at peak size otherwise."""
+_M_ARENA_MAX = -8
+"""The parameter of glibc's `mallopt` that limits the number of arenas."""
+
+
+def use_one_heap() -> None:
+    """Make all later threads allocate from glibc's main arena, unless MALLOC_ARENA_MAX is set.
+
+    By default each thread gets its own arena. `malloc_trim` does not shrink those arenas, and other threads
+    cannot reuse their free space, so each one stays as large as its highest peak.
+    """
+    if _MALLOC_TRIM is not None and "MALLOC_ARENA_MAX" not in os.environ:
+        _LIBC.mallopt(_M_ARENA_MAX, 1)
+
+
+async def collect_periodically(cpu_time: Callable[[], Seconds] = time.thread_time) -> None:
+    """Run full collections until cancelled. The longer one takes, the later the next one follows."""
+    duration = 0.0
+    while True:
+        await asyncio.sleep(max(INTERVAL_MIN, duration / TIME_SHARE_MAX))
+        began = cpu_time()
+        gc.collect()
+        if _MALLOC_TRIM is not None:
+            _MALLOC_TRIM(ctypes.c_size_t(0))
+        duration = cpu_time() - began
