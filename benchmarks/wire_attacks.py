@@ -25,8 +25,8 @@ from typing import Any
 import uvloop
 
 import kvwire
-from tests.wire.abuse import SETTLED, ConnectionClosed, Methods, connect_attacker
-from tests.wire.pairs import HOST, path
+from tests.wire.abuse import HOST, SETTLED, ConnectionClosed, Methods, connect_attacker
+from tests.wire.pairs import path
 from tests.wire.test_attacks_floods import ABUSIVE_FLOODS, LEGAL_FLOODS
 from tests.wire.test_attacks_headers import COSTLY, preface_of
 

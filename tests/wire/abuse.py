@@ -29,7 +29,6 @@ from kvwire.server.server import DECOMPRESSION_THREADS
 from tests.wire import frames as h2
 from tests.wire.clock import VirtualClock, eventually
 from tests.wire.pairs import (
-    HOST,
     SERVICE,
     Context,
     path,
@@ -41,6 +40,9 @@ from tests.wire.pairs import (
     unary_unary,
 )
 
+HOST = "127.0.0.77"
+"""The address of attacked servers. The harness counts connections, and on 127.0.0.1 a client of a concurrent
+test could reconnect to a port that its own server has given up."""
 MIB = 1024 * 1024
 WORK_PER_ITERATION_MAX = 15_000
 """The limit on Python and C function calls in one loop iteration.

@@ -260,10 +260,11 @@ def test_sync_client_stays_usable_after_an_interruption_at_any_line(running: Run
             return False
 
         def is_idle() -> bool:
-            return not any(
-                connection._batcher.in_flight or connection._batcher.queued
-                for connection in kv._context.executor.pool.connections.values()
-            )
+            connections = kv._context.executor.pool.connections.values()
+            # A timeout moves the puts to another node, so no put may reclaim a slot of the previous node.
+            for connection in connections:
+                connection._reclaim()
+            return not any(each._batcher.in_flight or each._batcher.queued for each in connections)
 
         kv.put("k", "0")
         line = 1
