@@ -1,17 +1,19 @@
-"""Defines the root `kvctl` command and registers all subcommands.
+"""Defines the root `kvctl` command, which loads only the subcommand that is invoked.
 
-Commands import slow dependencies such as gRPC and the SDK lazily, so that help and shell completion stay
-fast.
+The root's help loads all subcommands. They import slow dependencies such as gRPC and the SDK lazily, so that
+help and shell completion stay fast.
 """
 
 from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Iterator, Mapping
 from importlib import import_module
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
+from typer.main import get_group
 
 from kvcommon.interrupts import interruptible
 from kvctl.cli.errors import ExitCode
@@ -26,33 +28,87 @@ from kvctl.cli.options import (
     report_error,
 )
 from kvctl.cli.output import Output
+from kvctl.cli.parser import Program
 from kvctl.cli.stdio import discard_output, prepare
 
-COMMANDS = (
-    "keys",
-    "watch",
-    "lock",
-    "lease",
-    "txn",
-    "import_export",
-    "status",
-    "inspect",
-    "node",
-    "backup",
-    "stats",
-    "health",
-    "latency",
-    "report",
-    "trace",
-    "availability",
-    "bench",
-    "fault",
-    "cert",
-    "access",
-    "playground",
-    "demo",
+COMMANDS = {
+    **dict.fromkeys(("put", "set", "get", "del", "delete", "rm", "cas"), "keys"),
+    **dict.fromkeys(("incr", "increment", "range", "ls", "write-status"), "keys"),
+    "watch": "watch",
+    "lock": "lock",
+    **dict.fromkeys(("export", "import"), "import_export"),
+    "status": "status",
+    **dict.fromkeys(("locate", "liveness", "topology", "transfer-leader", "superseded", "events"), "inspect"),
+    "backup": "backup",
+    "stats": "stats",
+    "health": "health",
+    "latency": "latency",
+    "report": "report",
+    "availability": "availability",
+    "bench": "bench",
+    "whoami": "access",
+    "demo": "demo",
+    "lease": "lease",
+    "txn": "txn",
+    "node": "node",
+    "trace": "trace",
+    "fault": "fault",
+    "cert": "cert",
+    **dict.fromkeys(("role", "user", "token"), "access"),
+    **dict.fromkeys(("cluster", "playground"), "playground"),
+}
+"""The module in `kvctl.commands` of each top-level command, synonym and group, in the order of the help."""
+
+EPILOG = (
+    "Exit codes: 0 ok, 1 not found, 2 usage, 3 compare failed, 4 unavailable or no leader, "
+    "5 outcome unknown, "
+    "6 rejected (overloaded, no space, conflict, permission denied), 7 internal error, "
+    "8 playground or demo failed, 9 cannot write output, 75 lock busy, 76 lock lost."
 )
-"""The modules in `kvctl.commands`, in the order in which the help lists their commands."""
+
+
+class LazyCommands(Mapping[str, Any]):
+    """The top-level commands by name. Each is imported and built when it is first looked up."""
+
+    def __init__(self) -> None:
+        self._built: dict[str, Any] = {}
+
+    def __getitem__(self, name: str) -> Any:
+        if name not in self._built:
+            import_module(f"kvctl.commands.{COMMANDS[name]}")
+            # typer builds all commands of a `Typer` at once, so this one holds only the requested command.
+            selected = typer.Typer()
+            selected.registered_commands = [info for info in app.registered_commands if info.name == name]
+            selected.registered_groups = [info for info in app.registered_groups if info.name == name]
+            self._built[name] = get_group(selected).commands[name]
+        return self._built[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(COMMANDS)
+
+    def __len__(self) -> int:
+        return len(COMMANDS)
+
+
+class LazyProgram(Program):
+    """The root command, with the subcommands in `COMMANDS`."""
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**settings | {"commands": LazyCommands()})
+
+    def list_commands(self, ctx: Any) -> list[str]:
+        """Return the names of the commands without loading them."""
+        return list(self.commands)
+
+
+program = typer.Typer(
+    name="kvctl",
+    cls=LazyProgram,
+    no_args_is_help=True,
+    epilog=EPILOG,
+    context_settings={"help_option_names": ["--help", "-h"]},
+    pretty_exceptions_enable=False,
+)
 
 
 def show_version(requested: bool) -> None:
@@ -67,7 +123,7 @@ def show_version(requested: bool) -> None:
         raise SystemExit(0)
 
 
-@app.callback()
+@program.callback()
 def root(
     context: typer.Context,
     endpoints: EndpointsOption = None,
@@ -83,10 +139,6 @@ def root(
     context.obj = Context(endpoints, directory, output or Output.TABLE, timeout)
 
 
-for module in COMMANDS:
-    import_module(f"kvctl.commands.{module}")
-
-
 def main() -> None:
     """Run the command line and exit with the command's exit code."""
     # gRPC's own connection logs would clutter kvctl's error messages.
@@ -95,7 +147,7 @@ def main() -> None:
     try:
         with interruptible():
             try:
-                app()
+                program()
             except SystemExit as system_exit:
                 if system_exit.code == ExitCode.INTERRUPTED:
                     discard_output()  # A flush could wait forever for the reader of a pipe.

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import ast
 import re
+from importlib import import_module
 
 from kvctl.app import COMMANDS
+from kvctl.cli.options import app
 from tests.support.source_files import PRODUCT, ROOT, imports, parse, place, python_files, text_files
 
 LEFTOVER = re.compile(r"\b(" + "|".join(("TO" + "DO", "FIX" + "ME", "X" * 3)) + r")\b")
@@ -78,7 +80,19 @@ def test_computing_packages_of_kvctl_print_nothing() -> None:
 def test_all_commands_of_kvctl_are_in_its_help() -> None:
     """A command module that is missing from `COMMANDS` could not be invoked."""
     files = [file.stem for file in python_files("client/kvctl/commands") if file.stem != "__init__"]
-    assert sorted(COMMANDS) == sorted(files)
+    assert set(COMMANDS.values()) == set(files)
+
+
+def test_table_of_kvctl_commands_matches_their_modules() -> None:
+    """kvctl imports only the module that `COMMANDS` names, so a wrong or missing entry hides a command."""
+    for module in COMMANDS.values():
+        import_module(f"kvctl.commands.{module}")
+    assert {info.name for info in (*app.registered_commands, *app.registered_groups)} == set(COMMANDS)
+    for info in app.registered_commands:
+        assert info.callback.__module__ == f"kvctl.commands.{COMMANDS[info.name]}"
+    for info in app.registered_groups:
+        modules = {command.callback.__module__ for command in info.typer_instance.registered_commands}
+        assert modules == {f"kvctl.commands.{COMMANDS[info.name]}"}
 
 
 def test_channels_to_nodes_are_opened_in_one_place() -> None:

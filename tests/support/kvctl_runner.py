@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 from typer.main import get_command
 
-from kvctl.app import app
+from kvctl.app import program
 
-PROGRAM = get_command(app)
-"""The kvctl command, built once because building it takes longer than running most commands."""
+PROGRAM = get_command(program)
+"""The kvctl command, shared by all tests so that each subcommand is built only once."""
 
 
 @dataclass

@@ -23,7 +23,7 @@ from typer.core import TyperGroup
 
 from kvctl.cli.errors import CliError, ExitCode, not_installed, usage
 from kvctl.cli.output import Encoding, Output, Result, show, wide_output
-from kvctl.cli.parser import Command, Program
+from kvctl.cli.parser import Command
 from kvctl.cli.stdio import STANDARD_OUTPUT, discard_output
 from kvctl.playground.current import last_playground, playground_endpoints
 
@@ -38,21 +38,9 @@ CLUSTER = "Cluster"
 SECURITY = "Security"
 PLAYGROUND = "Playground"
 """The titles of the panels in `kvctl --help`."""
-EPILOG = (
-    "Exit codes: 0 ok, 1 not found, 2 usage, 3 compare failed, 4 unavailable or no leader, "
-    "5 outcome unknown, "
-    "6 rejected (overloaded, no space, conflict, permission denied), 7 internal error, "
-    "8 playground or demo failed, 9 cannot write output, 75 lock busy, 76 lock lost."
-)
 
-app = typer.Typer(
-    name="kvctl",
-    cls=Program,
-    no_args_is_help=True,
-    epilog=EPILOG,
-    context_settings={"help_option_names": ["--help", "-h"]},
-    pretty_exceptions_enable=False,
-)
+app = typer.Typer()
+"""The top-level commands and groups of the modules imported so far. `kvctl.app` builds them on demand."""
 
 
 def command_group(name: str, panel: str, help_text: str, cls: type[TyperGroup] | None = None) -> typer.Typer:
@@ -260,6 +248,7 @@ def command(
             if code:
                 raise SystemExit(int(code))
 
+        run.__module__ = function.__module__
         run.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
         run.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
         paragraphs = inspect.cleandoc(function.__doc__ or "").split("\n\n")

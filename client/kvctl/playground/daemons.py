@@ -17,8 +17,8 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from kvctl.playground import process
-from kvctl.playground.files import HOST, ClusterRecord, PlaygroundError, PlaygroundFiles, record_of
-from kvctl.playground.process import ProcessId, ProcessState
+from kvctl.playground.files import HOST, ClusterRecord, PlaygroundError, PlaygroundFiles, ProcessId, record_of
+from kvctl.playground.process import ProcessState
 
 STOP_TIMEOUT_S = 15.0
 """The time allowed for a graceful stop, which transfers leadership and flushes data to disk."""

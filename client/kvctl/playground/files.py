@@ -21,8 +21,6 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from kvctl.playground.process import ProcessId
-
 FORMAT = 1
 HOST = "127.0.0.1"
 NODES_MAX = 9
@@ -70,6 +68,17 @@ class PlaygroundError(Exception):
         """True if the caller's arguments were invalid."""
         self.in_progress = in_progress
         """True if only the wait has ended, and the operation may still complete."""
+
+
+@dataclass(frozen=True)
+class ProcessId:
+    """Identifies a process uniquely, even if its pid is reused later."""
+
+    pid: int
+    start_ticks: int
+    """The start time in hundredths of a second: since the boot on Linux, since 1970 on other systems."""
+    boot_id: str
+    """Start times are comparable only within one boot."""
 
 
 @dataclass

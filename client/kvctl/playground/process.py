@@ -13,11 +13,12 @@ import subprocess
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
 
 import psutil
+
+from kvctl.playground.files import ProcessId
 
 _BOOT_ID_PATH = Path("/proc/sys/kernel/random/boot_id")
 _TICKS_PER_S = 100
@@ -32,17 +33,6 @@ class ProcessState(Enum):
     """Stopped by SIGSTOP."""
     GONE = "gone"
     """The process has exited, and its pid may have been reused."""
-
-
-@dataclass(frozen=True)
-class ProcessId:
-    """Identifies a process uniquely, even if its pid is reused later."""
-
-    pid: int
-    start_ticks: int
-    """The start time in hundredths of a second: since the boot on Linux, since 1970 on other systems."""
-    boot_id: str
-    """Start times are comparable only within one boot."""
 
 
 def boot_id() -> str:

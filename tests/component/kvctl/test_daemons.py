@@ -11,7 +11,7 @@ import pytest
 from kvctl.playground import process
 from kvctl.playground.cluster import Playground, PlaygroundError
 from kvctl.playground.daemons import free_base_port
-from kvctl.playground.files import PlaygroundFiles
+from kvctl.playground.files import PlaygroundFiles, ProcessId
 from kvctl.playground.process import ProcessState
 from tests.support.harness import until
 
@@ -125,7 +125,7 @@ def test_down_does_not_signal_a_process_that_reused_the_pid(make: Make) -> None:
     with files.edit() as record:
         real = record.nodes["n1"].process
         assert real is not None
-        record.nodes["n1"].process = process.ProcessId(real.pid, real.start_ticks + 1, real.boot_id)
+        record.nodes["n1"].process = ProcessId(real.pid, real.start_ticks + 1, real.boot_id)
     assert playground.node("n1").state == "died"
     playground.down()
     assert process.state_of(real) is ProcessState.RUNNING

@@ -15,7 +15,7 @@ import pytest
 import typer
 from typer.main import get_command
 
-from kvctl.app import app
+from kvctl.app import program
 from kvctl.cli.completion import complete_daemon, complete_node, complete_shard
 from kvctl.playground import daemons
 from kvctl.playground.cluster import Playground, PlaygroundError, free_base_port
@@ -247,7 +247,7 @@ def test_commands_accept_several_node_names(run: Run, directory: Path) -> None:
 
 def test_node_names_are_completed(directory: Path) -> None:
     """Shell completion offers the nodes that are not yet named, and nothing if there is no playground."""
-    context = typer.Context(get_command(app))
+    context = typer.Context(get_command(program))
     context.params = {"directory": directory, "names": ["n1"]}
     assert complete_daemon(context, "n") == []
     Playground.create(directory, 3, 17401)
@@ -261,7 +261,7 @@ def test_nodes_and_shards_of_any_cluster_are_completed(
 
     If that fails, it offers nothing and raises no error.
     """
-    context = typer.Context(get_command(app))
+    context = typer.Context(get_command(program))
     assert complete_node(context, "") == ["n1", "n2", "n3"]
     assert complete_shard(context, "") == ["0", "1", "2", "3"]
     for bad_endpoint in ("127.0.0.1:9", "not an address"):

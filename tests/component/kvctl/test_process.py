@@ -13,7 +13,8 @@ import psutil
 import pytest
 
 from kvctl.playground import process
-from kvctl.playground.process import ProcessId, ProcessState
+from kvctl.playground.files import ProcessId
+from kvctl.playground.process import ProcessState
 from tests.support.harness import until
 
 Spawn = Callable[..., ProcessId]

@@ -4,25 +4,39 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
+from kvctl.playground.cluster import Playground
+
 LIST = """
-print(*{name.partition(".")[0] for name, module in sys.modules.items() if module})
-print("otel-sdk" if "opentelemetry.sdk" in sys.modules else "")
+print(*(name for name, module in sys.modules.items() if module))
 """
 RUN = "from kvnode.process.command import _load_server; _load_server()"
 ENTRY_POINT = "import kvnode.__main__"
 """The imports that run before kvnode installs its signal handlers."""
-PUT = """
-import kvctl.app
-sys.argv = ["kvctl", "--endpoints", "127.0.0.1:1", "--timeout", "0.001", "put", "key", "value"]
+SDK = "import kvclient"
+ALL_COMMANDS = "import kvctl.app; list(kvctl.app.LazyCommands().values())"
+"""The imports of `kvctl --help` and of the completion of command names."""
+KVCTL = """
+from kvctl.__main__ import main
 try:
-    kvctl.app.main()
+    main()
 except SystemExit as left:
     assert left.code == 4, left.code
 """
-SDK = "import kvclient"
+"""Runs a kvctl command whose cluster is unavailable."""
+UNUSED_BY_KEY_COMMANDS = (
+    "aiohttp cryptography duckdb hdrh hypothesis kvnode lmdb opentelemetry.sdk prometheus_client psutil "
+    "pygments rich.console structlog uvloop yaml"
+)
+
+
+def imported_by(code: str, *arguments: str) -> set[str]:
+    """Run `code` in a new interpreter, and return the names of all modules that it has imported."""
+    command = [sys.executable, "-c", f"import sys\n{code}\n{LIST}", *arguments]
+    return set(subprocess.run(command, capture_output=True, text=True, check=True).stdout.split())
 
 
 @pytest.mark.slow
@@ -31,14 +45,37 @@ SDK = "import kvclient"
     [
         (RUN, "dotenv duckdb hdrh hypothesis kvctl pydantic_settings pygments rich typer yaml"),
         (ENTRY_POINT, "asyncio google grpc kvapi kvclient pydantic structlog typing uvloop"),
-        (PUT, "aiohttp duckdb hdrh hypothesis kvnode lmdb otel-sdk prometheus_client structlog uvloop yaml"),
-        (SDK, "duckdb hdrh kvctl kvnode otel-sdk prometheus_client pydantic rich typer"),
+        (SDK, "duckdb hdrh kvctl kvnode opentelemetry.sdk prometheus_client pydantic rich typer"),
+        (
+            ALL_COMMANDS,
+            "duckdb grpc hdrh kvclient kvctl.bench.plan kvctl.report.page kvctl.traces.store rich.console",
+        ),
     ],
-    ids=["kvnode run", "kvnode entry point", "kvctl put", "import kvclient"],
+    ids=["kvnode run", "kvnode entry point", "import kvclient", "all kvctl commands"],
 )
 def test_program_imports_only_what_it_uses(code: str, forbidden: str) -> None:
     """If this test fails, move the import into the function that needs it."""
-    done = subprocess.run(
-        [sys.executable, "-c", f"import sys\n{code}\n{LIST}"], capture_output=True, text=True, check=True
-    )
-    assert set(done.stdout.split()) & set(forbidden.split()) == set()
+    assert imported_by(code) & set(forbidden.split()) == set()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["get key", "put key value"])
+def test_kvctl_imports_only_the_invoked_command(command: str, tmp_path: Path) -> None:
+    Playground.create(tmp_path / "playground", 1, 17401)
+    imported = imported_by(KVCTL, "--dir", str(tmp_path / "playground"), "-t", "0.001", *command.split())
+    assert {name for name in imported if name.startswith("kvctl.commands.")} == {"kvctl.commands.keys"}
+    assert imported & set(UNUSED_BY_KEY_COMMANDS.split()) == set()
+
+
+@pytest.mark.slow
+def test_long_running_kvctl_collects_garbage_as_usual() -> None:
+    code = """
+import gc
+from kvctl.__main__ import ALLOCATIONS_BEFORE_FIRST_COLLECTION, postpone_first_collection
+before = gc.get_threshold()
+postpone_first_collection()
+assert gc.get_threshold() != before
+objects = [[] for _ in range(2 * ALLOCATIONS_BEFORE_FIRST_COLLECTION)]
+assert (gc.get_threshold(), gc.callbacks) == (before, [])
+"""
+    subprocess.run([sys.executable, "-c", code], check=True)

@@ -133,16 +133,3 @@ def test_bench_with_invalid_arguments_is_a_usage_error(run: Run, arguments: tupl
     result = run("bench", "-e", "127.0.0.1:1", *arguments)
     assert result.code == 2
     assert "error:" in result.err
-
-
-def test_importing_kvctl_does_not_load_bench_dependencies() -> None:
-    """Importing the histogram library and the SDK only for a run keeps `kvctl --help` fast."""
-    import subprocess
-    import sys
-
-    code = (
-        "import sys, kvctl.app; "
-        "print([n for n in ('hdrh', 'kvclient', 'grpc', 'kvctl.bench.plan') if n in sys.modules])"
-    )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == "[]"

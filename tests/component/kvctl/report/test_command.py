@@ -207,12 +207,3 @@ def test_report_draws_requested_number_of_slow_requests(run: Run, file: Path, tm
         run("report", str(file), "-n", str(wanted), "-o", str(target))
         assert len(ParsedPage(target.read_text()).all("details", "slow")) == drawn
     assert run("report", str(file), "-n", "0", "-o", str(target)).code == 2
-
-
-def test_importing_kvctl_does_not_load_report_dependencies() -> None:
-    """Neither DuckDB nor gRPC is imported before the command runs."""
-    code = (
-        "import sys; import kvctl.app; "
-        "sys.exit(any(name in sys.modules for name in ('duckdb', 'grpc', 'kvctl.report.page')))"
-    )
-    assert subprocess.run([sys.executable, "-c", code], timeout=60).returncode == 0

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -250,16 +248,6 @@ def test_trace_commands_reject_invalid_arguments(run: Run, file: str) -> None:
         assert result.code == 2, arguments
         assert "\nhint: " in result.err
     assert run("trace", "list", f"{file}x").code == 2
-
-
-def test_importing_kvctl_does_not_load_slow_modules() -> None:
-    """Each command imports the slow modules that it needs."""
-    script = (
-        "import sys, kvctl.app; "
-        "print({'duckdb', 'rich.console', 'grpc', 'kvctl.traces.store'} & set(sys.modules))"
-    )
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == "set()"
 
 
 def test_ids_of_synthetic_traces_are_hexadecimal() -> None:
