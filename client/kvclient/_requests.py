@@ -82,6 +82,7 @@ class Call:
         "key",
         "last_error",
         "method",
+        "no_leader",
         "node",
         "queued_s",
         "renewals",
@@ -144,6 +145,8 @@ class Call:
         """The address to which the current attempt goes."""
         self.last_error: KvError | None = None
         """The error that caused the current attempt, if it is a retry."""
+        self.no_leader: KvError | None = None
+        """The latest NO_LEADER error of any attempt."""
         self.result: Any = None
         """The response message or the final `KvError`, once the operation has completed."""
 

@@ -55,10 +55,19 @@ def is_overload(error: KvError, waited_s: float) -> bool:
     return reason == "OVERLOADED" or (reason == "DEADLINE_EXCEEDED" and waited_s >= STALLED_S_MIN)
 
 
-def final_error(error: KvError, before: KvError | None, *, in_doubt: bool) -> KvError:
-    """Return the caller's error, given the errors of the last attempt and of the one before it."""
+def final_error(
+    error: KvError, before: KvError | None, *, in_doubt: bool, no_leader: KvError | None = None
+) -> KvError:
+    """Return the caller's error, given the errors of the last attempt and of the one before it.
+
+    `no_leader` is the latest NO_LEADER error of any attempt.
+    """
     if before is not None and isinstance(error, QueueTimeout):
         error = before  # The earlier error is more informative than the timeout.
+    if no_leader is not None and error.reason == CONNECT_FAILED:
+        # Without a quorum, the attempts alternate between failed nodes and survivors, which know the cause.
+        no_leader.attempts = error.attempts
+        error = no_leader
     if in_doubt and error.definite and not isinstance(error, CompareFailed):
         return unknown(
             error, "an earlier attempt of the write was sent but got no response, and the last one failed"

@@ -207,8 +207,12 @@ class Executor:
         needed = min(elapsed, LAST_ATTEMPT_S) if call.method.is_write else 0.0
         if backoff is not None and now + backoff + needed < call.deadline:
             call.last_error = error
+            if error.reason == "NO_LEADER":
+                call.no_leader = error
             return backoff
-        call.result = _retry.final_error(error, call.last_error, in_doubt=call.in_doubt)
+        call.result = _retry.final_error(
+            error, call.last_error, in_doubt=call.in_doubt, no_leader=call.no_leader
+        )
         self.counters.count(call, call.result)
         return None
 

@@ -134,6 +134,12 @@ class LockKey:
         """Return the error that reports the loss of this key."""
         return LockLost(f"{queue_name(self._prefix)} is lost: {reason}")
 
+    def withdrawn_error(self) -> LockLost:
+        """Return the error for a waiter that was withdrawn before it held the lock."""
+        error = LockLost(f"the wait for {queue_name(self._prefix)} was withdrawn")
+        error.advice = ""  # No work was done under the lock.
+        return error
+
     async def join(self, value: StrOrBytes, count: int) -> None:
         """Join the queue and read `count` predecessors, in one log entry."""
         await self._join(value, count, None)
@@ -273,7 +279,7 @@ class Withdrawal:
         """Record the waiter's current lock key. Raise `LockLost` if the withdrawal has been requested."""
         self._entry = entry
         if self._is_requested:
-            raise entry.lost_error("its entry in the queue was withdrawn")
+            raise entry.withdrawn_error()
 
 
 async def wait_in_queue(

@@ -135,6 +135,12 @@ class LockKey:
         """Return the error that reports the loss of this key."""
         return LockLost(f"{queue_name(self._prefix)} is lost: {reason}")
 
+    def withdrawn_error(self) -> LockLost:
+        """Return the error for a waiter that was withdrawn before it held the lock."""
+        error = LockLost(f"the wait for {queue_name(self._prefix)} was withdrawn")
+        error.advice = ""  # No work was done under the lock.
+        return error
+
     def join(self, value: StrOrBytes, count: int) -> None:
         """Join the queue and read `count` predecessors, in one log entry."""
         self._join(value, count, None)
@@ -272,7 +278,7 @@ class Withdrawal:
         """Record the waiter's current lock key. Raise `LockLost` if the withdrawal has been requested."""
         self._entry = entry
         if self._is_requested:
-            raise entry.lost_error("its entry in the queue was withdrawn")
+            raise entry.withdrawn_error()
 
 
 def wait_in_queue(

@@ -88,6 +88,17 @@ def test_final_error_is_the_previous_error_if_the_last_attempt_was_never_sent() 
     assert final.cause is before
 
 
+def test_final_error_prefers_no_leader_to_a_failed_connection() -> None:
+    no_leader = errors.NoLeader("x")
+    refused = errors.Unavailable("y", reason="CONNECT_FAILED", definite=True)
+    refused.attempts = 7
+    assert final_error(refused, refused, in_doubt=False, no_leader=no_leader) is no_leader
+    assert no_leader.attempts == 7
+    assert not final_error(refused, refused, in_doubt=True, no_leader=no_leader).definite
+    lost = errors.OutcomeUnknown("z")
+    assert final_error(lost, refused, in_doubt=True, no_leader=no_leader) is lost
+
+
 def test_backoff_grows_exponentially_with_jitter_up_to_a_limit() -> None:
     """The backoff doubles from 20 ms to 1 s, with jitter over its upper half."""
     rng = random.Random(1)

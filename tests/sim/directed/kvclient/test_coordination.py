@@ -46,8 +46,10 @@ async def test_resign_withdraws_a_waiting_campaign(
     await second.resign()
     assert [entry.text for entry in await kv.lock_queue("job")] == ["ada"]
     await first.resign()
-    with pytest.raises(errors.LockLost, match="withdrawn"):
+    with pytest.raises(errors.LockLost, match="withdrawn") as caught:
         await asyncio.wait_for(campaign, 0.5)
+    assert "is lost" not in str(caught.value)
+    assert "incomplete" not in str(caught.value)
     assert await first.leader() is None
     assert not (await second.campaign("bob")).lost
 
