@@ -23,9 +23,9 @@ from kvctl.cli.options import (
     DirOption,
     EndpointsOption,
     OutputOption,
-    TimeoutOption,
     app,
     report_error,
+    timeout_option,
 )
 from kvctl.cli.output import Output
 from kvctl.cli.parser import Program
@@ -130,7 +130,9 @@ def root(
     credentials: CredentialsOption = None,
     directory: DirOption = None,
     output: OutputOption = None,
-    timeout: TimeoutOption = None,
+    timeout: Annotated[
+        float | None, timeout_option("Timeout. Each command's help states its default.")
+    ] = None,
     version: Annotated[
         bool, typer.Option("--version", callback=show_version, is_eager=True, help="Show the version.")
     ] = False,

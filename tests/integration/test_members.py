@@ -156,3 +156,18 @@ def test_node_that_died_while_joining_can_be_removed(filled: Playground) -> None
         filled.start(name)
     harness.until(lambda: filled.node(name).state == "died", what="the removed node to exit")
     assert "this node was removed from the cluster" in filled.log_tail(name)
+
+
+def test_playground_outlives_the_removal_of_a_node(filled: Playground) -> None:
+    """`up` starts the remaining nodes and keeps the removed node's files, which `cluster remove` deletes."""
+    assert "error: n7 is not waiting to join" in kvctl(filled, "node", "add", "n7", exit_code=2)
+    kvctl(filled, "cluster", "add")
+    data_path = filled.node("n4").data_path
+    kvctl(filled, "node", "remove", "n4", "--wait")
+    filled.down()
+    filled.up()
+    assert filled.non_members() == ["n4"]
+    assert data_path.exists()
+    kvctl(filled, "cluster", "remove", "n4")
+    assert filled.names == ["n1", "n2", "n3"]
+    assert not data_path.exists()

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import subprocess
+import sys
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from functools import partial
@@ -102,3 +104,14 @@ def test_certificate_of_removed_node_is_rejected(tmp_path: Path) -> None:
             later = members_pb2.JoinRequest(message={"from_node": "n3"}, map={"epoch": 1_000})
             with pytest.raises(grpc.RpcError, match="is no longer a member"):
                 members_pb2_grpc.MembersStub(channel).Join(later, timeout=10)
+
+
+def test_playground_adds_a_node_once_it_has_credentials(tmp_path: Path) -> None:
+    """The first attempt changes nothing, and the commands in its hint work."""
+    with secured(tmp_path, {}, "kvwire") as (cluster, authority):
+        hint = kvctl(cluster, "cluster", "add", exit_code=8)["error"]["hint"]
+        assert cluster.names == ["n1", "n2", "n3"]
+        assert len(kvctl(cluster, "node", "list")["nodes"]) == 3
+        script = hint.partition("run: ")[2].replace("CA_DIR", str(authority.directory))
+        subprocess.run(script.replace("kvctl ", f"{sys.executable} -m kvctl "), shell=True, check=True)
+        assert len(kvctl(cluster, "node", "list")["nodes"]) == 4

@@ -19,11 +19,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, get_type_hints
 
 import typer
-from typer.core import TyperGroup
 
 from kvctl.cli.errors import CliError, ExitCode, not_installed, usage
 from kvctl.cli.output import Encoding, Output, Result, show, wide_output
-from kvctl.cli.parser import Command
+from kvctl.cli.parser import Command, Group
 from kvctl.cli.stdio import STANDARD_OUTPUT, discard_output
 from kvctl.playground.current import last_playground, playground_endpoints
 
@@ -43,7 +42,7 @@ app = typer.Typer()
 """The top-level commands and groups of the modules imported so far. `kvctl.app` builds them on demand."""
 
 
-def command_group(name: str, panel: str, help_text: str, cls: type[TyperGroup] | None = None) -> typer.Typer:
+def command_group(name: str, panel: str, help_text: str, cls: type[Group] = Group) -> typer.Typer:
     """Create a group of commands, such as `kvctl lease`, that the help lists in `panel`."""
     group = typer.Typer(cls=cls, no_args_is_help=True, help=help_text)
     app.add_typer(group, name=name, rich_help_panel=panel)

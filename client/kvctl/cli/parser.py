@@ -17,8 +17,26 @@ _NEGATIVE_NUMBER = re.compile(r"-\.?[0-9]")
 """Matches the start of a negative number. No option begins with a digit."""
 
 
+def _without_flag_types(parameters: list[Any]) -> list[Any]:
+    """Give each flag an empty metavar, because the help would otherwise show `<bool>` as its value."""
+    for parameter in parameters:
+        if isinstance(parameter, TyperOption) and parameter.is_flag:
+            parameter.metavar = ""
+    return parameters
+
+
+class Group(TyperGroup):
+    """A group of commands whose help shows no type for flags."""
+
+    def get_params(self, ctx: Any) -> list[Any]:
+        return _without_flag_types(super().get_params(ctx))
+
+
 class Command(TyperCommand):
     """A command that accepts negative numbers as arguments, as in `kvctl incr stock -1 --min 0`."""
+
+    def get_params(self, ctx: Any) -> list[Any]:
+        return _without_flag_types(super().get_params(ctx))
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         return super().parse_args(ctx, self.escape_negative_numbers(args))
@@ -58,7 +76,7 @@ def _needs_next_argument(option: str, options_with_value: Container[str]) -> boo
     return takes_value[-1] and not any(takes_value[:-1])
 
 
-class Program(TyperGroup):
+class Program(Group):
     """The root command.
 
     It reports typer's usage errors as `CliError`, which redacts passwords in the quoted arguments and

@@ -16,7 +16,7 @@ import typer
 from kvctl.cli.errors import CliError, ExitCode, usage
 from kvctl.cli.files import open_input, open_output, output_name
 from kvctl.cli.format import count_text
-from kvctl.cli.options import KEYS, Context, OperationTimeout, PauseOption, app, command
+from kvctl.cli.options import KEYS, Context, OperationTimeout, PauseOption, app, command, timeout_option
 from kvctl.cli.output import Notice, Result, note
 from kvctl.cli.progress import track_progress
 from kvctl.formats.etcd_import import etcd_to_jsonl
@@ -31,8 +31,13 @@ PART_KEYS = 1_000
 PART_SIZE_BYTES = 8 * 1024 * 1024
 """The limits of one import batch. An interrupted import can resume after the last complete batch."""
 
+ExportTimeout = Annotated[
+    float | None,
+    timeout_option("Timeout for each step of a snapshot (default: 30) or other request (default: 5)."),
+]
 
-@command(app, "export", panel=KEYS, timeout=OperationTimeout)
+
+@command(app, "export", panel=KEYS, timeout=ExportTimeout)
 def export(
     context: Context,
     prefix: Annotated[

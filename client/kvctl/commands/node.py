@@ -16,7 +16,15 @@ import typer
 from kvctl.cli.completion import node_argument
 from kvctl.cli.errors import CliError, ExitCode, successes, usage
 from kvctl.cli.format import count_text, enum_name, message_json, size_text
-from kvctl.cli.options import CLUSTER, Context, Results, command, command_group, parse_endpoints
+from kvctl.cli.options import (
+    CLUSTER,
+    Context,
+    Results,
+    command,
+    command_group,
+    parse_endpoints,
+    timeout_option,
+)
 from kvctl.cli.output import Notice, Result, spinner
 from kvctl.cli.table import Table
 from kvctl.node_config import render_config
@@ -34,6 +42,9 @@ PLANS = ("", "drained", "removed")
 NodeArgument = Annotated[str, node_argument("NODE", "Name of the node.")]
 WaitOption = Annotated[
     bool, typer.Option("--wait", "-w", help="Wait until all replicas have moved, and show the progress.")
+]
+WaitTimeout = Annotated[
+    float | None, timeout_option("Timeout for each request (default: 5) and for --wait (default: no limit).")
 ]
 ReplicationFactorOption = Annotated[
     int, typer.Option("--replication-factor", min=0, max=7, help="Also set the number of replicas per shard.")
@@ -174,7 +185,7 @@ def _is_replaced(name: str, by: str) -> Predicate:
     )
 
 
-@command(group, "add")
+@command(group, "add", timeout=WaitTimeout)
 def add(
     context: Context,
     node: Annotated[
@@ -225,7 +236,7 @@ def add(
     return _change(context, wait, _is_settled(name), add={"name": name, "address": address})
 
 
-@command(group, "replace")
+@command(group, "replace", timeout=WaitTimeout)
 def replace(
     context: Context,
     node: NodeArgument,
@@ -247,7 +258,7 @@ def replace(
     return _change(context, wait, _is_replaced(node, by), replace={"name": node, "by": by})
 
 
-@command(group, "drain")
+@command(group, "drain", timeout=WaitTimeout)
 def drain(
     context: Context,
     node: NodeArgument,
@@ -261,7 +272,7 @@ def drain(
     return _change(context, wait, _is_drained(node), drain={"name": node, "copies": replication_factor})
 
 
-@command(group, "remove")
+@command(group, "remove", timeout=WaitTimeout)
 def remove(
     context: Context,
     node: NodeArgument,
@@ -318,7 +329,7 @@ def finish_upgrade(context: Context) -> Results:
     return _change(context, False, lambda current: current.level == current.level_max, finish_upgrade={})
 
 
-@command(group, "replication-factor")
+@command(group, "replication-factor", timeout=WaitTimeout)
 def set_replication_factor(
     context: Context,
     count: Annotated[int, typer.Argument(min=1, max=7, metavar="COUNT", help="Replicas per shard.")],

@@ -14,10 +14,19 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from kvctl.cli.completion import complete_daemon
-from kvctl.cli.errors import ExitCode
+from kvctl.cli.errors import CliError, ExitCode
 from kvctl.cli.format import duration_text
 from kvctl.cli.format_status import failure_notes, leads_text, state_text, status_json
-from kvctl.cli.options import PLAYGROUND, Context, Results, Transport, app, command, command_group
+from kvctl.cli.options import (
+    PLAYGROUND,
+    Context,
+    Results,
+    Transport,
+    app,
+    command,
+    command_group,
+    timeout_option,
+)
 from kvctl.cli.output import Notice, Result, note, spinner
 from kvctl.cli.table import Table
 from kvctl.playground.current import directory_of, forget_playground, remember_playground
@@ -37,8 +46,14 @@ OptionalNamesArgument = Annotated[
 ]
 SERVE_TIMEOUT_S = 30.0
 REMOVE_TIMEOUT_S = 300.0
+IN_DOUBT_REASONS = ("DEADLINE_EXCEEDED", "OUTCOME_UNKNOWN")
+"""The errors after which a membership change may still take effect."""
 LOG_LINES = 20
 LOG_POLL_INTERVAL_S = 0.2
+ServeTimeout = Annotated[float | None, timeout_option("Time to wait for nodes to be ready (default: 30).")]
+StopTimeout = Annotated[float | None, timeout_option("Time to wait for nodes to exit (default: 15).")]
+RemoveTimeout = Annotated[float | None, timeout_option("Time to wait for the shards to move (default: 300).")]
+StatusTimeout = Annotated[float | None, timeout_option("Time to wait for responses, at most 2 (default: 2).")]
 
 
 def open_playground(context: Context) -> Playground:
@@ -77,7 +92,7 @@ group = command_group(
 app.add_typer(group, name="playground", hidden=True)
 
 
-@command(group, "up")
+@command(group, "up", timeout=ServeTimeout)
 def up(
     context: Context,
     nodes: Annotated[
@@ -143,6 +158,8 @@ def up(
             f"export KVCTL_ENDPOINTS={','.join(playground.endpoints)}"
         )
     seconds = time.monotonic() - began
+    non_members = playground.non_members()
+    started = [name for name in started if name not in non_members]
     data = {
         "endpoints": playground.endpoints,
         "uri": playground.uri,
@@ -151,6 +168,7 @@ def up(
         "started": started,
         "seconds": round(seconds, 3),
         "nodes": [node_json(node) for node in playground.nodes],
+        "non_members": non_members,
     }
     summary = "all nodes were already running"
     if started:
@@ -159,7 +177,12 @@ def up(
         f"{summary}; {playground.shards} shards ready after {duration_text(seconds)}; "
         f"data in {playground.directory}"
     ]
-    if (added or transport) and len(started) < len(playground.names):
+    notices += [
+        f"{name} is not a member of the cluster and was skipped; its files are kept until you run: "
+        f"kvctl cluster remove {name} --dir {_short_path(playground.directory)}"
+        for name in non_members
+    ]
+    if (added or transport) and len(started) + len(non_members) < len(playground.names):
         notices.append("restart the running nodes to apply the new settings: kvctl cluster restart")
     notices.append(
         "try: kvctl put greeting hello    "
@@ -199,7 +222,7 @@ def _has_process(playground: Playground, names: list[str]) -> dict[str, bool]:
     return {name: playground.node(name).pid is not None for name in names}
 
 
-@command(group, "add")
+@command(group, "add", timeout=ServeTimeout)
 def add(
     context: Context,
     zone: Annotated[
@@ -209,35 +232,71 @@ def add(
         ),
     ] = None,
 ) -> Result:
-    """Start a new node and add it to the cluster. Shards are rebalanced automatically."""
+    """Start a new node and add it to the cluster. Shards are rebalanced automatically.
+
+    If the node cannot join, it is removed again.
+    """
+    from kvctl.playground.cluster import PlaygroundError
+
     playground = open_playground(context)
+    timeout_s = context.timeout_option_s or SERVE_TIMEOUT_S
     began = time.monotonic()
     with spinner("Starting a new node …", context.as_json):
         name = playground.add(zone)
         address = playground.node(name).address
-        with context.admin() as admin:
-            admin.endpoints = [endpoint for endpoint in playground.endpoints if endpoint != address]
-            admin.change_members(add={"name": name, "address": address})
-        playground.start(name, context.timeout_option_s or SERVE_TIMEOUT_S, expect_join=True)
+        is_invited = False
+        try:
+            # A node that cannot start must not become a member.
+            playground.wait_listening(name, timeout_s)
+            with context.admin() as admin:
+                admin.endpoints = [endpoint for endpoint in playground.endpoints if endpoint != address]
+                admin.change_members(add={"name": name, "address": address})
+            is_invited = True
+            playground.start(name, timeout_s, expect_join=True)
+        except (CliError, PlaygroundError) as error:
+            is_in_doubt = isinstance(error, CliError) and error.reason in IN_DOUBT_REASONS
+            try:
+                if is_invited or is_in_doubt:
+                    _leave_cluster(context, playground, name, timeout_s)
+            except (CliError, PlaygroundError):
+                error.hint = f"{name} may have joined; to undo that, run: kvctl cluster remove {name}"
+                raise error from None
+            playground.undo_add(name)
+            if isinstance(error, PlaygroundError):
+                error.hint = f"{name} was not added"  # The hint pointed to the deleted log file.
+            raise
     seconds = time.monotonic() - began
     notice = f"{name} joined after {duration_text(seconds)}; follow the rebalancing with: kvctl node list"
     return Result({**node_json(playground.node(name)), "seconds": round(seconds, 3)}, [name, Notice(notice)])
 
 
-@command(group, "remove")
+def _leave_cluster(context: Context, playground: Playground, name: str, timeout_s: float) -> None:
+    """Remove a node from the cluster if it is a member, and wait until it has left."""
+    try:
+        with context.admin() as admin:
+            admin.change_members(remove={"name": name})
+    except CliError as error:
+        if error.metadata.get("field") != "name":  # The name is invalid only if it is not a member's.
+            raise
+    playground.wait_removed(name, timeout_s)
+
+
+@command(group, "remove", timeout=RemoveTimeout)
 def remove(
     context: Context,
     name: Annotated[
         str, typer.Argument(metavar="NAME", help="Node to remove.", autocompletion=complete_daemon)
     ],
 ) -> Result:
-    """Move all shards off a node, remove it from the cluster, and delete its files."""
+    """Move all shards off a node, remove it from the cluster, and delete its files.
+
+    If the node is no longer a member, as after kvctl node remove, only its files are deleted.
+    """
     playground = open_playground(context)
     playground.node(name)
     began = time.monotonic()
-    with spinner(f"Removing {name} …", context.as_json), context.admin() as admin:
-        admin.change_members(remove={"name": name})
-        playground.wait_removed(name, context.timeout_option_s or REMOVE_TIMEOUT_S)
+    with spinner(f"Removing {name} …", context.as_json):
+        _leave_cluster(context, playground, name, context.timeout_option_s or REMOVE_TIMEOUT_S)
         playground.forget(name)
     seconds = time.monotonic() - began
     return Result(
@@ -245,7 +304,7 @@ def remove(
     )
 
 
-@command(group, "start")
+@command(group, "start", timeout=ServeTimeout)
 def start(context: Context, names: NamesArgument) -> Results:
     """Start nodes and wait until they respond."""
     playground = open_playground(context)
@@ -262,7 +321,7 @@ def start(context: Context, names: NamesArgument) -> Results:
     return _for_each_node(context, playground, names, act)
 
 
-@command(group, "stop")
+@command(group, "stop", timeout=StopTimeout)
 def stop(context: Context, names: NamesArgument) -> Results:
     """Stop nodes gracefully with SIGTERM, in parallel. Each node first transfers its leaderships."""
     from kvctl.playground.daemons import STOP_TIMEOUT_S
@@ -279,19 +338,21 @@ def stop(context: Context, names: NamesArgument) -> Results:
     return _for_each_node(context, playground, names, act)
 
 
-@command(group, "restart")
+@command(group, "restart", timeout=ServeTimeout)
 def restart(context: Context, names: OptionalNamesArgument = None) -> Results:
     """Restart nodes gracefully, one at a time. Each node must respond before the next one is stopped."""
     playground = open_playground(context)
     timeout_s = context.timeout_option_s or SERVE_TIMEOUT_S
-    names = names or playground.names
+    non_members = playground.non_members()
+    members = [name for name in playground.names if name not in non_members]
+    names = names or members
 
     def act(name: str) -> tuple[str, float]:
         began = time.monotonic()
         with spinner(f"Restarting {name} …", context.as_json):
             playground.stop(name)
             playground.start(name, timeout_s)
-            if len(names) > 1 and all(node.state == "running" for node in playground.nodes):
+            if len(names) > 1 and all(playground.node(member).state == "running" for member in members):
                 # The restarted node must be ready to take over leadership from the next node.
                 playground.wait_serving(timeout_s)
         seconds = time.monotonic() - began
@@ -338,7 +399,7 @@ def resume(context: Context, names: NamesArgument) -> Results:
     return _for_each_node(context, playground, names, act)
 
 
-@command(group, "status")
+@command(group, "status", timeout=StatusTimeout)
 def status(context: Context) -> Result:
     """Show the process state and the status of each node in the playground."""
     playground = open_playground(context)
@@ -388,7 +449,7 @@ def processes_table(playground: Playground, statuses: list[NodeStatus]) -> Table
     return Table(headers, rows, title, right="pid uptime leads", wide="log")
 
 
-@command(group, "down")
+@command(group, "down", timeout=StopTimeout)
 def down(
     context: Context,
     purge: Annotated[bool, typer.Option("--purge", help="Also delete all data permanently.")] = False,

@@ -14,7 +14,7 @@ import typer
 from kvctl.cli.errors import CliError, usage
 from kvctl.cli.files import open_output, output_name
 from kvctl.cli.format import size_text
-from kvctl.cli.options import CLUSTER, Context, app, command
+from kvctl.cli.options import CLUSTER, Context, app, command, timeout_option
 from kvctl.cli.output import Result, note
 from kvctl.trace_sources import notes
 
@@ -23,9 +23,10 @@ if TYPE_CHECKING:
 
 TIMEOUT_S = 20.0
 STDOUT = "-"
+QueryTimeout = Annotated[float | None, timeout_option("Timeout for querying the nodes (default: 20).")]
 
 
-@command(app, "report", panel=CLUSTER)
+@command(app, "report", panel=CLUSTER, timeout=QueryTimeout)
 def report(
     context: Context,
     files: Annotated[

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
-from typer.core import TyperGroup
 
 from kvctl.cli.completion import ShardOption
 from kvctl.cli.errors import CliError, ExitCode, not_found, successes
@@ -21,6 +20,7 @@ from kvctl.cli.format_kv import item_json, items_json, served_json, served_text
 from kvctl.cli.format_status import failure_notes
 from kvctl.cli.options import KEYS, Context, LimitOption, command, command_group
 from kvctl.cli.output import Notice, Part, Result, note
+from kvctl.cli.parser import Group
 from kvctl.cli.stdio import read_input
 from kvctl.cli.table import Table
 from kvctl.formats.txn_file import Comparison, Operation, parse_transaction
@@ -43,7 +43,7 @@ IdArgument = Annotated[
 ]
 
 
-class TxnGroup(TyperGroup):
+class TxnGroup(Group):
     """The `kvctl txn` group, which accepts `kvctl txn FILE` as short for `kvctl txn run FILE`."""
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:

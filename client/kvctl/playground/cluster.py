@@ -12,6 +12,7 @@ Example:
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import signal
 import time
@@ -204,6 +205,13 @@ class Playground:
             answers = probe.status([node.name for node in nodes if node.state == "running"], timeout_s)
         return [NodeStatus(node, answers.get(node.name), probe.failures.get(node.name)) for node in nodes]
 
+    def non_members(self) -> list[str]:
+        """Return the nodes that were removed from the cluster or never added, according to running nodes."""
+        from kvctl.remote.probe import non_members
+
+        with self._probe() as probe:
+            return non_members(self.names, probe.topology(self._running_names()))
+
     # Operations on the whole cluster.
 
     def __enter__(self) -> Self:
@@ -260,7 +268,7 @@ class Playground:
     def wait_serving(self, timeout_s: float = UP_TIMEOUT_S) -> float:
         """Wait until all running nodes respond and agree on the leader of every shard.
 
-        Nodes that were deliberately stopped, killed or paused are ignored.
+        Nodes that were deliberately stopped, killed or paused are ignored, and so are `non_members`.
 
         Returns:
             The seconds waited.
@@ -268,13 +276,23 @@ class Playground:
         Raises:
             PlaygroundError: A node died, or the timeout expired.
         """
-        from kvctl.remote.probe import readiness_problems
+        from kvctl.remote.probe import non_members, readiness_problems
 
         def check(probe: ClusterProbe) -> list[str]:
-            names = [node.name for node in self._running_nodes()]
+            running = self._running_names()
+            views = probe.topology(running)
+            ignored = non_members(self.names, views)
+            members = [node for node in self.nodes if node.name not in ignored]
+            # A removed node exits when it starts. Only the other nodes' views tell that from a crash.
+            if not any(map(probe.is_silent, running)):
+                self._check_alive(members)
+            names = [node.name for node in members if node.state in ("running", "died")]
             if not names:
                 return ["no node is running"]
-            return readiness_problems(names, probe.topology(names), self.shards)
+            died = [f"{node.name} exited unexpectedly" for node in members if node.state == "died"]
+            return died or readiness_problems(
+                names, {name: view for name, view in views.items() if name in names}, self.shards
+            )
 
         return self._wait(check, timeout_s, "the cluster is not ready")
 
@@ -289,9 +307,9 @@ class Playground:
         from kvctl.remote.probe import lagging_shards
 
         def check(probe: ClusterProbe) -> list[str]:
-            self._running_nodes(name)  # Raises if the node has died.
+            self._check_alive([self.node(name)])
             # Query the other nodes first, because their positions keep advancing under load.
-            statuses = probe.status(self._others_running(name)) | probe.status([name])
+            statuses = probe.status(self._running_names(but=name)) | probe.status([name])
             if name not in statuses:
                 return [f"{name} is not responding"]
             return [f"{name} is behind in shard {shard}" for shard in lagging_shards(name, statuses)]
@@ -300,18 +318,29 @@ class Playground:
 
     def wait_removed(self, name: str, timeout_s: float = UP_TIMEOUT_S) -> float:
         """Wait until no other node lists `name` as a member. Return the seconds waited."""
+        from kvctl.remote.probe import lists_member
 
         def check(probe: ClusterProbe) -> list[str]:
-            views = probe.topology(self._others_running(name))
+            views = probe.topology(self._running_names(but=name))
             if not views:
                 return ["no other node is responding"]
             return [
                 f"{other} still lists {name} as a member"
                 for other, view in views.items()
-                if any(member.name == name for member in view.members)
+                if lists_member(view, name)
             ]
 
         return self._wait(check, timeout_s, f"{name} has not left the cluster")
+
+    def wait_listening(self, name: str, timeout_s: float = UP_TIMEOUT_S) -> float:
+        """Wait until a node responds, if only to say that it waits to join. Return the seconds waited."""
+
+        def check(probe: ClusterProbe) -> list[str]:
+            self._check_alive([self.node(name)])
+            probe.status([name])
+            return [f"{name} is not responding"] if probe.is_silent(name) else []
+
+        return self._wait(check, timeout_s, f"{name} has not started")
 
     # Operations on single nodes.
 
@@ -339,7 +368,9 @@ class Playground:
             self._daemons.start(record, name)
 
         def check(probe: ClusterProbe) -> list[str]:
-            if self._running_nodes(name) and probe.status([name]):
+            node = self.node(name)
+            self._check_alive([node])
+            if node.state == "running" and probe.status([name]):
                 return []
             is_overdue = not expect_join and time.monotonic() - began > JOIN_GRACE_PERIOD_S
             if is_overdue and (waiting := probe.waiting([name])):
@@ -354,23 +385,34 @@ class Playground:
 
         The node waits until it is added to the cluster, for example with `kvctl node add`. If the playground
         has zones, `zone` defaults to the one with the fewest nodes.
+
+        Raises:
+            PlaygroundError: The node has no credentials but needs them, or cannot be started.
         """
         with self._files.edit() as record:
             name, node = next_node(record, zone)
+            if credentials := record.settings.get("security.credentials"):
+                self._check_credentials(name, self._files.node_directory(name) / credentials)
             record.nodes[name] = node
             self._files.write_config(record, name)
             try:
                 self._daemons.start(record, name)
             except PlaygroundError:
                 del record.nodes[name]
+                self._files.delete_generated(name)
                 raise
         return name
 
-    def forget(self, name: str, timeout_s: float = STOP_TIMEOUT_S) -> None:
-        """Stop a node that has been removed from the cluster, and delete its files."""
+    def undo_add(self, name: str, timeout_s: float = STOP_TIMEOUT_S) -> None:
+        """Stop a node that is not a member, and delete its files except those that the user provided."""
         self._daemons.terminate([name], timeout_s)
         with self._files.edit() as record:
             del record.nodes[name]
+        self._files.delete_generated(name)
+
+    def forget(self, name: str, timeout_s: float = STOP_TIMEOUT_S) -> None:
+        """Stop a node that has been removed from the cluster, and delete its files."""
+        self.undo_add(name, timeout_s)
         shutil.rmtree(self._files.node_directory(name), ignore_errors=True)
 
     def stop(self, name: str, timeout_s: float = STOP_TIMEOUT_S) -> float:
@@ -426,12 +468,11 @@ class Playground:
         uptime_s = process.age_s(record.process)
         return Node(name, record.address, state.value, record.process.pid, uptime_s, *paths, record.zone)
 
-    def _others_running(self, name: str) -> list[str]:
-        return [node.name for node in self.nodes if node.name != name and node.state == "running"]
+    def _running_names(self, but: str = "") -> list[str]:
+        return [node.name for node in self.nodes if node.name != but and node.state == "running"]
 
-    def _running_nodes(self, name: str | None = None) -> list[Node]:
-        """Return the running nodes, or only `name`. Raise PlaygroundError with its log if one has died."""
-        nodes = [node for node in self.nodes if name is None or node.name == name]
+    def _check_alive(self, nodes: Iterable[Node]) -> None:
+        """Raise PlaygroundError with its log if one of the nodes has died."""
         for node in nodes:
             if node.state == "died":
                 raise PlaygroundError(
@@ -439,7 +480,16 @@ class Playground:
                     hint=f"see the full log: {node.log_path}",
                     log_tail=self._files.crash_log(node.name) or "(the log is empty)",
                 )
-        return [node for node in nodes if node.state == "running"]
+
+    def _check_credentials(self, name: str, path: Path) -> None:
+        if not path.exists():
+            raise PlaygroundError(
+                f"cannot add {name}: the playground uses TLS, but there are no credentials in {path}",
+                hint=f"with the directory of kvctl cert new as CA_DIR, run: kvctl cert node CA_DIR {name}; "
+                f"mkdir -p {shlex.quote(str(path.parent))}; "
+                f'ln -sf "$(realpath CA_DIR/{name})" {shlex.quote(str(path))}; '
+                f"kvctl cluster add --dir {shlex.quote(str(self.directory))}",
+            )
 
     def _probe(self) -> ClusterProbe:
         # Imported lazily, because gRPC is slow to import and `stop` and `kill` do not need it.

@@ -12,11 +12,12 @@ import hashlib
 import json
 import os
 import re
+import shutil
 import tomllib
 import uuid
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
@@ -285,6 +286,14 @@ class PlaygroundFiles:
     def data_path(self, name: str) -> Path:
         """Return the path of a node's data directory."""
         return self.directory / name / "data"
+
+    def delete_generated(self, name: str) -> None:
+        """Delete a node's configuration, log, traces and data, and also its directory if it is then empty."""
+        shutil.rmtree(self.data_path(name), ignore_errors=True)
+        for path in (self.config_path(name), self.log_path(name), self.traces_path(name)):
+            path.unlink(missing_ok=True)
+        with suppress(OSError):
+            self.node_directory(name).rmdir()
 
     def exists(self) -> bool:
         """Return True if the directory contains a playground."""

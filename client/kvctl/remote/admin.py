@@ -138,7 +138,12 @@ class Admin(Channels):
     def change_members(self, **change: Any) -> cluster_pb2.ChangeMembersResponse:
         """Submit a membership change, which is given as one field of `ChangeMembersRequest`."""
         request = cluster_pb2.ChangeMembersRequest(**change)
-        return self.any(lambda stub, timeout_s: stub.ChangeMembers(request, timeout=timeout_s))[1]
+        try:
+            return self.any(lambda stub, timeout_s: stub.ChangeMembers(request, timeout=timeout_s))[1]
+        except CliError as error:
+            if field := error.metadata.get("field"):  # The user has never seen the request's field names.
+                error.message = error.message.removeprefix(f"{field}: ")
+            raise
 
     def _remaining_s(self) -> float:
         return max(0.001, self._deadline - time.monotonic())

@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc
-from kvctl.cli.errors import CliError, successes
+from kvctl.cli.errors import NO_ANSWER, CliError, successes
 from kvctl.remote.channels import Channels
 
 
@@ -53,6 +53,11 @@ class ClusterProbe(Channels):
                     found[name] = failure.message
         return found
 
+    def is_silent(self, name: str) -> bool:
+        """Return True if the last call to a node got no response at all, as while the node starts."""
+        failure = self.failures.get(name)
+        return failure is not None and failure.label == NO_ANSWER and failure.reason != "NOT_A_MEMBER"
+
     def _call_all(
         self, names: Iterable[str], call: Callable[[cluster_pb2_grpc.ClusterStub], Any]
     ) -> dict[str, Any]:
@@ -64,6 +69,17 @@ class ClusterProbe(Channels):
             else:
                 self.failures.pop(name, None)
         return successes(responses)
+
+
+def lists_member(view: cluster_pb2.TopologyResponse, name: str) -> bool:
+    """Return True if the node is a member. A node that reuses a name is listed with a suffix, as n4~2."""
+    return any(member.name.partition("~")[0] == name for member in view.members)
+
+
+def non_members(names: Iterable[str], views: Mapping[str, cluster_pb2.TopologyResponse]) -> list[str]:
+    """Return the nodes that the newest view does not list, or an empty list if there is no view."""
+    newest = max(views.values(), key=lambda view: view.epoch, default=None)
+    return [name for name in names if newest is not None and not lists_member(newest, name)]
 
 
 def readiness_problems(

@@ -70,9 +70,10 @@ def _elections(related: Iterable[Span], parts: Sequence[Part]) -> Iterator[str]:
             terms[int(span.number("kvnode.shard"))] = str(attribute("kvnode.term", ""))
     for (leader, before, cause), terms in found.items():
         what = f"shard{'s' * (len(terms) > 1)} {join_names([str(shard) for shard in sorted(terms)])}"
-        what += f" after {before}" if before else ""
+        what += f" after {before}" if before not in ("", leader) else ""
         what += f" in term {next(iter(terms.values()))}" if len(terms) == 1 and any(terms.values()) else ""
-        yield f"{leader} was elected leader of {what}{cause and ': '}{cause}"
+        elected = "re-elected" if before == leader else "elected"
+        yield f"{leader} was {elected} leader of {what}{cause and ': '}{cause}"
 
 
 def _needed_follower(nodes: Sequence[Node], steps: Iterable[Step], parts: Sequence[Part]) -> Iterator[str]:

@@ -181,7 +181,10 @@ def _add(cluster_map: ClusterMap, add: cluster_pb2.AddNode, view: LivenessView) 
     waiting = view.waiting.get(add.name)
     address = add.address or (waiting.address if waiting else "")
     if not address:
-        raise InvalidRequest("add.address", f'missing; give the address of {add.name} as "host:port"')
+        raise InvalidRequest(
+            "add.address",
+            f"{add.name} is not waiting to join, so give its address: kvctl node add {add.name}=HOST:PORT",
+        )
     try:
         address = host_and_port(address)
     except InvalidAddress as error:
@@ -272,7 +275,7 @@ def _drain_or_remove(
     if not wanted and after.voters < before.voters:
         raise ChangeRefused(
             f"{before.voters} replicas need {before.voters} nodes, but only {len(left)} would be left: "
-            f"add a node first, or pass --replication-factor {after.voters}"
+            f"add a node first, or run kvctl node replication-factor {after.voters}"
         )
     _check_majorities(cluster_map, member.name, view)
     _set_plan(next_map, member.name, plan)

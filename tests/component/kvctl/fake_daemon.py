@@ -1,6 +1,7 @@
 """A fake kvnode for playground tests, which serves only `Cluster.Topology` and `Cluster.Status`.
 
-Run it as `fake_daemon.py CONFIG`. It always reports n1 as the leader of every shard.
+Run it as `fake_daemon.py CONFIG`. It always reports n1 as the leader of every shard. A node whose directory
+contains the file `removed` is not a member, and exits when it starts.
 """
 
 from __future__ import annotations
@@ -27,12 +28,13 @@ class FakeDaemon(cluster_pb2_grpc.ClusterServicer):
     def Topology(
         self, request: cluster_pb2.TopologyRequest, context: grpc.ServicerContext
     ) -> cluster_pb2.TopologyResponse:
-        replicas = list(self.cluster["members"])
+        replicas = [name for name in self.cluster["members"] if not Path("..", name, "removed").exists()]
         shards = [
             cluster_pb2.ShardPlacement(shard=shard, leader="n1", term=1, replicas=replicas)
             for shard in range(self.cluster["shards"])
         ]
-        return cluster_pb2.TopologyResponse(cluster_id=self.cluster["id"], shards=shards)
+        members = [cluster_pb2.Member(name=name) for name in replicas]
+        return cluster_pb2.TopologyResponse(cluster_id=self.cluster["id"], members=members, shards=shards)
 
     def Status(
         self, request: cluster_pb2.StatusRequest, context: grpc.ServicerContext
@@ -53,6 +55,8 @@ def main(path: str) -> None:
     The function uses `sigwait` because a signal handler that sets an event could deadlock: it may run while
     this thread holds the event's lock.
     """
+    if Path("removed").exists():
+        sys.exit("this node was removed")
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     config = tomllib.loads(Path(path).read_text())
     server = grpc.server(ThreadPoolExecutor(2))

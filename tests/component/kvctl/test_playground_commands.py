@@ -308,3 +308,44 @@ def test_set_options_are_written_to_the_node_config(run: Run, directory: Path) -
     text = (directory / "n1" / "kvnode.toml").read_text()
     assert 'level = "debug"' in text
     assert "timeout_ms_min = 300" in text
+
+
+def test_up_and_restart_skip_a_removed_node_and_keep_its_files(run: Run, directory: Path) -> None:
+    Playground.create(directory, 2, free_base_port(2))
+    (directory / "n2" / "removed").touch()
+    up = run("cluster", "up", "--dir", str(directory))
+    assert up.code == 0, up.err
+    assert "1 of 2 nodes started" in up.err
+    assert "kvctl cluster remove n2" in up.err
+    assert (directory / "n2" / "removed").exists()
+    assert run("cluster", "restart", "-o", "json").json["name"] == "n1"
+
+
+def test_up_fails_if_a_member_dies_while_another_node_runs(run: Run, directory: Path) -> None:
+    playground = Playground.create(directory, 2, free_base_port(2))
+    playground.node("n2").config_path.write_text("not TOML")
+    up = run("cluster", "up", "--dir", str(directory))
+    assert up.code == 8
+    assert "exited unexpectedly" in up.err
+    assert playground.node("n1").state == "stopped"
+
+
+@pytest.mark.parametrize("command", [FAKE_DAEMON, ("/bin/false",), ("/no/such/program",)])
+def test_failed_add_leaves_the_playground_as_it_was(
+    run: Run, directory: Path, command: tuple[str, ...]
+) -> None:
+    """The cluster is unreachable, the node exits, or the node cannot be started."""
+    playground = Playground.create(directory, 1, free_base_port(2), command=command)
+    before = set(directory.rglob("*"))
+    assert run("cluster", "add", "--dir", str(directory)).code in (4, 8)
+    assert playground.names == ["n1"]
+    assert set(directory.rglob("*")) == before
+
+
+def test_add_asks_for_credentials_and_keeps_them_if_it_fails(run: Run, directory: Path) -> None:
+    settings = {"security.credentials": "tls"}
+    Playground.create(directory, 1, free_base_port(2), settings=settings, command=["/bin/false"])
+    assert "kvctl cert node CA_DIR n2" in run("cluster", "add", "--dir", str(directory)).err
+    (directory / "n2" / "tls").mkdir(parents=True)
+    assert "exited unexpectedly" in run("cluster", "add", "--dir", str(directory)).err
+    assert os.listdir(directory / "n2") == ["tls"]

@@ -104,3 +104,29 @@ def test_unknown_command_names_the_nearest(run: Run) -> None:
     result = run("topologie")
     assert result.code == 2
     assert "'topology'" in result.err
+
+
+@pytest.mark.parametrize(
+    ("command", "default"),
+    [
+        ("get", "5"),
+        ("report", "20"),
+        ("export", "30"),
+        *((f"cluster {name}", "30") for name in ("up", "add", "start", "restart")),
+        *((f"cluster {name}", "15") for name in ("stop", "down")),
+        ("cluster remove", "300"),
+        ("cluster status", "2"),
+        *(
+            (f"node {name}", "no limit")
+            for name in ("add", "replace", "drain", "remove", "replication-factor")
+        ),
+    ],
+)
+def test_help_states_the_default_timeout_of_the_command(run: Run, command: str, default: str) -> None:
+    words = run(*command.split(), "--help").out.replace("│", " ").split()
+    assert f"(default: {default})" in " ".join(words).rpartition("--timeout")[2]
+
+
+@pytest.mark.parametrize("command", ["", "get", "node", "node add", "txn"])
+def test_help_shows_no_type_for_flags(run: Run, command: str) -> None:
+    assert "<bool>" not in run(*command.split(), "--help").out

@@ -204,6 +204,15 @@ def test_explain_batch_counts_shared_group_commits_once() -> None:
     assert explanation(alike).endswith("writing the WAL on n1; its group commit on n1 held 400 records.")
 
 
+def test_explain_says_that_the_previous_leader_was_re_elected() -> None:
+    others = Scene(trace_id_of(9))
+    scene = Scene()
+    server = scene.server("Put", 0, 1210, None, "n1")
+    scene.stage("leader_wait", 0, 1200, server, node="n1", kvnode__shard=2)
+    others.add("kvnode.election", 2, 40, node="n1", kvnode__shard=2, kvnode__leader__previous="n1")
+    assert explanation(scene.spans, others=others.spans).endswith("n1 was re-elected leader of shard 2.")
+
+
 def test_explain_merges_elections_of_many_shards_and_stalls_of_one_disk() -> None:
     """When a node dies, all its shards hold elections for the same reason."""
     others = Scene(trace_id_of(9))

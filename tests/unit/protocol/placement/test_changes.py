@@ -112,7 +112,7 @@ def plans(known: ClusterMap) -> dict[str, cluster_pb2.MemberPlan]:
             drain("n3"),
             (),
             "3 replicas need 3 nodes, but only 2 would be left: "
-            "add a node first, or pass --replication-factor 1",
+            "add a node first, or run kvctl node replication-factor 1",
         ),
         (
             3,
@@ -141,7 +141,7 @@ def test_change_that_cannot_complete_is_rejected_with_advice(
     ("change", "field", "expected"),
     [
         (Request(), "change", "missing; set one of"),
-        (add("n5"), "add.address", 'give the address of n5 as "host:port"'),
+        (add("n5"), "add.address", "n5 is not waiting to join.* kvctl node add n5=HOST:PORT"),
         (replace("n9"), "replace.name", "'n9' is not a member; the members are n1, n2, n3, n4"),
         (drain("n9"), "name", "'n9' is not a member"),
         (remove("x" * 999), "name", f"'{'x' * 64}' is not a member"),
