@@ -18,12 +18,3 @@ breaking:
   ignore:
     # No release has served this file's earlier definitions.
     - kvapi/v1/two_phase_commit.proto
-  # These peer protos were renamed before the first release. The check compares only with the previous version
-  # of the protos, so delete this section with their next change.
-  ignore_only:
-    FILE_NO_DELETE: [kvapi/v1/cuts.proto]
-    MESSAGE_NO_DELETE: [kvapi/v1/failure_detection.proto, kvapi/v1/members.proto]
-    RPC_NO_DELETE: [kvapi/v1/members.proto]
-    FIELD_SAME_TYPE: [kvapi/v1/failure_detection.proto]
-    FIELD_SAME_NAME: [kvapi/v1/replication.proto]
-    FIELD_SAME_JSON_NAME: [kvapi/v1/replication.proto]
