@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvapi.v1 import cluster_pb2, kv_pb2
-from kvctl.remote.probe import lagging_shards, readiness_problems
+from kvctl.remote.probe import lagging_shards, non_members, readiness_problems
 
 
 def view(*leaders: str, replicas: tuple[str, ...] = ("n1", "n2")) -> cluster_pb2.TopologyResponse:
@@ -57,3 +57,10 @@ def test_node_lags_if_leader_has_applied_more() -> None:
     assert lagging_shards("n3", leaders | {"n3": status("n3", s0=9, s1=7)}) == [0]
     assert lagging_shards("n3", leaders | {"n3": status("n3", s0=10, s1=8)}) == []
     assert lagging_shards("n3", {"n1": leaders["n1"], "n3": status("n3", s0=10, s1=7)}) == [1]
+
+
+def test_node_that_reuses_a_name_is_a_member() -> None:
+    """`kvctl cluster remove` deletes a node's data as soon as the node is not a member."""
+    older = cluster_pb2.TopologyResponse(epoch=1, members=[{"name": "n1"}, {"name": "n5"}])
+    newer = cluster_pb2.TopologyResponse(epoch=2, members=[{"name": "n1"}, {"name": "n4~2"}])
+    assert non_members(["n1", "n4", "n5"], {"n5": older, "n1": newer}) == ["n5"]
