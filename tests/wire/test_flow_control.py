@@ -31,7 +31,9 @@ MIB = 1024 * 1024
 CHUNK_SIZE = 100_000
 CHUNKS = 300
 BLOCKED_BELOW = 250
-"""A blocked writer must stop before this many chunks, because 25 MB exceeds any window."""
+"""A blocked writer must stop before this many chunks, because 25 MB exceeds any fixed window."""
+FIXED_WINDOWS = [("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", MIB)]
+"""Otherwise grpcio enlarges its windows with the measured delay, on a busy machine beyond all chunks."""
 
 
 def chunk(number: int) -> bytes:
@@ -103,7 +105,7 @@ class FlowHandlers:
         )
 
     async def open(self, rig: Rig) -> Any:
-        return rig.connect(await rig.serve(self.service()))
+        return rig.connect(await rig.serve(self.service(), options=FIXED_WINDOWS), options=FIXED_WINDOWS)
 
 
 async def assert_responsive(channel: Any) -> None:
