@@ -42,7 +42,7 @@ from tests.wire.pairs import (
 
 HOST = "127.0.0.77"
 """The address of attacked servers. The harness counts connections, and on 127.0.0.1 a client of a concurrent
-test could reconnect to a port that its own server has given up."""
+test could reconnect to a port that its own server has released."""
 MIB = 1024 * 1024
 WORK_PER_ITERATION_MAX = 15_000
 """The limit on Python and C function calls in one loop iteration.
