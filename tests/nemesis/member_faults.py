@@ -72,7 +72,7 @@ class WipeMajority(ProcessFault):
 
     @classmethod
     def draw(cls, rng: random.Random, names: Sequence[str]) -> Self:
-        """Choose so many nodes that no shard keeps a quorum of intact disks."""
+        """Choose enough nodes that no shard keeps a quorum of intact disks."""
         return cls(rng.sample(list(names), len(names) - MINORITY), rng.uniform(0.5, 3.0))
 
     async def run(self, target: FaultTarget, number: int) -> None:
