@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 from types import SimpleNamespace
 from typing import Any
 
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
 from kvnode.api.auth.interceptor import AuthInterceptor
 from kvnode.api.validation.malformed import DecodingServer, MalformedRequest
+from kvnode.config.settings import Security
+from kvnode.security.audit import Audit
+from kvnode.security.authenticator import Authenticator
 
 
-def test_server_that_ignores_registered_handlers_gets_safe_generic_ones() -> None:
+async def test_server_that_ignores_registered_handlers_gets_safe_generic_ones() -> None:
     """The asyncio server of grpcio 1.81 uses only generic handlers."""
     handlers: list[Any] = []
     server = SimpleNamespace(
         add_generic_rpc_handlers=handlers.extend, add_registered_method_handlers=lambda *_: None
     )
-    authenticator: Any = None
+    authenticator = Authenticator(Security(), Audit(asyncio.get_running_loop()))
     decoding: Any = DecodingServer(AuthInterceptor(server, authenticator))
     kv_pb2_grpc.add_KVServicer_to_server(kv_pb2_grpc.KVServicer(), decoding)  # type: ignore[abstract]
     (generic,) = handlers
