@@ -183,11 +183,13 @@ lint: setup ## Run the linters, and check the formatting and the import layers.
 type: setup ## Check types with mypy in strict mode.
 	$(BIN)/mypy
 
-proto: setup ## Regenerate client/kvapi from protos/.
+proto: setup ## Regenerate client/kvapi and kvnode/codec/messages.py from protos/.
 	$(BIN)/python tools/proto.py generate
+	$(BIN)/python tools/codec.py generate
 
-proto-check: setup ## Check that client/kvapi is up to date, and that protos/ has no lint errors or breaking changes.
+proto-check: setup ## Check that the generated code is up to date, and that protos/ has no lint errors or breaking changes.
 	$(BIN)/python tools/proto.py check
+	$(BIN)/python tools/codec.py check
 
 house-rules: setup ## Check the project conventions in tests/lint.
 	$(PYTEST) -q tests/lint

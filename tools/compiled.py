@@ -65,6 +65,8 @@ SERVER = (
     "kvnode/api/validation/peer.py",
     "kvnode/backup/shard_snapshot.py",
     "kvnode/codec/kv.py",
+    "kvnode/codec/legacy.py",
+    "kvnode/codec/messages.py",
     "kvnode/codec/protobuf.py",
     "kvnode/invariant.py",
     "kvnode/limits.py",

@@ -11,7 +11,7 @@ import kvwire
 from kvapi.v1 import kv_pb2
 from kvnode.api.admission import Admitted
 from kvnode.api.kv_service import KvService, ReadBudget
-from kvnode.codec import protobuf
+from kvnode.codec import legacy as protobuf
 from kvnode.errors import KvnodeError, Overloaded
 from kvnode.grpc_status import finish, to_operation_error
 from kvnode.observability.stages import REPLY, Timeline

@@ -14,7 +14,7 @@ from typing import Final
 from librt.strings import BytesWriter
 
 from kvapi.v1 import kv_pb2
-from kvnode.codec import protobuf
+from kvnode.codec import legacy as protobuf
 from kvnode.types import Hlc
 
 STRONG: Final[int] = kv_pb2.CONSISTENCY_STRONG

@@ -1,55 +1,60 @@
-"""Minimal protobuf encoding and decoding for the messages on the hot path.
+"""The protobuf wire format, for the generated classes in `messages`.
 
 When compiled, this code handles a field in a few machine instructions, whereas the protobuf library needs a
-call through the interpreter (ADR 20). The library handles all other messages, and any unusual encoding of
-these. The format is described at https://protobuf.dev/programming-guides/encoding/.
+call through the interpreter (ADR 20). The format is described at
+https://protobuf.dev/programming-guides/encoding/.
+
+Invariant: a generated decoder returns the same values as the library, and fails if the library does. `Reader`
+accepts only the encodings that libraries normally produce. For any other input, the decoder lets the library
+parse it and encode it again.
 """
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 from librt.strings import BytesWriter, read_i64_le, write_i64_le
 
 FIXED: Final = 1
 SIZED: Final = 2
+UINT32_MAX: Final = (1 << 32) - 1
+UINT64_MAX: Final = (1 << 64) - 1
+UNLIMITED: Final = 1 << 60
+_INT32_MAX: Final = (1 << 31) - 1
 _SMALL: Final = 1 << 61
 """Smaller integers fit into a signed machine word."""
 
 
-def varint(out: BytesWriter, value: int) -> None:
-    """Write a non-negative integer as a varint, without a tag."""
-    while value > 127:
-        out.append(value & 127 | 128)
-        value >>= 7
-    out.append(value)
+class UnusualEncoding(Exception):
+    """The input is malformed, or uses a part of the format that only the library handles."""
 
 
-def write_varint(out: BytesWriter, field: int, value: int, *, optional: bool = False) -> None:
-    """Write an unsigned integer, enum or bool field. Zero is omitted unless the field is `optional`."""
-    if value or optional:
-        varint(out, field << 3)
-        varint(out, value)
+class TooManyParts(Exception):
+    """The input has more nested messages and list items than the caller allows."""
 
 
-def write_fixed64(out: BytesWriter, field: int, value: int) -> None:
-    """Write a fixed64 field. Zero is omitted."""
-    if value:
-        varint(out, field << 3 | FIXED)
-        write_i64_le(out, signed(value))
+class Message:
+    """The base class of the generated messages. Two messages are equal if their fields are."""
+
+    __slots__ = ()
+
+    def encode(self) -> bytes:
+        """Return the message in the protobuf wire format."""
+        raise NotImplementedError
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Message) and type(other) is type(self) and other.encode() == self.encode()
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}.decode({self.encode()!r})"
 
 
-def write_bytes(out: BytesWriter, field: int, value: bytes) -> None:
-    """Write a bytes field or an encoded string field. An empty value is omitted."""
-    if len(value):
-        write_message(out, field, value)
-
-
-def write_message(out: BytesWriter, field: int, message: bytes) -> None:
-    """Write a field that holds an encoded message, even if it is empty."""
-    varint(out, field << 3 | SIZED)
-    varint(out, len(message))
-    out.write(message)
+def normalize(library_class: Any, data: bytes) -> bytes:
+    """Return the usual encoding of a message, without unknown fields. Raise `DecodeError` if it is malformed."""
+    message = library_class.FromString(data)
+    message.DiscardUnknownFields()
+    usual: bytes = message.SerializeToString()
+    return usual
 
 
 def signed(value: int) -> int:
@@ -62,73 +67,183 @@ def unsigned(value: int) -> int:
     return value if value >= 0 else value + (1 << 64)
 
 
-class Reader:
-    """Reads the fields of a message in ascending order of field number.
+# ---- writing -----------------------------------------------------------------------------------------------
+# These functions also write a default value. They do not check that a number is in its type's range.
 
-    A field that is not next in the input yields its default value. The reader never raises. Its results are
-    valid only if `is_done` is true afterwards, which is not the case with unknown fields, another field order
-    or overlong varints.
+
+def varint(out: BytesWriter, value: int) -> None:
+    """Write a non-negative integer as a varint, without a tag."""
+    while value > 127:
+        out.append(value & 127 | 128)
+        value >>= 7
+    out.append(value)
+
+
+def write_uint64(out: BytesWriter, field: int, value: int) -> None:
+    """Write a uint64 field."""
+    varint(out, field << 3)
+    varint(out, value)
+
+
+def write_uint32(out: BytesWriter, field: int, value: int) -> None:
+    """Write a uint32 field."""
+    write_uint64(out, field, value)
+
+
+def write_int32(out: BytesWriter, field: int, value: int) -> None:
+    """Write an int32 or enum field."""
+    write_uint64(out, field, unsigned(value))
+
+
+def write_sint64(out: BytesWriter, field: int, value: int) -> None:
+    """Write a sint64 field."""
+    write_uint64(out, field, value << 1 if value >= 0 else (-value << 1) - 1)
+
+
+def write_boolean(out: BytesWriter, field: int, value: bool) -> None:
+    """Write a bool field."""
+    write_uint64(out, field, 1 if value else 0)
+
+
+def write_fixed64(out: BytesWriter, field: int, value: int) -> None:
+    """Write a fixed64 field."""
+    varint(out, field << 3 | FIXED)
+    write_i64_le(out, signed(value))
+
+
+def write_blob(out: BytesWriter, field: int, value: bytes) -> None:
+    """Write a bytes field, or a message field whose message is already encoded."""
+    varint(out, field << 3 | SIZED)
+    varint(out, len(value))
+    out.write(value)
+
+
+def write_text(out: BytesWriter, field: int, value: str) -> None:
+    """Write a string field."""
+    write_blob(out, field, value.encode())
+
+
+def write_packed(out: BytesWriter, field: int, values: list[int]) -> None:
+    """Write a repeated field of unsigned integers, unless it is empty."""
+    if values:
+        packed = BytesWriter()
+        for value in values:
+            varint(packed, value)
+        write_blob(out, field, packed.getvalue())
+
+
+# ---- reading -----------------------------------------------------------------------------------------------
+
+
+class Reader:
+    """Reads the values of an encoded message. Its methods raise `UnusualEncoding` for unexpected input.
+
+    A generated `decode` raises the library's `DecodeError` for malformed input. It raises `TooManyParts` after
+    `parts_max` nested messages and list items, which bounds the memory that untrusted input can claim.
     """
 
-    __slots__ = ("_at", "_data")
+    __slots__ = ("_data", "_parts_left", "at")
 
-    def __init__(self, data: bytes) -> None:
+    def __init__(self, data: bytes, parts_max: int) -> None:
         self._data = data
-        self._at = 0
+        self._parts_left = parts_max
+        self.at = 0
+        """The offset of the next byte."""
 
-    @property
-    def is_done(self) -> bool:
-        """True if exactly the whole input has been read."""
-        return self._at == len(self._data)
-
-    def number(self, field: int) -> int:
-        """Read a varint field of at most 63 bits."""
-        return self._varint() if self._consume_tag(field << 3) else 0
-
-    def fixed(self, field: int) -> int:
-        """Read a fixed64 field."""
-        if not self._consume_tag(field << 3 | FIXED):
-            return 0
-        self._at += 8
-        return unsigned(read_i64_le(self._data, self._at - 8)) if self._at <= len(self._data) else 0
-
-    def blob(self, field: int) -> bytes:
-        """Read a bytes or string field."""
-        found = self.nested(field)
-        return b"" if found is None else found
-
-    def nested(self, field: int) -> bytes | None:
-        """Read a message field without decoding it. Return None if it is absent."""
-        if not self._consume_tag(field << 3 | SIZED):
-            return None
-        size = self._varint()
-        self._at += size
-        return self._data[self._at - size : self._at]
-
-    def _consume_tag(self, tag: int) -> bool:
+    def uint64(self) -> int:
+        """Read a tag or a uint64 value in its shortest form."""
         data = self._data
-        at = self._at
-        if tag < 128:
-            if at < len(data) and data[at] == tag:
-                self._at = at + 1
-                return True
-        elif at + 1 < len(data) and data[at] == tag & 127 | 128 and data[at + 1] == tag >> 7:
-            self._at = at + 2
-            return True
-        return False
-
-    def _varint(self) -> int:
-        data = self._data
-        at = self._at
+        at = self.at
         value = 0
         shift = 0
-        while at < len(data) and shift < 63:
+        while at < len(data) and shift < 64:
             byte: int = data[at]
             at += 1
             value |= (byte & 127) << shift
             if byte < 128:
-                self._at = at if byte or not shift else len(data) + 1
+                if (shift and not byte) or (shift == 63 and byte > 1):
+                    break
+                self.at = at
                 return value
             shift += 7
-        self._at = len(data) + 1
-        return 0
+        raise UnusualEncoding
+
+    def uint32(self) -> int:
+        """Read a uint32 value."""
+        value = self.uint64()
+        if value > UINT32_MAX:
+            raise UnusualEncoding
+        return value
+
+    def int32(self) -> int:
+        """Read an int32 or enum value."""
+        value = signed(self.uint64())
+        if not -_INT32_MAX - 1 <= value <= _INT32_MAX:
+            raise UnusualEncoding
+        return value
+
+    def sint64(self) -> int:
+        """Read a sint64 value."""
+        value = self.uint64()
+        return -(value >> 1) - 1 if value & 1 else value >> 1
+
+    def boolean(self) -> bool:
+        """Read a bool value."""
+        value = self.uint64()
+        if value > 1:
+            raise UnusualEncoding
+        return value == 1
+
+    def fixed64(self) -> int:
+        """Read a fixed64 value."""
+        at = self.at
+        if at + 8 > len(self._data):
+            raise UnusualEncoding
+        self.at = at + 8
+        return unsigned(read_i64_le(self._data, at))
+
+    def blob(self) -> bytes:
+        """Read a bytes value."""
+        end = self._end()
+        value = self._data[self.at : end]
+        self.at = end
+        return value
+
+    def text(self) -> str:
+        """Read a string value."""
+        try:
+            return self.blob().decode()
+        except UnicodeDecodeError:
+            raise UnusualEncoding from None
+
+    def packed(self, values: list[int], value_max: int) -> None:
+        """Read packed unsigned integers, and append them to `values`."""
+        end = self._end()
+        while self.at < end:
+            self._count_part()
+            value = self.uint64()
+            if value > value_max:
+                raise UnusualEncoding
+            values.append(value)
+        self.leave(end)
+
+    def enter(self) -> int:
+        """Read the length of a nested message, and return the offset of its end."""
+        self._count_part()
+        return self._end()
+
+    def leave(self, end: int) -> None:
+        """Check that the last field of a message has ended exactly at the offset `end`."""
+        if self.at != end:
+            raise UnusualEncoding
+
+    def _end(self) -> int:
+        size = self.uint64()
+        if size > len(self._data) - self.at:
+            raise UnusualEncoding
+        return self.at + size
+
+    def _count_part(self) -> None:
+        self._parts_left -= 1
+        if self._parts_left < 0:
+            raise TooManyParts

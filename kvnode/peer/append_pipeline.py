@@ -14,7 +14,7 @@ from librt.strings import BytesWriter
 
 from kvapi.v1 import replication_pb2
 from kvnode import limits
-from kvnode.codec import protobuf
+from kvnode.codec import legacy as protobuf
 from kvnode.observability.wal_timings import WalTimings
 from kvnode.peer.transport import Transport
 from kvnode.protocol.raft import leader

@@ -9,7 +9,7 @@ import structlog
 from librt.strings import BytesWriter
 
 from kvapi.v1 import failure_detection_pb2, replication_pb2
-from kvnode.codec import protobuf
+from kvnode.codec import legacy as protobuf
 from kvnode.errors import InvalidRequest
 from kvnode.invariant import InvariantViolated
 from kvnode.observability.wal_timings import WalTimings

@@ -9,7 +9,7 @@ from librt.strings import BytesWriter
 
 from kvapi.v1 import failure_detection_pb2, members_pb2, message_pb2
 from kvnode import cluster_version
-from kvnode.codec import protobuf
+from kvnode.codec import legacy as protobuf
 from kvnode.errors import InvalidRequest, Unavailable, WrongCluster
 from kvnode.peer.rpcs import PEER_RPCS
 from kvnode.protocol.placement.cluster_map import ClusterMap

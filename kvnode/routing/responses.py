@@ -8,7 +8,7 @@ from typing import Final
 from librt.strings import BytesWriter
 
 from kvapi.v1 import kv_pb2
-from kvnode.codec import protobuf
+from kvnode.codec import legacy as protobuf
 from kvnode.codec.kv import EVENTUAL, STRONG
 from kvnode.errors import InvalidRequest
 from kvnode.protocol.eventual.write import Write

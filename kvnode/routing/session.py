@@ -14,7 +14,7 @@ from librt.strings import BytesWriter
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
-from kvnode.codec import protobuf
+from kvnode.codec import legacy as protobuf
 from kvnode.errors import InvalidRequest, SessionLost
 from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.replica import Replica

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from librt.strings import BytesWriter, read_f64_le, write_f64_le
 
-from kvnode.codec import protobuf
+from kvnode.codec import legacy as protobuf
 from kvnode.protocol.eventual.conflict import Superseded
 from kvnode.shard.version import Version, decode_version, row_of
 from kvnode.types import Index

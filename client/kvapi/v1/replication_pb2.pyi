@@ -277,16 +277,18 @@ class PrepareCommand(_message.Message):
     def __init__(self, transaction: _Optional[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]] = ..., anchor: _Optional[int] = ..., participants: _Optional[_Iterable[int]] = ..., part: _Optional[_Union[_two_phase_commit_pb2.TransactionPart, _Mapping]] = ...) -> None: ...
 
 class DecideCommand(_message.Message):
-    __slots__ = ("transaction", "commit", "succeeded", "response")
+    __slots__ = ("transaction", "commit", "succeeded", "response", "forget")
     TRANSACTION_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
     SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
     RESPONSE_FIELD_NUMBER: _ClassVar[int]
+    FORGET_FIELD_NUMBER: _ClassVar[int]
     transaction: _two_phase_commit_pb2.TransactionId
     commit: bool
     succeeded: bool
     response: bytes
-    def __init__(self, transaction: _Optional[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]] = ..., commit: bool = ..., succeeded: bool = ..., response: _Optional[bytes] = ...) -> None: ...
+    forget: _containers.RepeatedCompositeFieldContainer[_two_phase_commit_pb2.TransactionId]
+    def __init__(self, transaction: _Optional[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]] = ..., commit: bool = ..., succeeded: bool = ..., response: _Optional[bytes] = ..., forget: _Optional[_Iterable[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]]] = ...) -> None: ...
 
 class ResolveCommand(_message.Message):
     __slots__ = ("transaction", "commit", "succeeded", "committed_at")

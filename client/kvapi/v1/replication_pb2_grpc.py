@@ -83,6 +83,7 @@ class ReplicationServicer(object):
 
     def ReadIndex(self, request, context):
         """Asks the leader for the index that a replica must have applied to serve a linearizable read.
+        Nodes call it through `Relay`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

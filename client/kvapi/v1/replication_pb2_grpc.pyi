@@ -42,7 +42,9 @@ class ReplicationStub:
     InstallSnapshot: _grpc.StreamUnaryMultiCallable[_replication_pb2.InstallSnapshotRequest, _replication_pb2.InstallSnapshotResponse]
     """Sends a shard's full state to a follower whose next entry is no longer in the leader's log."""
     ReadIndex: _grpc.UnaryUnaryMultiCallable[_replication_pb2.ReadIndexRequest, _replication_pb2.ReadIndexResponse]
-    """Asks the leader for the index that a replica must have applied to serve a linearizable read."""
+    """Asks the leader for the index that a replica must have applied to serve a linearizable read.
+    Nodes call it through `Relay`.
+    """
     ReplicateEventual: _grpc.UnaryUnaryMultiCallable[_replication_pb2.ReplicateEventualRequest, _replication_pb2.ReplicateEventualResponse]
     """Sends pending eventual writes to a replica that may not have them."""
     Repair: _grpc.UnaryUnaryMultiCallable[_replication_pb2.RepairRequest, _replication_pb2.RepairResponse]
@@ -62,7 +64,9 @@ class ReplicationAsyncStub(ReplicationStub):
     InstallSnapshot: _aio.StreamUnaryMultiCallable[_replication_pb2.InstallSnapshotRequest, _replication_pb2.InstallSnapshotResponse]  # type: ignore[assignment]
     """Sends a shard's full state to a follower whose next entry is no longer in the leader's log."""
     ReadIndex: _aio.UnaryUnaryMultiCallable[_replication_pb2.ReadIndexRequest, _replication_pb2.ReadIndexResponse]  # type: ignore[assignment]
-    """Asks the leader for the index that a replica must have applied to serve a linearizable read."""
+    """Asks the leader for the index that a replica must have applied to serve a linearizable read.
+    Nodes call it through `Relay`.
+    """
     ReplicateEventual: _aio.UnaryUnaryMultiCallable[_replication_pb2.ReplicateEventualRequest, _replication_pb2.ReplicateEventualResponse]  # type: ignore[assignment]
     """Sends pending eventual writes to a replica that may not have them."""
     Repair: _aio.UnaryUnaryMultiCallable[_replication_pb2.RepairRequest, _replication_pb2.RepairResponse]  # type: ignore[assignment]
@@ -97,7 +101,9 @@ class ReplicationServicer(metaclass=_abc_1.ABCMeta):
         request: _replication_pb2.ReadIndexRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_replication_pb2.ReadIndexResponse, _abc.Awaitable[_replication_pb2.ReadIndexResponse]]:
-        """Asks the leader for the index that a replica must have applied to serve a linearizable read."""
+        """Asks the leader for the index that a replica must have applied to serve a linearizable read.
+        Nodes call it through `Relay`.
+        """
 
     @_abc_1.abstractmethod
     def ReplicateEventual(

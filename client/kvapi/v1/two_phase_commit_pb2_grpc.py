@@ -27,7 +27,7 @@ if _version_not_supported:
 
 class TwoPhaseCommitStub(object):
     """Runs two-phase commit between shard leaders. Every request is idempotent, and a retry returns the current
-    state.
+    state. Nodes call these methods through `Relay`.
     """
 
     def __init__(self, channel):
@@ -65,7 +65,7 @@ class TwoPhaseCommitStub(object):
 
 class TwoPhaseCommitServicer(object):
     """Runs two-phase commit between shard leaders. Every request is idempotent, and a retry returns the current
-    state.
+    state. Nodes call these methods through `Relay`.
     """
 
     def Prepare(self, request, context):
@@ -142,7 +142,7 @@ def add_TwoPhaseCommitServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class TwoPhaseCommit(object):
     """Runs two-phase commit between shard leaders. Every request is idempotent, and a retry returns the current
-    state.
+    state. Nodes call these methods through `Relay`.
     """
 
     @staticmethod

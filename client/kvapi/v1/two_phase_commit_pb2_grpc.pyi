@@ -31,7 +31,7 @@ GRPC_VERSION: str
 
 class TwoPhaseCommitStub:
     """Runs two-phase commit between shard leaders. Every request is idempotent, and a retry returns the current
-    state.
+    state. Nodes call these methods through `Relay`.
     """
 
     @_typing.overload
@@ -54,7 +54,7 @@ class TwoPhaseCommitStub:
 @_typing.type_check_only
 class TwoPhaseCommitAsyncStub(TwoPhaseCommitStub):
     """Runs two-phase commit between shard leaders. Every request is idempotent, and a retry returns the current
-    state.
+    state. Nodes call these methods through `Relay`.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -73,7 +73,7 @@ class TwoPhaseCommitAsyncStub(TwoPhaseCommitStub):
 
 class TwoPhaseCommitServicer(metaclass=_abc_1.ABCMeta):
     """Runs two-phase commit between shard leaders. Every request is idempotent, and a retry returns the current
-    state.
+    state. Nodes call these methods through `Relay`.
     """
 
     @_abc_1.abstractmethod

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from librt.strings import BytesWriter
 
 from kvapi.v1 import replication_pb2
-from kvnode.codec import protobuf
+from kvnode.codec import legacy as protobuf
 from kvnode.types import Change, Hlc, Index, Origin, Value
 
 _origin: Final = lru_cache(maxsize=256)(Origin)

@@ -7,7 +7,7 @@ from typing import Final
 from librt.strings import BytesWriter
 
 from kvapi.v1 import replication_pb2
-from kvnode.codec import protobuf
+from kvnode.codec import legacy as protobuf
 from kvnode.types import Entry, Index, Shard, Term
 
 _parse: Final = replication_pb2.ShardAppend.FromString

@@ -1,0 +1,4251 @@
+"""The messages that requests use often, as plain classes with fast codecs.
+
+tools/codec.py generates this file from the protos, which document the fields. Do not edit it.
+
+A field that can be absent is None if it is: a message, an `optional` field, or a member of a oneof. At most
+one member of a oneof may be set. Enums are integers. `NAME_FIELD` is the number of a message field, for code
+that embeds a message that is already encoded.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from librt.strings import BytesWriter
+
+from kvapi.v1 import kv_pb2, members_pb2, message_pb2, relay_pb2, replication_pb2, two_phase_commit_pb2
+from kvnode.codec import protobuf
+from kvnode.codec.protobuf import Message, Reader, UnusualEncoding
+
+
+class RequestId(Message):
+    """The message `kvapi.v1.RequestId`."""
+
+    __slots__ = ("acknowledged", "sequence", "session", "started")
+
+    def __init__(
+        self, *, session: bytes = b"", sequence: int = 0, acknowledged: int = 0, started: int = 0
+    ) -> None:
+        self.session = session
+        self.sequence = sequence
+        self.acknowledged = acknowledged
+        self.started = started
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if len(self.session):
+            protobuf.write_blob(out, 1, self.session)
+        if self.sequence:
+            protobuf.write_uint64(out, 2, self.sequence)
+        if self.acknowledged:
+            protobuf.write_uint64(out, 3, self.acknowledged)
+        if self.started:
+            protobuf.write_fixed64(out, 4, self.started)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> RequestId:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return RequestId.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.RequestId, data)
+        return RequestId.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> RequestId:
+        """Read the message that extends to the offset `end`."""
+        decoded = RequestId()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.session = reader.blob()
+            elif tag == 16:
+                decoded.sequence = reader.uint64()
+            elif tag == 24:
+                decoded.acknowledged = reader.uint64()
+            elif tag == 33:
+                decoded.started = reader.fixed64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class PutRequest(Message):
+    """The message `kvapi.v1.PutRequest`."""
+
+    __slots__ = (
+        "acks",
+        "consistency",
+        "if_revision",
+        "keep_ttl",
+        "key",
+        "key_text",
+        "lease",
+        "request",
+        "sequential",
+        "session",
+        "text",
+        "ttl_ms",
+        "value",
+        "value_text",
+    )
+    REQUEST_FIELD: Final = 10
+
+    def __init__(
+        self,
+        *,
+        key: bytes = b"",
+        value: bytes = b"",
+        consistency: int = 0,
+        key_text: str = "",
+        value_text: str = "",
+        text: bool = False,
+        if_revision: int | None = None,
+        acks: int = 0,
+        session: bytes = b"",
+        request: RequestId | None = None,
+        lease: int = 0,
+        ttl_ms: int = 0,
+        sequential: bool = False,
+        keep_ttl: bool = False,
+    ) -> None:
+        self.key = key
+        self.value = value
+        self.consistency = consistency
+        self.key_text = key_text
+        self.value_text = value_text
+        self.text = text
+        self.if_revision = if_revision
+        self.acks = acks
+        self.session = session
+        self.request = request
+        self.lease = lease
+        self.ttl_ms = ttl_ms
+        self.sequential = sequential
+        self.keep_ttl = keep_ttl
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if len(self.key):
+            protobuf.write_blob(out, 1, self.key)
+        if len(self.value):
+            protobuf.write_blob(out, 2, self.value)
+        if self.consistency:
+            protobuf.write_int32(out, 3, self.consistency)
+        if self.key_text:
+            protobuf.write_text(out, 4, self.key_text)
+        if self.value_text:
+            protobuf.write_text(out, 5, self.value_text)
+        if self.text:
+            protobuf.write_boolean(out, 6, self.text)
+        if self.if_revision is not None:
+            protobuf.write_uint64(out, 7, self.if_revision)
+        if self.acks:
+            protobuf.write_uint32(out, 8, self.acks)
+        if len(self.session):
+            protobuf.write_blob(out, 9, self.session)
+        if self.request is not None:
+            protobuf.write_blob(out, 10, self.request.encode())
+        if self.lease:
+            protobuf.write_uint64(out, 11, self.lease)
+        if self.ttl_ms:
+            protobuf.write_uint64(out, 12, self.ttl_ms)
+        if self.sequential:
+            protobuf.write_boolean(out, 13, self.sequential)
+        if self.keep_ttl:
+            protobuf.write_boolean(out, 14, self.keep_ttl)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> PutRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return PutRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.PutRequest, data)
+        return PutRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> PutRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = PutRequest()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.key = reader.blob()
+            elif tag == 18:
+                decoded.value = reader.blob()
+            elif tag == 24:
+                decoded.consistency = reader.int32()
+            elif tag == 34:
+                decoded.key_text = reader.text()
+            elif tag == 42:
+                decoded.value_text = reader.text()
+            elif tag == 48:
+                decoded.text = reader.boolean()
+            elif tag == 56:
+                decoded.if_revision = reader.uint64()
+            elif tag == 64:
+                decoded.acks = reader.uint32()
+            elif tag == 74:
+                decoded.session = reader.blob()
+            elif tag == 82 and decoded.request is None:
+                decoded.request = RequestId.read(reader, reader.enter())
+            elif tag == 88:
+                decoded.lease = reader.uint64()
+            elif tag == 96:
+                decoded.ttl_ms = reader.uint64()
+            elif tag == 104:
+                decoded.sequential = reader.boolean()
+            elif tag == 112:
+                decoded.keep_ttl = reader.boolean()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class Turn(Message):
+    """The message `kvapi.v1.Turn`."""
+
+    __slots__ = ("over", "transaction", "wait", "waited_ms", "within_ms")
+
+    def __init__(
+        self,
+        *,
+        transaction: bytes = b"",
+        waited_ms: int = 0,
+        wait: bool = False,
+        over: bool = False,
+        within_ms: int = 0,
+    ) -> None:
+        self.transaction = transaction
+        self.waited_ms = waited_ms
+        self.wait = wait
+        self.over = over
+        self.within_ms = within_ms
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if len(self.transaction):
+            protobuf.write_blob(out, 1, self.transaction)
+        if self.waited_ms:
+            protobuf.write_uint32(out, 2, self.waited_ms)
+        if self.wait:
+            protobuf.write_boolean(out, 3, self.wait)
+        if self.over:
+            protobuf.write_boolean(out, 4, self.over)
+        if self.within_ms:
+            protobuf.write_uint32(out, 5, self.within_ms)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> Turn:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return Turn.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.Turn, data)
+        return Turn.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> Turn:
+        """Read the message that extends to the offset `end`."""
+        decoded = Turn()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.transaction = reader.blob()
+            elif tag == 16:
+                decoded.waited_ms = reader.uint32()
+            elif tag == 24:
+                decoded.wait = reader.boolean()
+            elif tag == 32:
+                decoded.over = reader.boolean()
+            elif tag == 40:
+                decoded.within_ms = reader.uint32()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class GetRequest(Message):
+    """The message `kvapi.v1.GetRequest`."""
+
+    __slots__ = ("consistency", "key", "key_text", "max_staleness_ms", "session", "text", "turn")
+    TURN_FIELD: Final = 7
+
+    def __init__(
+        self,
+        *,
+        key: bytes = b"",
+        consistency: int = 0,
+        key_text: str = "",
+        text: bool = False,
+        session: bytes = b"",
+        max_staleness_ms: int = 0,
+        turn: Turn | None = None,
+    ) -> None:
+        self.key = key
+        self.consistency = consistency
+        self.key_text = key_text
+        self.text = text
+        self.session = session
+        self.max_staleness_ms = max_staleness_ms
+        self.turn = turn
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if len(self.key):
+            protobuf.write_blob(out, 1, self.key)
+        if self.consistency:
+            protobuf.write_int32(out, 2, self.consistency)
+        if self.key_text:
+            protobuf.write_text(out, 3, self.key_text)
+        if self.text:
+            protobuf.write_boolean(out, 4, self.text)
+        if len(self.session):
+            protobuf.write_blob(out, 5, self.session)
+        if self.max_staleness_ms:
+            protobuf.write_uint64(out, 6, self.max_staleness_ms)
+        if self.turn is not None:
+            protobuf.write_blob(out, 7, self.turn.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> GetRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return GetRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.GetRequest, data)
+        return GetRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> GetRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = GetRequest()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.key = reader.blob()
+            elif tag == 16:
+                decoded.consistency = reader.int32()
+            elif tag == 26:
+                decoded.key_text = reader.text()
+            elif tag == 32:
+                decoded.text = reader.boolean()
+            elif tag == 42:
+                decoded.session = reader.blob()
+            elif tag == 48:
+                decoded.max_staleness_ms = reader.uint64()
+            elif tag == 58 and decoded.turn is None:
+                decoded.turn = Turn.read(reader, reader.enter())
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class DeleteRequest(Message):
+    """The message `kvapi.v1.DeleteRequest`."""
+
+    __slots__ = ("acks", "consistency", "if_revision", "key", "key_text", "request", "session", "text")
+    REQUEST_FIELD: Final = 8
+
+    def __init__(
+        self,
+        *,
+        key: bytes = b"",
+        consistency: int = 0,
+        key_text: str = "",
+        text: bool = False,
+        if_revision: int | None = None,
+        acks: int = 0,
+        session: bytes = b"",
+        request: RequestId | None = None,
+    ) -> None:
+        self.key = key
+        self.consistency = consistency
+        self.key_text = key_text
+        self.text = text
+        self.if_revision = if_revision
+        self.acks = acks
+        self.session = session
+        self.request = request
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if len(self.key):
+            protobuf.write_blob(out, 1, self.key)
+        if self.consistency:
+            protobuf.write_int32(out, 2, self.consistency)
+        if self.key_text:
+            protobuf.write_text(out, 3, self.key_text)
+        if self.text:
+            protobuf.write_boolean(out, 4, self.text)
+        if self.if_revision is not None:
+            protobuf.write_uint64(out, 5, self.if_revision)
+        if self.acks:
+            protobuf.write_uint32(out, 6, self.acks)
+        if len(self.session):
+            protobuf.write_blob(out, 7, self.session)
+        if self.request is not None:
+            protobuf.write_blob(out, 8, self.request.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> DeleteRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return DeleteRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.DeleteRequest, data)
+        return DeleteRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> DeleteRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = DeleteRequest()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.key = reader.blob()
+            elif tag == 16:
+                decoded.consistency = reader.int32()
+            elif tag == 26:
+                decoded.key_text = reader.text()
+            elif tag == 32:
+                decoded.text = reader.boolean()
+            elif tag == 40:
+                decoded.if_revision = reader.uint64()
+            elif tag == 48:
+                decoded.acks = reader.uint32()
+            elif tag == 58:
+                decoded.session = reader.blob()
+            elif tag == 66 and decoded.request is None:
+                decoded.request = RequestId.read(reader, reader.enter())
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class RangeRequest(Message):
+    """The message `kvapi.v1.RangeRequest`."""
+
+    __slots__ = (
+        "consistency",
+        "count_only",
+        "end",
+        "end_text",
+        "keys_only",
+        "limit",
+        "max_staleness_ms",
+        "page_token",
+        "prefix",
+        "prefix_text",
+        "reverse",
+        "session",
+        "shard",
+        "start",
+        "start_text",
+        "text",
+    )
+
+    def __init__(
+        self,
+        *,
+        prefix: bytes = b"",
+        start: bytes = b"",
+        end: bytes = b"",
+        consistency: int = 0,
+        limit: int = 0,
+        page_token: bytes = b"",
+        keys_only: bool = False,
+        count_only: bool = False,
+        prefix_text: str = "",
+        start_text: str = "",
+        end_text: str = "",
+        text: bool = False,
+        session: bytes = b"",
+        max_staleness_ms: int = 0,
+        shard: int | None = None,
+        reverse: bool = False,
+    ) -> None:
+        self.prefix = prefix
+        self.start = start
+        self.end = end
+        self.consistency = consistency
+        self.limit = limit
+        self.page_token = page_token
+        self.keys_only = keys_only
+        self.count_only = count_only
+        self.prefix_text = prefix_text
+        self.start_text = start_text
+        self.end_text = end_text
+        self.text = text
+        self.session = session
+        self.max_staleness_ms = max_staleness_ms
+        self.shard = shard
+        self.reverse = reverse
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if len(self.prefix):
+            protobuf.write_blob(out, 1, self.prefix)
+        if len(self.start):
+            protobuf.write_blob(out, 2, self.start)
+        if len(self.end):
+            protobuf.write_blob(out, 3, self.end)
+        if self.consistency:
+            protobuf.write_int32(out, 4, self.consistency)
+        if self.limit:
+            protobuf.write_uint32(out, 5, self.limit)
+        if len(self.page_token):
+            protobuf.write_blob(out, 6, self.page_token)
+        if self.keys_only:
+            protobuf.write_boolean(out, 7, self.keys_only)
+        if self.count_only:
+            protobuf.write_boolean(out, 8, self.count_only)
+        if self.prefix_text:
+            protobuf.write_text(out, 9, self.prefix_text)
+        if self.start_text:
+            protobuf.write_text(out, 10, self.start_text)
+        if self.end_text:
+            protobuf.write_text(out, 11, self.end_text)
+        if self.text:
+            protobuf.write_boolean(out, 12, self.text)
+        if len(self.session):
+            protobuf.write_blob(out, 13, self.session)
+        if self.max_staleness_ms:
+            protobuf.write_uint64(out, 14, self.max_staleness_ms)
+        if self.shard is not None:
+            protobuf.write_uint32(out, 15, self.shard)
+        if self.reverse:
+            protobuf.write_boolean(out, 16, self.reverse)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> RangeRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return RangeRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.RangeRequest, data)
+        return RangeRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> RangeRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = RangeRequest()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.prefix = reader.blob()
+            elif tag == 18:
+                decoded.start = reader.blob()
+            elif tag == 26:
+                decoded.end = reader.blob()
+            elif tag == 32:
+                decoded.consistency = reader.int32()
+            elif tag == 40:
+                decoded.limit = reader.uint32()
+            elif tag == 50:
+                decoded.page_token = reader.blob()
+            elif tag == 56:
+                decoded.keys_only = reader.boolean()
+            elif tag == 64:
+                decoded.count_only = reader.boolean()
+            elif tag == 74:
+                decoded.prefix_text = reader.text()
+            elif tag == 82:
+                decoded.start_text = reader.text()
+            elif tag == 90:
+                decoded.end_text = reader.text()
+            elif tag == 96:
+                decoded.text = reader.boolean()
+            elif tag == 106:
+                decoded.session = reader.blob()
+            elif tag == 112:
+                decoded.max_staleness_ms = reader.uint64()
+            elif tag == 120:
+                decoded.shard = reader.uint32()
+            elif tag == 128:
+                decoded.reverse = reader.boolean()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class IncrementRequest(Message):
+    """The message `kvapi.v1.IncrementRequest`."""
+
+    __slots__ = (
+        "acks",
+        "by",
+        "consistency",
+        "keep_ttl",
+        "key",
+        "key_text",
+        "max",
+        "min",
+        "request",
+        "session",
+        "ttl_ms",
+    )
+    REQUEST_FIELD: Final = 9
+
+    def __init__(
+        self,
+        *,
+        key: bytes = b"",
+        key_text: str = "",
+        by: int | None = None,
+        min: int | None = None,
+        max: int | None = None,
+        consistency: int = 0,
+        acks: int = 0,
+        session: bytes = b"",
+        request: RequestId | None = None,
+        ttl_ms: int = 0,
+        keep_ttl: bool | None = None,
+    ) -> None:
+        self.key = key
+        self.key_text = key_text
+        self.by = by
+        self.min = min
+        self.max = max
+        self.consistency = consistency
+        self.acks = acks
+        self.session = session
+        self.request = request
+        self.ttl_ms = ttl_ms
+        self.keep_ttl = keep_ttl
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if len(self.key):
+            protobuf.write_blob(out, 1, self.key)
+        if self.key_text:
+            protobuf.write_text(out, 2, self.key_text)
+        if self.by is not None:
+            protobuf.write_sint64(out, 3, self.by)
+        if self.min is not None:
+            protobuf.write_sint64(out, 4, self.min)
+        if self.max is not None:
+            protobuf.write_sint64(out, 5, self.max)
+        if self.consistency:
+            protobuf.write_int32(out, 6, self.consistency)
+        if self.acks:
+            protobuf.write_uint32(out, 7, self.acks)
+        if len(self.session):
+            protobuf.write_blob(out, 8, self.session)
+        if self.request is not None:
+            protobuf.write_blob(out, 9, self.request.encode())
+        if self.ttl_ms:
+            protobuf.write_uint64(out, 10, self.ttl_ms)
+        if self.keep_ttl is not None:
+            protobuf.write_boolean(out, 11, self.keep_ttl)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> IncrementRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return IncrementRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.IncrementRequest, data)
+        return IncrementRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> IncrementRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = IncrementRequest()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.key = reader.blob()
+            elif tag == 18:
+                decoded.key_text = reader.text()
+            elif tag == 24:
+                decoded.by = reader.sint64()
+            elif tag == 32:
+                decoded.min = reader.sint64()
+            elif tag == 40:
+                decoded.max = reader.sint64()
+            elif tag == 48:
+                decoded.consistency = reader.int32()
+            elif tag == 56:
+                decoded.acks = reader.uint32()
+            elif tag == 66:
+                decoded.session = reader.blob()
+            elif tag == 74 and decoded.request is None:
+                decoded.request = RequestId.read(reader, reader.enter())
+            elif tag == 80:
+                decoded.ttl_ms = reader.uint64()
+            elif tag == 88:
+                decoded.keep_ttl = reader.boolean()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class BatchOperation(Message):
+    """The message `kvapi.v1.BatchOperation`."""
+
+    __slots__ = ("delete", "get", "increment", "put", "range", "traceparent")
+    PUT_FIELD: Final = 1
+    GET_FIELD: Final = 2
+    DELETE_FIELD: Final = 3
+    RANGE_FIELD: Final = 4
+    INCREMENT_FIELD: Final = 6
+
+    def __init__(
+        self,
+        *,
+        put: PutRequest | None = None,
+        get: GetRequest | None = None,
+        delete: DeleteRequest | None = None,
+        range: RangeRequest | None = None,
+        traceparent: str = "",
+        increment: IncrementRequest | None = None,
+    ) -> None:
+        self.put = put
+        self.get = get
+        self.delete = delete
+        self.range = range
+        self.traceparent = traceparent
+        self.increment = increment
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.put is not None:
+            protobuf.write_blob(out, 1, self.put.encode())
+        if self.get is not None:
+            protobuf.write_blob(out, 2, self.get.encode())
+        if self.delete is not None:
+            protobuf.write_blob(out, 3, self.delete.encode())
+        if self.range is not None:
+            protobuf.write_blob(out, 4, self.range.encode())
+        if self.traceparent:
+            protobuf.write_text(out, 5, self.traceparent)
+        if self.increment is not None:
+            protobuf.write_blob(out, 6, self.increment.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> BatchOperation:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return BatchOperation.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.BatchOperation, data)
+        return BatchOperation.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> BatchOperation:
+        """Read the message that extends to the offset `end`."""
+        decoded = BatchOperation()
+        has_operation = False
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and not has_operation:
+                has_operation = True
+                decoded.put = PutRequest.read(reader, reader.enter())
+            elif tag == 18 and not has_operation:
+                has_operation = True
+                decoded.get = GetRequest.read(reader, reader.enter())
+            elif tag == 26 and not has_operation:
+                has_operation = True
+                decoded.delete = DeleteRequest.read(reader, reader.enter())
+            elif tag == 34 and not has_operation:
+                has_operation = True
+                decoded.range = RangeRequest.read(reader, reader.enter())
+            elif tag == 42:
+                decoded.traceparent = reader.text()
+            elif tag == 50 and not has_operation:
+                has_operation = True
+                decoded.increment = IncrementRequest.read(reader, reader.enter())
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class BatchRequest(Message):
+    """The message `kvapi.v1.BatchRequest`."""
+
+    __slots__ = ("operations",)
+    OPERATIONS_FIELD: Final = 1
+
+    def __init__(self, *, operations: list[BatchOperation] | None = None) -> None:
+        self.operations: list[BatchOperation] = [] if operations is None else operations
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        for operations_item in self.operations:
+            protobuf.write_blob(out, 1, operations_item.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> BatchRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return BatchRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.BatchRequest, data)
+        return BatchRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> BatchRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = BatchRequest()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.operations.append(BatchOperation.read(reader, reader.enter()))
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class Served(Message):
+    """The message `kvapi.v1.Served`."""
+
+    __slots__ = (
+        "consistency",
+        "epoch",
+        "hlc",
+        "node",
+        "revision",
+        "role",
+        "session",
+        "shard",
+        "staleness_ms",
+    )
+
+    def __init__(
+        self,
+        *,
+        node: str = "",
+        role: int = 0,
+        consistency: int = 0,
+        shard: int = 0,
+        revision: int = 0,
+        hlc: int = 0,
+        staleness_ms: int | None = None,
+        session: bytes = b"",
+        epoch: int = 0,
+    ) -> None:
+        self.node = node
+        self.role = role
+        self.consistency = consistency
+        self.shard = shard
+        self.revision = revision
+        self.hlc = hlc
+        self.staleness_ms = staleness_ms
+        self.session = session
+        self.epoch = epoch
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.node:
+            protobuf.write_text(out, 1, self.node)
+        if self.role:
+            protobuf.write_int32(out, 2, self.role)
+        if self.consistency:
+            protobuf.write_int32(out, 3, self.consistency)
+        if self.shard:
+            protobuf.write_uint32(out, 4, self.shard)
+        if self.revision:
+            protobuf.write_uint64(out, 5, self.revision)
+        if self.hlc:
+            protobuf.write_fixed64(out, 6, self.hlc)
+        if self.staleness_ms is not None:
+            protobuf.write_uint64(out, 7, self.staleness_ms)
+        if len(self.session):
+            protobuf.write_blob(out, 8, self.session)
+        if self.epoch:
+            protobuf.write_uint64(out, 9, self.epoch)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> Served:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return Served.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.Served, data)
+        return Served.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> Served:
+        """Read the message that extends to the offset `end`."""
+        decoded = Served()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.node = reader.text()
+            elif tag == 16:
+                decoded.role = reader.int32()
+            elif tag == 24:
+                decoded.consistency = reader.int32()
+            elif tag == 32:
+                decoded.shard = reader.uint32()
+            elif tag == 40:
+                decoded.revision = reader.uint64()
+            elif tag == 49:
+                decoded.hlc = reader.fixed64()
+            elif tag == 56:
+                decoded.staleness_ms = reader.uint64()
+            elif tag == 66:
+                decoded.session = reader.blob()
+            elif tag == 72:
+                decoded.epoch = reader.uint64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class PutResponse(Message):
+    """The message `kvapi.v1.PutResponse`."""
+
+    __slots__ = ("acks", "key", "operation_id", "revision", "served")
+    SERVED_FIELD: Final = 15
+
+    def __init__(
+        self,
+        *,
+        revision: int = 0,
+        operation_id: str = "",
+        acks: int = 0,
+        key: bytes = b"",
+        served: Served | None = None,
+    ) -> None:
+        self.revision = revision
+        self.operation_id = operation_id
+        self.acks = acks
+        self.key = key
+        self.served = served
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.revision:
+            protobuf.write_uint64(out, 1, self.revision)
+        if self.operation_id:
+            protobuf.write_text(out, 2, self.operation_id)
+        if self.acks:
+            protobuf.write_uint32(out, 3, self.acks)
+        if len(self.key):
+            protobuf.write_blob(out, 4, self.key)
+        if self.served is not None:
+            protobuf.write_blob(out, 15, self.served.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> PutResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return PutResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.PutResponse, data)
+        return PutResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> PutResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = PutResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.revision = reader.uint64()
+            elif tag == 18:
+                decoded.operation_id = reader.text()
+            elif tag == 24:
+                decoded.acks = reader.uint32()
+            elif tag == 34:
+                decoded.key = reader.blob()
+            elif tag == 122 and decoded.served is None:
+                decoded.served = Served.read(reader, reader.enter())
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class GetResponse(Message):
+    """The message `kvapi.v1.GetResponse`."""
+
+    __slots__ = (
+        "create_revision",
+        "found",
+        "hlc",
+        "key_text",
+        "lease",
+        "revision",
+        "served",
+        "tentative",
+        "ttl_ms",
+        "value",
+        "value_text",
+        "version",
+    )
+    SERVED_FIELD: Final = 15
+
+    def __init__(
+        self,
+        *,
+        found: bool = False,
+        value: bytes = b"",
+        revision: int = 0,
+        create_revision: int = 0,
+        version: int = 0,
+        hlc: int = 0,
+        tentative: bool = False,
+        key_text: str = "",
+        value_text: str = "",
+        ttl_ms: int | None = None,
+        lease: int = 0,
+        served: Served | None = None,
+    ) -> None:
+        self.found = found
+        self.value = value
+        self.revision = revision
+        self.create_revision = create_revision
+        self.version = version
+        self.hlc = hlc
+        self.tentative = tentative
+        self.key_text = key_text
+        self.value_text = value_text
+        self.ttl_ms = ttl_ms
+        self.lease = lease
+        self.served = served
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.found:
+            protobuf.write_boolean(out, 1, self.found)
+        if len(self.value):
+            protobuf.write_blob(out, 2, self.value)
+        if self.revision:
+            protobuf.write_uint64(out, 3, self.revision)
+        if self.create_revision:
+            protobuf.write_uint64(out, 4, self.create_revision)
+        if self.version:
+            protobuf.write_uint64(out, 5, self.version)
+        if self.hlc:
+            protobuf.write_fixed64(out, 6, self.hlc)
+        if self.tentative:
+            protobuf.write_boolean(out, 7, self.tentative)
+        if self.key_text:
+            protobuf.write_text(out, 8, self.key_text)
+        if self.value_text:
+            protobuf.write_text(out, 9, self.value_text)
+        if self.ttl_ms is not None:
+            protobuf.write_uint64(out, 10, self.ttl_ms)
+        if self.lease:
+            protobuf.write_uint64(out, 11, self.lease)
+        if self.served is not None:
+            protobuf.write_blob(out, 15, self.served.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> GetResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return GetResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.GetResponse, data)
+        return GetResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> GetResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = GetResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.found = reader.boolean()
+            elif tag == 18:
+                decoded.value = reader.blob()
+            elif tag == 24:
+                decoded.revision = reader.uint64()
+            elif tag == 32:
+                decoded.create_revision = reader.uint64()
+            elif tag == 40:
+                decoded.version = reader.uint64()
+            elif tag == 49:
+                decoded.hlc = reader.fixed64()
+            elif tag == 56:
+                decoded.tentative = reader.boolean()
+            elif tag == 66:
+                decoded.key_text = reader.text()
+            elif tag == 74:
+                decoded.value_text = reader.text()
+            elif tag == 80:
+                decoded.ttl_ms = reader.uint64()
+            elif tag == 88:
+                decoded.lease = reader.uint64()
+            elif tag == 122 and decoded.served is None:
+                decoded.served = Served.read(reader, reader.enter())
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class DeleteResponse(Message):
+    """The message `kvapi.v1.DeleteResponse`."""
+
+    __slots__ = ("acks", "found", "operation_id", "revision", "served")
+    SERVED_FIELD: Final = 15
+
+    def __init__(
+        self,
+        *,
+        found: bool = False,
+        revision: int = 0,
+        operation_id: str = "",
+        acks: int = 0,
+        served: Served | None = None,
+    ) -> None:
+        self.found = found
+        self.revision = revision
+        self.operation_id = operation_id
+        self.acks = acks
+        self.served = served
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.found:
+            protobuf.write_boolean(out, 1, self.found)
+        if self.revision:
+            protobuf.write_uint64(out, 2, self.revision)
+        if self.operation_id:
+            protobuf.write_text(out, 3, self.operation_id)
+        if self.acks:
+            protobuf.write_uint32(out, 4, self.acks)
+        if self.served is not None:
+            protobuf.write_blob(out, 15, self.served.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> DeleteResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return DeleteResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.DeleteResponse, data)
+        return DeleteResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> DeleteResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = DeleteResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.found = reader.boolean()
+            elif tag == 16:
+                decoded.revision = reader.uint64()
+            elif tag == 26:
+                decoded.operation_id = reader.text()
+            elif tag == 32:
+                decoded.acks = reader.uint32()
+            elif tag == 122 and decoded.served is None:
+                decoded.served = Served.read(reader, reader.enter())
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class KeyValue(Message):
+    """The message `kvapi.v1.KeyValue`."""
+
+    __slots__ = (
+        "create_revision",
+        "hlc",
+        "key",
+        "key_text",
+        "lease",
+        "revision",
+        "tentative",
+        "ttl_ms",
+        "value",
+        "value_text",
+        "version",
+    )
+
+    def __init__(
+        self,
+        *,
+        key: bytes = b"",
+        value: bytes = b"",
+        revision: int = 0,
+        create_revision: int = 0,
+        version: int = 0,
+        hlc: int = 0,
+        tentative: bool = False,
+        key_text: str = "",
+        value_text: str = "",
+        ttl_ms: int | None = None,
+        lease: int = 0,
+    ) -> None:
+        self.key = key
+        self.value = value
+        self.revision = revision
+        self.create_revision = create_revision
+        self.version = version
+        self.hlc = hlc
+        self.tentative = tentative
+        self.key_text = key_text
+        self.value_text = value_text
+        self.ttl_ms = ttl_ms
+        self.lease = lease
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if len(self.key):
+            protobuf.write_blob(out, 1, self.key)
+        if len(self.value):
+            protobuf.write_blob(out, 2, self.value)
+        if self.revision:
+            protobuf.write_uint64(out, 3, self.revision)
+        if self.create_revision:
+            protobuf.write_uint64(out, 4, self.create_revision)
+        if self.version:
+            protobuf.write_uint64(out, 5, self.version)
+        if self.hlc:
+            protobuf.write_fixed64(out, 6, self.hlc)
+        if self.tentative:
+            protobuf.write_boolean(out, 7, self.tentative)
+        if self.key_text:
+            protobuf.write_text(out, 8, self.key_text)
+        if self.value_text:
+            protobuf.write_text(out, 9, self.value_text)
+        if self.ttl_ms is not None:
+            protobuf.write_uint64(out, 10, self.ttl_ms)
+        if self.lease:
+            protobuf.write_uint64(out, 11, self.lease)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> KeyValue:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return KeyValue.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.KeyValue, data)
+        return KeyValue.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> KeyValue:
+        """Read the message that extends to the offset `end`."""
+        decoded = KeyValue()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.key = reader.blob()
+            elif tag == 18:
+                decoded.value = reader.blob()
+            elif tag == 24:
+                decoded.revision = reader.uint64()
+            elif tag == 32:
+                decoded.create_revision = reader.uint64()
+            elif tag == 40:
+                decoded.version = reader.uint64()
+            elif tag == 49:
+                decoded.hlc = reader.fixed64()
+            elif tag == 56:
+                decoded.tentative = reader.boolean()
+            elif tag == 66:
+                decoded.key_text = reader.text()
+            elif tag == 74:
+                decoded.value_text = reader.text()
+            elif tag == 80:
+                decoded.ttl_ms = reader.uint64()
+            elif tag == 88:
+                decoded.lease = reader.uint64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+def encode_key_value(
+    *,
+    key: bytes = b"",
+    value: bytes = b"",
+    revision: int = 0,
+    create_revision: int = 0,
+    version: int = 0,
+    hlc: int = 0,
+    tentative: bool = False,
+    key_text: str = "",
+    value_text: str = "",
+    ttl_ms: int | None = None,
+    lease: int = 0,
+) -> bytes:
+    """Encode a `KeyValue` without creating an object."""
+    out = BytesWriter()
+    if len(key):
+        protobuf.write_blob(out, 1, key)
+    if len(value):
+        protobuf.write_blob(out, 2, value)
+    if revision:
+        protobuf.write_uint64(out, 3, revision)
+    if create_revision:
+        protobuf.write_uint64(out, 4, create_revision)
+    if version:
+        protobuf.write_uint64(out, 5, version)
+    if hlc:
+        protobuf.write_fixed64(out, 6, hlc)
+    if tentative:
+        protobuf.write_boolean(out, 7, tentative)
+    if key_text:
+        protobuf.write_text(out, 8, key_text)
+    if value_text:
+        protobuf.write_text(out, 9, value_text)
+    if ttl_ms is not None:
+        protobuf.write_uint64(out, 10, ttl_ms)
+    if lease:
+        protobuf.write_uint64(out, 11, lease)
+    return out.getvalue()
+
+
+class RangeResponse(Message):
+    """The message `kvapi.v1.RangeResponse`."""
+
+    __slots__ = ("count", "items", "next_page_token", "reverse", "served")
+    ITEMS_FIELD: Final = 1
+    SERVED_FIELD: Final = 15
+
+    def __init__(
+        self,
+        *,
+        items: list[KeyValue] | None = None,
+        next_page_token: bytes = b"",
+        count: int = 0,
+        served: list[Served] | None = None,
+        reverse: bool = False,
+    ) -> None:
+        self.items: list[KeyValue] = [] if items is None else items
+        self.next_page_token = next_page_token
+        self.count = count
+        self.served: list[Served] = [] if served is None else served
+        self.reverse = reverse
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        for items_item in self.items:
+            protobuf.write_blob(out, 1, items_item.encode())
+        if len(self.next_page_token):
+            protobuf.write_blob(out, 2, self.next_page_token)
+        if self.count:
+            protobuf.write_uint64(out, 3, self.count)
+        for served_item in self.served:
+            protobuf.write_blob(out, 15, served_item.encode())
+        if self.reverse:
+            protobuf.write_boolean(out, 16, self.reverse)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> RangeResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return RangeResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.RangeResponse, data)
+        return RangeResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> RangeResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = RangeResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.items.append(KeyValue.read(reader, reader.enter()))
+            elif tag == 18:
+                decoded.next_page_token = reader.blob()
+            elif tag == 24:
+                decoded.count = reader.uint64()
+            elif tag == 122:
+                decoded.served.append(Served.read(reader, reader.enter()))
+            elif tag == 128:
+                decoded.reverse = reader.boolean()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class IncrementResponse(Message):
+    """The message `kvapi.v1.IncrementResponse`."""
+
+    __slots__ = ("acks", "operation_id", "out_of_bounds", "revision", "served", "value")
+    SERVED_FIELD: Final = 15
+
+    def __init__(
+        self,
+        *,
+        value: int | None = None,
+        out_of_bounds: bool = False,
+        revision: int = 0,
+        operation_id: str = "",
+        acks: int = 0,
+        served: Served | None = None,
+    ) -> None:
+        self.value = value
+        self.out_of_bounds = out_of_bounds
+        self.revision = revision
+        self.operation_id = operation_id
+        self.acks = acks
+        self.served = served
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.value is not None:
+            protobuf.write_sint64(out, 1, self.value)
+        if self.out_of_bounds:
+            protobuf.write_boolean(out, 2, self.out_of_bounds)
+        if self.revision:
+            protobuf.write_uint64(out, 3, self.revision)
+        if self.operation_id:
+            protobuf.write_text(out, 4, self.operation_id)
+        if self.acks:
+            protobuf.write_uint32(out, 5, self.acks)
+        if self.served is not None:
+            protobuf.write_blob(out, 15, self.served.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> IncrementResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return IncrementResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.IncrementResponse, data)
+        return IncrementResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> IncrementResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = IncrementResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.value = reader.sint64()
+            elif tag == 16:
+                decoded.out_of_bounds = reader.boolean()
+            elif tag == 24:
+                decoded.revision = reader.uint64()
+            elif tag == 34:
+                decoded.operation_id = reader.text()
+            elif tag == 40:
+                decoded.acks = reader.uint32()
+            elif tag == 122 and decoded.served is None:
+                decoded.served = Served.read(reader, reader.enter())
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class BatchResult(Message):
+    """The message `kvapi.v1.BatchResult`."""
+
+    __slots__ = ("delete", "error", "get", "increment", "put", "range")
+    PUT_FIELD: Final = 1
+    GET_FIELD: Final = 2
+    DELETE_FIELD: Final = 3
+    RANGE_FIELD: Final = 4
+    ERROR_FIELD: Final = 5
+    INCREMENT_FIELD: Final = 6
+
+    def __init__(
+        self,
+        *,
+        put: PutResponse | None = None,
+        get: GetResponse | None = None,
+        delete: DeleteResponse | None = None,
+        range: RangeResponse | None = None,
+        error: kv_pb2.OperationError | None = None,
+        increment: IncrementResponse | None = None,
+    ) -> None:
+        self.put = put
+        self.get = get
+        self.delete = delete
+        self.range = range
+        self.error = error
+        self.increment = increment
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.put is not None:
+            protobuf.write_blob(out, 1, self.put.encode())
+        if self.get is not None:
+            protobuf.write_blob(out, 2, self.get.encode())
+        if self.delete is not None:
+            protobuf.write_blob(out, 3, self.delete.encode())
+        if self.range is not None:
+            protobuf.write_blob(out, 4, self.range.encode())
+        if self.error is not None:
+            protobuf.write_blob(out, 5, self.error.SerializeToString())
+        if self.increment is not None:
+            protobuf.write_blob(out, 6, self.increment.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> BatchResult:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return BatchResult.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.BatchResult, data)
+        return BatchResult.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> BatchResult:
+        """Read the message that extends to the offset `end`."""
+        decoded = BatchResult()
+        has_result = False
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and not has_result:
+                has_result = True
+                decoded.put = PutResponse.read(reader, reader.enter())
+            elif tag == 18 and not has_result:
+                has_result = True
+                decoded.get = GetResponse.read(reader, reader.enter())
+            elif tag == 26 and not has_result:
+                has_result = True
+                decoded.delete = DeleteResponse.read(reader, reader.enter())
+            elif tag == 34 and not has_result:
+                has_result = True
+                decoded.range = RangeResponse.read(reader, reader.enter())
+            elif tag == 42 and not has_result:
+                has_result = True
+                decoded.error = kv_pb2.OperationError.FromString(reader.blob())
+            elif tag == 50 and not has_result:
+                has_result = True
+                decoded.increment = IncrementResponse.read(reader, reader.enter())
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class BatchResponse(Message):
+    """The message `kvapi.v1.BatchResponse`."""
+
+    __slots__ = ("results",)
+    RESULTS_FIELD: Final = 1
+
+    def __init__(self, *, results: list[BatchResult] | None = None) -> None:
+        self.results: list[BatchResult] = [] if results is None else results
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        for results_item in self.results:
+            protobuf.write_blob(out, 1, results_item.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> BatchResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return BatchResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.BatchResponse, data)
+        return BatchResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> BatchResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = BatchResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.results.append(BatchResult.read(reader, reader.enter()))
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class OriginPosition(Message):
+    """The message `kvapi.v1.OriginPosition`."""
+
+    __slots__ = ("incarnation", "node", "sequence")
+
+    def __init__(self, *, node: str = "", incarnation: int = 0, sequence: int = 0) -> None:
+        self.node = node
+        self.incarnation = incarnation
+        self.sequence = sequence
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.node:
+            protobuf.write_text(out, 1, self.node)
+        if self.incarnation:
+            protobuf.write_uint64(out, 2, self.incarnation)
+        if self.sequence:
+            protobuf.write_uint64(out, 3, self.sequence)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> OriginPosition:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return OriginPosition.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.OriginPosition, data)
+        return OriginPosition.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> OriginPosition:
+        """Read the message that extends to the offset `end`."""
+        decoded = OriginPosition()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.node = reader.text()
+            elif tag == 16:
+                decoded.incarnation = reader.uint64()
+            elif tag == 24:
+                decoded.sequence = reader.uint64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class SessionPosition(Message):
+    """The message `kvapi.v1.SessionPosition`."""
+
+    __slots__ = ("generation", "history", "hlc", "ordinal", "origins", "revision", "shard", "synced")
+    ORIGINS_FIELD: Final = 3
+
+    def __init__(
+        self,
+        *,
+        shard: int = 0,
+        revision: int = 0,
+        origins: list[OriginPosition] | None = None,
+        hlc: int = 0,
+        history: int = 0,
+        ordinal: int = 0,
+        synced: int | None = None,
+        generation: int = 0,
+    ) -> None:
+        self.shard = shard
+        self.revision = revision
+        self.origins: list[OriginPosition] = [] if origins is None else origins
+        self.hlc = hlc
+        self.history = history
+        self.ordinal = ordinal
+        self.synced = synced
+        self.generation = generation
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.shard:
+            protobuf.write_uint32(out, 1, self.shard)
+        if self.revision:
+            protobuf.write_uint64(out, 2, self.revision)
+        for origins_item in self.origins:
+            protobuf.write_blob(out, 3, origins_item.encode())
+        if self.hlc:
+            protobuf.write_fixed64(out, 4, self.hlc)
+        if self.history:
+            protobuf.write_fixed64(out, 5, self.history)
+        if self.ordinal:
+            protobuf.write_uint32(out, 6, self.ordinal)
+        if self.synced is not None:
+            protobuf.write_uint64(out, 7, self.synced)
+        if self.generation:
+            protobuf.write_uint32(out, 8, self.generation)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> SessionPosition:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return SessionPosition.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.SessionPosition, data)
+        return SessionPosition.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> SessionPosition:
+        """Read the message that extends to the offset `end`."""
+        decoded = SessionPosition()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.shard = reader.uint32()
+            elif tag == 16:
+                decoded.revision = reader.uint64()
+            elif tag == 26:
+                decoded.origins.append(OriginPosition.read(reader, reader.enter()))
+            elif tag == 33:
+                decoded.hlc = reader.fixed64()
+            elif tag == 41:
+                decoded.history = reader.fixed64()
+            elif tag == 48:
+                decoded.ordinal = reader.uint32()
+            elif tag == 56:
+                decoded.synced = reader.uint64()
+            elif tag == 64:
+                decoded.generation = reader.uint32()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class SessionToken(Message):
+    """The message `kvapi.v1.SessionToken`."""
+
+    __slots__ = ("positions",)
+    POSITIONS_FIELD: Final = 1
+
+    def __init__(self, *, positions: list[SessionPosition] | None = None) -> None:
+        self.positions: list[SessionPosition] = [] if positions is None else positions
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        for positions_item in self.positions:
+            protobuf.write_blob(out, 1, positions_item.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> SessionToken:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return SessionToken.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.SessionToken, data)
+        return SessionToken.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> SessionToken:
+        """Read the message that extends to the offset `end`."""
+        decoded = SessionToken()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.positions.append(SessionPosition.read(reader, reader.enter()))
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class Compare(Message):
+    """The message `kvapi.v1.Compare`."""
+
+    __slots__ = ("exists", "key", "key_text", "number", "operator", "revision", "value", "value_text")
+
+    def __init__(
+        self,
+        *,
+        key: bytes = b"",
+        key_text: str = "",
+        operator: int = 0,
+        value: bytes | None = None,
+        value_text: str | None = None,
+        revision: int | None = None,
+        exists: bool | None = None,
+        number: int | None = None,
+    ) -> None:
+        self.key = key
+        self.key_text = key_text
+        self.operator = operator
+        self.value = value
+        self.value_text = value_text
+        self.revision = revision
+        self.exists = exists
+        self.number = number
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if len(self.key):
+            protobuf.write_blob(out, 1, self.key)
+        if self.key_text:
+            protobuf.write_text(out, 2, self.key_text)
+        if self.operator:
+            protobuf.write_int32(out, 3, self.operator)
+        if self.value is not None:
+            protobuf.write_blob(out, 4, self.value)
+        if self.value_text is not None:
+            protobuf.write_text(out, 5, self.value_text)
+        if self.revision is not None:
+            protobuf.write_uint64(out, 6, self.revision)
+        if self.exists is not None:
+            protobuf.write_boolean(out, 7, self.exists)
+        if self.number is not None:
+            protobuf.write_sint64(out, 8, self.number)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> Compare:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return Compare.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.Compare, data)
+        return Compare.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> Compare:
+        """Read the message that extends to the offset `end`."""
+        decoded = Compare()
+        has_operand = False
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.key = reader.blob()
+            elif tag == 18:
+                decoded.key_text = reader.text()
+            elif tag == 24:
+                decoded.operator = reader.int32()
+            elif tag == 34 and not has_operand:
+                has_operand = True
+                decoded.value = reader.blob()
+            elif tag == 42 and not has_operand:
+                has_operand = True
+                decoded.value_text = reader.text()
+            elif tag == 48 and not has_operand:
+                has_operand = True
+                decoded.revision = reader.uint64()
+            elif tag == 56 and not has_operand:
+                has_operand = True
+                decoded.exists = reader.boolean()
+            elif tag == 64 and not has_operand:
+                has_operand = True
+                decoded.number = reader.sint64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class TxnRequest(Message):
+    """The message `kvapi.v1.TxnRequest`."""
+
+    __slots__ = ("compare", "otherwise", "request", "session", "text", "then", "turn")
+    COMPARE_FIELD: Final = 1
+    THEN_FIELD: Final = 2
+    OTHERWISE_FIELD: Final = 3
+    REQUEST_FIELD: Final = 4
+
+    def __init__(
+        self,
+        *,
+        compare: list[Compare] | None = None,
+        then: list[BatchOperation] | None = None,
+        otherwise: list[BatchOperation] | None = None,
+        request: RequestId | None = None,
+        text: bool = False,
+        session: bytes = b"",
+        turn: bytes = b"",
+    ) -> None:
+        self.compare: list[Compare] = [] if compare is None else compare
+        self.then: list[BatchOperation] = [] if then is None else then
+        self.otherwise: list[BatchOperation] = [] if otherwise is None else otherwise
+        self.request = request
+        self.text = text
+        self.session = session
+        self.turn = turn
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        for compare_item in self.compare:
+            protobuf.write_blob(out, 1, compare_item.encode())
+        for then_item in self.then:
+            protobuf.write_blob(out, 2, then_item.encode())
+        for otherwise_item in self.otherwise:
+            protobuf.write_blob(out, 3, otherwise_item.encode())
+        if self.request is not None:
+            protobuf.write_blob(out, 4, self.request.encode())
+        if self.text:
+            protobuf.write_boolean(out, 5, self.text)
+        if len(self.session):
+            protobuf.write_blob(out, 6, self.session)
+        if len(self.turn):
+            protobuf.write_blob(out, 7, self.turn)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> TxnRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return TxnRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.TxnRequest, data)
+        return TxnRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> TxnRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = TxnRequest()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.compare.append(Compare.read(reader, reader.enter()))
+            elif tag == 18:
+                decoded.then.append(BatchOperation.read(reader, reader.enter()))
+            elif tag == 26:
+                decoded.otherwise.append(BatchOperation.read(reader, reader.enter()))
+            elif tag == 34 and decoded.request is None:
+                decoded.request = RequestId.read(reader, reader.enter())
+            elif tag == 40:
+                decoded.text = reader.boolean()
+            elif tag == 50:
+                decoded.session = reader.blob()
+            elif tag == 58:
+                decoded.turn = reader.blob()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class TxnResponse(Message):
+    """The message `kvapi.v1.TxnResponse`."""
+
+    __slots__ = ("read_at", "results", "served", "succeeded", "transaction_id")
+    RESULTS_FIELD: Final = 2
+    READ_AT_FIELD: Final = 4
+    SERVED_FIELD: Final = 15
+
+    def __init__(
+        self,
+        *,
+        succeeded: bool = False,
+        results: list[BatchResult] | None = None,
+        transaction_id: str = "",
+        read_at: list[SessionPosition] | None = None,
+        served: list[Served] | None = None,
+    ) -> None:
+        self.succeeded = succeeded
+        self.results: list[BatchResult] = [] if results is None else results
+        self.transaction_id = transaction_id
+        self.read_at: list[SessionPosition] = [] if read_at is None else read_at
+        self.served: list[Served] = [] if served is None else served
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.succeeded:
+            protobuf.write_boolean(out, 1, self.succeeded)
+        for results_item in self.results:
+            protobuf.write_blob(out, 2, results_item.encode())
+        if self.transaction_id:
+            protobuf.write_text(out, 3, self.transaction_id)
+        for read_at_item in self.read_at:
+            protobuf.write_blob(out, 4, read_at_item.encode())
+        for served_item in self.served:
+            protobuf.write_blob(out, 15, served_item.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> TxnResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return TxnResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.TxnResponse, data)
+        return TxnResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> TxnResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = TxnResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.succeeded = reader.boolean()
+            elif tag == 18:
+                decoded.results.append(BatchResult.read(reader, reader.enter()))
+            elif tag == 26:
+                decoded.transaction_id = reader.text()
+            elif tag == 34:
+                decoded.read_at.append(SessionPosition.read(reader, reader.enter()))
+            elif tag == 122:
+                decoded.served.append(Served.read(reader, reader.enter()))
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class RelayCall(Message):
+    """The message `kvapi.v1.RelayCall`."""
+
+    __slots__ = ("hops", "id", "method", "request", "timeout_us", "traceparent", "tracestate")
+
+    def __init__(
+        self,
+        *,
+        id: int = 0,
+        method: str = "",
+        request: bytes = b"",
+        timeout_us: int = 0,
+        hops: int = 0,
+        traceparent: str = "",
+        tracestate: str = "",
+    ) -> None:
+        self.id = id
+        self.method = method
+        self.request = request
+        self.timeout_us = timeout_us
+        self.hops = hops
+        self.traceparent = traceparent
+        self.tracestate = tracestate
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.id:
+            protobuf.write_uint64(out, 1, self.id)
+        if self.method:
+            protobuf.write_text(out, 2, self.method)
+        if len(self.request):
+            protobuf.write_blob(out, 3, self.request)
+        if self.timeout_us:
+            protobuf.write_uint64(out, 4, self.timeout_us)
+        if self.hops:
+            protobuf.write_uint32(out, 5, self.hops)
+        if self.traceparent:
+            protobuf.write_text(out, 6, self.traceparent)
+        if self.tracestate:
+            protobuf.write_text(out, 7, self.tracestate)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> RelayCall:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return RelayCall.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(relay_pb2.RelayCall, data)
+        return RelayCall.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> RelayCall:
+        """Read the message that extends to the offset `end`."""
+        decoded = RelayCall()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.id = reader.uint64()
+            elif tag == 18:
+                decoded.method = reader.text()
+            elif tag == 26:
+                decoded.request = reader.blob()
+            elif tag == 32:
+                decoded.timeout_us = reader.uint64()
+            elif tag == 40:
+                decoded.hops = reader.uint32()
+            elif tag == 50:
+                decoded.traceparent = reader.text()
+            elif tag == 58:
+                decoded.tracestate = reader.text()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class RelayRequest(Message):
+    """The message `kvapi.v1.RelayRequest`."""
+
+    __slots__ = ("access_epoch", "calls", "cancelled", "message", "sent_bytes")
+    MESSAGE_FIELD: Final = 1
+    CALLS_FIELD: Final = 2
+
+    def __init__(
+        self,
+        *,
+        message: message_pb2.Message | None = None,
+        calls: list[RelayCall] | None = None,
+        cancelled: list[int] | None = None,
+        access_epoch: int = 0,
+        sent_bytes: int = 0,
+    ) -> None:
+        self.message = message
+        self.calls: list[RelayCall] = [] if calls is None else calls
+        self.cancelled: list[int] = [] if cancelled is None else cancelled
+        self.access_epoch = access_epoch
+        self.sent_bytes = sent_bytes
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.message is not None:
+            protobuf.write_blob(out, 1, self.message.SerializeToString())
+        for calls_item in self.calls:
+            protobuf.write_blob(out, 2, calls_item.encode())
+        protobuf.write_packed(out, 3, self.cancelled)
+        if self.access_epoch:
+            protobuf.write_uint64(out, 4, self.access_epoch)
+        if self.sent_bytes:
+            protobuf.write_uint64(out, 5, self.sent_bytes)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> RelayRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return RelayRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(relay_pb2.RelayRequest, data)
+        return RelayRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> RelayRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = RelayRequest()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.message is None:
+                decoded.message = message_pb2.Message.FromString(reader.blob())
+            elif tag == 18:
+                decoded.calls.append(RelayCall.read(reader, reader.enter()))
+            elif tag == 26:
+                reader.packed(decoded.cancelled, protobuf.UINT64_MAX)
+            elif tag == 32:
+                decoded.access_epoch = reader.uint64()
+            elif tag == 40:
+                decoded.sent_bytes = reader.uint64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class RelayResult(Message):
+    """The message `kvapi.v1.RelayResult`."""
+
+    __slots__ = ("error", "id", "refusal", "response")
+    ERROR_FIELD: Final = 3
+
+    def __init__(
+        self,
+        *,
+        id: int = 0,
+        response: bytes | None = None,
+        error: kv_pb2.OperationError | None = None,
+        refusal: str | None = None,
+    ) -> None:
+        self.id = id
+        self.response = response
+        self.error = error
+        self.refusal = refusal
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.id:
+            protobuf.write_uint64(out, 1, self.id)
+        if self.response is not None:
+            protobuf.write_blob(out, 2, self.response)
+        if self.error is not None:
+            protobuf.write_blob(out, 3, self.error.SerializeToString())
+        if self.refusal is not None:
+            protobuf.write_text(out, 4, self.refusal)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> RelayResult:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return RelayResult.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(relay_pb2.RelayResult, data)
+        return RelayResult.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> RelayResult:
+        """Read the message that extends to the offset `end`."""
+        decoded = RelayResult()
+        has_outcome = False
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.id = reader.uint64()
+            elif tag == 18 and not has_outcome:
+                has_outcome = True
+                decoded.response = reader.blob()
+            elif tag == 26 and not has_outcome:
+                has_outcome = True
+                decoded.error = kv_pb2.OperationError.FromString(reader.blob())
+            elif tag == 34 and not has_outcome:
+                has_outcome = True
+                decoded.refusal = reader.text()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class RelayResponse(Message):
+    """The message `kvapi.v1.RelayResponse`."""
+
+    __slots__ = ("message", "received_bytes", "results")
+    MESSAGE_FIELD: Final = 1
+    RESULTS_FIELD: Final = 2
+
+    def __init__(
+        self,
+        *,
+        message: message_pb2.Message | None = None,
+        results: list[RelayResult] | None = None,
+        received_bytes: int = 0,
+    ) -> None:
+        self.message = message
+        self.results: list[RelayResult] = [] if results is None else results
+        self.received_bytes = received_bytes
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.message is not None:
+            protobuf.write_blob(out, 1, self.message.SerializeToString())
+        for results_item in self.results:
+            protobuf.write_blob(out, 2, results_item.encode())
+        if self.received_bytes:
+            protobuf.write_uint64(out, 3, self.received_bytes)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> RelayResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return RelayResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(relay_pb2.RelayResponse, data)
+        return RelayResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> RelayResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = RelayResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.message is None:
+                decoded.message = message_pb2.Message.FromString(reader.blob())
+            elif tag == 18:
+                decoded.results.append(RelayResult.read(reader, reader.enter()))
+            elif tag == 24:
+                decoded.received_bytes = reader.uint64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class TermStartCommand(Message):
+    """The message `kvapi.v1.TermStartCommand`."""
+
+    __slots__ = ()
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> TermStartCommand:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return TermStartCommand.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.TermStartCommand, data)
+        return TermStartCommand.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> TermStartCommand:
+        """Read the message that extends to the offset `end`."""
+        decoded = TermStartCommand()
+        reader.leave(end)
+        return decoded
+
+
+class PutCommand(Message):
+    """The message `kvapi.v1.PutCommand`."""
+
+    __slots__ = ("if_revision", "keep_ttl", "key", "lease", "sequential", "ttl_ms", "value")
+
+    def __init__(
+        self,
+        *,
+        key: bytes = b"",
+        value: bytes = b"",
+        if_revision: int | None = None,
+        lease: int = 0,
+        ttl_ms: int = 0,
+        sequential: bool = False,
+        keep_ttl: bool = False,
+    ) -> None:
+        self.key = key
+        self.value = value
+        self.if_revision = if_revision
+        self.lease = lease
+        self.ttl_ms = ttl_ms
+        self.sequential = sequential
+        self.keep_ttl = keep_ttl
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if len(self.key):
+            protobuf.write_blob(out, 1, self.key)
+        if len(self.value):
+            protobuf.write_blob(out, 2, self.value)
+        if self.if_revision is not None:
+            protobuf.write_uint64(out, 3, self.if_revision)
+        if self.lease:
+            protobuf.write_uint64(out, 4, self.lease)
+        if self.ttl_ms:
+            protobuf.write_uint64(out, 5, self.ttl_ms)
+        if self.sequential:
+            protobuf.write_boolean(out, 6, self.sequential)
+        if self.keep_ttl:
+            protobuf.write_boolean(out, 7, self.keep_ttl)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> PutCommand:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return PutCommand.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.PutCommand, data)
+        return PutCommand.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> PutCommand:
+        """Read the message that extends to the offset `end`."""
+        decoded = PutCommand()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.key = reader.blob()
+            elif tag == 18:
+                decoded.value = reader.blob()
+            elif tag == 24:
+                decoded.if_revision = reader.uint64()
+            elif tag == 32:
+                decoded.lease = reader.uint64()
+            elif tag == 40:
+                decoded.ttl_ms = reader.uint64()
+            elif tag == 48:
+                decoded.sequential = reader.boolean()
+            elif tag == 56:
+                decoded.keep_ttl = reader.boolean()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class DeleteCommand(Message):
+    """The message `kvapi.v1.DeleteCommand`."""
+
+    __slots__ = ("if_revision", "key")
+
+    def __init__(self, *, key: bytes = b"", if_revision: int | None = None) -> None:
+        self.key = key
+        self.if_revision = if_revision
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if len(self.key):
+            protobuf.write_blob(out, 1, self.key)
+        if self.if_revision is not None:
+            protobuf.write_uint64(out, 2, self.if_revision)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> DeleteCommand:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return DeleteCommand.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.DeleteCommand, data)
+        return DeleteCommand.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> DeleteCommand:
+        """Read the message that extends to the offset `end`."""
+        decoded = DeleteCommand()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.key = reader.blob()
+            elif tag == 16:
+                decoded.if_revision = reader.uint64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class EventualWrite(Message):
+    """The message `kvapi.v1.EventualWrite`."""
+
+    __slots__ = (
+        "base",
+        "deletion",
+        "hlc",
+        "incarnation",
+        "increment",
+        "keep_ttl",
+        "key",
+        "node",
+        "sequence",
+        "traceparent",
+        "ttl_ms",
+        "value",
+    )
+
+    def __init__(
+        self,
+        *,
+        node: str = "",
+        incarnation: int = 0,
+        sequence: int = 0,
+        hlc: int = 0,
+        base: int = 0,
+        key: bytes = b"",
+        value: bytes = b"",
+        deletion: bool = False,
+        traceparent: str = "",
+        increment: int | None = None,
+        ttl_ms: int = 0,
+        keep_ttl: bool | None = None,
+    ) -> None:
+        self.node = node
+        self.incarnation = incarnation
+        self.sequence = sequence
+        self.hlc = hlc
+        self.base = base
+        self.key = key
+        self.value = value
+        self.deletion = deletion
+        self.traceparent = traceparent
+        self.increment = increment
+        self.ttl_ms = ttl_ms
+        self.keep_ttl = keep_ttl
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.node:
+            protobuf.write_text(out, 1, self.node)
+        if self.incarnation:
+            protobuf.write_uint64(out, 2, self.incarnation)
+        if self.sequence:
+            protobuf.write_uint64(out, 3, self.sequence)
+        if self.hlc:
+            protobuf.write_fixed64(out, 4, self.hlc)
+        if self.base:
+            protobuf.write_uint64(out, 5, self.base)
+        if len(self.key):
+            protobuf.write_blob(out, 6, self.key)
+        if len(self.value):
+            protobuf.write_blob(out, 7, self.value)
+        if self.deletion:
+            protobuf.write_boolean(out, 8, self.deletion)
+        if self.traceparent:
+            protobuf.write_text(out, 9, self.traceparent)
+        if self.increment is not None:
+            protobuf.write_sint64(out, 10, self.increment)
+        if self.ttl_ms:
+            protobuf.write_uint64(out, 11, self.ttl_ms)
+        if self.keep_ttl is not None:
+            protobuf.write_boolean(out, 12, self.keep_ttl)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EventualWrite:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EventualWrite.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.EventualWrite, data)
+        return EventualWrite.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EventualWrite:
+        """Read the message that extends to the offset `end`."""
+        decoded = EventualWrite()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.node = reader.text()
+            elif tag == 16:
+                decoded.incarnation = reader.uint64()
+            elif tag == 24:
+                decoded.sequence = reader.uint64()
+            elif tag == 33:
+                decoded.hlc = reader.fixed64()
+            elif tag == 40:
+                decoded.base = reader.uint64()
+            elif tag == 50:
+                decoded.key = reader.blob()
+            elif tag == 58:
+                decoded.value = reader.blob()
+            elif tag == 64:
+                decoded.deletion = reader.boolean()
+            elif tag == 74:
+                decoded.traceparent = reader.text()
+            elif tag == 80:
+                decoded.increment = reader.sint64()
+            elif tag == 88:
+                decoded.ttl_ms = reader.uint64()
+            elif tag == 96:
+                decoded.keep_ttl = reader.boolean()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class SequenceCommand(Message):
+    """The message `kvapi.v1.SequenceCommand`."""
+
+    __slots__ = ("writes",)
+    WRITES_FIELD: Final = 1
+
+    def __init__(self, *, writes: list[EventualWrite] | None = None) -> None:
+        self.writes: list[EventualWrite] = [] if writes is None else writes
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        for writes_item in self.writes:
+            protobuf.write_blob(out, 1, writes_item.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> SequenceCommand:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return SequenceCommand.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.SequenceCommand, data)
+        return SequenceCommand.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> SequenceCommand:
+        """Read the message that extends to the offset `end`."""
+        decoded = SequenceCommand()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.writes.append(EventualWrite.read(reader, reader.enter()))
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class CollectCommand(Message):
+    """The message `kvapi.v1.CollectCommand`."""
+
+    __slots__ = ("horizon",)
+
+    def __init__(self, *, horizon: int = 0) -> None:
+        self.horizon = horizon
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.horizon:
+            protobuf.write_uint64(out, 1, self.horizon)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> CollectCommand:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return CollectCommand.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.CollectCommand, data)
+        return CollectCommand.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> CollectCommand:
+        """Read the message that extends to the offset `end`."""
+        decoded = CollectCommand()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.horizon = reader.uint64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class TransactionPart(Message):
+    """The message `kvapi.v1.TransactionPart`."""
+
+    __slots__ = ("compare", "otherwise", "then", "traceparent", "writer")
+    COMPARE_FIELD: Final = 1
+    THEN_FIELD: Final = 2
+    OTHERWISE_FIELD: Final = 3
+
+    def __init__(
+        self,
+        *,
+        compare: list[Compare] | None = None,
+        then: list[BatchOperation] | None = None,
+        otherwise: list[BatchOperation] | None = None,
+        traceparent: str = "",
+        writer: bytes = b"",
+    ) -> None:
+        self.compare: list[Compare] = [] if compare is None else compare
+        self.then: list[BatchOperation] = [] if then is None else then
+        self.otherwise: list[BatchOperation] = [] if otherwise is None else otherwise
+        self.traceparent = traceparent
+        self.writer = writer
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        for compare_item in self.compare:
+            protobuf.write_blob(out, 1, compare_item.encode())
+        for then_item in self.then:
+            protobuf.write_blob(out, 2, then_item.encode())
+        for otherwise_item in self.otherwise:
+            protobuf.write_blob(out, 3, otherwise_item.encode())
+        if self.traceparent:
+            protobuf.write_text(out, 4, self.traceparent)
+        if len(self.writer):
+            protobuf.write_blob(out, 5, self.writer)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> TransactionPart:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return TransactionPart.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(two_phase_commit_pb2.TransactionPart, data)
+        return TransactionPart.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> TransactionPart:
+        """Read the message that extends to the offset `end`."""
+        decoded = TransactionPart()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.compare.append(Compare.read(reader, reader.enter()))
+            elif tag == 18:
+                decoded.then.append(BatchOperation.read(reader, reader.enter()))
+            elif tag == 26:
+                decoded.otherwise.append(BatchOperation.read(reader, reader.enter()))
+            elif tag == 34:
+                decoded.traceparent = reader.text()
+            elif tag == 42:
+                decoded.writer = reader.blob()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class TransactCommand(Message):
+    """The message `kvapi.v1.TransactCommand`."""
+
+    __slots__ = ("part",)
+    PART_FIELD: Final = 1
+
+    def __init__(self, *, part: TransactionPart | None = None) -> None:
+        self.part = part
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.part is not None:
+            protobuf.write_blob(out, 1, self.part.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> TransactCommand:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return TransactCommand.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.TransactCommand, data)
+        return TransactCommand.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> TransactCommand:
+        """Read the message that extends to the offset `end`."""
+        decoded = TransactCommand()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.part is None:
+                decoded.part = TransactionPart.read(reader, reader.enter())
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class TransactionId(Message):
+    """The message `kvapi.v1.TransactionId`."""
+
+    __slots__ = ("id", "start")
+
+    def __init__(self, *, start: int = 0, id: bytes = b"") -> None:
+        self.start = start
+        self.id = id
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.start:
+            protobuf.write_fixed64(out, 1, self.start)
+        if len(self.id):
+            protobuf.write_blob(out, 2, self.id)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> TransactionId:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return TransactionId.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(two_phase_commit_pb2.TransactionId, data)
+        return TransactionId.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> TransactionId:
+        """Read the message that extends to the offset `end`."""
+        decoded = TransactionId()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 9:
+                decoded.start = reader.fixed64()
+            elif tag == 18:
+                decoded.id = reader.blob()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class PrepareCommand(Message):
+    """The message `kvapi.v1.PrepareCommand`."""
+
+    __slots__ = ("anchor", "part", "participants", "transaction")
+    TRANSACTION_FIELD: Final = 1
+    PART_FIELD: Final = 4
+
+    def __init__(
+        self,
+        *,
+        transaction: TransactionId | None = None,
+        anchor: int = 0,
+        participants: list[int] | None = None,
+        part: TransactionPart | None = None,
+    ) -> None:
+        self.transaction = transaction
+        self.anchor = anchor
+        self.participants: list[int] = [] if participants is None else participants
+        self.part = part
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.transaction is not None:
+            protobuf.write_blob(out, 1, self.transaction.encode())
+        if self.anchor:
+            protobuf.write_uint32(out, 2, self.anchor)
+        protobuf.write_packed(out, 3, self.participants)
+        if self.part is not None:
+            protobuf.write_blob(out, 4, self.part.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> PrepareCommand:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return PrepareCommand.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.PrepareCommand, data)
+        return PrepareCommand.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> PrepareCommand:
+        """Read the message that extends to the offset `end`."""
+        decoded = PrepareCommand()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.transaction is None:
+                decoded.transaction = TransactionId.read(reader, reader.enter())
+            elif tag == 16:
+                decoded.anchor = reader.uint32()
+            elif tag == 26:
+                reader.packed(decoded.participants, protobuf.UINT32_MAX)
+            elif tag == 34 and decoded.part is None:
+                decoded.part = TransactionPart.read(reader, reader.enter())
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class DecideCommand(Message):
+    """The message `kvapi.v1.DecideCommand`."""
+
+    __slots__ = ("commit", "forget", "response", "succeeded", "transaction")
+    TRANSACTION_FIELD: Final = 1
+    FORGET_FIELD: Final = 5
+
+    def __init__(
+        self,
+        *,
+        transaction: TransactionId | None = None,
+        commit: bool = False,
+        succeeded: bool = False,
+        response: bytes = b"",
+        forget: list[TransactionId] | None = None,
+    ) -> None:
+        self.transaction = transaction
+        self.commit = commit
+        self.succeeded = succeeded
+        self.response = response
+        self.forget: list[TransactionId] = [] if forget is None else forget
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.transaction is not None:
+            protobuf.write_blob(out, 1, self.transaction.encode())
+        if self.commit:
+            protobuf.write_boolean(out, 2, self.commit)
+        if self.succeeded:
+            protobuf.write_boolean(out, 3, self.succeeded)
+        if len(self.response):
+            protobuf.write_blob(out, 4, self.response)
+        for forget_item in self.forget:
+            protobuf.write_blob(out, 5, forget_item.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> DecideCommand:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return DecideCommand.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.DecideCommand, data)
+        return DecideCommand.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> DecideCommand:
+        """Read the message that extends to the offset `end`."""
+        decoded = DecideCommand()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.transaction is None:
+                decoded.transaction = TransactionId.read(reader, reader.enter())
+            elif tag == 16:
+                decoded.commit = reader.boolean()
+            elif tag == 24:
+                decoded.succeeded = reader.boolean()
+            elif tag == 34:
+                decoded.response = reader.blob()
+            elif tag == 42:
+                decoded.forget.append(TransactionId.read(reader, reader.enter()))
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class ResolveCommand(Message):
+    """The message `kvapi.v1.ResolveCommand`."""
+
+    __slots__ = ("commit", "committed_at", "succeeded", "transaction")
+    TRANSACTION_FIELD: Final = 1
+
+    def __init__(
+        self,
+        *,
+        transaction: TransactionId | None = None,
+        commit: bool = False,
+        succeeded: bool = False,
+        committed_at: int = 0,
+    ) -> None:
+        self.transaction = transaction
+        self.commit = commit
+        self.succeeded = succeeded
+        self.committed_at = committed_at
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.transaction is not None:
+            protobuf.write_blob(out, 1, self.transaction.encode())
+        if self.commit:
+            protobuf.write_boolean(out, 2, self.commit)
+        if self.succeeded:
+            protobuf.write_boolean(out, 3, self.succeeded)
+        if self.committed_at:
+            protobuf.write_fixed64(out, 4, self.committed_at)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> ResolveCommand:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return ResolveCommand.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.ResolveCommand, data)
+        return ResolveCommand.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> ResolveCommand:
+        """Read the message that extends to the offset `end`."""
+        decoded = ResolveCommand()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.transaction is None:
+                decoded.transaction = TransactionId.read(reader, reader.enter())
+            elif tag == 16:
+                decoded.commit = reader.boolean()
+            elif tag == 24:
+                decoded.succeeded = reader.boolean()
+            elif tag == 33:
+                decoded.committed_at = reader.fixed64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class ForgetCommand(Message):
+    """The message `kvapi.v1.ForgetCommand`."""
+
+    __slots__ = ("transactions",)
+    TRANSACTIONS_FIELD: Final = 1
+
+    def __init__(self, *, transactions: list[TransactionId] | None = None) -> None:
+        self.transactions: list[TransactionId] = [] if transactions is None else transactions
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        for transactions_item in self.transactions:
+            protobuf.write_blob(out, 1, transactions_item.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> ForgetCommand:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return ForgetCommand.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.ForgetCommand, data)
+        return ForgetCommand.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> ForgetCommand:
+        """Read the message that extends to the offset `end`."""
+        decoded = ForgetCommand()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.transactions.append(TransactionId.read(reader, reader.enter()))
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class RetireCommand(Message):
+    """The message `kvapi.v1.RetireCommand`."""
+
+    __slots__ = ("incarnation", "node")
+
+    def __init__(self, *, node: str = "", incarnation: int = 0) -> None:
+        self.node = node
+        self.incarnation = incarnation
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.node:
+            protobuf.write_text(out, 1, self.node)
+        if self.incarnation:
+            protobuf.write_uint64(out, 2, self.incarnation)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> RetireCommand:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return RetireCommand.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.RetireCommand, data)
+        return RetireCommand.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> RetireCommand:
+        """Read the message that extends to the offset `end`."""
+        decoded = RetireCommand()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.node = reader.text()
+            elif tag == 16:
+                decoded.incarnation = reader.uint64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class GrantCommand(Message):
+    """The message `kvapi.v1.GrantCommand`."""
+
+    __slots__ = ("owner", "shard", "ttl_ms")
+
+    def __init__(self, *, ttl_ms: int = 0, shard: int = 0, owner: int = 0) -> None:
+        self.ttl_ms = ttl_ms
+        self.shard = shard
+        self.owner = owner
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.ttl_ms:
+            protobuf.write_uint64(out, 1, self.ttl_ms)
+        if self.shard:
+            protobuf.write_uint32(out, 2, self.shard)
+        if self.owner:
+            protobuf.write_uint32(out, 3, self.owner)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> GrantCommand:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return GrantCommand.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.GrantCommand, data)
+        return GrantCommand.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> GrantCommand:
+        """Read the message that extends to the offset `end`."""
+        decoded = GrantCommand()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.ttl_ms = reader.uint64()
+            elif tag == 16:
+                decoded.shard = reader.uint32()
+            elif tag == 24:
+                decoded.owner = reader.uint32()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class RevokeCommand(Message):
+    """The message `kvapi.v1.RevokeCommand`."""
+
+    __slots__ = ("lease",)
+
+    def __init__(self, *, lease: int = 0) -> None:
+        self.lease = lease
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.lease:
+            protobuf.write_uint64(out, 1, self.lease)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> RevokeCommand:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return RevokeCommand.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.RevokeCommand, data)
+        return RevokeCommand.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> RevokeCommand:
+        """Read the message that extends to the offset `end`."""
+        decoded = RevokeCommand()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.lease = reader.uint64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class ExpireCommand(Message):
+    """The message `kvapi.v1.ExpireCommand`."""
+
+    __slots__ = ("renew",)
+
+    def __init__(self, *, renew: list[int] | None = None) -> None:
+        self.renew: list[int] = [] if renew is None else renew
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        protobuf.write_packed(out, 1, self.renew)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> ExpireCommand:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return ExpireCommand.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.ExpireCommand, data)
+        return ExpireCommand.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> ExpireCommand:
+        """Read the message that extends to the offset `end`."""
+        decoded = ExpireCommand()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                reader.packed(decoded.renew, protobuf.UINT64_MAX)
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class Command(Message):
+    """The message `kvapi.v1.Command`."""
+
+    __slots__ = (
+        "age_ms",
+        "begins_history",
+        "cluster",
+        "collect",
+        "configure",
+        "decide",
+        "delete",
+        "expire",
+        "forget",
+        "grant",
+        "hlc",
+        "prepare",
+        "put",
+        "request",
+        "resolve",
+        "retire",
+        "revoke",
+        "sequence",
+        "term_start",
+        "traceparent",
+        "transact",
+    )
+    TERM_START_FIELD: Final = 2
+    PUT_FIELD: Final = 3
+    DELETE_FIELD: Final = 4
+    SEQUENCE_FIELD: Final = 5
+    COLLECT_FIELD: Final = 6
+    TRANSACT_FIELD: Final = 7
+    PREPARE_FIELD: Final = 8
+    DECIDE_FIELD: Final = 9
+    RESOLVE_FIELD: Final = 10
+    FORGET_FIELD: Final = 11
+    CONFIGURE_FIELD: Final = 12
+    CLUSTER_FIELD: Final = 13
+    REQUEST_FIELD: Final = 15
+    RETIRE_FIELD: Final = 16
+    GRANT_FIELD: Final = 18
+    REVOKE_FIELD: Final = 19
+    EXPIRE_FIELD: Final = 20
+
+    def __init__(
+        self,
+        *,
+        hlc: int = 0,
+        term_start: TermStartCommand | None = None,
+        put: PutCommand | None = None,
+        delete: DeleteCommand | None = None,
+        sequence: SequenceCommand | None = None,
+        collect: CollectCommand | None = None,
+        transact: TransactCommand | None = None,
+        prepare: PrepareCommand | None = None,
+        decide: DecideCommand | None = None,
+        resolve: ResolveCommand | None = None,
+        forget: ForgetCommand | None = None,
+        configure: replication_pb2.ConfigureCommand | None = None,
+        cluster: members_pb2.ClusterCommand | None = None,
+        request: RequestId | None = None,
+        retire: RetireCommand | None = None,
+        traceparent: str = "",
+        grant: GrantCommand | None = None,
+        revoke: RevokeCommand | None = None,
+        expire: ExpireCommand | None = None,
+        age_ms: int = 0,
+        begins_history: bool = False,
+    ) -> None:
+        self.hlc = hlc
+        self.term_start = term_start
+        self.put = put
+        self.delete = delete
+        self.sequence = sequence
+        self.collect = collect
+        self.transact = transact
+        self.prepare = prepare
+        self.decide = decide
+        self.resolve = resolve
+        self.forget = forget
+        self.configure = configure
+        self.cluster = cluster
+        self.request = request
+        self.retire = retire
+        self.traceparent = traceparent
+        self.grant = grant
+        self.revoke = revoke
+        self.expire = expire
+        self.age_ms = age_ms
+        self.begins_history = begins_history
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.hlc:
+            protobuf.write_fixed64(out, 1, self.hlc)
+        if self.term_start is not None:
+            protobuf.write_blob(out, 2, self.term_start.encode())
+        if self.put is not None:
+            protobuf.write_blob(out, 3, self.put.encode())
+        if self.delete is not None:
+            protobuf.write_blob(out, 4, self.delete.encode())
+        if self.sequence is not None:
+            protobuf.write_blob(out, 5, self.sequence.encode())
+        if self.collect is not None:
+            protobuf.write_blob(out, 6, self.collect.encode())
+        if self.transact is not None:
+            protobuf.write_blob(out, 7, self.transact.encode())
+        if self.prepare is not None:
+            protobuf.write_blob(out, 8, self.prepare.encode())
+        if self.decide is not None:
+            protobuf.write_blob(out, 9, self.decide.encode())
+        if self.resolve is not None:
+            protobuf.write_blob(out, 10, self.resolve.encode())
+        if self.forget is not None:
+            protobuf.write_blob(out, 11, self.forget.encode())
+        if self.configure is not None:
+            protobuf.write_blob(out, 12, self.configure.SerializeToString())
+        if self.cluster is not None:
+            protobuf.write_blob(out, 13, self.cluster.SerializeToString())
+        if self.request is not None:
+            protobuf.write_blob(out, 15, self.request.encode())
+        if self.retire is not None:
+            protobuf.write_blob(out, 16, self.retire.encode())
+        if self.traceparent:
+            protobuf.write_text(out, 17, self.traceparent)
+        if self.grant is not None:
+            protobuf.write_blob(out, 18, self.grant.encode())
+        if self.revoke is not None:
+            protobuf.write_blob(out, 19, self.revoke.encode())
+        if self.expire is not None:
+            protobuf.write_blob(out, 20, self.expire.encode())
+        if self.age_ms:
+            protobuf.write_uint64(out, 21, self.age_ms)
+        if self.begins_history:
+            protobuf.write_boolean(out, 22, self.begins_history)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> Command:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return Command.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.Command, data)
+        return Command.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> Command:
+        """Read the message that extends to the offset `end`."""
+        decoded = Command()
+        has_operation = False
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 9:
+                decoded.hlc = reader.fixed64()
+            elif tag == 18 and not has_operation:
+                has_operation = True
+                decoded.term_start = TermStartCommand.read(reader, reader.enter())
+            elif tag == 26 and not has_operation:
+                has_operation = True
+                decoded.put = PutCommand.read(reader, reader.enter())
+            elif tag == 34 and not has_operation:
+                has_operation = True
+                decoded.delete = DeleteCommand.read(reader, reader.enter())
+            elif tag == 42 and not has_operation:
+                has_operation = True
+                decoded.sequence = SequenceCommand.read(reader, reader.enter())
+            elif tag == 50 and not has_operation:
+                has_operation = True
+                decoded.collect = CollectCommand.read(reader, reader.enter())
+            elif tag == 58 and not has_operation:
+                has_operation = True
+                decoded.transact = TransactCommand.read(reader, reader.enter())
+            elif tag == 66 and not has_operation:
+                has_operation = True
+                decoded.prepare = PrepareCommand.read(reader, reader.enter())
+            elif tag == 74 and not has_operation:
+                has_operation = True
+                decoded.decide = DecideCommand.read(reader, reader.enter())
+            elif tag == 82 and not has_operation:
+                has_operation = True
+                decoded.resolve = ResolveCommand.read(reader, reader.enter())
+            elif tag == 90 and not has_operation:
+                has_operation = True
+                decoded.forget = ForgetCommand.read(reader, reader.enter())
+            elif tag == 98 and not has_operation:
+                has_operation = True
+                decoded.configure = replication_pb2.ConfigureCommand.FromString(reader.blob())
+            elif tag == 106 and not has_operation:
+                has_operation = True
+                decoded.cluster = members_pb2.ClusterCommand.FromString(reader.blob())
+            elif tag == 122 and decoded.request is None:
+                decoded.request = RequestId.read(reader, reader.enter())
+            elif tag == 130 and not has_operation:
+                has_operation = True
+                decoded.retire = RetireCommand.read(reader, reader.enter())
+            elif tag == 138:
+                decoded.traceparent = reader.text()
+            elif tag == 146 and not has_operation:
+                has_operation = True
+                decoded.grant = GrantCommand.read(reader, reader.enter())
+            elif tag == 154 and not has_operation:
+                has_operation = True
+                decoded.revoke = RevokeCommand.read(reader, reader.enter())
+            elif tag == 162 and not has_operation:
+                has_operation = True
+                decoded.expire = ExpireCommand.read(reader, reader.enter())
+            elif tag == 168:
+                decoded.age_ms = reader.uint64()
+            elif tag == 176:
+                decoded.begins_history = reader.boolean()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class EndedTransaction(Message):
+    """The message `kvapi.v1.EndedTransaction`."""
+
+    __slots__ = ("committed", "committed_at", "number", "succeeded", "transaction", "unresolved")
+    TRANSACTION_FIELD: Final = 1
+
+    def __init__(
+        self,
+        *,
+        transaction: TransactionId | None = None,
+        committed: bool = False,
+        succeeded: bool = False,
+        committed_at: int = 0,
+        unresolved: list[int] | None = None,
+        number: int = 0,
+    ) -> None:
+        self.transaction = transaction
+        self.committed = committed
+        self.succeeded = succeeded
+        self.committed_at = committed_at
+        self.unresolved: list[int] = [] if unresolved is None else unresolved
+        self.number = number
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.transaction is not None:
+            protobuf.write_blob(out, 1, self.transaction.encode())
+        if self.committed:
+            protobuf.write_boolean(out, 2, self.committed)
+        if self.succeeded:
+            protobuf.write_boolean(out, 3, self.succeeded)
+        if self.committed_at:
+            protobuf.write_fixed64(out, 4, self.committed_at)
+        protobuf.write_packed(out, 5, self.unresolved)
+        if self.number:
+            protobuf.write_uint64(out, 6, self.number)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EndedTransaction:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EndedTransaction.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.EndedTransaction, data)
+        return EndedTransaction.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EndedTransaction:
+        """Read the message that extends to the offset `end`."""
+        decoded = EndedTransaction()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.transaction is None:
+                decoded.transaction = TransactionId.read(reader, reader.enter())
+            elif tag == 16:
+                decoded.committed = reader.boolean()
+            elif tag == 24:
+                decoded.succeeded = reader.boolean()
+            elif tag == 33:
+                decoded.committed_at = reader.fixed64()
+            elif tag == 42:
+                reader.packed(decoded.unresolved, protobuf.UINT32_MAX)
+            elif tag == 48:
+                decoded.number = reader.uint64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class PreparedTransaction(Message):
+    """The message `kvapi.v1.PreparedTransaction`."""
+
+    __slots__ = ("command", "index", "matched")
+    COMMAND_FIELD: Final = 1
+
+    def __init__(
+        self, *, command: PrepareCommand | None = None, index: int = 0, matched: bool = False
+    ) -> None:
+        self.command = command
+        self.index = index
+        self.matched = matched
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.command is not None:
+            protobuf.write_blob(out, 1, self.command.encode())
+        if self.index:
+            protobuf.write_uint64(out, 2, self.index)
+        if self.matched:
+            protobuf.write_boolean(out, 3, self.matched)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> PreparedTransaction:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return PreparedTransaction.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.PreparedTransaction, data)
+        return PreparedTransaction.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> PreparedTransaction:
+        """Read the message that extends to the offset `end`."""
+        decoded = PreparedTransaction()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.command is None:
+                decoded.command = PrepareCommand.read(reader, reader.enter())
+            elif tag == 16:
+                decoded.index = reader.uint64()
+            elif tag == 24:
+                decoded.matched = reader.boolean()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class ReadIndexRequest(Message):
+    """The message `kvapi.v1.ReadIndexRequest`."""
+
+    __slots__ = ("message", "shard")
+    MESSAGE_FIELD: Final = 1
+
+    def __init__(self, *, message: message_pb2.Message | None = None, shard: int = 0) -> None:
+        self.message = message
+        self.shard = shard
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.message is not None:
+            protobuf.write_blob(out, 1, self.message.SerializeToString())
+        if self.shard:
+            protobuf.write_uint32(out, 2, self.shard)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> ReadIndexRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return ReadIndexRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.ReadIndexRequest, data)
+        return ReadIndexRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> ReadIndexRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = ReadIndexRequest()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.message is None:
+                decoded.message = message_pb2.Message.FromString(reader.blob())
+            elif tag == 16:
+                decoded.shard = reader.uint32()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class ReadIndexResponse(Message):
+    """The message `kvapi.v1.ReadIndexResponse`."""
+
+    __slots__ = ("index", "message", "term")
+    MESSAGE_FIELD: Final = 1
+
+    def __init__(self, *, message: message_pb2.Message | None = None, index: int = 0, term: int = 0) -> None:
+        self.message = message
+        self.index = index
+        self.term = term
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.message is not None:
+            protobuf.write_blob(out, 1, self.message.SerializeToString())
+        if self.index:
+            protobuf.write_uint64(out, 2, self.index)
+        if self.term:
+            protobuf.write_uint64(out, 3, self.term)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> ReadIndexResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return ReadIndexResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.ReadIndexResponse, data)
+        return ReadIndexResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> ReadIndexResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = ReadIndexResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.message is None:
+                decoded.message = message_pb2.Message.FromString(reader.blob())
+            elif tag == 16:
+                decoded.index = reader.uint64()
+            elif tag == 24:
+                decoded.term = reader.uint64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class CollectRequest(Message):
+    """The message `kvapi.v1.CollectRequest`."""
+
+    __slots__ = ("message", "part", "shard")
+    MESSAGE_FIELD: Final = 1
+    PART_FIELD: Final = 3
+
+    def __init__(
+        self,
+        *,
+        message: message_pb2.Message | None = None,
+        shard: int = 0,
+        part: TransactionPart | None = None,
+    ) -> None:
+        self.message = message
+        self.shard = shard
+        self.part = part
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.message is not None:
+            protobuf.write_blob(out, 1, self.message.SerializeToString())
+        if self.shard:
+            protobuf.write_uint32(out, 2, self.shard)
+        if self.part is not None:
+            protobuf.write_blob(out, 3, self.part.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> CollectRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return CollectRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(two_phase_commit_pb2.CollectRequest, data)
+        return CollectRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> CollectRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = CollectRequest()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.message is None:
+                decoded.message = message_pb2.Message.FromString(reader.blob())
+            elif tag == 16:
+                decoded.shard = reader.uint32()
+            elif tag == 26 and decoded.part is None:
+                decoded.part = TransactionPart.read(reader, reader.enter())
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class CollectResponse(Message):
+    """The message `kvapi.v1.CollectResponse`."""
+
+    __slots__ = ("fingerprint", "matched", "message", "otherwise", "served", "then")
+    MESSAGE_FIELD: Final = 1
+    THEN_FIELD: Final = 3
+    OTHERWISE_FIELD: Final = 4
+    SERVED_FIELD: Final = 6
+
+    def __init__(
+        self,
+        *,
+        message: message_pb2.Message | None = None,
+        matched: bool = False,
+        then: list[BatchResult] | None = None,
+        otherwise: list[BatchResult] | None = None,
+        fingerprint: int = 0,
+        served: Served | None = None,
+    ) -> None:
+        self.message = message
+        self.matched = matched
+        self.then: list[BatchResult] = [] if then is None else then
+        self.otherwise: list[BatchResult] = [] if otherwise is None else otherwise
+        self.fingerprint = fingerprint
+        self.served = served
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.message is not None:
+            protobuf.write_blob(out, 1, self.message.SerializeToString())
+        if self.matched:
+            protobuf.write_boolean(out, 2, self.matched)
+        for then_item in self.then:
+            protobuf.write_blob(out, 3, then_item.encode())
+        for otherwise_item in self.otherwise:
+            protobuf.write_blob(out, 4, otherwise_item.encode())
+        if self.fingerprint:
+            protobuf.write_fixed64(out, 5, self.fingerprint)
+        if self.served is not None:
+            protobuf.write_blob(out, 6, self.served.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> CollectResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return CollectResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(two_phase_commit_pb2.CollectResponse, data)
+        return CollectResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> CollectResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = CollectResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.message is None:
+                decoded.message = message_pb2.Message.FromString(reader.blob())
+            elif tag == 16:
+                decoded.matched = reader.boolean()
+            elif tag == 26:
+                decoded.then.append(BatchResult.read(reader, reader.enter()))
+            elif tag == 34:
+                decoded.otherwise.append(BatchResult.read(reader, reader.enter()))
+            elif tag == 41:
+                decoded.fingerprint = reader.fixed64()
+            elif tag == 50 and decoded.served is None:
+                decoded.served = Served.read(reader, reader.enter())
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class DecideRequest(Message):
+    """The message `kvapi.v1.DecideRequest`."""
+
+    __slots__ = ("anchor", "commit", "message", "request", "response", "succeeded", "transaction")
+    MESSAGE_FIELD: Final = 1
+    TRANSACTION_FIELD: Final = 2
+    REQUEST_FIELD: Final = 6
+    RESPONSE_FIELD: Final = 7
+
+    def __init__(
+        self,
+        *,
+        message: message_pb2.Message | None = None,
+        transaction: TransactionId | None = None,
+        anchor: int = 0,
+        commit: bool = False,
+        succeeded: bool = False,
+        request: RequestId | None = None,
+        response: TxnResponse | None = None,
+    ) -> None:
+        self.message = message
+        self.transaction = transaction
+        self.anchor = anchor
+        self.commit = commit
+        self.succeeded = succeeded
+        self.request = request
+        self.response = response
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.message is not None:
+            protobuf.write_blob(out, 1, self.message.SerializeToString())
+        if self.transaction is not None:
+            protobuf.write_blob(out, 2, self.transaction.encode())
+        if self.anchor:
+            protobuf.write_uint32(out, 3, self.anchor)
+        if self.commit:
+            protobuf.write_boolean(out, 4, self.commit)
+        if self.succeeded:
+            protobuf.write_boolean(out, 5, self.succeeded)
+        if self.request is not None:
+            protobuf.write_blob(out, 6, self.request.encode())
+        if self.response is not None:
+            protobuf.write_blob(out, 7, self.response.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> DecideRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return DecideRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(two_phase_commit_pb2.DecideRequest, data)
+        return DecideRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> DecideRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = DecideRequest()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.message is None:
+                decoded.message = message_pb2.Message.FromString(reader.blob())
+            elif tag == 18 and decoded.transaction is None:
+                decoded.transaction = TransactionId.read(reader, reader.enter())
+            elif tag == 24:
+                decoded.anchor = reader.uint32()
+            elif tag == 32:
+                decoded.commit = reader.boolean()
+            elif tag == 40:
+                decoded.succeeded = reader.boolean()
+            elif tag == 50 and decoded.request is None:
+                decoded.request = RequestId.read(reader, reader.enter())
+            elif tag == 58 and decoded.response is None:
+                decoded.response = TxnResponse.read(reader, reader.enter())
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class DecideResponse(Message):
+    """The message `kvapi.v1.DecideResponse`."""
+
+    __slots__ = ("committed_at", "executed", "expired_clock", "message", "served", "state", "succeeded")
+    MESSAGE_FIELD: Final = 1
+    EXECUTED_FIELD: Final = 5
+    SERVED_FIELD: Final = 7
+
+    def __init__(
+        self,
+        *,
+        message: message_pb2.Message | None = None,
+        state: int = 0,
+        succeeded: bool = False,
+        committed_at: int = 0,
+        executed: TxnResponse | None = None,
+        expired_clock: int | None = None,
+        served: Served | None = None,
+    ) -> None:
+        self.message = message
+        self.state = state
+        self.succeeded = succeeded
+        self.committed_at = committed_at
+        self.executed = executed
+        self.expired_clock = expired_clock
+        self.served = served
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.message is not None:
+            protobuf.write_blob(out, 1, self.message.SerializeToString())
+        if self.state:
+            protobuf.write_int32(out, 2, self.state)
+        if self.succeeded:
+            protobuf.write_boolean(out, 3, self.succeeded)
+        if self.committed_at:
+            protobuf.write_fixed64(out, 4, self.committed_at)
+        if self.executed is not None:
+            protobuf.write_blob(out, 5, self.executed.encode())
+        if self.expired_clock is not None:
+            protobuf.write_fixed64(out, 6, self.expired_clock)
+        if self.served is not None:
+            protobuf.write_blob(out, 7, self.served.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> DecideResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return DecideResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(two_phase_commit_pb2.DecideResponse, data)
+        return DecideResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> DecideResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = DecideResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.message is None:
+                decoded.message = message_pb2.Message.FromString(reader.blob())
+            elif tag == 16:
+                decoded.state = reader.int32()
+            elif tag == 24:
+                decoded.succeeded = reader.boolean()
+            elif tag == 33:
+                decoded.committed_at = reader.fixed64()
+            elif tag == 42 and decoded.executed is None:
+                decoded.executed = TxnResponse.read(reader, reader.enter())
+            elif tag == 49:
+                decoded.expired_clock = reader.fixed64()
+            elif tag == 58 and decoded.served is None:
+                decoded.served = Served.read(reader, reader.enter())
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class PrepareRequest(Message):
+    """The message `kvapi.v1.PrepareRequest`."""
+
+    __slots__ = ("anchor", "message", "part", "participants", "shard", "transaction", "turn")
+    MESSAGE_FIELD: Final = 1
+    TRANSACTION_FIELD: Final = 2
+    PART_FIELD: Final = 6
+
+    def __init__(
+        self,
+        *,
+        message: message_pb2.Message | None = None,
+        transaction: TransactionId | None = None,
+        shard: int = 0,
+        anchor: int = 0,
+        participants: list[int] | None = None,
+        part: TransactionPart | None = None,
+        turn: bytes = b"",
+    ) -> None:
+        self.message = message
+        self.transaction = transaction
+        self.shard = shard
+        self.anchor = anchor
+        self.participants: list[int] = [] if participants is None else participants
+        self.part = part
+        self.turn = turn
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.message is not None:
+            protobuf.write_blob(out, 1, self.message.SerializeToString())
+        if self.transaction is not None:
+            protobuf.write_blob(out, 2, self.transaction.encode())
+        if self.shard:
+            protobuf.write_uint32(out, 3, self.shard)
+        if self.anchor:
+            protobuf.write_uint32(out, 4, self.anchor)
+        protobuf.write_packed(out, 5, self.participants)
+        if self.part is not None:
+            protobuf.write_blob(out, 6, self.part.encode())
+        if len(self.turn):
+            protobuf.write_blob(out, 7, self.turn)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> PrepareRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return PrepareRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(two_phase_commit_pb2.PrepareRequest, data)
+        return PrepareRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> PrepareRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = PrepareRequest()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.message is None:
+                decoded.message = message_pb2.Message.FromString(reader.blob())
+            elif tag == 18 and decoded.transaction is None:
+                decoded.transaction = TransactionId.read(reader, reader.enter())
+            elif tag == 24:
+                decoded.shard = reader.uint32()
+            elif tag == 32:
+                decoded.anchor = reader.uint32()
+            elif tag == 42:
+                reader.packed(decoded.participants, protobuf.UINT32_MAX)
+            elif tag == 50 and decoded.part is None:
+                decoded.part = TransactionPart.read(reader, reader.enter())
+            elif tag == 58:
+                decoded.turn = reader.blob()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class PrepareResponse(Message):
+    """The message `kvapi.v1.PrepareResponse`."""
+
+    __slots__ = ("horizon", "index", "matched", "message", "otherwise", "served", "state", "then", "why")
+    MESSAGE_FIELD: Final = 1
+    THEN_FIELD: Final = 6
+    OTHERWISE_FIELD: Final = 7
+    SERVED_FIELD: Final = 9
+
+    def __init__(
+        self,
+        *,
+        message: message_pb2.Message | None = None,
+        state: int = 0,
+        why: str = "",
+        index: int = 0,
+        matched: bool = False,
+        then: list[BatchResult] | None = None,
+        otherwise: list[BatchResult] | None = None,
+        horizon: int = 0,
+        served: Served | None = None,
+    ) -> None:
+        self.message = message
+        self.state = state
+        self.why = why
+        self.index = index
+        self.matched = matched
+        self.then: list[BatchResult] = [] if then is None else then
+        self.otherwise: list[BatchResult] = [] if otherwise is None else otherwise
+        self.horizon = horizon
+        self.served = served
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.message is not None:
+            protobuf.write_blob(out, 1, self.message.SerializeToString())
+        if self.state:
+            protobuf.write_int32(out, 2, self.state)
+        if self.why:
+            protobuf.write_text(out, 3, self.why)
+        if self.index:
+            protobuf.write_uint64(out, 4, self.index)
+        if self.matched:
+            protobuf.write_boolean(out, 5, self.matched)
+        for then_item in self.then:
+            protobuf.write_blob(out, 6, then_item.encode())
+        for otherwise_item in self.otherwise:
+            protobuf.write_blob(out, 7, otherwise_item.encode())
+        if self.horizon:
+            protobuf.write_fixed64(out, 8, self.horizon)
+        if self.served is not None:
+            protobuf.write_blob(out, 9, self.served.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> PrepareResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return PrepareResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(two_phase_commit_pb2.PrepareResponse, data)
+        return PrepareResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> PrepareResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = PrepareResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.message is None:
+                decoded.message = message_pb2.Message.FromString(reader.blob())
+            elif tag == 16:
+                decoded.state = reader.int32()
+            elif tag == 26:
+                decoded.why = reader.text()
+            elif tag == 32:
+                decoded.index = reader.uint64()
+            elif tag == 40:
+                decoded.matched = reader.boolean()
+            elif tag == 50:
+                decoded.then.append(BatchResult.read(reader, reader.enter()))
+            elif tag == 58:
+                decoded.otherwise.append(BatchResult.read(reader, reader.enter()))
+            elif tag == 65:
+                decoded.horizon = reader.fixed64()
+            elif tag == 74 and decoded.served is None:
+                decoded.served = Served.read(reader, reader.enter())
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class ResolveRequest(Message):
+    """The message `kvapi.v1.ResolveRequest`."""
+
+    __slots__ = ("commit", "committed_at", "message", "shard", "succeeded", "transaction")
+    MESSAGE_FIELD: Final = 1
+    TRANSACTION_FIELD: Final = 2
+
+    def __init__(
+        self,
+        *,
+        message: message_pb2.Message | None = None,
+        transaction: TransactionId | None = None,
+        shard: int = 0,
+        commit: bool = False,
+        succeeded: bool = False,
+        committed_at: int = 0,
+    ) -> None:
+        self.message = message
+        self.transaction = transaction
+        self.shard = shard
+        self.commit = commit
+        self.succeeded = succeeded
+        self.committed_at = committed_at
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.message is not None:
+            protobuf.write_blob(out, 1, self.message.SerializeToString())
+        if self.transaction is not None:
+            protobuf.write_blob(out, 2, self.transaction.encode())
+        if self.shard:
+            protobuf.write_uint32(out, 3, self.shard)
+        if self.commit:
+            protobuf.write_boolean(out, 4, self.commit)
+        if self.succeeded:
+            protobuf.write_boolean(out, 5, self.succeeded)
+        if self.committed_at:
+            protobuf.write_fixed64(out, 6, self.committed_at)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> ResolveRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return ResolveRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(two_phase_commit_pb2.ResolveRequest, data)
+        return ResolveRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> ResolveRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = ResolveRequest()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.message is None:
+                decoded.message = message_pb2.Message.FromString(reader.blob())
+            elif tag == 18 and decoded.transaction is None:
+                decoded.transaction = TransactionId.read(reader, reader.enter())
+            elif tag == 24:
+                decoded.shard = reader.uint32()
+            elif tag == 32:
+                decoded.commit = reader.boolean()
+            elif tag == 40:
+                decoded.succeeded = reader.boolean()
+            elif tag == 49:
+                decoded.committed_at = reader.fixed64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class ResolveResponse(Message):
+    """The message `kvapi.v1.ResolveResponse`."""
+
+    __slots__ = ("message",)
+    MESSAGE_FIELD: Final = 1
+
+    def __init__(self, *, message: message_pb2.Message | None = None) -> None:
+        self.message = message
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.message is not None:
+            protobuf.write_blob(out, 1, self.message.SerializeToString())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> ResolveResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return ResolveResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(two_phase_commit_pb2.ResolveResponse, data)
+        return ResolveResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> ResolveResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = ResolveResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.message is None:
+                decoded.message = message_pb2.Message.FromString(reader.blob())
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class TransactionStatusRequest(Message):
+    """The message `kvapi.v1.TransactionStatusRequest`."""
+
+    __slots__ = ("anchor", "message", "push", "transaction")
+    MESSAGE_FIELD: Final = 1
+    TRANSACTION_FIELD: Final = 2
+
+    def __init__(
+        self,
+        *,
+        message: message_pb2.Message | None = None,
+        transaction: TransactionId | None = None,
+        anchor: int = 0,
+        push: bool = False,
+    ) -> None:
+        self.message = message
+        self.transaction = transaction
+        self.anchor = anchor
+        self.push = push
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.message is not None:
+            protobuf.write_blob(out, 1, self.message.SerializeToString())
+        if self.transaction is not None:
+            protobuf.write_blob(out, 2, self.transaction.encode())
+        if self.anchor:
+            protobuf.write_uint32(out, 3, self.anchor)
+        if self.push:
+            protobuf.write_boolean(out, 4, self.push)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> TransactionStatusRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return TransactionStatusRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(two_phase_commit_pb2.TransactionStatusRequest, data)
+        return TransactionStatusRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> TransactionStatusRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = TransactionStatusRequest()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.message is None:
+                decoded.message = message_pb2.Message.FromString(reader.blob())
+            elif tag == 18 and decoded.transaction is None:
+                decoded.transaction = TransactionId.read(reader, reader.enter())
+            elif tag == 24:
+                decoded.anchor = reader.uint32()
+            elif tag == 32:
+                decoded.push = reader.boolean()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class TransactionStatusResponse(Message):
+    """The message `kvapi.v1.TransactionStatusResponse`."""
+
+    __slots__ = ("committed_at", "message", "state", "succeeded")
+    MESSAGE_FIELD: Final = 1
+
+    def __init__(
+        self,
+        *,
+        message: message_pb2.Message | None = None,
+        state: int = 0,
+        succeeded: bool = False,
+        committed_at: int = 0,
+    ) -> None:
+        self.message = message
+        self.state = state
+        self.succeeded = succeeded
+        self.committed_at = committed_at
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.message is not None:
+            protobuf.write_blob(out, 1, self.message.SerializeToString())
+        if self.state:
+            protobuf.write_int32(out, 2, self.state)
+        if self.succeeded:
+            protobuf.write_boolean(out, 3, self.succeeded)
+        if self.committed_at:
+            protobuf.write_fixed64(out, 4, self.committed_at)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> TransactionStatusResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return TransactionStatusResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(two_phase_commit_pb2.TransactionStatusResponse, data)
+        return TransactionStatusResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> TransactionStatusResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = TransactionStatusResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.message is None:
+                decoded.message = message_pb2.Message.FromString(reader.blob())
+            elif tag == 16:
+                decoded.state = reader.int32()
+            elif tag == 24:
+                decoded.succeeded = reader.boolean()
+            elif tag == 33:
+                decoded.committed_at = reader.fixed64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
