@@ -57,9 +57,9 @@ async def await_or_abort(
         raise
 
 
-def finish(call: Any, error: KvnodeError) -> None:
+def finish(call: Any, error: KvnodeError, trailing: Sequence[tuple[str, str]] = ()) -> None:
     """Finish a kvwire call with `error`. Inline handlers, which have no task, use this instead of `abort`."""
-    call.finish(error.code, error.message, ((DETAILS_KEY, to_status(error).SerializeToString()),))
+    call.finish(error.code, error.message, ((DETAILS_KEY, to_status(error).SerializeToString()), *trailing))
 
 
 def to_operation_error(error: KvnodeError) -> kv_pb2.OperationError:
@@ -70,6 +70,14 @@ def to_operation_error(error: KvnodeError) -> kv_pb2.OperationError:
     if error.retry_after_ms is not None:
         result.retry_after_ms = error.retry_after_ms
     return result
+
+
+def from_operation_error(sent: kv_pb2.OperationError) -> KvnodeError:
+    """Reconstruct the error that a peer has converted with `to_operation_error`."""
+    error = rebuild_error(sent.reason, sent.message, sent.metadata)
+    if sent.HasField("retry_after_ms"):
+        error.retry_after_ms = sent.retry_after_ms
+    return error
 
 
 def from_rpc_error(error: grpc.RpcError) -> KvnodeError | None:

@@ -58,6 +58,9 @@ VALUE_SIZE_BYTES_MAX: Final = 1024 * 1024
 REQUEST_SIZE_BYTES_MAX: Final = 4 * 1024 * 1024
 """The size of a whole request or batch. It bounds how much a client can make the server buffer."""
 
+REQUEST_PARTS_MAX: Final = 20_000
+"""The nested messages of one request. Decoding stops there. A valid request has far fewer."""
+
 BATCH_OPERATIONS_MAX: Final = 1_024
 TRANSACTION_OPERATIONS_MAX: Final = 128
 TRANSACTION_RESULTS_SIZE_BYTES_MAX = 2 * 1024 * 1024
@@ -174,6 +177,12 @@ REQUEST_TIMEOUT_S_DEFAULT: Final = 10.0
 """The timeout of requests that have no deadline."""
 
 PEER_MESSAGE_SIZE_BYTES_MAX: Final = 16 * 1024 * 1024
+RELAY_MESSAGE_SIZE_BYTES = 1024 * 1024
+"""A relay message takes no further calls or results once it has this size."""
+RELAY_CALL_OVERHEAD_BYTES: Final = 128
+"""The size that a relayed call or result counts for, in addition to its request or response."""
+RELAY_BACKLOG_SIZE_BYTES_MAX = 64 * 1024 * 1024
+"""The calls on one relay stream that the peer has not read yet. Further calls fail without being sent."""
 APPEND_SIZE_BYTES_MAX: Final = 1024 * 1024
 """The size of the entries in one AppendRequest, over all its shards. A larger entry is sent by itself."""
 APPENDS_IN_FLIGHT_MAX = 8

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
+import grpc
 from grpc_health.v1 import health, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
@@ -21,13 +22,14 @@ from kvapi.v1 import (
     fault_pb2,
     fault_pb2_grpc,
     kv_pb2,
-    kv_pb2_grpc,
 )
 from kvnode.api.access_service import AccessService
+from kvnode.api.auth.interceptor import AuthInterceptor
+from kvnode.api.watch_handler import serve_watches
+from kvnode.security.principal import CALLER
 from kvnode.api.backup_service import BackupService
 from kvnode.api.cluster_service import ClusterService
 from kvnode.api.diagnostics import DiagnosticsHandlers
-from kvnode.api.fast_path import FastPath
 from kvnode.api.health import KV_SERVICE, HealthService
 from kvnode.api.listener import Listener
 from kvnode.api.members_admin import MapChangeClient, MembersAdmin
@@ -151,7 +153,7 @@ def build_cluster_service(node: Node, authenticator: Authenticator, metrics: Met
             shard_map=core.shard_map,
             replicas=node.replicas,
             locks=serving.local.locks,
-            contention=serving.local.contention,
+            contention=serving.contention,
             pushes=serving.two_phase.pushes,
         ),
         diagnostics=DiagnosticsHandlers(
@@ -168,22 +170,6 @@ def build_cluster_service(node: Node, authenticator: Authenticator, metrics: Met
     )
 
 
-def build_fast_path(node: Node) -> FastPath:
-    """Return the fast path of a node's `KV` service."""
-    local = node.serving.local
-    return FastPath(
-        node.kv,
-        local=local,
-        driver=node.storage.driver,
-        shard_map=node.core.shard_map,
-        replicas=node.core.replica_set.serving,
-        proposer=node.serving.proposer,
-        locks=local.locks,
-        contention=local.contention,
-        responses=local.responses,
-    )
-
-
 def _map_change_client(node: Node) -> MapChangeClient:
     return MapChangeClient(
         me=node.me.node, loop=node.loop, controller=node.membership.controller, detector=node.core.detector
@@ -191,24 +177,29 @@ def _map_change_client(node: Node) -> MapChangeClient:
 
 
 def add_services(
-    server: Any, node: Node, peer: PeerService, authenticator: Authenticator, metrics: Metrics
+    server: AuthInterceptor, node: Node, peer: PeerService, authenticator: Authenticator, metrics: Metrics
 ) -> None:
-    """Register a node's services on a server with the interface of grpc.aio.
+    """Register a node's services behind the interceptor of a server.
 
-    Every handler gets a deserializer that never raises. On kvwire, the most frequent requests also get inline
-    handlers, which need no task.
+    Every handler gets a deserializer that never raises. On kvwire, the unary methods of `KV` and the peers'
+    streams get inline handlers, which need no task.
     """
+
+    def watch(requests: Any, context: Any) -> Any:
+        return serve_watches(node.serving.watches, node.core.shard_map.shards, requests, context, CALLER.get().user)
+
     safe: Any = DecodingServer(server)
     access = AccessService(node.membership.controller, _map_change_client(node), node.serving.proposer)
-    kv_pb2_grpc.add_KVServicer_to_server(node.kv, safe)
+    server.add_kv_service(node.kv)
+    watch_handler: Any = grpc.stream_stream_rpc_method_handler(
+        watch, kv_pb2.WatchRequest.FromString, kv_pb2.WatchResponse.SerializeToString
+    )
+    safe.add_registered_method_handlers(KV_SERVICE, {"Watch": watch_handler})
     cluster_pb2_grpc.add_ClusterServicer_to_server(build_cluster_service(node, authenticator, metrics), safe)
     access_pb2_grpc.add_AccessServicer_to_server(access, safe)
     backup_pb2_grpc.add_BackupServicer_to_server(BackupService(node.serving.backups), safe)
     peer.add_to(safe)
-    for service, handlers in (
-        *peer.inline_handlers().items(),
-        (KV_SERVICE, build_fast_path(node).inline_handlers()),
-    ):
+    for service, handlers in peer.inline_handlers().items():
         server.add_inline_handlers(service, handlers)
 
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
+
+from kvapi.v1 import kv_pb2
 
 Shard = int
 """A shard number, starting at 0."""
@@ -21,6 +23,11 @@ Hlc = int
 
 Change = bytes | int | None
 """The effect of a write on a key: bytes set the value, an int increments it, and None deletes the key."""
+
+STRONG: Final[int] = kv_pb2.CONSISTENCY_STRONG
+EVENTUAL: Final[int] = kv_pb2.CONSISTENCY_EVENTUAL
+SESSION: Final[int] = kv_pb2.CONSISTENCY_SESSION
+BOUNDED: Final[int] = kv_pb2.CONSISTENCY_BOUNDED
 
 
 class Value:

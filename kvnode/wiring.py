@@ -7,7 +7,7 @@ when it is called. No constructor calls such a lambda.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 
@@ -46,10 +46,20 @@ from kvnode.peer.transport import CheckedTransport, Transport
 from kvnode.protocol.failure_detection import FailureDetectionSettings, FailureDetector
 from kvnode.protocol.gossip import Gossip, GossipSettings
 from kvnode.protocol.placement.cluster_map import ClusterMap, peers_in
-from kvnode.routing.leader_client import LeaderClient
+from kvnode.routing.leader_client import LeaderClient, send_in_task
 from kvnode.routing.local_replicas import LocalReplicas
 from kvnode.routing.proposer import Proposer
-from kvnode.routing.range_router import RangeRouter
+from kvnode.api.lease_handlers import LeaseHandlers
+from kvnode.api.relayed import RelayedMethods
+from kvnode.concurrency.contention_queue import ContentionQueue
+from kvnode.concurrency.lock_wait_queue import LockWaitQueue
+from kvnode.peer.relay import Relay
+from kvnode.routing.forwarder import Forwarder
+from kvnode.routing.operation import Services
+from kvnode.routing.planner import Planner
+from kvnode.routing.read_index import ReadIndexes
+from kvnode.routing.responses import Responses
+from kvnode.runtime.deadlines import Deadlines
 from kvnode.routing.router import Router
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.clock import ClockBoundWriter, NodeClock
@@ -68,7 +78,7 @@ from kvnode.storage.records import NodeRecord
 from kvnode.storage.snapshot import remove_leftovers
 from kvnode.storage.wal import Wal
 from kvnode.transactions.two_phase_commit import TwoPhaseCommit
-from kvnode.types import NodeName, Origin
+from kvnode.types import NodeName, Origin, Shard, Txn
 from kvnode.watch.manager import WatchManager
 from kvnode.watch.start import WatcherOpener
 
@@ -224,6 +234,8 @@ class Peers:
     headers: PeerHeaders
     validator: PeerValidator
     transport: CheckedTransport
+    deadlines: Deadlines
+    relay: Relay
     liveness: Liveness
     status_publisher: StatusPublisher
     heartbeats: Heartbeats
@@ -253,12 +265,12 @@ def build_peers(
     peers = peers_in(core.first_map, me)
     headers = _build_headers(core, driver, recovered, membership)
     validator = PeerValidator(me, core.shard_map, replicas)
-    transport = CheckedTransport(
-        env.transport,
-        headers,
-        validator.check_response,
-        fetch_map=lambda peer, epoch: membership().controller.fetch(peer, epoch),
-    )
+
+    def fetch_map(peer: NodeName, epoch: int) -> Awaitable[None]:
+        return membership().controller.fetch(peer, epoch)
+
+    transport = CheckedTransport(env.transport, headers, validator.check_response, fetch_map)
+    deadlines = Deadlines(env.loop)
     liveness = _build_liveness(core, storage, headers, transport)
     heartbeats = Heartbeats(
         driver,
@@ -305,6 +317,8 @@ def build_peers(
         headers=headers,
         validator=validator,
         transport=transport,
+        deadlines=deadlines,
+        relay=Relay(transport, headers, deadlines, env.loop, fetch_map),
         liveness=liveness,
         status_publisher=StatusPublisher(
             driver, core.detector, liveness.gossip, storage.status, in_flight=lambda: serving().kv.in_flight
@@ -388,6 +402,7 @@ class Serving:
     proposer: Proposer
     local: LocalReplicas
     router: Router
+    contention: ContentionQueue
     two_phase: TwoPhaseCommit
     watches: WatchManager
     lessor: Lessor
@@ -395,6 +410,47 @@ class Serving:
     backups: BackupCoordinator
     instrumentation: RpcInstrumentation
     kv: KvService
+
+
+def _build_routing(core: Core, storage: Storage, peers: Peers, push: Callable[[Shard, Txn], None]) -> Services:
+    me = core.me.node
+    now = core.clock.now
+    driver = storage.driver
+    replicas = core.replica_set.serving
+    detector = core.detector
+    shard_map = core.shard_map
+    proposer = Proposer(
+        me,
+        driver,
+        now,
+        shard_map,
+        storage.space,
+        core.replica_set.proposal_bytes,
+        peers.heartbeats.is_rejected,
+        core.env.store.corrupt_shards,
+    )
+    locks = LockWaitQueue(driver.loop, now, proposer.check_serving, push)
+    responses = Responses(me, shard_map, now, driver.time)
+    read_indexes = ReadIndexes(me, replicas, driver, peers.relay, proposer)
+    planner = Planner(me, shard_map, replicas, locks, detector.routable, driver.time)
+    forwarder = Forwarder(me, shard_map, peers.relay, peers.deadlines, driver.time)
+    local = LocalReplicas(
+        me, driver, replicas, proposer, read_indexes, responses, locks, lambda peer: not detector.suspected(peer)
+    )
+    return Services(
+        driver=driver,
+        deadlines=peers.deadlines,
+        shard_map=shard_map,
+        planner=planner,
+        proposer=proposer,
+        read_indexes=read_indexes,
+        forwarder=forwarder,
+        responses=responses,
+        locks=locks,
+        contention=ContentionQueue(driver.loop, proposer.check_serving),
+        local=local,
+        router=Router(me, shard_map, local, planner, forwarder, detector.routable),
+    )
 
 
 def build_serving(
@@ -415,32 +471,14 @@ def build_serving(
     detector = core.detector
     transport = peers.transport
     recorder = core.telemetry.recorder
-    proposer = Proposer(
-        me,
-        driver,
-        now,
-        core.shard_map,
-        storage.space,
-        core.replica_set.proposal_bytes,
-        peers.heartbeats.is_rejected,
-        env.store.corrupt_shards,
-    )
-    local: LocalReplicas = LocalReplicas(
-        me,
-        driver,
-        replicas,
-        transport,
-        now,
-        core.shard_map,
-        proposer,
-        is_responsive=lambda peer: not detector.suspected(peer),
-        push=lambda shard, txn: two_phase.pushes.push(shard, txn),
-    )
-    router = Router(me, core.shard_map, local, transport, detector.routable)
+    services = _build_routing(core, storage, peers, lambda shard, txn: two_phase.pushes.push(shard, txn))
+    proposer = services.proposer
+    local = services.local
+    router = services.router
     push_after = config.transactions.push_after_ms / 1000
-    two_phase: TwoPhaseCommit = TwoPhaseCommit(router, local, transport, now, push_after, env.rng, recorder)
+    two_phase: TwoPhaseCommit = TwoPhaseCommit(me, services, peers.relay, now, push_after, env.rng, recorder)
     instrumentation = RpcInstrumentation(recorder, core.telemetry.tracing)
-    opener = WatcherOpener(router, driver, replicas, core.shard_map, local.locks, local.check_generation)
+    opener = WatcherOpener(router, driver, replicas, core.shard_map, local.locks, proposer.check_generation)
     watches = WatchManager(
         me,
         local,
@@ -466,6 +504,7 @@ def build_serving(
         proposer=proposer,
         local=local,
         router=router,
+        contention=services.contention,
         two_phase=two_phase,
         watches=watches,
         lessor=lessor,
@@ -485,13 +524,9 @@ def build_serving(
         ),
         instrumentation=instrumentation,
         kv=KvService(
-            router,
-            local,
-            proposer,
-            RangeRouter(router, local),
-            two_phase.router,
-            leases,
-            watches,
+            services,
+            two_phase.coordinators,
+            LeaseHandlers(leases, core.shard_map, proposer, admission),
             instrumentation,
             admission,
         ),
@@ -518,15 +553,8 @@ def build_membership(
     driver = storage.driver
     transport = peers.transport
     heartbeats = peers.heartbeats
-    leaders: LeaderClient = LeaderClient(
-        me,
-        core.shard_map,
-        serving.router.leader_of,
-        {members_pb2.ChangeRequest: lambda request, until: controller.on_change(request, until)},
-        transport,
-        env.loop,
-        env.rng,
-    )
+    send = send_in_task(me, lambda request, until: controller.on_change(request, until), transport, env.loop)
+    leaders: LeaderClient = LeaderClient(core.shard_map, serving.router.leader_of, send, env.loop, env.rng)
     controller: ClusterMapController = ClusterMapController(
         core.first_map,
         bootstrap_settings(core.config),
@@ -569,7 +597,10 @@ def build_peer_handler(
     core: Core, storage: Storage, peers: Peers, serving: Serving, membership: Membership
 ) -> PeerHandler:
     """Build the handler that dispatches each peer request to the subsystem that serves it."""
-    return PeerHandler(
+    relayed = RelayedMethods(
+        serving.kv, serving.two_phase.participants, lambda sender, request: handler.fast_handler.validate(sender, request)
+    )
+    handler: PeerHandler = PeerHandler(
         storage.driver,
         core.replica_set.replicas,
         peers.headers,
@@ -578,14 +609,15 @@ def build_peer_handler(
         peers.snapshots,
         core.telemetry.times,
         others={
-            **serving.two_phase.participants.handlers,
             **serving.backup_participant.handlers,
             replication_pb2.RepairRequest: peers.scrubber.on_repair,
             members_pb2.JoinRequest: membership.controller.on_join,
             members_pb2.ChangeRequest: membership.controller.on_change,
         },
+        relayed=relayed.handlers(),
         check=peers.validator.check_request,
     )
+    return handler
 
 
 def _pacer(telemetry: Telemetry, share: float) -> Pacer:

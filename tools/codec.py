@@ -209,6 +209,14 @@ def class_of(descriptor: Any) -> Iterator[str]:
         yield f"    def __init__(self, *, {', '.join(field.parameter for field in fields)}) -> None:"
         yield from indented([field.assignment for field in fields], 2)
 
+    oneofs = list(dict.fromkeys(field.oneof for field in fields if field.oneof))
+    for oneof in oneofs:
+        members = [f"self.{field.name} is not None" for field in fields if field.oneof == oneof]
+        yield "    @property"
+        yield f"    def has_{oneof}(self) -> bool:"
+        yield f'        """True if a member of the oneof `{oneof}` is set."""'
+        yield f"        return {' or '.join(members)}"
+
     yield "    def encode(self) -> bytes:"
     yield "        out = BytesWriter()"
     for field in fields:
@@ -229,7 +237,7 @@ def class_of(descriptor: Any) -> Iterator[str]:
     yield f"    def read(reader: Reader, end: int) -> {name}:"
     yield '        """Read the message that extends to the offset `end`."""'
     yield f"        decoded = {name}()"
-    for oneof in dict.fromkeys(field.oneof for field in fields if field.oneof):
+    for oneof in oneofs:
         yield f"        has_{oneof} = False"
     if fields:
         yield "        while reader.at < end:"

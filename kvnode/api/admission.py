@@ -75,11 +75,6 @@ class AdmissionController:
         if user:
             _add(self._by_user, user, -1)
 
-    def count_queued(self, user: str, change: int) -> None:
-        """Count requests that are admitted but not yet started against the user's reserve."""
-        if user:
-            _add(self._by_user, user, change)
-
     def begin_wait(self, user: str) -> None:
         """Count a parked operation. Raise `Overloaded` if the node or the user has too many."""
         limits.admit(
@@ -119,14 +114,11 @@ class AdmissionController:
         """Stop counting a lease renewal."""
         _add(self._renewals_by_caller, caller, -weight)
 
-    def should_reject(
-        self, now: Seconds, waiting: int = 0, *, is_flood: bool = False, user: str = ""
-    ) -> bool:
+    def should_reject(self, now: Seconds, *, is_flood: bool = False, user: str = "") -> bool:
         """Return True if one more request would exceed the limit.
 
-        `waiting` is the number of admitted requests that have not started. `is_flood` means that a request on
-        the same connection was just rejected. Such a connection gets only half of the limit, which leaves
-        room for lighter clients.
+        `is_flood` means that a request on the same connection was just rejected. Such a connection gets only
+        half of the limit, which leaves room for lighter clients.
         """
         if now >= self._window_ends:
             if self._window_ends:
@@ -134,7 +126,7 @@ class AdmissionController:
                 self._limit = max(IN_FLIGHT_LIMIT_MIN, int(sum(self._rates) / len(self._rates) * WAIT_S_MAX))
             self._window_ends = now + WINDOW
             self._done = 0
-        active = self.in_flight - self.parked + waiting
+        active = self.in_flight - self.parked
         if active < (self._limit // 2 if is_flood else self._limit):
             return False
         return not (user and active < 2 * self._limit and self._by_user.get(user, 0) < RESERVED_PER_USER)
@@ -143,7 +135,7 @@ class AdmissionController:
 class Admitted(LongWait):
     """The accounting of one request from its admission until `end`.
 
-    The request is parked while any of its operations is inside a `with` block on this object.
+    The request is parked while any of its operations is parked.
     """
 
     def __init__(self, admission: AdmissionController, user: str, size_bytes: int) -> None:
@@ -155,7 +147,8 @@ class Admitted(LongWait):
         self._has_ended = False
         admission.begin(user)
 
-    def __enter__(self) -> None:
+    def park(self) -> None:
+        """Count an operation as parked. Raise `Overloaded` if the node or the user has too many."""
         self._admission.begin_wait(self._user)
         try:
             self._count(self._size_bytes)
@@ -166,7 +159,8 @@ class Admitted(LongWait):
         if self._waits == 1 and not self._has_ended:
             self._admission.parked += 1
 
-    def __exit__(self, kind: object, error: object, traceback: object) -> None:
+    def unpark(self) -> None:
+        """Stop counting an operation as parked."""
         self._admission.end_wait(self._user)
         self._waits -= 1
         if self._waits == 0 and not self._has_ended:

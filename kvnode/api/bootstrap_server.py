@@ -14,12 +14,14 @@ from grpc_health.v1 import health_pb2_grpc
 from kvapi.v1 import members_pb2
 from kvnode.api.health import KV_SERVICE, LEADER_SERVICE, HealthService
 from kvnode.api.listener import Listener
+from kvnode.codec.messages import RelayRequest
 from kvnode.errors import KvnodeError, NotAMember, Unavailable
 from kvnode.grpc_status import abort, await_or_abort
 from kvnode.peer.rpcs import PEER_RPCS
 from kvnode.types import Seconds
 
 JOIN = PEER_RPCS[members_pb2.JoinRequest]
+RELAY = PEER_RPCS[RelayRequest]
 STOP_GRACE: Seconds = 0.5
 """The grace period for calls at shutdown. Immediate cancellation would make grpcio clients log errors."""
 
@@ -54,12 +56,14 @@ class BootstrapServer(grpc.GenericRpcHandler):
         self, handler_call_details: grpc.HandlerCallDetails
     ) -> grpc.RpcMethodHandler[Any, Any] | None:
         """Return the handler that rejects every method without a registered handler."""
+        if handler_call_details.method == f"/{RELAY.service}/{RELAY.name}":
+            return grpc.stream_stream_rpc_method_handler(self._reject)  # The caller never ends its requests.
         return grpc.unary_unary_rpc_method_handler(self._reject)
 
     async def _on_introduce(self, request: Any, context: Any) -> Any:
         return await await_or_abort(context, self._introduce(request))
 
-    async def _reject(self, request: bytes, context: Any) -> bytes:
+    async def _reject(self, request: Any, context: Any) -> bytes:
         try:
             self.listener.authenticator.authenticate(
                 context.auth_context(), context.invocation_metadata() or (), context.peer()

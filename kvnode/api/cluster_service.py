@@ -17,7 +17,7 @@ from kvnode.api.topology import TopologyHandlers
 from kvnode.api.transaction_admin import TransactionAdmin
 from kvnode.errors import KvnodeError
 from kvnode.grpc_status import abort
-from kvnode.observability.rpc import RpcInstrumentation, headers_of
+from kvnode.observability.rpc import RpcInstrumentation, headers_of, make_current, trailers_of
 
 Request = TypeVar("Request")
 Response = TypeVar("Response")
@@ -127,17 +127,17 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
     ) -> Response:
         instrumentation = self.instrumentation
         headers = headers_of(context.invocation_metadata())  # type: ignore[arg-type]
-        timeline = instrumentation.start(
-            "cluster." + type(request).__name__.removesuffix("Request"), 0, headers, context
-        )
+        name = "cluster." + type(request).__name__.removesuffix("Request")
+        timeline = instrumentation.start(name, 0, headers, context.peer())
+        make_current(timeline)
         try:
             response = await operation(request)
-        except KvnodeError as error:
-            await abort(context, error, instrumentation.finish(timeline, error, headers))
-            raise
         except BaseException as error:
-            instrumentation.finish(timeline, error, headers)
+            instrumentation.finish(timeline, error)
+            if isinstance(error, KvnodeError):
+                await abort(context, error, trailers_of(timeline, headers))
             raise
-        if trailing := instrumentation.finish(timeline, None, headers):
-            context.set_trailing_metadata(trailing)
+        instrumentation.finish(timeline, None)
+        if trailers := trailers_of(timeline, headers):
+            context.set_trailing_metadata(trailers)
         return response

@@ -3,28 +3,34 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import Any
 
 import grpc
+from google.protobuf.message import DecodeError
+
+import kvwire
 
 from kvnode import limits
 from kvnode.api.peer_streams import PeerStreams
-from kvnode.errors import KvnodeError
-from kvnode.grpc_status import abort, await_or_abort
+from kvnode.codec.messages import RelayRequest, RelayResponse
+from kvnode.errors import InvalidRequest, KvnodeError
+from kvnode.grpc_status import abort, await_or_abort, finish
 from kvnode.peer.handler import PeerHandler
-from kvnode.peer.rpcs import HEARTBEAT, PEER_RPCS
-from kvnode.peer.transport import PeerEndpoint
+from kvnode.peer.rpcs import HEARTBEAT, PEER_RPCS, deserializer_of
+from kvnode.peer.transport import OnRelayResponse, PeerEndpoint, RelayReceiver
 
 
 class PeerService:
-    """Serves all peer RPCs. On a stream, the responses are sent in the order of the requests."""
+    """Serves all peer RPCs. Heartbeats and appends are answered in the order of their requests."""
 
     def __init__(self, endpoint: PeerEndpoint) -> None:
         self._endpoint = endpoint
         self._inline = PeerStreams(endpoint.fast_handler) if isinstance(endpoint, PeerHandler) else None
         self._streams: dict[asyncio.Task[Any], None] = {}
+        self._relays: dict[Any, RelayReceiver] = {}
+        """The receiver of each open relay stream, by its call."""
         self._ended = False
 
     def add_to(self, server: Any) -> None:
@@ -37,21 +43,76 @@ class PeerService:
         services: dict[str, dict[str, Any]] = {}
         for rpc in PEER_RPCS.values():
             behavior = self._serve_heartbeats if rpc.type == HEARTBEAT else behaviors[rpc.shape]
+            if rpc.request is RelayRequest:
+                behavior = self._serve_relay
             services.setdefault(rpc.service, {})[rpc.name] = rpc.handler(behavior)
         for service, handlers in services.items():
             server.add_registered_method_handlers(service, handlers)
 
     def inline_handlers(self) -> dict[str, dict[str, Any]]:
-        """Return the kvwire inline handlers for heartbeats and appends, by service and method."""
-        if self._inline is None:
-            return {}  # Injected faults make requests wait.
+        """Return the kvwire inline handlers for the peers' streams, by service and method."""
         found: dict[str, dict[str, Any]] = {}
         for rpc in PEER_RPCS.values():
-            if rpc.shape == "stream_stream":
+            if rpc.request is RelayRequest:
+                found.setdefault(rpc.service, {})[rpc.name] = self._on_relay_request
+            # Injected faults make heartbeats and appends wait, so they then need tasks.
+            elif rpc.shape == "stream_stream" and self._inline is not None:
                 found.setdefault(rpc.service, {})[rpc.name] = partial(
-                    self._inline.handle, rpc.request.FromString
+                    self._inline.handle, deserializer_of(rpc.request)
                 )
         return found
+
+    def _open_relay(
+        self, call: Any, peer: str, send: OnRelayResponse, end: Callable[[KvnodeError | None], None]
+    ) -> RelayReceiver:
+        receiver = self._relays[call] = self._endpoint.open_relay(peer, send, end)
+        if self._ended:
+            receiver.drain()
+        return receiver
+
+    def _on_relay_request(self, call: kvwire.ServerCall, message: Any) -> bool:
+        """Handle one message of a relay stream on kvwire. `message` is the parsed request or its bytes."""
+        receiver = self._relays.get(call)
+        if receiver is None:
+            call.add_done_callback(lambda _: self._relays.pop(call).close())
+            receiver = self._open_relay(
+                call,
+                call.protocol.peer,
+                lambda response: call.post(response.encode()),
+                lambda error: call.finish(0) if error is None else finish(call, error),
+            )
+        try:
+            request = RelayRequest.decode(message) if isinstance(message, bytes) else message
+        except DecodeError as error:
+            finish(call, InvalidRequest("request", f"cannot be parsed: {error}"))
+        else:
+            receiver.on_request(request)
+        return True
+
+    async def _serve_relay(self, requests: AsyncIterator[Any], context: Any) -> AsyncIterator[Any]:
+        """Serve a relay stream on a transport without inline handlers."""
+        outgoing: asyncio.Queue[RelayResponse | KvnodeError | None] = asyncio.Queue()
+        receiver = self._open_relay(outgoing, context.peer(), outgoing.put_nowait, outgoing.put_nowait)
+
+        async def read() -> None:
+            try:
+                async for request in requests:
+                    receiver.on_request(request)
+                receiver.drain()
+            except KvnodeError as error:
+                outgoing.put_nowait(error)
+
+        reader = asyncio.create_task(read())
+        # The transport does not close this generator promptly if the call is cancelled during a write.
+        context.add_done_callback(lambda _: receiver.close())
+        try:
+            while (response := await outgoing.get()) is not None:
+                if isinstance(response, KvnodeError):
+                    await abort(context, response)
+                yield response
+        finally:
+            reader.cancel()
+            self._relays.pop(outgoing).close()
 
     async def _serve_heartbeats(self, requests: AsyncIterator[Any], context: Any) -> AsyncIterator[Any]:
         """Answer heartbeats without a task for each, because they never wait and are frequent."""
@@ -114,6 +175,8 @@ class PeerService:
         self._ended = True
         for reader in list(self._streams):
             reader.cancel()
+        for receiver in self._relays.values():
+            receiver.drain()
         if self._inline is not None:
             self._inline.end()
 

@@ -16,6 +16,7 @@ from kvapi.v1 import backup_peer_pb2, members_pb2, replication_pb2
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
 from kvnode.backup.coordinator import header_of
 from kvnode.backup.shard_snapshot import ShardSnapshot
+from kvnode.codec.messages import Command, PrepareCommand
 from kvnode.errors import Corrupt, UnusableDirectory
 from kvnode.invariant import InvariantViolated
 from kvnode.protocol.clock import BOUND_AHEAD_MS
@@ -68,18 +69,19 @@ class _Replayed:
         }
         self.hlc: Hlc = 0
         for index in range(log.first_index, log.last_index + 1):
-            command = replication_pb2.Command.FromString(log.entry(index).data)
+            command = Command.decode(log.entry(index).data)
             self.hlc = max(self.hlc, command.hlc)
-            if command.HasField("prepare"):
+            if command.prepare is not None:
                 self.votes[txn_of(command.prepare.transaction)] = command.prepare
             if index > machine.applied:
                 machine.apply(log.entry(index))
                 machine.events.reset(index)
                 self._record_outcome(command)
 
-    def _record_outcome(self, command: replication_pb2.Command) -> None:
-        if command.HasField("decide") or command.HasField("resolve"):
-            txn = txn_of((command.decide if command.HasField("decide") else command.resolve).transaction)
+    def _record_outcome(self, command: Command) -> None:
+        ending = command.decide or command.resolve
+        if ending is not None:
+            txn = txn_of(ending.transaction)
             if not self.machine.transactions.is_forgotten(txn) and (
                 outcome := self.machine.transactions.outcome_of(txn)
             ):
@@ -211,7 +213,7 @@ class Salvage:
         yield f"Never start {names} with their old data directories again."
 
     def _partial_transactions(self) -> Iterator[str]:
-        votes: dict[Txn, dict[Shard, replication_pb2.PrepareCommand]] = {}
+        votes: dict[Txn, dict[Shard, PrepareCommand]] = {}
         for shard, replayed in self._shards.items():
             for txn, vote in replayed.votes.items():
                 votes.setdefault(txn, {})[shard] = vote
@@ -225,7 +227,7 @@ class Salvage:
             parts = {shard: vote for shard, vote in parts.items() if shard not in missing}
             if outcome is not None and missing:
                 branches = (
-                    vote.part.then if outcome.succeeded else vote.part.otherwise for vote in parts.values()
+                    vote.part.then if outcome.succeeded else vote.part.otherwise for vote in parts.values() if vote.part
                 )
                 keys = _format_keys([key for branch in branches for key in written_keys(branch)])
                 applied_in, missing_in = (", ".join(map(str, shards)) for shards in (parts, missing))

@@ -723,6 +723,17 @@ class BatchOperation(Message):
         self.traceparent = traceparent
         self.increment = increment
 
+    @property
+    def has_operation(self) -> bool:
+        """True if a member of the oneof `operation` is set."""
+        return (
+            self.put is not None
+            or self.get is not None
+            or self.delete is not None
+            or self.range is not None
+            or self.increment is not None
+        )
+
     def encode(self) -> bytes:
         out = BytesWriter()
         if self.put is not None:
@@ -1489,6 +1500,18 @@ class BatchResult(Message):
         self.error = error
         self.increment = increment
 
+    @property
+    def has_result(self) -> bool:
+        """True if a member of the oneof `result` is set."""
+        return (
+            self.put is not None
+            or self.get is not None
+            or self.delete is not None
+            or self.range is not None
+            or self.error is not None
+            or self.increment is not None
+        )
+
     def encode(self) -> bytes:
         out = BytesWriter()
         if self.put is not None:
@@ -1777,6 +1800,17 @@ class Compare(Message):
         self.revision = revision
         self.exists = exists
         self.number = number
+
+    @property
+    def has_operand(self) -> bool:
+        """True if a member of the oneof `operand` is set."""
+        return (
+            self.value is not None
+            or self.value_text is not None
+            or self.revision is not None
+            or self.exists is not None
+            or self.number is not None
+        )
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -2136,21 +2170,20 @@ class RelayRequest(Message):
 class RelayResult(Message):
     """The message `kvapi.v1.RelayResult`."""
 
-    __slots__ = ("error", "id", "refusal", "response")
+    __slots__ = ("error", "id", "response")
     ERROR_FIELD: Final = 3
 
     def __init__(
-        self,
-        *,
-        id: int = 0,
-        response: bytes | None = None,
-        error: kv_pb2.OperationError | None = None,
-        refusal: str | None = None,
+        self, *, id: int = 0, response: bytes | None = None, error: kv_pb2.OperationError | None = None
     ) -> None:
         self.id = id
         self.response = response
         self.error = error
-        self.refusal = refusal
+
+    @property
+    def has_outcome(self) -> bool:
+        """True if a member of the oneof `outcome` is set."""
+        return self.response is not None or self.error is not None
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -2160,8 +2193,6 @@ class RelayResult(Message):
             protobuf.write_blob(out, 2, self.response)
         if self.error is not None:
             protobuf.write_blob(out, 3, self.error.SerializeToString())
-        if self.refusal is not None:
-            protobuf.write_text(out, 4, self.refusal)
         return out.getvalue()
 
     @staticmethod
@@ -2188,9 +2219,6 @@ class RelayResult(Message):
             elif tag == 26 and not has_outcome:
                 has_outcome = True
                 decoded.error = kv_pb2.OperationError.FromString(reader.blob())
-            elif tag == 34 and not has_outcome:
-                has_outcome = True
-                decoded.refusal = reader.text()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -3217,6 +3245,28 @@ class Command(Message):
         self.expire = expire
         self.age_ms = age_ms
         self.begins_history = begins_history
+
+    @property
+    def has_operation(self) -> bool:
+        """True if a member of the oneof `operation` is set."""
+        return (
+            self.term_start is not None
+            or self.put is not None
+            or self.delete is not None
+            or self.sequence is not None
+            or self.collect is not None
+            or self.transact is not None
+            or self.prepare is not None
+            or self.decide is not None
+            or self.resolve is not None
+            or self.forget is not None
+            or self.configure is not None
+            or self.cluster is not None
+            or self.retire is not None
+            or self.grant is not None
+            or self.revoke is not None
+            or self.expire is not None
+        )
 
     def encode(self) -> bytes:
         out = BytesWriter()

@@ -17,8 +17,8 @@ from bisect import insort
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from kvapi.v1 import kv_pb2
 from kvnode import limits
+from kvnode.codec.messages import Turn
 from kvnode.concurrency.wait_estimate import estimate_hold_time
 from kvnode.errors import Conflict, NoLeader, Overloaded
 from kvnode.observability.stages import ADMISSION, LOCK_WAIT
@@ -77,11 +77,11 @@ class ContentionQueue:
         ]
         return sorted(found, key=lambda item: -item[2])
 
-    def applies_to(self, key: bytes, turn: kv_pb2.Turn) -> bool:
+    def applies_to(self, key: bytes, turn: Turn) -> bool:
         """Return True if a read with this `Turn` must go through the queue."""
         return turn.wait or turn.over or key in self._queues
 
-    async def acquire(self, replica: Replica, key: bytes, turn: kv_pb2.Turn, context: RequestContext) -> None:
+    async def acquire(self, replica: Replica, key: bytes, turn: Turn, context: RequestContext) -> None:
         """Wait until the transaction may read the key, and reserve the key if `turn.wait` is set.
 
         Raises:
@@ -108,7 +108,7 @@ class ContentionQueue:
             self.prolong(key, transaction)
 
     async def _wait(
-        self, queue: _KeyQueue, replica: Replica, key: bytes, turn: kv_pb2.Turn, context: RequestContext
+        self, queue: _KeyQueue, replica: Replica, key: bytes, turn: Turn, context: RequestContext
     ) -> None:
         self._check_serving()
         now = self._loop.time()

@@ -167,6 +167,14 @@ class LockWaitQueue:
             return not replica.machine.transactions.locks.conflicts(wanted)
         return not shard_queue.conflicts(wanted, None)
 
+    def try_claim(self, replica: Replica, wanted: Locks, me: Txn) -> bool:
+        """Claim the locks for a transaction as `until_free` does. Return False if it must wait instead."""
+        shard_queue = self._queue_of(replica)
+        if len(shard_queue.queue) or shard_queue.conflicts(wanted, me):
+            return False
+        shard_queue.claim(me, wanted)
+        return True
+
     async def until_free(
         self, replica: Replica, wanted: Locks, context: RequestContext, age: Txn, me: Txn | None = None
     ) -> None:
@@ -182,9 +190,7 @@ class LockWaitQueue:
             Overloaded: Too many requests are waiting.
         """
         shard_queue = self._queue_of(replica)
-        if not shard_queue.conflicts(wanted, me) and (me is None or not len(shard_queue.queue)):
-            if me is not None:
-                shard_queue.claim(me, wanted)
+        if not shard_queue.conflicts(wanted, None) if me is None else self.try_claim(replica, wanted, me):
             return
         wound_at = self._loop.time() + max(WOUND_AFTER, WOUND_AFTER_HOLD_TIMES * self.mean_hold_time)
         deadline = context.deadline

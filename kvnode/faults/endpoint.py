@@ -7,13 +7,15 @@ like a lost TCP segment, until the peer abandons the stream or the fault ends.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
+from functools import partial
 from typing import Any
 
 from kvapi.v1 import failure_detection_pb2, replication_pb2
-from kvnode.errors import Unavailable
+from kvnode.codec.messages import RelayRequest
+from kvnode.errors import KvnodeError, Unavailable
 from kvnode.faults.links import IN, KEEPALIVE_TIMEOUT, ORDERED, Links, OrderedDelays
-from kvnode.peer.transport import PeerEndpoint
+from kvnode.peer.transport import OnRelayResponse, PeerEndpoint, RelayReceiver
 
 
 class FaultyEndpoint:
@@ -50,6 +52,12 @@ class FaultyEndpoint:
         """Receive a snapshot. Loss and delay apply to its first part, and a partition to every part."""
         return await self._endpoint.install_snapshot(self._parts(requests))
 
+    def open_relay(
+        self, peer: str, send: OnRelayResponse, end: Callable[[KvnodeError | None], None]
+    ) -> RelayReceiver:
+        """Serve a relay stream whose requests are dropped or delayed one by one."""
+        return _FaultyRelayReceiver(self._endpoint.open_relay(peer, send, end), self._links)
+
     async def _parts(self, requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
         first = True
         async for request in requests:
@@ -76,3 +84,21 @@ class FaultyEndpoint:
         else:
             await self._links.wait(sender, KEEPALIVE_TIMEOUT)
         raise Unavailable(f"a message from {sender} was dropped by an injected fault (see kvctl fault list)")
+
+
+class _FaultyRelayReceiver:
+    """A `RelayReceiver` that applies injected link faults."""
+
+    def __init__(self, receiver: RelayReceiver, links: Links) -> None:
+        self._receiver = receiver
+        self._links = links
+
+    def on_request(self, request: RelayRequest) -> None:
+        sender = request.message.from_node if request.message else ""
+        self._links.carry(sender, IN, partial(self._receiver.on_request, request))
+
+    def drain(self) -> None:
+        self._receiver.drain()
+
+    def close(self) -> None:
+        self._receiver.close()

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Hashable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 
 from kvapi.v1 import failure_detection_pb2, fault_pb2, replication_pb2
+from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.timeouts import Timer
 from kvnode.runtime.waiters import resolve
 from kvnode.types import NodeName, Seconds
@@ -33,6 +34,7 @@ class Links:
         self._rng = rng
         self._faults: Mapping[str, fault_pb2.LinkFault] = {}
         self._waiting: dict[asyncio.Future[None], NodeName] = {}
+        self._carried = BackgroundTasks(loop)
 
     def set(self, faults: Mapping[str, fault_pb2.LinkFault]) -> None:
         """Replace the active faults, keyed by id, and release the messages delayed on a healed link."""
@@ -61,6 +63,22 @@ class Links:
                 return None
             delay_ms += fault.delay_ms + self._rng.random() * fault.jitter_ms
         return delay_ms / 1000
+
+    def carry(self, peer: NodeName, direction: Direction, deliver: Callable[[], None]) -> bool:
+        """Call `deliver` after one message's injected delay, or never if the message is dropped.
+
+        Return True if the message was delivered at once.
+        """
+        delay = self.sample_delay(peer, direction)
+        if delay == 0:
+            deliver()
+        elif delay is not None:
+            self._carried.start(self._deliver_after(peer, delay, deliver), f"delay a message of {peer}")
+        return delay == 0
+
+    async def _deliver_after(self, peer: NodeName, delay: Seconds, deliver: Callable[[], None]) -> None:
+        await self.wait(peer, delay)
+        deliver()
 
     async def wait(self, peer: NodeName, delay: Seconds) -> None:
         """Wait for `delay` seconds, or until a fault of the link to `peer` ends."""

@@ -9,13 +9,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping
+from functools import partial
 from typing import Any
 
 from kvapi.v1 import replication_pb2
 from kvcommon.watch_client import OnEnd, OnResponse, WatchStream
+from kvnode.codec.messages import RelayRequest, RelayResponse
 from kvnode.errors import KvnodeError
 from kvnode.faults.links import IN, KEEPALIVE_TIMEOUT, ORDERED, OUT, Links, OrderedDelays
-from kvnode.peer.transport import PeerUnreachable, PostsByCall, Transport
+from kvnode.peer.transport import OnRelayEnd, OnRelayResponse, PeerUnreachable, PostsByCall, RelayStream, Transport
 from kvnode.types import NodeName, Seconds
 
 
@@ -35,10 +37,11 @@ class FaultyTransport(PostsByCall):
             to, timeout, lambda remaining: self._transport.call(to, request, remaining), lane
         )
 
-    async def forward(self, to: NodeName, request: Any, timeout: Seconds, hops: int) -> Any:
-        return await self._send_with_faults(
-            to, timeout, lambda remaining: self._transport.forward(to, request, remaining, hops)
-        )
+    def open_relay(
+        self, to: NodeName, is_control: bool, on_response: OnRelayResponse, on_end: OnRelayEnd
+    ) -> RelayStream:
+        """Open a relay stream whose messages are dropped or delayed one by one."""
+        return _FaultyRelayStream(self._transport, self._links, to, is_control, on_response, on_end)
 
     async def install_snapshot(
         self, to: NodeName, requests: AsyncIterable[replication_pb2.InstallSnapshotRequest], timeout: Seconds
@@ -131,6 +134,50 @@ class FaultyTransport(PostsByCall):
     async def _drop(self, to: NodeName, deadline: Seconds) -> None:
         await asyncio.sleep(min(KEEPALIVE_TIMEOUT, max(0.0, deadline - self._loop.time())))
         raise _unreachable(to)
+
+
+class _FaultyRelayStream:
+    """A `RelayStream` that applies injected link faults."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        links: Links,
+        to: NodeName,
+        is_control: bool,
+        on_response: OnRelayResponse,
+        on_end: OnRelayEnd,
+    ) -> None:
+        self._links = links
+        self._to = to
+        self._on_response = on_response
+        self._on_end = on_end
+        self._is_closed = False
+        self._has_missed_response = False
+        self._stream = transport.open_relay(to, is_control, self._receive, self._end)
+
+    @property
+    def is_retired(self) -> bool:
+        return self._stream.is_retired
+
+    def send(self, request: RelayRequest) -> None:
+        self._links.carry(self._to, OUT, partial(self._unless_closed, self._stream.send, request))
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._stream.close()
+
+    def _unless_closed(self, deliver: Callable[[Any], None], message: Any) -> None:
+        if not self._is_closed:
+            deliver(message)
+
+    def _receive(self, response: RelayResponse) -> None:
+        if not self._links.carry(self._to, IN, partial(self._unless_closed, self._on_response, response)):
+            self._has_missed_response = True
+
+    def _end(self, error: Exception | None) -> None:
+        # An end with OK would claim that the calls without a result were never started.
+        self._on_end(_unreachable(self._to) if error is None and self._has_missed_response else error)
 
 
 def _unreachable(peer: NodeName) -> PeerUnreachable:

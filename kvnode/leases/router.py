@@ -5,24 +5,25 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import islice
 from typing import Any, TypeVar
 
-from kvapi.v1 import kv_pb2, replication_pb2
+from kvapi.v1 import kv_pb2
 from kvcommon.lease_ids import shard_of_lease
 from kvnode import limits
+from kvnode.codec.messages import Command, GrantCommand, RevokeCommand
 from kvnode.errors import KvnodeError, OutcomeUnknown, Overloaded
 from kvnode.leases.lessor import Lessor
 from kvnode.observability.stages import REPLY, SHARD_READS, WAL_QUEUE
 from kvnode.routing.local_replicas import LocalReplicas
-from kvnode.routing.router import STRONG, Router
+from kvnode.routing.router import Router
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.space import Space
 from kvnode.runtime.timeouts import wait_for_outcome
 from kvnode.shard.apply_result import Granted
 from kvnode.shard.replica import Replica
-from kvnode.types import Seconds, Shard
+from kvnode.types import STRONG, Seconds, Shard
 
 KEYS_LISTED = 4
 FLUSH_POLL_INTERVAL: Seconds = 0.05
@@ -74,10 +75,10 @@ class LeaseRouter:
     ) -> kv_pb2.GrantResponse:
         count = len(replica.machine.expiry.leases.active) + 1
         limits.admit(count, limits.LEASES_PER_SHARD_MAX, "leases are active", shard=replica.shard)
-        grant = replication_pb2.GrantCommand(ttl_ms=request.ttl_ms, shard=replica.shard, owner=request.owner)
-        granted = await self.local.propose(replica, replication_pb2.Command(grant=grant), context)
+        grant = GrantCommand(ttl_ms=request.ttl_ms, shard=replica.shard, owner=request.owner)
+        granted = await self.local.propose(replica, Command(grant=grant), context)
         assert isinstance(granted, Granted)
-        served = self.local.served(replica, STRONG, b"")
+        served = self.local.served(replica, STRONG)
         return kv_pb2.GrantResponse(
             lease=granted.lease, ttl_ms=request.ttl_ms, clock_drift_max=self.clock_drift_max, served=served
         )
@@ -88,7 +89,7 @@ class LeaseRouter:
         for lease in dict.fromkeys(request.leases):
             parts.setdefault(shard_of_lease(lease), []).append(lease)
         requests = {shard: kv_pb2.RenewRequest(leases=leases) for shard, leases in parts.items()}
-        responses = await self._at_leaders(requests, self._renew, replace(context, is_renewal=True))
+        responses = await self._at_leaders(requests, self._renew, context)
         return kv_pb2.RenewResponse(
             ended=[lease for response in responses for lease in response.ended], served=responses[0].served
         )
@@ -110,7 +111,7 @@ class LeaseRouter:
         rest = [lease for lease in request.leases if lease not in renewed]
         renewed |= await self._renew_active(replica, rest, context) or set()
         ended = [lease for lease in rest if lease not in renewed]
-        return kv_pb2.RenewResponse(ended=ended, served=self.local.served(replica, STRONG, b""))
+        return kv_pb2.RenewResponse(ended=ended, served=self.local.served(replica, STRONG))
 
     async def _renew_active(
         self, replica: Replica, leases: Sequence[int], context: RequestContext
@@ -135,7 +136,7 @@ class LeaseRouter:
     async def _revoke(
         self, replica: Replica, request: kv_pb2.RevokeRequest, context: RequestContext
     ) -> kv_pb2.RevokeResponse:
-        command = replication_pb2.Command(revoke=replication_pb2.RevokeCommand(lease=request.lease))
+        command = Command(revoke=RevokeCommand(lease=request.lease))
         await self._wait_for_flush(context)
         outcome: Any = await self.local.propose(replica, command, context)
         found = not outcome.unknown
@@ -147,7 +148,7 @@ class LeaseRouter:
             raise OutcomeUnknown(
                 f"lease {request.lease} was revoked, but its keys are still being deleted: {error}"
             ) from error
-        return kv_pb2.RevokeResponse(found=found, served=self.local.served(replica, STRONG, b""))
+        return kv_pb2.RevokeResponse(found=found, served=self.local.served(replica, STRONG))
 
     async def _wait_for_flush(self, context: RequestContext) -> None:
         """Wait while more deletes could make the next flush too large to fit.

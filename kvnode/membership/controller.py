@@ -24,6 +24,7 @@ import structlog
 
 from kvapi.v1 import access_pb2, cluster_pb2, failure_detection_pb2, members_pb2, message_pb2, replication_pb2
 from kvnode import cluster_version
+from kvnode.codec.messages import Command
 from kvnode.errors import ChangeRefused, KvnodeError, NoLeader, NotLeader, Unavailable
 from kvnode.peer.header import PeerHeaders
 from kvnode.peer.transport import PeerUnreachable, Transport
@@ -483,7 +484,7 @@ class ClusterMapController(Subsystem):
                 next_map = make(current)
                 if next_map.epoch == current.epoch:
                     return current
-                command = replication_pb2.Command(
+                command = Command(
                     cluster=members_pb2.ClusterCommand(expected_epoch=current.epoch, map=next_map)
                 )
                 result = await self.local.propose(replica, command, RequestContext(until, 0))

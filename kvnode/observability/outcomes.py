@@ -21,8 +21,3 @@ def outcome_of(error: BaseException | None) -> tuple[str, str]:
     if isinstance(error, asyncio.CancelledError):
         return "CANCELLED", "CANCELLED"
     return "INTERNAL", "UNKNOWN"
-
-
-def status_name(code: int) -> str:
-    """Return the name of a gRPC status code."""
-    return _STATUS.get(code, "UNKNOWN")

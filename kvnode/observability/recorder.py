@@ -84,6 +84,7 @@ class Recorder:
         self.spans = spans
         self._times = times
         self._later = later
+        self._is_traced = not tracing.is_silent
         self._slow_log = None if tracing.is_silent else SlowLog(clock)
         self._pending: deque[tuple[Timeline, str, str, str]] = deque()
         self._is_scheduled = False
@@ -109,7 +110,7 @@ class Recorder:
         """Return the timeline for a new request, with its span context and parent span if it has them."""
         # Protobuf enums are open. An unknown number from a client must not create a new series.
         known = consistency if consistency in CONSISTENCIES else 0
-        return Timeline(self.clock, operation, known, span, parent)
+        return Timeline(self.clock, operation, known, span, parent, self._is_traced)
 
     def count(self, operation: str, outcome: str) -> None:
         """Count the outcome of a request that was rejected before it got a timeline."""

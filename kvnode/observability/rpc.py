@@ -1,23 +1,21 @@
 """Instruments calls of the public gRPC services with a trace context and a timeline.
 
 This module reads the W3C Trace Context headers and `x-kvnode-timing: 1`, which requests the stage durations
-in the trailing metadata. Every call that runs in a task has a trace id in its context, sampled or not, so
-that the logs of all nodes can be correlated. The originator of a trace decides whether it is sampled.
+in the trailing metadata. The originator of a trace decides whether it is sampled.
 
 Spans follow the semantic conventions at https://opentelemetry.io/docs/specs/semconv/rpc/grpc/.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Iterable
+from typing import Final
 
 from opentelemetry.context import attach
 from opentelemetry.trace import SpanContext
 
-import kvwire
 from kvnode.errors import KvnodeError
-from kvnode.observability.outcomes import outcome_of, status_name
+from kvnode.observability.outcomes import outcome_of
 from kvnode.observability.recorder import Recorder
 from kvnode.observability.stages import Timeline, server_timing
 from kvnode.observability.tracing import (
@@ -30,41 +28,36 @@ from kvnode.observability.tracing import (
 )
 
 TIMING: Final = "x-kvnode-timing"
-HOPS: Final = "kvnode-hops"
-ACCESS_EPOCH: Final = "kvnode-access"
-"""Headers of a forwarded request: its hop count, and the epoch of the sender's access rules."""
+
+Trailers = tuple[tuple[str, str], ...]
 
 
-class Headers(NamedTuple):
-    """The metadata of a call that concerns tracing, forwarding and timing."""
+class Headers:
+    """The metadata of a call that concerns tracing and timing."""
 
-    traceparent: str | bytes = ""
-    tracestate: str | bytes = ""
-    hops: str | bytes = ""
-    wants_timing: bool = False
+    def __init__(
+        self, traceparent: str | bytes = "", tracestate: str | bytes = "", wants_timing: bool = False
+    ) -> None:
+        self.traceparent = traceparent
+        self.tracestate = tracestate
+        self.wants_timing = wants_timing
+
+    def remote_span(self) -> SpanContext | None:
+        """Return the caller's span context, or None if it sent no valid one."""
+        return span_context_of(self.traceparent, self.tracestate or None) if self.traceparent else None
 
 
-def headers_of(metadata: Sequence[tuple[str, str | bytes]] | None) -> Headers:
+def headers_of(metadata: Iterable[tuple[str, str | bytes]] | None) -> Headers:
     """Extract the `Headers` from a call's metadata in one pass."""
-    parent: str | bytes = ""
-    state: str | bytes = ""
-    hops: str | bytes = ""
-    timing = False
+    headers = Headers()
     for key, value in metadata or ():
         if key == TRACEPARENT:
-            parent = value
+            headers.traceparent = value
         elif key == TRACESTATE:
-            state = value
-        elif key == HOPS:
-            hops = value
+            headers.tracestate = value
         elif key == TIMING:
-            timing = value in ("1", b"1")
-    return Headers(parent, state, hops, timing)
-
-
-def _remote_span(headers: Headers) -> SpanContext | None:
-    """Return the caller's span context, or None if it sent no valid one."""
-    return span_context_of(headers.traceparent, headers.tracestate or None) if headers.traceparent else None
+            headers.wants_timing = value in ("1", b"1")
+    return headers
 
 
 class RpcInstrumentation:
@@ -74,50 +67,15 @@ class RpcInstrumentation:
         self._recorder = recorder
         self._tracing = tracing
 
-    def start(self, operation: str, consistency: int, headers: Headers, call: Any) -> Timeline:
-        """Start the timeline of a call that has its own task, and make its span current in that task."""
-        remote = _remote_span(headers)
-        span = self._tracing.begin() if remote is None else child_of(remote)
-        if span is not None:
-            attach(context_of(span))  # No detach is needed, because the context ends with the task.
-        timeline = self._recorder.begin(operation, consistency, span, remote)
-        timeline.peer = call.peer()
-        return timeline
-
-    def has_default_headers(self, metadata: Sequence[tuple[str, str | bytes]]) -> bool:
-        """Return True if the call is neither forwarded nor asks for timing. It may have a trace context."""
-        return all(key not in (HOPS, TIMING) for key, _ in metadata)
-
-    def start_fast(self, operation: str, consistency: int, call: kvwire.ServerCall) -> Timeline:
-        """Start the timeline of a fast path call, which has no task.
-
-        Such a call logs nothing, so it needs a span context only if it is sampled or the client sent one.
-        """
-        remote = _remote_span(headers_of(call.head.metadata)) if call.head.metadata else None
+    def start(self, operation: str, consistency: int, headers: Headers, peer: str) -> Timeline:
+        """Start the timeline of a call. It gets a span context only if it is sampled or the caller sent one."""
+        remote = headers.remote_span()
         span = self._tracing.begin_sampled() if remote is None else child_of(remote)
         timeline = self._recorder.begin(operation, consistency, span, remote)
-        timeline.peer = call.protocol.peer
+        timeline.peer = peer
         return timeline
 
-    def count_rejected(self, operation: str, error: KvnodeError) -> None:
-        """Count a call that was rejected before its timeline started."""
-        self._recorder.count(operation, error.reason)
-
-    def finish_fast(self, timeline: Timeline, error: BaseException | None = None) -> None:
-        """Finish the timeline of a fast path call."""
-        outcome, status = outcome_of(error)
-        self._recorder.end(timeline, outcome, status)
-
-    def start_operation_task(
-        self, operation: str, consistency: int, batch: Timeline, traceparent: str, number: int
-    ) -> Timeline:
-        """Start the timeline of a batch operation that has its own task, and make its span current."""
-        timeline = self.start_operation(operation, consistency, batch, traceparent, number)
-        if timeline.span is not None:
-            attach(context_of(timeline.span))
-        return timeline
-
-    def start_operation(
+    def start_batch_item(
         self, operation: str, consistency: int, batch: Timeline, traceparent: str, number: int
     ) -> Timeline:
         """Start the timeline of a batch operation. With its own `traceparent`, it joins that trace."""
@@ -127,17 +85,23 @@ class RpcInstrumentation:
         timeline.set_attribute("kvnode.batch.index", number)
         return timeline
 
-    def finish_operation(self, timeline: Timeline, outcome: str = "OK", code: int = 0) -> None:
-        """Finish the timeline of a batch operation."""
-        self._recorder.end(timeline, outcome, status_name(code))
+    def count_rejected(self, operation: str, error: KvnodeError) -> None:
+        """Count a call that was rejected before its timeline started."""
+        self._recorder.count(operation, error.reason)
 
-    def fail_operation(self, timeline: Timeline, error: BaseException) -> None:
-        """Finish the timeline of a batch operation whose call ended before the operation did."""
-        self._recorder.end(timeline, *outcome_of(error))
+    def finish(self, timeline: Timeline, error: BaseException | None) -> None:
+        """Finish a timeline with the error of its request, if there is one."""
+        outcome, status = outcome_of(error)
+        self._recorder.end(timeline, outcome, status)
 
-    def finish(
-        self, timeline: Timeline, error: BaseException | None, headers: Headers
-    ) -> tuple[tuple[str, str], ...]:
-        """Finish the timeline of a call that has its own task, and return its trailing metadata."""
-        self._recorder.end(timeline, *outcome_of(error))
-        return ((TIMING, server_timing(timeline)),) if headers.wants_timing else ()
+
+def trailers_of(timeline: Timeline, headers: Headers) -> Trailers:
+    """Return the trailing metadata for a call whose timeline is finished."""
+    return ((TIMING, server_timing(timeline)),) if headers.wants_timing else ()
+
+
+def make_current(timeline: Timeline) -> None:
+    """Make the request's span current for the rest of this task, so that its logs have the trace id."""
+    span = timeline.parent_for_calls()
+    if span is not None:
+        attach(context_of(span))  # No detach is needed, because the context ends with the task.

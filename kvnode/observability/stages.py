@@ -9,13 +9,11 @@ histograms and spans.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from opentelemetry.context import attach, detach
 from opentelemetry.trace import SpanContext, TraceFlags
 
-from kvnode.observability.tracing import child_of, context_of, current, traceparent_of
+from kvnode.observability.tracing import NOT_SAMPLED, child_of, root, traceparent_of
 
 if TYPE_CHECKING:
     from kvnode.observability.wal_timings import WalTimings, WalWrite
@@ -98,6 +96,7 @@ class Timeline:
         "consistency",
         "ended",
         "hops",
+        "is_traced",
         "log_position",
         "operation",
         "parallel_spans",
@@ -114,7 +113,10 @@ class Timeline:
         consistency: int,
         span: SpanContext | None,
         parent: SpanContext | None,
+        is_traced: bool = False,
     ):
+        self.is_traced = is_traced
+        """False if tracing is off, so that no trace id is ever drawn for the request."""
         self._clock = clock
         self.operation = operation
         self.consistency = consistency
@@ -225,23 +227,34 @@ class Timeline:
             return ""
         return traceparent_of(span)
 
-    @contextmanager
-    def parallel_span(self, name: str, attributes: Attributes) -> Iterator[None]:
-        """Record the enclosed work as a parallel span, which is the parent of any calls made inside."""
-        parent = current()
-        if parent is None or not self.is_recorded:
-            yield
-            return
-        span = child_of(parent)
-        start = self._clock()
-        token = attach(context_of(span))
-        try:
-            yield
-        finally:
-            detach(token)
-            if self.parallel_spans is None:
-                self.parallel_spans = []
-            self.parallel_spans.append(ParallelSpan(name, start, self._clock(), attributes, span, parent))
+    def parent_for_calls(self) -> SpanContext | None:
+        """Return the span context that calls to other nodes continue, or None if tracing is off.
+
+        An unsampled request gets its trace id only now. The id lets the nodes correlate their logs, and their
+        spans if the request turns out to be slow.
+        """
+        if self.span is None and self.parent is None and self.is_traced:
+            self.span = root(NOT_SAMPLED)
+        return self.span or self.parent
+
+    def enter_with_span(self, stage: str, attributes: Attributes | None = None) -> SpanContext | None:
+        """Begin `stage` with a span of its own, and return that span as the parent of work on other nodes."""
+        parent = self.parent_for_calls()
+        span = None if parent is None else child_of(parent)
+        self.enter(stage, attributes, span)
+        return span
+
+    def now(self) -> float:
+        """Return the time on the stage clock."""
+        return self._clock()
+
+    def add_parallel_span(
+        self, name: str, start: float, attributes: Attributes, span: SpanContext, parent: SpanContext
+    ) -> None:
+        """Record a call that began at `start` on the stage clock and has just ended."""
+        if self.parallel_spans is None:
+            self.parallel_spans = []
+        self.parallel_spans.append(ParallelSpan(name, start, self._clock(), attributes, span, parent))
 
     def wait_for_key(self, key: bytes, count: int) -> None:
         """Record that the request waits for a hot key after `count` other requests."""

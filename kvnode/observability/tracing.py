@@ -83,12 +83,6 @@ class Tracing:
             for exporter in (*_exporters(settings), *exporters)
         ]
 
-    def begin(self) -> SpanContext | None:
-        """Return the root span context of a new trace, sampled or not. Return None if tracing is off."""
-        if self.is_silent:
-            return None
-        return root(SAMPLED if self._should_sample() else NOT_SAMPLED)
-
     def begin_sampled(self) -> SpanContext | None:
         """Return the root span context of a new trace if it is sampled, or else None."""
         return None if self.is_silent or not self._should_sample() else root(SAMPLED)
@@ -148,17 +142,6 @@ def _exporters(settings: TracingSettings) -> list[SpanExporter]:
             OTLPSpanExporter(endpoint=endpoint, insecure=endpoint.startswith("http://"), headers=secret)
         )
     return exporters
-
-
-def inject(context: Context | None = None) -> list[tuple[str, str]]:
-    """Return the metadata that propagates the trace of `context`, or of the current context, if any."""
-    span_context = trace.get_current_span(context).get_span_context()
-    if not span_context.is_valid:
-        return []
-    metadata = [(TRACEPARENT, traceparent_of(span_context))]
-    if span_context.trace_state:
-        metadata.append((TRACESTATE, span_context.trace_state.to_header()))
-    return metadata
 
 
 def span_context_of(parent: object, state: object = None) -> SpanContext | None:

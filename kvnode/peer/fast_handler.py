@@ -58,7 +58,7 @@ class FastPeerHandler:
     def handle(self, request: Any, respond: Callable[[Any], None]) -> None:
         """Validate and handle a heartbeat or an append, and pass the response to `respond`."""
         self._headers.check(request)
-        self.validate(request)
+        self.validate(request.message.from_node, request)
         sender = request.message.from_node
         try:
             if type(request) is failure_detection_pb2.HeartbeatRequest:
@@ -69,7 +69,7 @@ class FastPeerHandler:
             self._driver.fatal(violated)
             raise
 
-    def validate(self, request: Any) -> None:
+    def validate(self, sender: NodeName, request: Any) -> None:
         """Validate a request's body. If it is invalid, log that and raise `InvalidRequest`.
 
         An invalid message means that one of the two nodes is faulty, so the operator needs to know.
@@ -77,7 +77,6 @@ class FastPeerHandler:
         try:
             self._check(request)
         except InvalidRequest as error:
-            sender = request.message.from_node
             now = self._driver.loop.time()
             if now - self._rejection_logged_at.get(sender, -REJECTION_LOG_INTERVAL) >= REJECTION_LOG_INTERVAL:
                 self._rejection_logged_at[sender] = now

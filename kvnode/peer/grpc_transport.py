@@ -4,8 +4,7 @@ Each peer gets two connections: a control connection for heartbeats, votes and o
 data connection for the rest. Heartbeats and appends use long-lived streams, which are cheaper than unary
 calls and preserve order. When a stream breaks, its outstanding requests fail and the next request reopens it.
 
-Unary calls that do not fit on the data connection get additional connections. A call may wait on the peer for
-a session, a lock or a reservation, and no other call may have to queue behind it (invariant 21).
+Calls on behalf of clients travel on relay streams (`peer.relay`), one on each connection.
 """
 
 from __future__ import annotations
@@ -26,23 +25,18 @@ from kvcommon.transport import async_channel
 from kvcommon.watch_client import OnEnd, OnResponse, WatchStream
 from kvcommon.watch_stream import AsyncWatchStream
 from kvnode import limits
+from kvnode.codec.messages import RelayRequest
 from kvnode.errors import Unauthenticated
 from kvnode.grpc_status import from_rpc_error
-from kvnode.observability.rpc import ACCESS_EPOCH, HOPS
-from kvnode.observability.tracing import inject
-from kvnode.peer.rpcs import DATA, FORWARDED_RPCS, PEER_RPCS
-from kvnode.peer.transport import PeerUnreachable, ResponseCallback
+from kvnode.peer.rpcs import DATA, PEER_RPCS
+from kvnode.peer.transport import OnRelayEnd, OnRelayResponse, PeerUnreachable, RelayStream, ResponseCallback
 from kvnode.protocol.placement.cluster_map import node_of
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.types import NodeName, Seconds
 
 CLOSE_GRACE: Seconds = 10.0
 """The time that calls in flight get to finish when their connection is replaced for new credentials."""
-CALLS_PER_CONNECTION_MAX = 768
-"""The limit of unary calls in flight on a data connection.
 
-A peer allows 1,024 streams. The rest are reserved for appends and snapshots.
-"""
 CHANNEL_OPTIONS: Sequence[tuple[str, Any]] = (
     ("grpc.initial_reconnect_backoff_ms", 100),
     # This option is the timeout of a connection attempt. It exceeds a round trip around the world.
@@ -61,6 +55,89 @@ CHANNEL_OPTIONS: Sequence[tuple[str, Any]] = (
 )
 
 
+class _Duplex:
+    """Gives a bidirectional call of grpc.aio an interface with callbacks, by running two tasks.
+
+    `on_end` receives None if the call has ended with OK.
+    """
+
+    def __init__(
+        self,
+        call: Any,
+        loop: asyncio.AbstractEventLoop,
+        on_response: Callable[[Any], None],
+        on_end: Callable[[Exception | None], None],
+    ) -> None:
+        self._call = call
+        self._loop = loop
+        self._on_response = on_response
+        self._on_end = on_end
+        self._tasks: tuple[asyncio.Task[None], ...] = ()
+
+    def start(self) -> None:
+        """Begin to deliver responses."""
+        self._outgoing: asyncio.Queue[Any] = asyncio.Queue()
+        self._tasks = (self._loop.create_task(self._write()), self._loop.create_task(self._read()))
+
+    def post(self, request: Any) -> None:
+        """Send a request without waiting."""
+        self._outgoing.put_nowait(request)
+
+    def cancel(self) -> None:
+        """Cancel the call, and drop the callbacks, which refer back to this object."""
+        self._on_response = self._on_end = _ignore
+        self._call.cancel()
+        for task in self._tasks:
+            if task is not asyncio.current_task():
+                task.cancel()
+
+    async def _write(self) -> None:
+        try:
+            while True:
+                await self._call.write(await self._outgoing.get())
+        except (grpc.RpcError, asyncio.InvalidStateError):
+            pass  # The reader gets the same error and reports it.
+
+    async def _read(self) -> None:
+        try:
+            while (response := await self._call.read()) is not grpc.aio.EOF:
+                self._on_response(response)
+        except grpc.RpcError as error:
+            self._on_end(error)
+        except asyncio.CancelledError:  # Closing the channel cancels its calls.
+            self._on_end(PeerUnreachable("the connection was closed during the call", lost=True))
+            raise
+        else:
+            self._on_end(None)
+
+
+class _WireDuplex(_Duplex):
+    """The same for a call of kvwire, which has callbacks and needs no tasks."""
+
+    def start(self) -> None:
+        """Begin to deliver responses."""
+        self._call.listen(lambda response: self._on_response(response))
+        self._call.add_done_callback(lambda call: self._on_end(call.failure))
+
+    def post(self, request: Any) -> None:
+        """Send a request without waiting."""
+        self._call.post(request)
+
+
+def _duplex(
+    call: Any,
+    loop: asyncio.AbstractEventLoop,
+    on_response: Callable[[Any], None],
+    on_end: Callable[[Exception | None], None],
+) -> _Duplex:
+    make = _WireDuplex if isinstance(call, kvwire.StreamStreamCall) else _Duplex
+    return make(call, loop, on_response, on_end)
+
+
+def _ignore(_: object) -> None:
+    """Do nothing."""
+
+
 class _Stream:
     """A bidirectional stream whose responses arrive in the order of the requests."""
 
@@ -69,7 +146,6 @@ class _Stream:
     ) -> None:
         """Start to use `call`. `on_timeout` is called if a response is overdue."""
         self.peer = peer
-        self._call = call
         self._loop = loop
         self._on_timeout = on_timeout
         self._waiting: deque[tuple[ResponseCallback, Seconds]] = deque()
@@ -77,14 +153,8 @@ class _Stream:
         self._watchdog: asyncio.TimerHandle | None = None
         self.broken = False
         self._was_open = False
-        self._start()
-
-    def _start(self) -> None:
-        self._outgoing: asyncio.Queue[Any] = asyncio.Queue()
-        self._tasks = (self._loop.create_task(self._write()), self._loop.create_task(self._read()))
-
-    def _post(self, request: Any) -> None:
-        self._outgoing.put_nowait(request)
+        self._duplex = _duplex(call, loop, self._on_response, self._on_end)
+        self._duplex.start()
 
     def send(self, request: Any, timeout: Seconds, callback: ResponseCallback) -> None:
         """Send a request. `callback` receives the response or an exception."""
@@ -95,7 +165,7 @@ class _Stream:
         self._waiting.append((callback, due))
         if self._watchdog is None:
             self._watchdog = self._loop.call_at(due, self._check_deadline)
-        self._post(request)
+        self._duplex.post(request)
 
     def _check_deadline(self) -> None:
         """Check the oldest request's deadline. One timer is enough, because timeouts are rare."""
@@ -107,32 +177,18 @@ class _Stream:
             else:
                 self._watchdog = self._loop.call_at(due, self._check_deadline)
 
-    async def _write(self) -> None:
-        try:
-            while True:
-                await self._call.write(await self._outgoing.get())
-        except (grpc.RpcError, asyncio.InvalidStateError):
-            pass  # The reader gets the same error and reports it.
-
-    async def _read(self) -> None:
-        error = None
-        try:
-            while (response := await self._call.read()) is not grpc.aio.EOF:
-                self._on_response(response)
-        except grpc.RpcError as broken:
-            error = broken
-        self._on_end(error)
-
     def _on_response(self, response: Any) -> None:
         self._was_open = True
         if self._waiting:
             self._waiting.popleft()[0](response)
 
-    def _on_end(self, error: grpc.RpcError | None) -> None:
+    def _on_end(self, error: Exception | None) -> None:
         if error is None:
             self.fail(PeerUnreachable(f"{self.peer} closed the stream", lost=True))
-        else:
+        elif isinstance(error, grpc.RpcError):
             self.fail(translate(self.peer, error, was_open=self._was_open))
+        else:
+            self.fail(error)
 
     def fail(self, error: Exception) -> None:
         """Close the stream, and fail its outstanding requests with `error`."""
@@ -141,31 +197,11 @@ class _Stream:
         self.broken = True
         if self._watchdog is not None:
             self._watchdog.cancel()
-        self._call.cancel()
-        self._stop()
+        self._duplex.cancel()
         waiting = self._waiting
         self._waiting = deque()
         for callback, _ in waiting:
             callback(error)
-
-    def _stop(self) -> None:
-        for task in self._tasks:
-            if task is not asyncio.current_task():
-                task.cancel()
-
-
-class _CallbackStream(_Stream):
-    """A stream over kvwire, which uses callbacks instead of reader and writer tasks."""
-
-    def _start(self) -> None:
-        self._call.listen(self._on_response)
-        self._call.add_done_callback(lambda call: self._on_end(call.failure))
-
-    def _post(self, request: Any) -> None:
-        self._call.post(request)
-
-    def _stop(self) -> None:
-        """Do nothing, because there are no tasks to cancel."""
 
 
 def translate(peer: NodeName, error: grpc.RpcError, was_open: bool = False) -> Exception:
@@ -190,11 +226,10 @@ class _Connection:
         self.peer = peer
         self.channel = channel
         self._loop = loop
-        self.methods = {kind: rpc.on(channel) for kind, rpc in (PEER_RPCS | FORWARDED_RPCS).items()}
+        self.methods = {kind: rpc.on(channel) for kind, rpc in PEER_RPCS.items()}
         """The callable of each RPC, by request type."""
         self._open: dict[type, _Stream] = {}
-        self.calls = 0
-        """The number of unary calls in flight."""
+        self.is_closing = False
 
     @property
     def is_backing_off(self) -> bool:
@@ -205,19 +240,16 @@ class _Connection:
         """Return the stream for a request type, and open it if necessary."""
         stream = self._open.get(kind)
         if stream is None or stream.broken:
-            call = self.methods[kind]()
-            make = _CallbackStream if isinstance(call, kvwire.StreamStreamCall) else _Stream
-            stream = make(self.peer, call, self._loop, on_timeout)
+            stream = _Stream(self.peer, self.methods[kind](), self._loop, on_timeout)
             self._open[kind] = stream
         return stream
 
     async def call(
-        self, request: Any, timeout: Seconds, metadata: Sequence[tuple[str, str]] | None = None
+        self, request: Any, timeout: Seconds
     ) -> Any:
         """Make a unary call. Raise the peer's error or `PeerUnreachable`."""
-        self.calls += 1
         try:
-            return await self.methods[type(request)](request, timeout=timeout, metadata=metadata)
+            return await self.methods[type(request)](request, timeout=timeout)
         except grpc.RpcError as error:
             raise translate(self.peer, error) from None
         except asyncio.CancelledError:
@@ -228,22 +260,57 @@ class _Connection:
                     f"{self.peer}: the connection was closed during the call", lost=True
                 ) from None
             raise
-        finally:
-            self.calls -= 1
 
     def fail(self, kind: type, error: Exception) -> None:
         """Fail the stream for a request type."""
         self._open[kind].fail(error)
 
     async def close(self, reason: str, grace: Seconds | None = None) -> None:
-        """Fail the streams and close the channel. Unary calls get `grace` seconds to finish."""
+        """Fail the streams and close the channel. Other calls get `grace` seconds to finish."""
+        self.is_closing = True
         for stream in self._open.values():
             stream.fail(PeerUnreachable(f"{self.peer}: {reason}"))
         await self.channel.close(grace)
 
 
+class _RelayStream:
+    """A `RelayStream` on a connection."""
+
+    def __init__(
+        self,
+        connection: _Connection,
+        loop: asyncio.AbstractEventLoop,
+        on_response: OnRelayResponse,
+        on_end: OnRelayEnd,
+    ) -> None:
+        self._connection = connection
+        self._on_end: OnRelayEnd | None = on_end
+        self._duplex = _duplex(connection.methods[RelayRequest](), loop, on_response, self._end)
+        self._duplex.start()
+
+    @property
+    def is_retired(self) -> bool:
+        """True if the connection has been replaced."""
+        return self._connection.is_closing
+
+    def send(self, request: RelayRequest) -> None:
+        """Send a message without waiting."""
+        self._duplex.post(request)
+
+    def close(self) -> None:
+        """Cancel the stream."""
+        self._on_end = None
+        self._duplex.cancel()
+
+    def _end(self, error: Exception | None) -> None:
+        on_end = self._on_end
+        self.close()
+        if on_end is not None:
+            on_end(translate(self._connection.peer, error) if isinstance(error, grpc.RpcError) else error)
+
+
 class _Peer:
-    """The control connection and the data connections to one peer.
+    """The control connection and the data connection to one peer.
 
     A connection can die silently, for example when a firewall drops its state, and TCP needs a minute or more
     to notice. A stream that times out therefore causes its whole connection to be replaced.
@@ -258,8 +325,6 @@ class _Peer:
         self._loop = loop
         self.control = self._connect()
         self.data = self._connect()
-        self._overflow: list[_Connection] = []
-        """Additional data connections. They are closed together with the first one."""
         self._closing = BackgroundTasks(loop)
 
     def _connect(self) -> _Connection:
@@ -269,36 +334,23 @@ class _Peer:
         """Return the connection for a request type."""
         return self.data if PEER_RPCS[kind].type == DATA else self.control
 
-    def data_with_room(self) -> _Connection:
-        """Return a data connection that can start a unary call at once."""
-        for connection in (self.data, *self._overflow):
-            if connection.calls < CALLS_PER_CONNECTION_MAX:
-                return connection
-        self._overflow.append(self._connect())
-        return self._overflow[-1]
-
     def renew(self, connection: _Connection) -> None:
         """Replace a connection with a new one. Do nothing if it has been replaced already."""
-        old = [connection]
         if connection is self.control:
             self.control = self._connect()
         elif connection is self.data:
-            old += self._overflow
             self.data = self._connect()
-            self._overflow = []
         else:
             return
-        for stale in old:
-            self._closing.start(
-                stale.close("the connection was closed after a timeout"), f"close a connection to {self.name}"
-            )
+        self._closing.start(
+            connection.close("the connection was closed after a timeout"), f"close a connection to {self.name}"
+        )
 
     def reconnect(self) -> None:
-        """Open new connections for future calls. Unary calls in flight finish on the old ones."""
-        old = (self.control, self.data, *self._overflow)
+        """Open new connections for future calls. Unary and relayed calls finish on the old ones."""
+        old = (self.control, self.data)
         self.control = self._connect()
         self.data = self._connect()
-        self._overflow = []
         for connection in old:
             self._closing.start(
                 connection.close("credentials have changed", CLOSE_GRACE), f"reconnect to {self.name}"
@@ -306,7 +358,7 @@ class _Peer:
 
     async def close(self) -> None:
         """Close all connections."""
-        for connection in (self.control, self.data, *self._overflow):
+        for connection in (self.control, self.data):
             await connection.close("this node is stopping")
         await self._closing.finish()
 
@@ -322,8 +374,6 @@ class GrpcTransport:
         credentials: Credentials = NO_CREDENTIALS,
     ) -> None:
         self._credentials = credentials
-        self.access_epoch = 0
-        """The epoch of the access rules with which this node authorizes the requests that it forwards."""
         self._peers: dict[NodeName, _Peer] = {}
         self._carrier = carrier
         self._loop = loop
@@ -382,8 +432,7 @@ class GrpcTransport:
         if kind is members_pb2.JoinRequest and peer.connection(kind).is_backing_off:
             # Skip the reconnect backoff: an operator may have just started the peer and be waiting.
             peer.renew(peer.connection(kind))
-        connection = peer.data_with_room() if PEER_RPCS[kind].type == DATA else peer.control
-        return await connection.call(request, max(timeout, 0.001))
+        return await peer.connection(kind).call(request, max(timeout, 0.001))
 
     def _peer(self, name: NodeName) -> _Peer:
         peer = self._peers.get(name)
@@ -391,10 +440,12 @@ class GrpcTransport:
             raise _not_a_member(name)
         return peer
 
-    async def forward(self, to: NodeName, request: Any, timeout: Seconds, hops: int) -> Any:
-        """Forward a client's request with its hop count, the access epoch and the trace context."""
-        metadata = [(HOPS, str(hops)), (ACCESS_EPOCH, str(self.access_epoch)), *inject()]
-        return await self._peer(to).data_with_room().call(request, timeout, metadata)
+    def open_relay(
+        self, to: NodeName, is_control: bool, on_response: OnRelayResponse, on_end: OnRelayEnd
+    ) -> RelayStream:
+        """Open a relay stream on the control connection or the data connection."""
+        peer = self._peer(to)
+        return _RelayStream(peer.control if is_control else peer.data, self._loop, on_response, on_end)
 
     def watch(self, to: NodeName, on_response: OnResponse, on_end: OnEnd) -> WatchStream:
         """Open a watch stream on a new connection."""

@@ -13,7 +13,7 @@ from opentelemetry.context import attach
 
 from kvapi.v1 import election_pb2, failure_detection_pb2, gossip_pb2, members_pb2, replication_pb2
 from kvnode import limits
-from kvnode.errors import NotLeader, StaleShardMap, Unavailable
+from kvnode.errors import KvnodeError, StaleShardMap, Unavailable
 from kvnode.invariant import InvariantViolated, invariant
 from kvnode.observability.tracing import context_of, span_context_of
 from kvnode.observability.wal_timings import WalTimings
@@ -21,6 +21,8 @@ from kvnode.peer.fast_handler import FastPeerHandler
 from kvnode.peer.header import PeerHeaders
 from kvnode.peer.heartbeats import Heartbeats
 from kvnode.peer.liveness import Liveness
+from kvnode.peer.relay_server import Handler, RelaySession
+from kvnode.peer.transport import OnRelayResponse, RelayReceiver
 from kvnode.peer.snapshots import Snapshots
 from kvnode.protocol.placement.cluster_map import ClusterMap, peers_in
 from kvnode.protocol.raft.configuration import Configuration
@@ -44,12 +46,13 @@ class PeerHandler(Subsystem):
         snapshots: Snapshots,
         times: WalTimings,
         others: Mapping[type, Callable[[Any], Awaitable[Any]]],
+        relayed: Mapping[str, Handler],
         check: Callable[[Any], None],
     ) -> None:
         """Create the handler.
 
-        `others` has the handlers of other subsystems, such as two-phase commit and membership, by request
-        type. `check` raises `InvalidRequest` for a request that no correct peer would send.
+        `others` has the handlers of other subsystems, such as backups and membership, by request type.
+        `relayed` has those of the relayed methods, by name. `check` raises `InvalidRequest` for a request that no correct peer would send.
         """
         self._driver = driver
         self._replicas = replicas
@@ -57,6 +60,7 @@ class PeerHandler(Subsystem):
         self._heartbeats = heartbeats
         self._liveness = liveness
         self._snapshots = snapshots
+        self._relayed = relayed
         self.fast_handler = FastPeerHandler(driver, replicas, headers, heartbeats, times, check)
         self._handlers: dict[type, Callable[[Any], Awaitable[Any]]] = {
             failure_detection_pb2.HeartbeatRequest: self._heartbeat,
@@ -65,7 +69,6 @@ class PeerHandler(Subsystem):
             election_pb2.RequestVoteRequest: self._request_vote,
             election_pb2.TimeoutNowRequest: self._timeout_now,
             replication_pb2.AppendRequest: self._append,
-            replication_pb2.ReadIndexRequest: self._read_index,
             replication_pb2.ReplicateEventualRequest: self._replicate_eventual,
             **others,
         }
@@ -85,7 +88,7 @@ class PeerHandler(Subsystem):
             self._headers.check_cluster(request)
         else:
             self._headers.check(request)
-        self.fast_handler.validate(request)
+        self.fast_handler.validate(request.message.from_node, request)
         traceparent = request.message.trace.traceparent
         if traceparent and (span := span_context_of(traceparent)) is not None:
             attach(context_of(span))  # The context ends with the task, so it needs no detach.
@@ -106,7 +109,7 @@ class PeerHandler(Subsystem):
         sender = ""
         async for request in requests:
             self._headers.check(request)
-            self.fast_handler.validate(request)
+            self.fast_handler.validate(request.message.from_node, request)
             sender = request.message.from_node
             answer = await self._snapshots.on_chunk(request)
             if answer is not None:
@@ -114,6 +117,12 @@ class PeerHandler(Subsystem):
                 break
         self._headers.add_header(sender, response)
         return response
+
+    def open_relay(
+        self, peer: str, send: OnRelayResponse, end: Callable[[KvnodeError | None], None]
+    ) -> RelayReceiver:
+        """Begin to serve a relay stream. `RelaySession` describes the arguments."""
+        return RelaySession(self._relayed, self._headers, self._driver.loop, peer, send, end)
 
     def _replica(self, shard: Shard) -> Replica:
         replica = self._replicas.get(shard)
@@ -164,25 +173,6 @@ class PeerHandler(Subsystem):
         future: asyncio.Future[replication_pb2.AppendResponse] = self._driver.loop.create_future()
         self.fast_handler.handle_append(request, lambda answer: resolve(future, answer))
         return await future
-
-    async def _read_index(
-        self, request: replication_pb2.ReadIndexRequest
-    ) -> replication_pb2.ReadIndexResponse:
-        replica = self._replica(request.shard)
-        if not replica.is_leader:
-            raise NotLeader(
-                f"shard {request.shard}: {self._headers.me} is not the leader", shard=request.shard, leader=""
-            )
-        limits.admit(
-            len(replica.raft.reads) + 1,
-            limits.READS_PER_SHARD_MAX,
-            "strong reads are waiting",
-            shard=request.shard,
-        )
-        future = self._driver.loop.create_future()
-        replica.read(future, self._driver.loop.time())
-        self._driver.wake(request.shard)
-        return replication_pb2.ReadIndexResponse(index=await future, term=replica.raft.term)
 
     async def _replicate_eventual(
         self, request: replication_pb2.ReplicateEventualRequest

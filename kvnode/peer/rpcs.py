@@ -1,17 +1,17 @@
 """The table of RPCs between nodes, built from the protobuf service descriptors.
 
-Servers, clients, headers and forwarding all use this table. A new RPC needs only its proto definition, a
+Servers, clients and headers all use this table. A new RPC needs only its proto definition, a
 handler in `peer.handler` and a validator in `api.validation.peer`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import builtins
+from collections.abc import Callable, Iterable, Mapping
 from types import ModuleType
 from typing import Any, NamedTuple
 
 import grpc
-from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from kvapi.v1 import (
@@ -19,12 +19,12 @@ from kvapi.v1 import (
     election_pb2,
     failure_detection_pb2,
     gossip_pb2,
-    kv_pb2,
     members_pb2,
     message_pb2,
     replication_pb2,
-    two_phase_commit_pb2,
+    relay_pb2,
 )
+from kvnode.codec import messages, protobuf
 
 HEARTBEAT = message_pb2.MESSAGE_TYPE_HEARTBEAT
 DATA = message_pb2.MESSAGE_TYPE_DATA
@@ -37,13 +37,33 @@ TYPES: Mapping[str, message_pb2.MessageType] = {
     "Election": ELECTION,
     "Members": CONTROL,
     "Replication": DATA,
-    "TwoPhaseCommit": DATA,
+    "Relay": DATA,
     "BackupPeer": CONTROL,
     "ReadSnapshot": DATA,
-    "KV": DATA,
-    **dict.fromkeys(("Probe", "ReadIndex", "TransactionStatus"), CONTROL),
+    "Probe": CONTROL,
 }
 """The message type of each service, and of the methods whose type differs from their service's."""
+RELAYED = ("ReadIndex",)
+"""The methods of these services that are called only through `Relay`, like those of `TwoPhaseCommit`."""
+GENERATED: tuple[type[protobuf.Message], ...] = (messages.RelayRequest, messages.RelayResponse)
+"""The generated classes that replace the library's classes of the same name."""
+
+
+def serializer_of(cls: Any) -> Callable[[Any], bytes]:
+    """Return the function that serializes messages of a generated class or a library class."""
+    serialize: Callable[[Any], bytes] = cls.encode if cls in GENERATED else cls.SerializeToString
+    return serialize
+
+
+def deserializer_of(cls: Any) -> Callable[[bytes], Any]:
+    """Return the function that parses messages of a generated class or a library class."""
+    parse: Callable[[bytes], Any] = cls.decode if cls in GENERATED else cls.FromString
+    return parse
+
+
+def _class_of(descriptor: Any) -> type:
+    generated = [cls for cls in GENERATED if cls.__name__ == descriptor.name]
+    return generated[0] if generated else GetMessageClass(descriptor)
 
 
 class Rpc(NamedTuple):
@@ -51,8 +71,8 @@ class Rpc(NamedTuple):
 
     service: str
     name: str
-    request: type[Message]
-    response: type[Message]
+    request: builtins.type
+    response: builtins.type
     shape: str
     """The kind of call in gRPC's terms, such as "unary_unary", "stream_unary" or "stream_stream"."""
     type: message_pb2.MessageType
@@ -61,15 +81,15 @@ class Rpc(NamedTuple):
         """Return the callable for this RPC on a channel that has the interface of `grpc.aio`."""
         return getattr(channel, self.shape)(
             f"/{self.service}/{self.name}",
-            request_serializer=self.request.SerializeToString,
-            response_deserializer=self.response.FromString,
+            request_serializer=serializer_of(self.request),
+            response_deserializer=deserializer_of(self.response),
         )
 
     def handler(self, behavior: Any) -> grpc.RpcMethodHandler[Any, Any]:
         """Return a method handler that serves this RPC with a coroutine function or an async generator."""
         make = getattr(grpc, f"{self.shape}_rpc_method_handler")
         handler: grpc.RpcMethodHandler[Any, Any] = make(
-            behavior, self.request.FromString, self.response.SerializeToString
+            behavior, deserializer_of(self.request), serializer_of(self.response)
         )
         return handler
 
@@ -77,11 +97,11 @@ class Rpc(NamedTuple):
 def _build_table(files: Iterable[ModuleType]) -> dict[type, Rpc]:
     table: dict[type, Rpc] = {}
     for service in (service for file in files for service in file.DESCRIPTOR.services_by_name.values()):
-        for method in service.methods:
+        for method in (method for method in service.methods if method.name not in RELAYED):
             sends = "stream" if method.client_streaming else "unary"
             receives = "stream" if method.server_streaming else "unary"
-            request = GetMessageClass(method.input_type)
-            response = GetMessageClass(method.output_type)
+            request = _class_of(method.input_type)
+            response = _class_of(method.output_type)
             kind = TYPES.get(method.name, TYPES[service.name])
             table[request] = Rpc(
                 service.full_name, method.name, request, response, f"{sends}_{receives}", kind
@@ -96,10 +116,8 @@ PEER_RPCS = _build_table(
         election_pb2,
         members_pb2,
         replication_pb2,
-        two_phase_commit_pb2,
+        relay_pb2,
         backup_peer_pb2,
     )
 )
 """The RPCs of the peer protocols, by request type."""
-FORWARDED_RPCS = _build_table((kv_pb2,))
-"""The client RPCs that a node may forward, by request type."""

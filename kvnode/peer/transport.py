@@ -11,19 +11,13 @@ import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Collection, Mapping
 from typing import Any, Protocol
 
-from kvapi.v1 import backup_peer_pb2, replication_pb2, two_phase_commit_pb2
+from kvapi.v1 import backup_peer_pb2, replication_pb2
 from kvcommon.errors import Unavailable
 from kvcommon.watch_client import OnEnd, OnResponse, WatchStream
+from kvnode.codec.messages import RelayRequest, RelayResponse
 from kvnode.errors import KvnodeError
 from kvnode.peer.header import PeerHeaders
 from kvnode.types import NodeName, Seconds
-
-READ_RESPONSES = (
-    replication_pb2.ReadIndexResponse,
-    two_phase_commit_pb2.CollectResponse,
-    backup_peer_pb2.ReadSnapshotResponse,
-)
-"""The peer responses from which a node serves a client's read."""
 
 
 class PeerUnreachable(Exception):
@@ -46,6 +40,44 @@ ResponseCallback = Callable[[Any], None]
 """A callback that receives a response, a `PeerUnreachable` or a `KvnodeError`."""
 
 
+OnRelayResponse = Callable[[RelayResponse], None]
+OnRelayEnd = Callable[[Exception | None], None]
+"""A callback that receives the error of a stream, or None if the peer has ended the stream with OK."""
+
+
+class RelayStream(Protocol):
+    """The caller's side of a `Relay.Relay` stream."""
+
+    @property
+    def is_retired(self) -> bool:
+        """True if new calls should use a new stream, because this one's connection is being replaced."""
+        ...
+
+    def send(self, request: RelayRequest) -> None:
+        """Send a message without waiting."""
+        ...
+
+    def close(self) -> None:
+        """Cancel the stream. Its callbacks are not called again."""
+        ...
+
+
+class RelayReceiver(Protocol):
+    """The serving side of a `Relay.Relay` stream."""
+
+    def on_request(self, request: RelayRequest) -> None:
+        """Handle a message of the stream."""
+        ...
+
+    def drain(self) -> None:
+        """Reject new calls, and end the stream with OK when the running ones have their results."""
+        ...
+
+    def close(self) -> None:
+        """Cancel the running calls, because the stream has ended."""
+        ...
+
+
 class Transport(Protocol):
     """Sends requests to peers, which are addressed by name."""
 
@@ -63,8 +95,14 @@ class Transport(Protocol):
         """Stream a snapshot's chunks and return the response. Raise the same errors as `call`."""
         ...
 
-    async def forward(self, to: NodeName, request: Any, timeout: Seconds, hops: int) -> Any:
-        """Forward a client's `KV` request and return the response. Raise the same errors as `call`."""
+    def open_relay(
+        self, to: NodeName, is_control: bool, on_response: OnRelayResponse, on_end: OnRelayEnd
+    ) -> RelayStream:
+        """Open a relay stream on the control connection or the data connection.
+
+        `on_end` is called at most once, possibly before this method returns. Raise `PeerUnreachable` if `to`
+        is not a member.
+        """
         ...
 
     def watch(self, to: NodeName, on_response: OnResponse, on_end: OnEnd) -> WatchStream:
@@ -130,7 +168,7 @@ class CheckedTransport:
         self.unconfirmed_peers: Collection[NodeName] = ()
         """The peers that are being tried at an address from the configuration file.
 
-        Client requests have no header, so they must not be sent there: the address may now belong to another
+        Watch requests have no header, so they must not be sent there: the address may now belong to another
         cluster.
         """
 
@@ -159,7 +197,10 @@ class CheckedTransport:
         response = await self._transport.call(to, self._headers.add_header(to, request), timeout)
         self._headers.check(response)
         self._check_response(response)
-        if type(response) in READ_RESPONSES and response.message.map_epoch > self._headers.map.epoch:
+        if (
+            type(response) is backup_peer_pb2.ReadSnapshotResponse
+            and response.message.map_epoch > self._headers.map.epoch
+        ):
             # Invariant 27: the read is authorized by rules that are at least as new as the peer's.
             try:
                 async with asyncio.timeout_at(until):
@@ -177,11 +218,11 @@ class CheckedTransport:
         self._headers.check(response)
         return response
 
-    async def forward(self, to: NodeName, request: Any, timeout: Seconds, hops: int) -> Any:
-        """Forward a client's request, unless the peer's address is unconfirmed."""
-        if to in self.unconfirmed_peers:
-            raise PeerUnreachable(f"{to} is unreachable at its address in the cluster map", refused=True)
-        return await self._transport.forward(to, request, timeout, hops)
+    def open_relay(
+        self, to: NodeName, is_control: bool, on_response: OnRelayResponse, on_end: OnRelayEnd
+    ) -> RelayStream:
+        """Open a relay stream. `peer.relay` adds and checks the headers of its messages."""
+        return self._transport.open_relay(to, is_control, on_response, on_end)
 
     def watch(self, to: NodeName, on_response: OnResponse, on_end: OnEnd) -> WatchStream:
         """Open a watch stream, unless the peer's address is unconfirmed."""
@@ -205,3 +246,7 @@ class PeerEndpoint(Protocol):
     async def install_snapshot(
         self, requests: AsyncIterator[replication_pb2.InstallSnapshotRequest]
     ) -> replication_pb2.InstallSnapshotResponse: ...
+
+    def open_relay(
+        self, peer: str, send: OnRelayResponse, end: Callable[[KvnodeError | None], None]
+    ) -> RelayReceiver: ...

@@ -280,7 +280,6 @@ class Process:
 
     def _on_map(self, cluster_map: ClusterMap) -> None:
         self._authenticator.apply_cluster_map(cluster_map)
-        self._transport.access_epoch = cluster_map.access.epoch
 
     def _on_certificates(self) -> None:
         self._transport.use(self._certificates.for_peers)

@@ -2,19 +2,22 @@
 
 Two-phase commit and cluster map changes use this client. A request is retried until it succeeds or its
 deadline expires. After a failure, the caller must know if any attempt may have reached a Raft log, so the
-client raises `InDoubt` in that case and `NotSent` otherwise.
+client reports `InDoubt` in that case and `NotSent` otherwise.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final
+
+from opentelemetry.trace import SpanContext
 
 from kvnode.errors import DeadlineExpired, KvnodeError, NotLeader, StaleShardMap
 from kvnode.observability.tracing import current, traceparent_of
+from kvnode.runtime.tasks import deliver
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.two_phase_commit.messages import InDoubt, NotSent
 from kvnode.routing.shard_map import ShardMap
@@ -24,7 +27,7 @@ BACKOFF_MIN: Seconds = 0.01
 BACKOFF_MAX: Seconds = 0.2
 ATTEMPT_TIMEOUT: Seconds = 2.0
 """The timeout of one attempt. A leader that takes longer may be frozen and may already have a successor."""
-RETRYABLE = (
+RETRYABLE: Final = (
     "NO_LEADER",
     "NOT_LEADER",
     "WRONG_SHARD",
@@ -35,78 +38,182 @@ RETRYABLE = (
 )
 
 
-@dataclass(eq=False, repr=False)
+Send = Callable[[NodeName, Any, Seconds, SpanContext | None, Callable[[Any], None]], Any]
+"""Starts one attempt: `send(node, request, deadline, span, callback)`. The node may be this node.
+
+It returns an object with a method `cancel`. The callback receives the response or an exception.
+"""
+
+
 class LeaderClient:
-    """Finds the leader of a shard and calls it. If this node is the leader, the local handler is called."""
+    """Finds the leader of a shard and calls it."""
 
-    me: NodeName
-    shard_map: ShardMap
-    leader_of: Callable[[Shard], NodeName]
-    handlers: Mapping[type, Callable[[Any, Seconds], Awaitable[Any]]]
-    transport: Transport
-    loop: asyncio.AbstractEventLoop
-    rng: random.Random
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        shard_map: ShardMap,
+        leader_of: Callable[[Shard], NodeName],
+        send: Send,
+        loop: asyncio.AbstractEventLoop,
+        rng: random.Random,
+    ) -> None:
+        self.send = send
+        self.loop = loop
+        self._map = shard_map
+        self._leader_of = leader_of
+        self._rng = rng
         self._hints: dict[Shard, NodeName] = {}
 
-    async def ask(self, shard: Shard, request: Any, until: Seconds) -> Any:
-        """Send the request to the shard's leader and return the response.
+    def call(
+        self,
+        shard: Shard,
+        request: Any,
+        until: Seconds,
+        callback: Callable[[Any], None],
+        span: SpanContext | None = None,
+    ) -> LeaderCall:
+        """Send the request to the shard's leader. `callback` runs later, and receives one of these outcomes.
 
-        Raises:
-            NotSent: The loop time `until` passed, and no attempt can have taken effect.
-            InDoubt: The request failed, but an attempt may have taken effect.
-            KvnodeError: The leader returned an error that is not retryable, and no attempt took effect.
+        - The response.
+        - `NotSent`: The loop time `until` passed, and no attempt can have taken effect.
+        - `InDoubt`: The request failed, but an attempt may have taken effect.
+        - `KvnodeError`: The leader returned an error that is not retryable, and no attempt took effect.
         """
-        in_doubt = False
-        last_error = "the deadline expired before the first attempt"
-        attempt = 0
-        tried = ""
-        while True:
-            now = self.loop.time()
-            if now >= until:
-                raise (InDoubt if in_doubt else NotSent)(f"shard {shard}: {last_error}")
-            node = self._target(shard, tried)
-            try:
-                return await self._call(node, request, min(until - now, ATTEMPT_TIMEOUT))
-            except PeerUnreachable as error:
-                in_doubt = in_doubt or not error.refused
-                self._hints.pop(shard, None)
-                last_error = str(error)
-                tried = node
-            except KvnodeError as error:
-                # The handler's deadline can expire before or after it appends the entry. See
-                # `LocalReplicas.propose`.
-                in_doubt = in_doubt or not error.definite
-                if error.reason not in RETRYABLE:
-                    if in_doubt:
-                        raise InDoubt(f"shard {shard}: {error.message}") from error
-                    raise
-                last_error = error.message
-                tried = node
-                self._update_hint(shard, error)
-            attempt += 1
-            backoff = min(BACKOFF_MAX, BACKOFF_MIN * 2 ** min(attempt, 6)) * self.rng.uniform(0.5, 1.0)
-            await asyncio.sleep(min(backoff, max(0.0, until - self.loop.time())))
+        call = LeaderCall(self, shard, request, until, callback, span)
+        call.attempt()
+        return call
 
-    async def _call(self, node: NodeName, request: Any, timeout: Seconds) -> Any:
-        if node == self.me:
-            return await self.handlers[type(request)](request, self.loop.time() + timeout)
-        cause = current()
-        if cause is not None:
-            request.message.trace.traceparent = traceparent_of(cause)
-        return await self.transport.call(node, request, timeout)
+    def ask(self, shard: Shard, request: Any, until: Seconds) -> asyncio.Future[Any]:
+        """Return a future for the outcome of `call`. Cancelling the future cancels the call."""
+        future: asyncio.Future[Any] = self.loop.create_future()
+        call = self.call(shard, request, until, partial(_complete, future), current())
+        future.add_done_callback(lambda _: call.cancel())
+        return future
 
-    def _target(self, shard: Shard, tried: NodeName) -> NodeName:
+    def target(self, shard: Shard, tried: NodeName) -> NodeName:
         """Return the known or hinted leader, or else a random replica, preferably not `tried`."""
-        known = self.leader_of(shard) or self._hints.get(shard, "")
+        known = self._leader_of(shard) or self._hints.get(shard, "")
         if known:
             return known
-        return self.rng.choice([name for name in self.shard_map.replicas[shard] if name != tried] or [tried])
+        return self._rng.choice([name for name in self._map.replicas[shard] if name != tried] or [tried])
 
-    def _update_hint(self, shard: Shard, error: KvnodeError) -> None:
+    def on_failure(self, shard: Shard, error: Exception) -> None:
+        """Update the hint for the shard's leader after a failed attempt."""
         hint = error.metadata.get("leader_name", "") if isinstance(error, NotLeader) else ""
-        if hint in self.shard_map.members:
+        if hint in self._map.members:
             self._hints[shard] = hint
-        elif isinstance(error, NotLeader | StaleShardMap | DeadlineExpired):
+        elif isinstance(error, (PeerUnreachable, NotLeader, StaleShardMap, DeadlineExpired)):
             self._hints.pop(shard, None)
+
+    def backoff(self, failures: int) -> Seconds:
+        """Return the random delay before the next attempt."""
+        return min(BACKOFF_MAX, BACKOFF_MIN * (1 << min(failures, 6))) * self._rng.uniform(0.5, 1.0)
+
+
+class LeaderCall:
+    """One request, through all of its attempts."""
+
+    def __init__(
+        self,
+        client: LeaderClient,
+        shard: Shard,
+        request: Any,
+        until: Seconds,
+        callback: Callable[[Any], None],
+        span: SpanContext | None,
+    ) -> None:
+        self._client = client
+        self._shard = shard
+        self._request = request
+        self._until = until
+        self._callback: Callable[[Any], None] | None = callback
+        self._span = span
+        self._step: Any = None
+        """The attempt or the timer in progress."""
+        self._is_sending = False
+        self._node: NodeName = ""
+        self._failures = 0
+        self._is_in_doubt = False
+        self._last_error = "the deadline expired before the first attempt"
+
+    def cancel(self) -> None:
+        """Stop without an outcome. The request may still take effect."""
+        self._callback = None
+        step = self._step
+        self._step = None
+        if step is not None:
+            step.cancel()
+
+    def finish(self, outcome: Any) -> None:
+        """End the call with this outcome, unless it has ended."""
+        callback = self._callback
+        self.cancel()
+        if callback is not None:
+            callback(outcome)
+
+    def attempt(self) -> None:
+        """Send the request, or fail if its time has passed."""
+        client = self._client
+        now: Seconds = client.loop.time()
+        if now >= self._until:
+            reason = f"shard {self._shard}: {self._last_error}"
+            self._step = client.loop.call_soon(self.finish, InDoubt(reason) if self._is_in_doubt else NotSent(reason))
+            return
+        self._node = client.target(self._shard, self._node)
+        deadline = min(self._until, now + ATTEMPT_TIMEOUT)
+        self._is_sending = True
+        self._step = client.send(self._node, self._request, deadline, self._span, self._on_outcome)
+        self._is_sending = False
+
+    def _on_outcome(self, outcome: Any) -> None:
+        if self._is_sending:  # A local handler has responded at once, but the caller expects a later callback.
+            self._client.loop.call_soon(self._on_outcome, outcome)
+            return
+        self._step = None
+        if self._callback is None:
+            return
+        if isinstance(outcome, PeerUnreachable):
+            self._is_in_doubt = self._is_in_doubt or not outcome.refused
+            self._retry(outcome)
+        elif isinstance(outcome, KvnodeError):
+            # The handler's deadline can expire before or after it appends the entry.
+            self._is_in_doubt = self._is_in_doubt or not outcome.definite
+            if outcome.reason in RETRYABLE:
+                self._retry(outcome)
+            else:
+                self.finish(InDoubt(f"shard {self._shard}: {outcome.message}") if self._is_in_doubt else outcome)
+        else:
+            self.finish(outcome)
+
+    def _retry(self, error: Exception) -> None:
+        client = self._client
+        client.on_failure(self._shard, error)
+        self._last_error = str(error)
+        self._failures += 1
+        delay = min(client.backoff(self._failures), max(0.0, self._until - client.loop.time()))
+        self._step = client.loop.call_later(delay, self.attempt)
+
+
+def _complete(future: asyncio.Future[Any], outcome: Any) -> None:
+    if future.done():
+        return
+    if isinstance(outcome, BaseException):
+        future.set_exception(outcome)
+    else:
+        future.set_result(outcome)
+
+
+def send_in_task(
+    me: NodeName, handle: Callable[[Any, Seconds], Awaitable[Any]], transport: Transport, loop: asyncio.AbstractEventLoop
+) -> Send:
+    """Return a `Send` for a unary peer RPC. `handle(request, deadline)` serves it on this node."""
+
+    def send(
+        node: NodeName, request: Any, deadline: Seconds, span: SpanContext | None, callback: Callable[[Any], None]
+    ) -> asyncio.Task[None]:
+        if node == me:
+            return loop.create_task(deliver(partial(handle, request, deadline), callback))
+        if span is not None:
+            request.message.trace.traceparent = traceparent_of(span)
+        return loop.create_task(deliver(partial(transport.call, node, request, deadline - loop.time()), callback))
+
+    return send

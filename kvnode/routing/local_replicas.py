@@ -1,7 +1,7 @@
-"""Runs reads and writes on this node's replicas, and waits for their results until the request's deadline.
+"""The waits on this node's replicas that run in tasks, and the errors for waits that reach their deadline.
 
-`Proposer` admits and proposes the writes, and `Responses` encodes the results. `Router` has already chosen
-this node to serve the request.
+Operations use the waits for acknowledgements and sessions. Subsystems that are written as coroutines, such as
+leases and backups, also propose and read through this module.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass
 
-from kvapi.v1 import kv_pb2, replication_pb2
-from kvnode import limits
+from kvapi.v1 import kv_pb2
+from kvnode.codec.messages import Command, SessionPosition
 from kvnode.concurrency.contention_queue import ContentionQueue
 from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.errors import (
@@ -30,6 +30,7 @@ from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
 from kvnode.routing.proposer import Proposer
+from kvnode.routing.read_index import ReadIndexes
 from kvnode.routing.responses import Responses
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
@@ -39,7 +40,6 @@ from kvnode.runtime.timeouts import Timer, wait_for_change, wait_for_outcome
 from kvnode.runtime.waiters import resolve
 from kvnode.shard.apply_result import ApplyResult
 from kvnode.shard.replica import Replica
-from kvnode.shard.superseded import operation_id
 from kvnode.shard.transaction_table import Locked
 from kvnode.shard.waiters import ShardWaiters
 from kvnode.types import Change, Hlc, Index, NodeName, Origin, Seconds, Shard, Txn
@@ -52,9 +52,6 @@ SESSION_POLLED_AFTER: Seconds = 0.5
 """A session read that has waited this long starts to poll. Waking many reads on every write would be slow."""
 SESSION_POLL_INTERVAL_MAX: Seconds = 0.5
 """The longest interval between two polls of a session read."""
-SCAN_ROWS_PER_ITERATION = 2_000
-"""The number of rows that a range count scans before it yields to the event loop."""
-
 
 @dataclass(eq=False, repr=False)
 class LocalReplicas(Subsystem):
@@ -64,20 +61,16 @@ class LocalReplicas(Subsystem):
     driver: Driver
     replicas: dict[Shard, Replica]
     """Only the replicas that may serve clients."""
-    transport: Transport
-    clock: Callable[[], Hlc]
-    map: ShardMap
     proposer: Proposer
+    read_indexes: ReadIndexes
+    responses: Responses
+    locks: LockWaitQueue
     is_responsive: Callable[[NodeName], bool]
     """A predicate that is False for a peer that the failure detector suspects."""
-    push: Callable[[Shard, Txn], None]
 
     def __post_init__(self) -> None:
         self._times = self.driver.times
         self._loop = self.driver.loop
-        self.responses = Responses(self.me, self.map, self.clock, self.driver.time)
-        self.locks = LockWaitQueue(self.driver.loop, self.clock, self.proposer.check_serving, self.push)
-        self.contention = ContentionQueue(self.driver.loop, self.proposer.check_serving)
         self._ack_waiters: dict[Shard, list[tuple[int, int, asyncio.Future[int]]]] = {}
 
     def every_second(self) -> None:
@@ -107,23 +100,8 @@ class LocalReplicas(Subsystem):
 
     # ---- strong --------------------------------------------------------------------------------------------
 
-    async def execute(
-        self, replica: Replica, command: replication_pb2.Command, wanted: Locks, context: RequestContext
-    ) -> ApplyResult:
-        """Wait until no transaction's locks conflict with `wanted`, then propose a strong write.
-
-        Return the result of applying it. If a transaction locks a key first, wait and propose it again.
-        """
-        priority = self.locks.new_priority()
-        while True:
-            if not self.locks.are_free(replica, wanted):
-                await self.locks.until_free(replica, wanted, context, priority)
-            result = await self.propose(replica, command, context)
-            if not isinstance(result, Locked):
-                return result
-
     async def propose(
-        self, replica: Replica, command: replication_pb2.Command, context: RequestContext
+        self, replica: Replica, command: Command, context: RequestContext
     ) -> ApplyResult:
         """Propose a command on this leader and return its result once it is applied."""
         self._check_deadline(context)
@@ -167,20 +145,7 @@ class LocalReplicas(Subsystem):
         context.timeline.shard = replica.shard
         context.timeline.enter(READ_INDEX)
         future = self._loop.create_future()
-        if replica.is_leader:
-            count = len(replica.raft.reads) + 1
-            limits.admit(count, limits.READS_PER_SHARD_MAX, "strong reads are waiting", shard=replica.shard)
-            replica.read(future, self._loop.time())
-        else:
-            index = await self._request_read_index(replica.shard, leader_name, context)
-            self.proposer.check_serving()
-            if replica.raft.disk_full and index > replica.raft.log.stable:
-                raise Unavailable(
-                    f"shard {replica.shard}: {self.me} is lagging and cannot catch up because it has no "
-                    "disk space; use another node"
-                )
-            replica.waiters.for_applied(index, future)
-        self.driver.wake(replica.shard)
+        self.read_indexes.request(replica, leader_name, future, context.deadline)
         try:
             applied: Index = await wait_for_outcome(
                 future, context.deadline, lambda: self.read_timeout_error(replica)
@@ -189,21 +154,6 @@ class LocalReplicas(Subsystem):
             return applied
         finally:
             replica.waiters.forget(future)
-
-    async def _request_read_index(self, shard: Shard, leader_name: str, context: RequestContext) -> Index:
-        request = replication_pb2.ReadIndexRequest(shard=shard)
-        try:
-            response = await self.transport.call(leader_name, request, context.deadline - self._loop.time())
-        except NotLeader as error:
-            raise NoLeader(
-                f"shard {shard}: {leader_name} is no longer the leader; try again", shard=shard
-            ) from error
-        except PeerUnreachable as error:
-            raise NoLeader(
-                f"shard {shard}: cannot get a read index from the leader {leader_name}: {error}", shard=shard
-            ) from error
-        index: Index = response.index
-        return index
 
     def read_timeout_error(self, replica: Replica) -> KvnodeError:
         """Return the error for a strong read whose deadline expired during ReadIndex."""
@@ -215,35 +165,9 @@ class LocalReplicas(Subsystem):
 
     # ---- eventual ------------------------------------------------------------------------------------------
 
-    async def accept(
-        self,
-        replica: Replica,
-        key: bytes,
-        change: Change,
-        acks: int,
-        token: bytes,
-        context: RequestContext,
-        ttl: Ttl = NO_TTL,
-    ) -> tuple[Write, int]:
-        """Accept an eventual write, and return it with the number of replicas that have stored it durably.
-
-        The write is ordered after the session's earlier reads and writes, even if nodes with faster clocks
-        served them.
-        """
-        self._check_deadline(context)
-        future = self._loop.create_future()
-        timeline = context.timeline
-        self.proposer.accept_eventual(replica, key, change, acks, token, future, timeline, ttl)
-        write = await wait_for_outcome(future, context.deadline, lambda: self.write_timeout_error(replica))
-        timeline.record_eventual_write(self._times, replica.shard, write.sequence)
-        if acks <= 1:
-            return write, 1
-        timeline.enter(ACK_WAIT)
-        held = await self._wait_acks(replica, write.sequence, acks, context)
-        timeline.enter(REPLY)
-        return write, held
-
-    async def _wait_acks(self, replica: Replica, sequence: int, acks: int, context: RequestContext) -> int:
+    async def wait_for_acks(self, replica: Replica, sequence: int, acks: int, context: RequestContext) -> int:
+        """Wait until `acks` replicas have stored this node's eventual write, and return how many have."""
+        context.timeline.enter(ACK_WAIT)
         pending = replica.pending_writes
         pending.ack_wanted = max(pending.ack_wanted, sequence)
         future: asyncio.Future[int] = self._loop.create_future()
@@ -260,7 +184,9 @@ class LocalReplicas(Subsystem):
             ):
                 await asyncio.wait((future,), timeout=ACKS_PARKED_AFTER)
                 with nullcontext() if future.done() else context.long_wait:
-                    return await future
+                    held = await future
+            context.timeline.enter(REPLY)
+            return held
         except Overloaded:  # Overloaded is a definite error, but the write is already stored.
             raise self._acks_timeout_error(replica, sequence, acks) from None
         finally:
@@ -273,7 +199,7 @@ class LocalReplicas(Subsystem):
             "far; replication continues in the background",
             shard=replica.shard,
             acks=held,
-            operation_id=operation_id(replica.shard, replica.me, sequence) + self.map.operation_suffix,
+            operation_id=self.responses.operation_id(replica, sequence),
         )
 
     def on_eventual_ack(self, shard: Shard) -> None:
@@ -310,29 +236,14 @@ class LocalReplicas(Subsystem):
     def _moved(self, shard: Shard) -> NoLeader:
         return NoLeader(f"shard {shard} has moved away from {self.me}; try again", shard=shard)
 
-    def check_generation(self, token: bytes) -> None:
-        """Check that this node has the right data for a request with this session token, if any.
-
-        Raises:
-            SessionLost: The token is from another generation of the cluster.
-            Unavailable: Another cluster may have the same id. See `membership.split_restore`.
-        """
-        self.proposer.check_no_split_restore()
-        if token and session.is_of_other_generation(session.decode(token), self.map):
-            raise session.session_lost()
-
-    async def wait_session(
-        self, replica: Replica, seen: kv_pb2.SessionPosition | None, until: Seconds, context: RequestContext
-    ) -> bool:
-        """Wait until the replica has everything that the session has seen.
-
-        Return False if `until` passes first.
+    async def wait_for_session(
+        self, replica: Replica, seen: SessionPosition | None, until: Seconds, context: RequestContext
+    ) -> None:
+        """Wait until the replica has everything that the session has seen, or until `until`.
 
         Raise `SessionLost` as soon as the replica's first entry shows that the token is from another
         generation.
         """
-        if session.is_served_by(replica, seen):
-            return True
         context.timeline.enter(SESSION_WAIT)
         began = self._loop.time()
         with context.long_wait:
@@ -340,7 +251,7 @@ class LocalReplicas(Subsystem):
                 self.proposer.check_serving()
                 now = self._loop.time()
                 if now >= until:
-                    return False
+                    return
                 if now < began + SESSION_POLLED_AFTER:
                     wake_at = began + SESSION_POLLED_AFTER
                     register = ShardWaiters.for_change
@@ -353,19 +264,9 @@ class LocalReplicas(Subsystem):
                 if seen is not None:
                     session.check_history(replica, seen)
         context.timeline.enter(REPLY)
-        return True
 
     # ---- response metadata ---------------------------------------------------------------------------------
 
-    def served(
-        self,
-        replica: Replica,
-        consistency: kv_pb2.Consistency,
-        token: bytes,
-        revision: Index | None = None,
-        writes: dict[Origin, int] | None = None,
-    ) -> kv_pb2.Served:
-        """Return the `Served` metadata of a response. `revision` defaults to the applied index."""
-        return kv_pb2.Served.FromString(
-            self.responses.encode_served(replica, consistency, token, revision, writes)
-        )
+    def served(self, replica: Replica, consistency: int) -> kv_pb2.Served:
+        """Return the `Served` metadata for a response that is a library message."""
+        return kv_pb2.Served.FromString(self.responses.served(replica, consistency, b"").encode())

@@ -1,7 +1,6 @@
 """Admits writes and proposes them to this node's replicas.
 
-A write is either rejected before it changes anything, or handed to its replica. Nothing here waits, so the
-fast path and the slow path share this code.
+A write is either rejected before it changes anything, or handed to its replica. Nothing here waits.
 """
 
 from __future__ import annotations
@@ -9,9 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from kvapi.v1 import replication_pb2
 from kvnode import limits
-from kvnode.codec import kv
+from kvnode.codec.messages import Command
 from kvnode.errors import InvalidRequest, NoSpace, Overloaded, Unavailable
 from kvnode.observability.stages import WAL_QUEUE, Timeline
 from kvnode.protocol.eventual.write import NO_TTL, Ttl
@@ -20,7 +18,7 @@ from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.space import Space
 from kvnode.shard.evaluate import locks_of
-from kvnode.shard.growth import Growth, growth_of
+from kvnode.shard.growth import Growth, growth_of, part_of
 from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
 from kvnode.types import Change, Hlc, Index, NodeName, Shard
@@ -75,6 +73,17 @@ class Proposer:
         if self.refusal:
             raise Unavailable(self.refusal)
 
+    def check_generation(self, token: bytes) -> None:
+        """Check that this node has the right data for a request with this session token, if any.
+
+        Raises:
+            SessionLost: The token is from another generation of the cluster.
+            Unavailable: Another cluster may have the same id. See `membership.split_restore`.
+        """
+        self.check_no_split_restore()
+        if len(token) and session.is_of_other_generation(session.decode(token), self._map):
+            raise session.session_lost()
+
     def stopping_error(self) -> Unavailable:
         """Return the error that clients receive while the node is stopping."""
         return Unavailable(f"{self._me} is stopping; use another node")
@@ -105,9 +114,6 @@ class Proposer:
         if growth is ADDS:
             space.headroom_bytes -= size_bytes
 
-    def _growth_of(self, replica: Replica, command: replication_pb2.Command) -> Growth:
-        return growth_of(command, lambda key: self._frees(replica, key))
-
     def _frees(self, replica: Replica, key: bytes) -> bool:
         """Return True if deleting the key frees space. The key is looked up only while the node is full."""
         if not self._space.is_full:
@@ -116,56 +122,28 @@ class Proposer:
         return version is not None and version.value is not None
 
     def propose(
-        self, replica: Replica, command: replication_pb2.Command, waiter: Any, timeline: Timeline
+        self, replica: Replica, command: Command, waiter: Any, timeline: Timeline
     ) -> Index:
         """Propose a command and return its log index. `waiter` receives the result.
 
         Raise a `KvnodeError` if the write cannot be admitted now.
         """
-        self._admit(replica, is_map=command.HasField("cluster"))
-        if self._may_be_only_copy(replica):
+        self.check_writable()
+        if self._map.is_restoring and command.cluster is None:
+            raise Unavailable(RESTORING_MESSAGE)
+        count = len(replica.proposals) + 1
+        limits.admit(count, limits.PROPOSALS_PER_SHARD_MAX, "writes are waiting", shard=replica.shard)
+        # The only intact copy of a shard must not propose a write to a corrupt row, because it could not apply
+        # the entry.
+        if replica.shard in self.corrupt_shards or len(replica.raft.voters) == 1:
             _verify_rows(replica, command)
         command.hlc = self._clock()
-        if lease_time_ms := replica.lease_time_ms():
-            command.age_ms = lease_time_ms
-        if traceparent := timeline.traceparent:
-            command.traceparent = traceparent
-        return self._propose(
-            replica, command.SerializeToString(), self._growth_of(replica, command), waiter, timeline
-        )
-
-    def propose_put(self, replica: Replica, put: kv.SimpleRequest, waiter: Any, timeline: Timeline) -> Index:
-        """Propose a simple put like `propose`, without building a protobuf message."""
-        self._admit(replica, is_map=False)
-        if self._may_be_only_copy(replica):
-            replica.machine.version(put.key)
-        data = kv.encode_command(put, self._clock(), timeline.traceparent, replica.lease_time_ms())
-        return self._propose(replica, data, ADDS, waiter, timeline)
-
-    def _admit(self, replica: Replica, is_map: bool) -> None:
-        self.check_writable()
-        if self._map.is_restoring and not is_map:
-            raise Unavailable(RESTORING_MESSAGE)
-        limits.admit(
-            len(replica.proposals) + 1,
-            limits.PROPOSALS_PER_SHARD_MAX,
-            "writes are waiting",
-            shard=replica.shard,
-        )
-
-    def _may_be_only_copy(self, replica: Replica) -> bool:
-        """Return True if this replica may have the only intact copy of the shard.
-
-        Such a replica must not propose a write to a corrupt row, because it could not apply the entry.
-        """
-        return replica.shard in self.corrupt_shards or len(replica.raft.voters) == 1
-
-    def _propose(
-        self, replica: Replica, data: bytes, growth: Growth, waiter: Any, timeline: Timeline
-    ) -> Index:
+        command.age_ms = replica.lease_time_ms()
+        command.traceparent = timeline.traceparent
+        data = command.encode()
         size = self._proposal_bytes.total + len(data)
         limits.admit(size, limits.PROPOSED_SIZE_BYTES_MAX, "bytes of writes are waiting", node=self._me)
-        self._check_space(replica, growth, len(data))
+        self._check_space(replica, growth_of(command, lambda key: self._frees(replica, key)), len(data))
         timeline.enter(WAL_QUEUE)
         index = replica.raft.log.last_index + 1
         replica.propose([(waiter, data)])
@@ -221,17 +199,19 @@ class Proposer:
         self.driver.wake(replica.shard)
 
 
-def _verify_rows(replica: Replica, command: replication_pb2.Command) -> None:
+def _verify_rows(replica: Replica, command: Command) -> None:
     """Read the command's rows, so that a corrupt one raises `CorruptRow` before the proposal."""
-    if key := command.put.key or command.delete.key:
-        replica.machine.version(key)
+    machine = replica.machine
+    if command.put is not None:
+        machine.version(command.put.key)
         if command.put.sequential:
-            replica.machine.sequences.next_number(key, replica.applied + 1)
-        return
-    part = command.transact.part if command.HasField("transact") else command.prepare.part
-    for operation in (*part.then, *part.otherwise):
-        if operation.put.sequential:
-            replica.machine.sequences.next_number(operation.put.key, replica.applied + 1)
-    locks = locks_of(part)
-    for key in (*locks.writes, *locks.reads):
-        replica.machine.version(key)
+            machine.sequences.next_number(command.put.key, replica.applied + 1)
+    elif command.delete is not None:
+        machine.version(command.delete.key)
+    elif (part := part_of(command)) is not None:
+        for operation in part.then + part.otherwise:
+            if operation.put is not None and operation.put.sequential:
+                machine.sequences.next_number(operation.put.key, replica.applied + 1)
+        locks = locks_of(part)
+        for key in locks.writes + locks.reads:
+            machine.version(key)

@@ -1,30 +1,23 @@
-"""Encodes the responses to puts and gets, and the `Served` metadata of every response (kv.proto)."""
+"""Builds the `Served` metadata of every response, and the response to a get (kv.proto)."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from librt.strings import BytesWriter
 
 from kvapi.v1 import kv_pb2
-from kvnode.codec import legacy as protobuf
-from kvnode.codec.kv import EVENTUAL, STRONG
-from kvnode.errors import InvalidRequest
-from kvnode.protocol.eventual.write import Write
+from kvnode.codec.messages import GetResponse, KeyValue, Served
 from kvnode.protocol.raft.role import Role
 from kvnode.routing import session
 from kvnode.routing.shard_map import ShardMap
-from kvnode.shard.client_sessions import WriteResult
 from kvnode.shard.read import read_key
 from kvnode.shard.replica import Replica
-from kvnode.shard.sequences import sequential_key
 from kvnode.shard.superseded import operation_id
-from kvnode.types import Hlc, Index, NodeName, Origin, Seconds
+from kvnode.types import EVENTUAL, SESSION, STRONG, Hlc, Index, NodeName, Origin, Seconds
 
-SESSION: Final[int] = kv_pb2.CONSISTENCY_SESSION
 LEADER: Final[int] = kv_pb2.ROLE_LEADER
-ROLES: Final[Mapping[Role, kv_pb2.Role]] = {
+ROLES: Final[Mapping[Role, int]] = {
     Role.FOLLOWER: kv_pb2.ROLE_FOLLOWER,
     Role.PRE_CANDIDATE: kv_pb2.ROLE_CANDIDATE,
     Role.CANDIDATE: kv_pb2.ROLE_CANDIDATE,
@@ -33,17 +26,17 @@ ROLES: Final[Mapping[Role, kv_pb2.Role]] = {
 
 
 class Responses:
-    """Encodes a node's responses. The `token` argument of each method is the request's session token."""
+    """Builds a node's responses. The `token` argument of each method is the request's session token."""
 
     def __init__(
         self, me: NodeName, shard_map: ShardMap, clock: Callable[[], Hlc], time: Callable[[], Seconds]
     ) -> None:
-        self._me = me.encode()
+        self._me = me
         self._map = shard_map
         self._clock = clock
         self._time = time
 
-    def encode_served(
+    def served(
         self,
         replica: Replica,
         consistency: int,
@@ -51,87 +44,60 @@ class Responses:
         revision: Index | None = None,
         writes: dict[Origin, int] | None = None,
         hlc: Hlc = 0,
-    ) -> bytes:
-        """Encode a `Served` message.
+    ) -> Served:
+        """Return the `Served` metadata of an operation.
 
         `revision` is the revision that the operation saw, by default the applied index. `writes` and `hlc`
         are passed to `session.advance`.
         """
-        out = BytesWriter()
         applied = replica.applied
-        protobuf.write_bytes(out, 1, self._me)
-        protobuf.write_varint(out, 2, LEADER if replica.is_leader else ROLES[replica.raft.role])
-        protobuf.write_varint(out, 3, consistency)
-        protobuf.write_varint(out, 4, replica.shard)
-        protobuf.write_varint(out, 5, applied)
-        protobuf.write_fixed64(out, 6, self._clock())
-        if consistency == STRONG:
-            protobuf.write_varint(out, 7, 0, optional=True)
-        elif (staleness := replica.staleness(self._time())) is not None:
-            protobuf.write_varint(out, 7, int(staleness * 1000) + 1)
+        staleness_ms: int | None = 0
+        if consistency != STRONG:
+            staleness = replica.staleness(self._time())
+            staleness_ms = None if staleness is None else int(staleness * 1000) + 1
         seen = applied if revision is None else revision
-        protobuf.write_bytes(out, 8, session.advance(token, replica, self._map.generation, seen, writes, hlc))
-        protobuf.write_varint(out, 9, self._map.epoch)
-        return out.getvalue()
-
-    def encode_put(
-        self, replica: Replica, token: bytes, result: WriteResult, sequence_prefix: bytes = b""
-    ) -> bytes:
-        """Encode the `PutResponse` to a strong put. `sequence_prefix` is the key of a sequential put."""
-        out = BytesWriter()
-        revision = result.revision
-        protobuf.write_varint(out, 1, revision)
-        if sequence_prefix:
-            protobuf.write_bytes(out, 4, sequential_key(sequence_prefix, revision + result.sequence_offset))
-        protobuf.write_message(out, 15, self.encode_served(replica, STRONG, token, revision))
-        return out.getvalue()
-
-    def encode_eventual_put(self, replica: Replica, token: bytes, write: Write, acks: int) -> bytes:
-        """Encode the `PutResponse` to an eventual put."""
-        out = BytesWriter()
-        sequence = write.sequence
-        protobuf.write_bytes(
-            out, 2, (operation_id(replica.shard, replica.me, sequence) + self._map.operation_suffix).encode()
+        return Served(
+            node=self._me,
+            role=LEADER if replica.is_leader else ROLES[replica.raft.role],
+            consistency=consistency,
+            shard=replica.shard,
+            revision=applied,
+            hlc=self._clock(),
+            staleness_ms=staleness_ms,
+            session=session.advance(token, replica, self._map.generation, seen, writes, hlc),
+            epoch=self._map.epoch,
         )
-        protobuf.write_varint(out, 3, acks)
-        protobuf.write_message(
-            out, 15, self.encode_served(replica, EVENTUAL, token, None, {replica.me: sequence}, write.hlc)
-        )
-        return out.getvalue()
 
-    def encode_get(self, replica: Replica, token: bytes, key: bytes, consistency: int) -> bytes:
-        """Read a key and encode the `GetResponse`.
+    def operation_id(self, replica: Replica, sequence: int) -> str:
+        """Return the id of the eventual write that the replica has accepted with this sequence number."""
+        return operation_id(replica.shard, replica.me, sequence) + self._map.operation_suffix
 
-        The caller has checked that the replica may serve the read.
-        """
-        out = BytesWriter()
+    def get(self, replica: Replica, token: bytes, key: bytes, consistency: int) -> GetResponse:
+        """Read a key from a replica that may serve the read."""
         seen = read_key(replica, key, tentative=consistency in (EVENTUAL, SESSION))
-        if seen is not None and (value := seen.version.value) is not None:
-            version = seen.version
-            protobuf.write_varint(out, 1, 1)
-            protobuf.write_bytes(out, 2, value)
-            protobuf.write_varint(out, 3, version.revision)
-            protobuf.write_varint(out, 4, version.create_revision)
-            protobuf.write_varint(out, 5, version.version)
-            protobuf.write_fixed64(out, 6, version.hlc)
-            protobuf.write_varint(out, 7, int(seen.tentative is not None))
-            if seen.ttl_ms is not None:
-                protobuf.write_varint(out, 10, seen.ttl_ms, optional=True)
-            protobuf.write_varint(out, 11, version.lease)
+        if seen is None:
+            return GetResponse(served=self.served(replica, consistency, token))
+        version = seen.version
         # The session token must also cover a tentative delete that the client has seen.
-        writes = {seen.tentative.origin: seen.tentative.sequence} if seen and seen.tentative else None
-        protobuf.write_message(
-            out,
-            15,
-            self.encode_served(
-                replica, consistency, token, writes=writes, hlc=seen.version.hlc if seen else 0
-            ),
+        writes = None if seen.tentative is None else {seen.tentative.origin: seen.tentative.sequence}
+        served = self.served(replica, consistency, token, None, writes, version.hlc)
+        if version.value is None:
+            return GetResponse(served=served)
+        return GetResponse(
+            found=True,
+            value=version.value,
+            revision=version.revision,
+            create_revision=version.create_revision,
+            version=version.version,
+            hlc=version.hlc,
+            tentative=seen.tentative is not None,
+            ttl_ms=seen.ttl_ms,
+            lease=version.lease,
+            served=served,
         )
-        return out.getvalue()
 
 
-def write_result(applied: object) -> WriteResult:
-    """Return a strong write's result. Raise `InvalidRequest` if its request id was used for a transaction."""
-    if not isinstance(applied, WriteResult):
-        raise InvalidRequest("request", "this request id was already used for a transaction; use a new id")
-    return applied
+def add_text(response: GetResponse | KeyValue, key: bytes) -> None:
+    """Set `key_text` and `value_text` in a response, replacing bytes that are not valid UTF-8."""
+    response.key_text = key.decode(errors="replace")
+    response.value_text = response.value.decode(errors="replace")

@@ -10,18 +10,16 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from google.protobuf.message import DecodeError
-from librt.strings import BytesWriter
 
-from kvapi.v1 import kv_pb2
 from kvnode import limits
-from kvnode.codec import legacy as protobuf
+from kvnode.codec.messages import OriginPosition, SessionPosition, SessionToken
 from kvnode.errors import InvalidRequest, SessionLost
 from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.replica import Replica
 from kvnode.types import Hlc, Index, Origin, Shard
 
 
-def decode(token: bytes) -> kv_pb2.SessionToken:
+def decode(token: bytes) -> SessionToken:
     """Parse a session token. Raise `InvalidRequest` if it is malformed or too large.
 
     A shard may occur more than once, because clients concatenate the tokens of concurrent operations.
@@ -35,32 +33,32 @@ def decode(token: bytes) -> kv_pb2.SessionToken:
     return _parse(token)
 
 
-def _parse(token: bytes) -> kv_pb2.SessionToken:
+def _parse(token: bytes) -> SessionToken:
     try:
-        return kv_pb2.SessionToken.FromString(token)
+        return SessionToken.decode(token)
     except DecodeError as error:
         raise InvalidRequest("session", "not a valid session token; start a new session") from error
 
 
-def position(token: kv_pb2.SessionToken, shard: Shard) -> kv_pb2.SessionPosition | None:
+def position(token: SessionToken, shard: Shard) -> SessionPosition | None:
     """Return the session's merged position in a shard, or None if the token has none."""
     positions = [p for p in token.positions if p.shard == shard]
     return _merge_positions(positions) if positions else None
 
 
-def _by_shard(token: kv_pb2.SessionToken) -> dict[Shard, kv_pb2.SessionPosition]:
+def _by_shard(token: SessionToken) -> dict[Shard, SessionPosition]:
     """Return the merged position of each shard. A token may have many positions, so this makes one pass."""
-    positions: dict[Shard, list[kv_pb2.SessionPosition]] = {}
+    positions: dict[Shard, list[SessionPosition]] = {}
     for entry in token.positions:
         positions.setdefault(entry.shard, []).append(entry)
     return {shard: _merge_positions(group) for shard, group in positions.items()}
 
 
-def _merge_positions(positions: list[kv_pb2.SessionPosition]) -> kv_pb2.SessionPosition:
+def _merge_positions(positions: list[SessionPosition]) -> SessionPosition:
     shard = positions[0].shard
     if len(positions) < 2:
         return positions[0]
-    merged = kv_pb2.SessionPosition(
+    merged = SessionPosition(
         shard=shard,
         revision=max(p.revision for p in positions),
         hlc=max(p.hlc for p in positions),
@@ -72,11 +70,11 @@ def _merge_positions(positions: list[kv_pb2.SessionPosition]) -> kv_pb2.SessionP
         known = Origin(origin.node, origin.incarnation)
         needed[known] = max(needed.get(known, 0), origin.sequence)
     for known, sequence in needed.items():
-        merged.origins.add(node=known.node, incarnation=known.incarnation, sequence=sequence)
+        merged.origins.append(OriginPosition(node=known.node, incarnation=known.incarnation, sequence=sequence))
     return merged
 
 
-def is_of_other_generation(token: kv_pb2.SessionToken, shard_map: ShardMap) -> bool:
+def is_of_other_generation(token: SessionToken, shard_map: ShardMap) -> bool:
     """Return True if any position is from another generation, whose log indexes do not apply here.
 
     Every position that a node issues has a generation. The SDK appends positions without one, which only tell
@@ -93,7 +91,7 @@ def session_lost() -> SessionLost:
     )
 
 
-def check_history(replica: Replica, seen: kv_pb2.SessionPosition) -> None:
+def check_history(replica: Replica, seen: SessionPosition) -> None:
     """Raise `SessionLost` if the position belongs to another generation of the replica's shard.
 
     A replica can check this locally once it has applied its first entry. Comparing log indexes would not
@@ -103,7 +101,7 @@ def check_history(replica: Replica, seen: kv_pb2.SessionPosition) -> None:
         raise session_lost()
 
 
-def is_served_by(replica: Replica, seen: kv_pb2.SessionPosition | None) -> bool:
+def is_served_by(replica: Replica, seen: SessionPosition | None) -> bool:
     """Return True if the replica has everything that the session has seen of its shard."""
     if seen is None:
         return True
@@ -134,48 +132,38 @@ def advance(
     if not token:
         return _encode(replica, generation, revision, writes, hlc)
     known = _by_shard(decode(token))
-    seen = known.pop(replica.shard, None) or kv_pb2.SessionPosition()
+    seen = known.pop(replica.shard, None) or SessionPosition()
     needed = {Origin(o.node, o.incarnation): o.sequence for o in seen.origins}
     for origin, sequence in (writes or {}).items():
         needed[origin] = max(needed.get(origin, 0), sequence)
-    others: bytes = kv_pb2.SessionToken(positions=known.values()).SerializeToString() if known else b""
+    others = SessionToken(positions=list(known.values())).encode()
     return others + _encode(replica, generation, max(seen.revision, revision), needed, max(seen.hlc, hlc))
 
 
 def merge(tokens: Iterable[bytes]) -> bytes:
     """Merge tokens into one token that has one position for each shard."""
     combined = _parse(b"".join(tokens))
-    return kv_pb2.SessionToken(positions=_by_shard(combined).values()).SerializeToString()
+    return SessionToken(positions=list(_by_shard(combined).values())).encode()
 
 
 def _encode(
     replica: Replica, generation: int, revision: Index, needed: dict[Origin, int] | None, hlc: Hlc
 ) -> bytes:
     """Encode a token with a single position."""
-    origins: list[bytes] = []
+    origins: list[OriginPosition] = []
     if needed is not None:
         for origin, sequence in needed.items():
             # The applied index covers every write that this replica has applied.
             if replica.machine.sequenced[origin] >= sequence:
                 revision = max(revision, replica.applied)
             else:
-                origins.append(_encode_origin(origin, sequence))
-    seen = BytesWriter()
-    token = BytesWriter()
-    protobuf.write_varint(seen, 1, replica.shard)
-    protobuf.write_varint(seen, 2, revision)
-    for encoded in origins:
-        protobuf.write_message(seen, 3, encoded)
-    protobuf.write_fixed64(seen, 4, hlc)
-    protobuf.write_fixed64(seen, 5, replica.machine.generation)
-    protobuf.write_varint(seen, 8, generation)
-    protobuf.write_message(token, 1, seen.getvalue())
-    return token.getvalue()
-
-
-def _encode_origin(origin: Origin, sequence: int) -> bytes:
-    out = BytesWriter()
-    protobuf.write_bytes(out, 1, origin.node.encode())
-    protobuf.write_varint(out, 2, origin.incarnation)
-    protobuf.write_varint(out, 3, sequence)
-    return out.getvalue()
+                origins.append(OriginPosition(node=origin.node, incarnation=origin.incarnation, sequence=sequence))
+    seen = SessionPosition(
+        shard=replica.shard,
+        revision=revision,
+        origins=origins,
+        hlc=hlc,
+        history=replica.machine.generation,
+        generation=generation,
+    )
+    return SessionToken(positions=[seen]).encode()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Final
 
 from kvnode.observability.stages import UNTIMED, Timeline
@@ -29,11 +28,17 @@ class LongWait:
     This base class does no accounting. A subclass raises `Overloaded` on entry if too many operations wait.
     """
 
-    def __enter__(self) -> None:
+    def park(self) -> None:
         """Begin to wait."""
 
-    def __exit__(self, kind: object, error: object, traceback: object) -> None:
+    def unpark(self) -> None:
         """End the wait."""
+
+    def __enter__(self) -> None:
+        self.park()
+
+    def __exit__(self, kind: object, error: object, traceback: object) -> None:
+        self.unpark()
 
     def hold(self, size_bytes: int) -> None:
         """Count bytes that the request retains. Raise `Overloaded` if it is parked and they do not fit."""
@@ -42,42 +47,56 @@ class LongWait:
 UNACCOUNTED: Final = LongWait()
 
 
-@dataclass(frozen=True, slots=True)
 class RequestContext:
-    """The deadline, hop count, timeline and user of a request."""
+    """The deadline, hop count, timeline and user of a request. Treat it as immutable."""
 
-    deadline: Seconds
-    """The event loop time at which waits end.
+    def __init__(
+        self,
+        deadline: Seconds,
+        hops: int = 0,
+        timeline: Timeline = UNTIMED,
+        long_wait: LongWait = UNACCOUNTED,
+        caller_deadline: Seconds = 0.0,
+        user: str = "",
+        is_renewal: bool = False,
+    ) -> None:
+        self.deadline = deadline
+        """The event loop time at which waits end.
 
-    For a client's request, this is `caller_deadline`, but at most `limits.REQUEST_WAIT_S_MAX` after arrival.
-    """
-    hops: int = 0
-    timeline: Timeline = UNTIMED
-    """Records the stages in which the request spends its time."""
-    long_wait: LongWait = UNACCOUNTED
-    """Enter this around a long wait, so that admission control counts the request as parked."""
-    caller_deadline: Seconds = 0.0
-    """The client's deadline minus the response margin, or 0. Work may last until then, but waits may not."""
-    user: str = ""
-    """Empty for an anonymous caller, and for a request that another node has forwarded."""
-    is_renewal: bool = False
-    """True for a lease renewal, which has a limit per caller instead of the shared ones (invariant 21)."""
+        For a client's request, this is `caller_deadline`, but at most `limits.REQUEST_WAIT_S_MAX` after arrival.
+        """
+        self.hops = hops
+        self.timeline = timeline
+        """Records the stages in which the request spends its time."""
+        self.traced_by = timeline
+        """The timeline whose trace is continued by calls to other nodes, even if `timeline` is `UNTIMED`."""
+        self.long_wait = long_wait
+        """Enter this around a long wait, so that admission control counts the request as parked."""
+        self.caller_deadline = caller_deadline
+        """The client's deadline minus the response margin, or 0. Work may last until then, but waits may not."""
+        self.user = user
+        """Empty for an anonymous caller, and for a request that another node has forwarded."""
+        self.is_renewal = is_renewal
+        """True for a lease renewal, which has a limit per caller instead of the shared ones (invariant 21)."""
 
     def untimed(self) -> RequestContext:
         """Return the context for a concurrent part of the request, whose stages are not recorded."""
-        return self.with_timeline(UNTIMED)
+        context = self.with_timeline(UNTIMED)
+        context.traced_by = self.traced_by
+        return context
 
     def with_timeline(self, timeline: Timeline) -> RequestContext:
         """Return the context of a part of the request that has its own timeline."""
         return RequestContext(
-            self.deadline,
-            self.hops,
-            timeline,
-            self.long_wait,
-            self.caller_deadline,
-            self.user,
-            self.is_renewal,
+            self.deadline, self.hops, timeline, self.long_wait, self.caller_deadline, self.user, self.is_renewal
         )
+
+    def with_deadline(self, deadline: Seconds) -> RequestContext:
+        """Return the context of a step of the request that has its own deadline."""
+        context = self.with_timeline(self.timeline)
+        context.traced_by = self.traced_by
+        context.deadline = deadline
+        return context
 
     @property
     def may_forward(self) -> bool:

@@ -1,10 +1,12 @@
-"""A group of background tasks that are stopped together."""
+"""A group of background tasks that are stopped together, and a bridge from coroutines to callbacks."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
+
+from kvnode.invariant import InvariantViolated
 
 
 class BackgroundTasks:
@@ -48,3 +50,16 @@ class BackgroundTasks:
         """Close the group and wait for the running tasks."""
         self.closed = True
         await asyncio.gather(*self._tasks, return_exceptions=True)
+
+
+async def deliver(wait: Callable[[], Awaitable[Any]], callback: Callable[[Any], None]) -> None:
+    """Await `wait()`, and pass its result or exception to `callback` before any other code runs.
+
+    If the task is cancelled, `callback` is not called.
+    """
+    try:
+        outcome = await wait()
+    except (Exception, InvariantViolated) as error:
+        outcome = error
+    callback(outcome)
+    del outcome  # An error's traceback refers to this frame, which would be a reference cycle.

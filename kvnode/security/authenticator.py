@@ -18,8 +18,7 @@ from kvcommon.addresses import is_loopback
 from kvcommon.credential_expiry import Expiry, most_urgent
 from kvcommon.credentials import TOKEN_FORM
 from kvnode.config.settings import Security
-from kvnode.errors import PermissionDenied, Unauthenticated, Unavailable
-from kvnode.observability.rpc import ACCESS_EPOCH, HOPS
+from kvnode.errors import Unauthenticated, Unavailable
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_of, node_of
 from kvnode.security.active_calls import ActiveCalls
 from kvnode.security.audit import FIRST_USE, Audit
@@ -93,34 +92,18 @@ class Authenticator:
 
         Raises:
             Unauthenticated: The credentials are missing, unknown or expired.
-            PermissionDenied: A client sent a header that only nodes may send.
-            Unavailable: This node or the forwarding node does not have the current access rules.
+            Unavailable: This node does not have the current access rules.
         """
         authorization = ""
-        is_forwarded = False
-        epoch = "0"
         for key, value in metadata:
             if key == "authorization":
                 authorization = value
-            elif key == HOPS:
-                is_forwarded = True
-            elif key == ACCESS_EPOCH:
-                epoch = value
         if self.tls is None and "kvt_" not in authorization:
-            caller = ANONYMOUS
-        elif b"ssl" not in connection.get("transport_security_type", ()) and self._accept_as_anonymous(
-            authorization, peer
-        ):
-            caller = ANONYMOUS
-        else:
-            caller = self._verify_credential(connection, authorization, peer)
-        if is_forwarded and not caller.permissions.peer:
-            raise PermissionDenied(f"{caller} may not send the header {HOPS}: only nodes forward requests")
-        if is_forwarded and epoch.isdecimal() and int(epoch[:20]) < self.rules.epoch:
-            raise Unavailable(
-                "the access rules have changed since the forwarding node authorized the request; try again"
-            )
-        return caller
+            return ANONYMOUS
+        is_plaintext = b"ssl" not in connection.get("transport_security_type", ())
+        if is_plaintext and self._accept_as_anonymous(authorization, peer):
+            return ANONYMOUS
+        return self._verify_credential(connection, authorization, peer)
 
     def _verify_credential(
         self, connection: Mapping[str, Sequence[bytes]], authorization: str, peer: str

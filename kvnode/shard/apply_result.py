@@ -11,20 +11,28 @@ from kvnode.shard.transaction_table import AlreadyResolved, Locked, TxnOutcome, 
 from kvnode.types import Origin, Value
 
 
-class Decision(NamedTuple):
+class Decision(Value):
     """The outcome of a transaction as recorded in the shard's log."""
 
-    outcome: TxnOutcome
-    executed: bytes | None = None
-    """If it aborted because the client's request had already been executed, the earlier serialized
-    `TxnResponse`.
-    """
-    refused: KvnodeError | None = None
-    """The error if it aborted because the request id has expired or belongs to a request that was not a
-    transaction.
-    """
-    forgotten: bool = False
-    """True if the transaction is so old that the shard no longer knows its outcome."""
+    __slots__ = ("executed", "forgotten", "outcome", "refused")
+
+    def __init__(
+        self,
+        outcome: TxnOutcome,
+        executed: bytes | None = None,
+        refused: KvnodeError | None = None,
+        forgotten: bool = False,
+    ) -> None:
+        self.outcome = outcome
+        self.executed = executed
+        """The earlier serialized `TxnResponse`, if the client's request had already been executed."""
+        self.refused = refused
+        """The error if the request id has expired, or belongs to a request that was not a transaction."""
+        self.forgotten = forgotten
+        """True if the transaction is so old that the shard no longer knows its outcome."""
+
+    def _fields(self) -> tuple[object, ...]:
+        return self.outcome, self.executed, self.refused, self.forgotten
 
 
 class Expired(NamedTuple):

@@ -21,9 +21,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from kvapi.v1 import kv_pb2, replication_pb2
+from kvapi.v1 import replication_pb2
 from kvnode import limits
-from kvnode.codec import kv
+from kvnode.codec.messages import RequestId
 from kvnode.errors import CompareFailed, SessionExpired
 from kvnode.types import Hlc, Index, Value
 
@@ -74,7 +74,6 @@ class CompareFailure(NamedTuple):
         return CompareFailed(self.message, revision=self.revision)
 
 
-RequestId = kv.RequestId | kv_pb2.RequestId
 Result = WriteResult | CompareFailure | TxnResult
 """A result that is remembered for retries."""
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvapi.v1 import kv_pb2
+from kvnode.codec.messages import IncrementRequest
 from kvnode.errors import NotANumber
 from kvnode.shard.version import Version
 from kvnode.types import Change
@@ -36,11 +36,11 @@ def number_of(key: bytes, version: Version | None) -> int:
     return number
 
 
-def added(request: kv_pb2.IncrementRequest, number: int) -> int | None:
+def added(request: IncrementRequest, number: int) -> int | None:
     """Return `number` plus the request's increment, or None if the sum is out of bounds."""
-    total = number + (request.by if request.HasField("by") else 1)
-    low = request.min if request.HasField("min") else NUMBER_MIN
-    high = request.max if request.HasField("max") else NUMBER_MAX
+    total = number + (1 if request.by is None else request.by)
+    low = NUMBER_MIN if request.min is None else request.min
+    high = NUMBER_MAX if request.max is None else request.max
     return total if low <= total <= high else None
 
 

@@ -6,13 +6,27 @@ part's results and the number of rows that it scans are bounded.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from typing import Final, NamedTuple, Protocol
+from collections.abc import Iterator
+from typing import Final, Protocol
 
 import xxhash
 
-from kvapi.v1 import kv_pb2, two_phase_commit_pb2
+from kvapi.v1 import kv_pb2
 from kvnode import limits
+from kvnode.codec.messages import (
+    BatchOperation,
+    BatchResult,
+    Compare,
+    DeleteResponse,
+    GetResponse,
+    IncrementRequest,
+    IncrementResponse,
+    KeyValue,
+    PutResponse,
+    RangeRequest,
+    RangeResponse,
+    TransactionPart,
+)
 from kvnode.errors import InvalidRequest
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.shard.counters import added, number_of
@@ -20,9 +34,12 @@ from kvnode.shard.expiry import Expiry
 from kvnode.shard.version import Version
 from kvnode.types import Index
 
-EQUAL: Final = (kv_pb2.COMPARE_OPERATOR_UNSPECIFIED, kv_pb2.COMPARE_OPERATOR_EQUAL)
-Operations = Iterable[kv_pb2.BatchOperation]
-Results = list[kv_pb2.BatchResult]
+EQUAL: Final[int] = kv_pb2.COMPARE_OPERATOR_EQUAL
+NOT_EQUAL: Final[int] = kv_pb2.COMPARE_OPERATOR_NOT_EQUAL
+GREATER: Final[int] = kv_pb2.COMPARE_OPERATOR_GREATER
+
+Operations = list[BatchOperation]
+Results = list[BatchResult]
 
 
 class State(Protocol):
@@ -41,51 +58,54 @@ def prefix_interval(prefix: bytes) -> Interval:
     return Interval(prefix, stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else None)
 
 
-def written_keys(operations: Operations, sequence_suffix: bytes = b"") -> Iterator[bytes]:
-    """Yield the keys that the operations may write, appending `sequence_suffix` for sequential puts."""
+def written_keys(operations: Operations, sequence_suffix: bytes = b"") -> list[bytes]:
+    """Return the keys that the operations may write, appending `sequence_suffix` for sequential puts."""
+    keys: list[bytes] = []
     for operation in operations:
-        which = operation.WhichOneof("operation")
-        if which == "put":
-            yield operation.put.key + sequence_suffix if operation.put.sequential else operation.put.key
-        elif which == "delete":
-            yield operation.delete.key
-        elif which == "increment":
-            yield operation.increment.key
+        if (put := operation.put) is not None:
+            keys.append(put.key + sequence_suffix if put.sequential else put.key)
+        elif operation.delete is not None:
+            keys.append(operation.delete.key)
+        elif operation.increment is not None:
+            keys.append(operation.increment.key)
+    return keys
 
 
-class Write(NamedTuple):
+class Write:
     """A write to one key. `value` is None for a delete, and `lifetime` is the new expiry time and lease."""
 
-    key: bytes
-    value: bytes | None
-    old: Version | None
-    lifetime: tuple[int, int] = (0, 0)
+    def __init__(
+        self, key: bytes, value: bytes | None, old: Version | None, lifetime: tuple[int, int]
+    ) -> None:
+        self.key = key
+        self.value = value
+        self.old = old
+        self.lifetime = lifetime
 
 
-def effects_of(operations: Operations, state: State) -> Iterator[Write]:
-    """Yield the writes that the operations perform."""
+def effects_of(operations: Operations, state: State) -> list[Write]:
+    """Return the writes that the operations perform."""
+    writes: list[Write] = []
     for operation in operations:
-        which = operation.WhichOneof("operation")
-        if which == "put":
-            put = operation.put
+        if (put := operation.put) is not None:
             old = state.version(put.key)
             lifetime = state.expiry.lifetime(put.ttl_ms, put.lease, old if put.keep_ttl else None)
-            yield Write(put.key, put.value, old, lifetime)
-        elif which == "delete":
-            yield Write(operation.delete.key, None, state.version(operation.delete.key))
-        elif which == "increment":
-            increment = operation.increment
+            writes.append(Write(put.key, put.value, old, lifetime))
+        elif (delete := operation.delete) is not None:
+            writes.append(Write(delete.key, None, state.version(delete.key), (0, 0)))
+        elif (increment := operation.increment) is not None:
             old = state.version(increment.key)
             total = added(increment, number_of(increment.key, old))
             if total is not None:
                 kept = old if keeps_ttl(increment) else None
                 lifetime = state.expiry.lifetime(increment.ttl_ms, 0, kept)
-                yield Write(increment.key, b"%d" % total, old, lifetime)
+                writes.append(Write(increment.key, b"%d" % total, old, lifetime))
+    return writes
 
 
-def keeps_ttl(increment: kv_pb2.IncrementRequest) -> bool:
+def keeps_ttl(increment: IncrementRequest) -> bool:
     """Return whether the increment keeps the key's expiry time or lease, which is the default."""
-    return increment.keep_ttl or not increment.HasField("keep_ttl")
+    return increment.keep_ttl is None or increment.keep_ttl
 
 
 def check_puts(operations: Operations, state: State) -> None:
@@ -97,8 +117,10 @@ def check_puts(operations: Operations, state: State) -> None:
     """
     for operation in operations:
         put = operation.put
+        if put is None:
+            continue
         state.expiry.check_lease(put.key, put.lease)
-        if put.sequential and list(written_keys(operations)).count(put.key) > 1:
+        if put.sequential and written_keys(operations).count(put.key) > 1:
             raise InvalidRequest(
                 "then",
                 f"a sequential put was assigned the key {put.key!r}, which another operation in the same "
@@ -106,33 +128,33 @@ def check_puts(operations: Operations, state: State) -> None:
             )
 
 
-def locks_of(part: two_phase_commit_pb2.TransactionPart, sequence_suffix: bytes = b"") -> Locks:
+def locks_of(part: TransactionPart | None, sequence_suffix: bytes = b"") -> Locks:
     """Return the locks that the part needs, whichever branch is taken.
 
     Until the part is applied, the keys of its sequential puts have no suffix. Pass
     `StateMachine.sequence_suffix` in that case.
     """
-    writes: dict[bytes, None] = {}
+    if part is None:
+        return Locks()
+    operations = part.then + part.otherwise
+    writes: dict[bytes, None] = {key: None for key in written_keys(operations, sequence_suffix)}
     reads: dict[bytes, None] = {compare.key: None for compare in part.compare}
     ranges: dict[Interval, None] = {}
-    for operations in (part.then, part.otherwise):
-        for operation in operations:
-            which = operation.WhichOneof("operation")
-            if which == "get":
-                reads[operation.get.key] = None
-            elif which == "range":
-                ranges[prefix_interval(operation.range.prefix)] = None
-        writes.update(dict.fromkeys(written_keys(operations, sequence_suffix)))
-    return Locks(tuple(writes), tuple(key for key in reads if key not in writes), tuple(ranges))
+    for operation in operations:
+        if operation.get is not None:
+            reads[operation.get.key] = None
+        elif operation.range is not None:
+            ranges[prefix_interval(operation.range.prefix)] = None
+    return Locks(tuple(writes), tuple([key for key in reads if key not in writes]), tuple(ranges))
 
 
-def can_never_match(state: State, part: two_phase_commit_pb2.TransactionPart) -> bool:
+def can_never_match(state: State, part: TransactionPart) -> bool:
     """Return True if one of the part's revision comparisons can never succeed again.
 
     A key's revision only grows, even when the key is deleted and created again.
     """
     for compare in part.compare:
-        if compare.revision and compare.operator in EQUAL:
+        if compare.revision and (compare.operator or EQUAL) == EQUAL:
             version = state.version(compare.key)
             if version is not None and version.revision > compare.revision:
                 return True
@@ -145,7 +167,7 @@ class ReadSet:
     def __init__(self, state: State) -> None:
         self._state = state
         self._rows_left = limits.RANGE_ROWS_SCANNED_MAX
-        self._digest = xxhash.xxh3_64()
+        self._reads: list[tuple[bytes, Index]] = []
         self.newest: Index = 0
         """The highest log index of any version read. A missing key counts as written at the GC threshold."""
 
@@ -155,33 +177,35 @@ class ReadSet:
 
         It stays the same as long as none of the keys changes.
         """
-        return self._digest.intdigest()
+        digest = xxhash.xxh3_64()
+        for key, index in self._reads:
+            digest.update(b"%d %d " % (len(key), index) + key)
+        return digest.intdigest()
 
     def _record_read(self, key: bytes, version: Version | None) -> None:
         # A missing key may have been written, deleted and garbage-collected. A higher GC threshold is the
         # only trace of that.
         index = version.effective_index if version is not None else self._state.gc_threshold
         self.newest = max(self.newest, index)
-        self._digest.update(b"%d %d " % (len(key), index) + key)
+        self._reads.append((key, index))
 
     def _version(self, key: bytes) -> Version | None:
         version = self._state.version(key)
         self._record_read(key, version)
         return version
 
-    def matches(self, compares: Iterable[kv_pb2.Compare], then: Operations = ()) -> bool:
+    def matches(self, compares: list[Compare], then: Operations) -> bool:
         """Return True if all comparisons hold and the increments in `then` stay within their bounds.
 
         Raises:
             NotANumber: A key that is compared as a number or incremented is not a valid counter.
         """
         outcomes = [_holds(compare, self._version(compare.key)) for compare in compares]
-        increments = (operation.increment for operation in then if operation.HasField("increment"))
-        sums = [
-            added(increment, number_of(increment.key, self._version(increment.key)))
-            for increment in increments
-        ]
-        return all(outcomes) and None not in sums
+        for operation in then:
+            if (increment := operation.increment) is not None:
+                total = added(increment, number_of(increment.key, self._version(increment.key)))
+                outcomes.append(total is not None)
+        return all(outcomes)
 
     def results(self, operations: Operations, revision: Index) -> Results:
         """Return the results that the operations have if they take effect at `revision`.
@@ -192,23 +216,20 @@ class ReadSet:
         results: Results = []
         size = 0
         for operation in operations:
-            which = operation.WhichOneof("operation")
-            if which == "put":
-                result = kv_pb2.BatchResult(put=kv_pb2.PutResponse(revision=revision))
-                if operation.put.sequential:
-                    result.put.key = operation.put.key
-            elif which == "delete":
+            if (put := operation.put) is not None:
+                result = BatchResult(put=PutResponse(revision=revision, key=put.key if put.sequential else b""))
+            elif operation.delete is not None:
                 version = self._version(operation.delete.key)
                 found = version is not None and version.value is not None
-                result = kv_pb2.BatchResult(delete=kv_pb2.DeleteResponse(found=found, revision=revision))
-            elif which == "increment":
-                result = kv_pb2.BatchResult(increment=self._increment(operation.increment, revision))
-            elif which == "get":
-                version = self._version(operation.get.key)
-                result = kv_pb2.BatchResult(get=get_response(version, self._state.expiry))
+                result = BatchResult(delete=DeleteResponse(found=found, revision=revision))
+            elif operation.increment is not None:
+                result = BatchResult(increment=self._increment(operation.increment, revision))
             else:
-                result = kv_pb2.BatchResult(range=self._range(operation.range))
-            size += result.ByteSize()
+                if operation.get is not None:
+                    result = BatchResult(get=get_response(self._version(operation.get.key), self._state.expiry))
+                else:
+                    result = BatchResult(range=self._range(operation.range or RangeRequest()))
+                size += len(result.encode())
             if size > limits.TRANSACTION_RESULTS_SIZE_BYTES_MAX:
                 raise InvalidRequest(
                     "then",
@@ -218,19 +239,19 @@ class ReadSet:
             results.append(result)
         return results
 
-    def _increment(self, request: kv_pb2.IncrementRequest, revision: Index) -> kv_pb2.IncrementResponse:
+    def _increment(self, request: IncrementRequest, revision: Index) -> IncrementResponse:
         version = self._version(request.key)
         number = number_of(request.key, version)
         total = added(request, number)
         if total is not None:
-            return kv_pb2.IncrementResponse(value=total, revision=revision)
+            return IncrementResponse(value=total, revision=revision)
         found = version is not None and version.value is not None
-        return kv_pb2.IncrementResponse(
+        return IncrementResponse(
             value=number, out_of_bounds=True, revision=version.revision if version and found else 0
         )
 
-    def _range(self, request: kv_pb2.RangeRequest) -> kv_pb2.RangeResponse:
-        response = kv_pb2.RangeResponse()
+    def _range(self, request: RangeRequest) -> RangeResponse:
+        response = RangeResponse()
         limit = request.limit or limits.RANGE_LIMIT_DEFAULT
         size = 0
         last = b""
@@ -255,7 +276,7 @@ class ReadSet:
             self._record_read(key, version)
             if version.value is not None:
                 size += len(key) + len(value)
-                response.items.add(
+                item = KeyValue(
                     key=key,
                     value=value,
                     revision=version.revision,
@@ -265,44 +286,44 @@ class ReadSet:
                     ttl_ms=self._state.expiry.left_ms(version),
                     lease=version.lease,
                 )
+                response.items.append(item)
         response.count = len(response.items)
         return response
 
 
-def _holds(compare: kv_pb2.Compare, version: Version | None) -> bool:
+def _holds(compare: Compare, version: Version | None) -> bool:
     exists = version is not None and version.value is not None
-    operand = compare.WhichOneof("operand")
-    operator = compare.operator
-    equal = operator in EQUAL
+    operator = compare.operator or EQUAL
+    equal = operator == EQUAL
     actual: bytes | int
     expected: bytes | int
-    if operand == "exists":
-        return (exists == compare.exists) is equal
-    if operand == "revision":
+    if compare.exists is not None:
+        return (exists == compare.exists) == equal
+    if compare.revision is not None:
         actual = version.revision if version is not None and exists else 0
         expected = compare.revision
-    elif operand == "number":
+    elif compare.number is not None:
         actual = number_of(compare.key, version)
         expected = compare.number
     else:
         if version is None or version.value is None:
-            return operator == kv_pb2.COMPARE_OPERATOR_NOT_EQUAL
+            return operator == NOT_EQUAL
         actual = version.value
-        expected = compare.value
+        expected = compare.value or b""
     if equal:
         return actual == expected
-    if operator == kv_pb2.COMPARE_OPERATOR_NOT_EQUAL:
+    if operator == NOT_EQUAL:
         return actual != expected
     # The operands are either both bytes or both integers.
     greater: bool = actual > expected  # type: ignore[operator]
-    return greater if operator == kv_pb2.COMPARE_OPERATOR_GREATER else not greater and actual != expected
+    return greater if operator == GREATER else not greater and actual != expected
 
 
-def get_response(version: Version | None, expiry: Expiry) -> kv_pb2.GetResponse:
+def get_response(version: Version | None, expiry: Expiry) -> GetResponse:
     """Return the `GetResponse` for a stored version."""
     if version is None or version.value is None:
-        return kv_pb2.GetResponse(found=False)
-    return kv_pb2.GetResponse(
+        return GetResponse(found=False)
+    return GetResponse(
         found=True,
         value=version.value,
         revision=version.revision,

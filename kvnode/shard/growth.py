@@ -10,7 +10,7 @@ from enum import Enum
 
 from google.protobuf.message import DecodeError
 
-from kvapi.v1 import replication_pb2
+from kvnode.codec.messages import Command, TransactionPart
 
 
 class Growth(Enum):
@@ -28,23 +28,29 @@ class Growth(Enum):
     """
 
 
-def growth_of(command: replication_pb2.Command, exists: Callable[[bytes], bool]) -> Growth:
+def part_of(command: Command) -> TransactionPart | None:
+    """Return the part of a transaction that the command executes or prepares, if any."""
+    if command.transact is not None:
+        return command.transact.part
+    return None if command.prepare is None else command.prepare.part
+
+
+def growth_of(command: Command, exists: Callable[[bytes], bool]) -> Growth:
     """Classify a command. `exists` returns whether a key currently has a value."""
-    operation = command.WhichOneof("operation")
-    if operation in ("put", "grant"):
+    if command.put is not None or command.grant is not None:
         return Growth.ADDS
-    if operation == "delete":
+    if command.delete is not None:
         return Growth.FREES if exists(command.delete.key) else Growth.RESIDUE
-    if operation not in ("transact", "prepare"):
+    part = part_of(command)
+    if part is None:
         return Growth.ESSENTIAL
-    part = command.transact.part if operation == "transact" else command.prepare.part
     # Either branch may be taken, and the comparisons are evaluated only when the entry is applied.
-    operations = [*part.then, *part.otherwise]
-    kinds = {item.WhichOneof("operation") for item in operations}
-    if kinds & {"put", "increment"}:
+    operations = part.then + part.otherwise
+    if any(item.put is not None or item.increment is not None for item in operations):
         return Growth.ADDS
     # The results of reads are stored with the client's session, and can be larger than what is deleted.
-    if kinds == {"delete"} and any(exists(item.delete.key) for item in operations):
+    deleted = [item.delete.key for item in operations if item.delete is not None]
+    if len(deleted) == len(operations) and any(exists(key) for key in deleted):
         return Growth.FREES
     return Growth.RESIDUE
 
@@ -52,10 +58,9 @@ def growth_of(command: replication_pb2.Command, exists: Callable[[bytes], bool])
 def adds_data(entry_data: bytes) -> bool:
     """Return True if applying a log entry may store a value or a lease."""
     try:
-        command = replication_pb2.Command.FromString(entry_data)
+        command = Command.decode(entry_data)
     except DecodeError:
         return True
-    return (
-        any(not write.deletion for write in command.sequence.writes)
-        or growth_of(command, bool) is Growth.ADDS
-    )
+    if command.sequence is not None:
+        return any(not write.deletion for write in command.sequence.writes)
+    return growth_of(command, bool) is Growth.ADDS

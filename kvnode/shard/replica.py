@@ -13,11 +13,12 @@ from typing import Final, TypeVar
 
 from kvapi.v1 import failure_detection_pb2, replication_pb2
 from kvnode import limits
+from kvnode.codec.messages import Command, SequenceCommand
 from kvnode.errors import CorruptRow, KvnodeError, NoLeader, OutcomeUnknown
 from kvnode.invariant import invariant
 from kvnode.protocol.eventual.pending import UNLIMITED, PendingWrites
 from kvnode.protocol.eventual.watermarks import EVERYTHING
-from kvnode.protocol.eventual.write import NO_TTL, Sequencing, Ttl, Write
+from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.lease_clock import LeaseClock
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuration
@@ -468,7 +469,9 @@ class Replica:
         if self._applied_term_start and self.applied >= raft.commit:
             self._all_applied = (raft.term, now)
         while self.takes_proposals and (writes := self._sequencer.next(now, self.room)):
-            leader.propose(raft, [Sequencing(self.clock(), writes, self.lease_time_ms()).encode()])
+            sequencing = SequenceCommand(writes=[write.to_message() for write in writes])
+            command = Command(hlc=self.clock(), sequence=sequencing, age_ms=self.lease_time_ms())
+            leader.propose(raft, [command.encode()])
         for read in raft.out_reads:
             if read.index is None:
                 self._replies.append(Reply(read.token, self._no_leader()))

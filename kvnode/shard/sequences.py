@@ -15,7 +15,7 @@ import re
 from itertools import islice
 from typing import Final
 
-from kvapi.v1 import two_phase_commit_pb2
+from kvnode.codec.messages import TransactionPart
 from kvnode.shard.placement import Table
 from kvnode.shard.row_layout import DATA
 from kvnode.types import Index
@@ -72,9 +72,9 @@ class Sequences:
             self.offset = offset
             self._table.put(OFFSET_ROW, offset.to_bytes(8, "big"))
 
-    def allocate_all(self, part: two_phase_commit_pb2.TransactionPart, revision: Index) -> None:
+    def allocate_all(self, part: TransactionPart, revision: Index) -> None:
         """Replace the keys of the part's sequential puts by their full names."""
         for operations in (part.then, part.otherwise):
             for operation in operations:
-                if operation.put.sequential:
+                if operation.put is not None and operation.put.sequential:
                     operation.put.key = self.allocate(operation.put.key, revision)

@@ -1,6 +1,6 @@
 """The replicated state machine of a shard, which applies committed log entries to the shard's rows.
 
-`COMMANDS` lists the handler of each command, and `row_layout` describes the rows. Applying is deterministic:
+`StateMachine._execute` selects the handler of each command, and `row_layout` describes the rows. Applying is deterministic:
 the same entries produce the same rows, results and `state_hash` on every replica (invariant 13). The state
 machine reads no clock, because each entry carries its own time.
 """
@@ -15,10 +15,10 @@ from typing import Final
 
 import xxhash
 
-from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
+from kvapi.v1 import kv_pb2
 from kvcommon.lease_ids import OWNER_MAX
 from kvnode import limits
-from kvnode.codec import kv
+from kvnode.codec.messages import Command, DecideCommand, ExpireCommand, GrantCommand, PrepareCommand, PutCommand, RequestId, ResolveCommand, SessionPosition, TransactionId, TransactionPart, TxnResponse
 from kvnode.errors import (
     CompareFailed,
     CorruptRow,
@@ -29,10 +29,10 @@ from kvnode.errors import (
     Overloaded,
     SessionExpired,
 )
-from kvnode.invariant import invariant
+from kvnode.invariant import InvariantViolated, invariant
 from kvnode.protocol.eventual.conflict import NOT_A_NUMBER, Stamp, Superseded, resolve_conflict
 from kvnode.protocol.eventual.watermarks import Watermarks, decode_watermarks
-from kvnode.protocol.eventual.write import Sequencing, Write, decode_sequencing, decode_write, write_of
+from kvnode.protocol.eventual.write import Write, decode_write, write_of
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.messages import txn_of
 from kvnode.shard.apply_result import ApplyResult, Decision, Expired, Granted, Retired, Sequenced
@@ -40,7 +40,6 @@ from kvnode.shard.blocked_writes import BlockedWrites
 from kvnode.shard.client_sessions import (
     ClientSessions,
     CompareFailure,
-    RequestId,
     Result,
     TxnResult,
     WriteResult,
@@ -76,14 +75,13 @@ from kvnode.shard.transaction_table import (
     Vote,
 )
 from kvnode.shard.version import Version, decode_version, encode_version
-from kvnode.types import Entry, Hlc, Index, Origin, Term
+from kvnode.types import Entry, Hlc, Index, Origin, Term, Txn
 
 WRITE: Final[int] = kv_pb2.EVENT_CAUSE_WRITE
 TRANSACTION: Final[int] = kv_pb2.EVENT_CAUSE_TRANSACTION
 EVENTUAL: Final[int] = kv_pb2.EVENT_CAUSE_EVENTUAL
 _U64: Final = struct.Struct(">Q")
 _hash: Final[Callable[[bytes, int], int]] = xxhash.xxh3_64_intdigest
-Command = kv.PutCommand | Sequencing | replication_pb2.Command
 
 
 class StateMachine:
@@ -319,18 +317,12 @@ class StateMachine:
     def apply(self, entry: Entry) -> ApplyResult:
         """Apply the next entry and return its result."""
         invariant(entry.index == self.applied + 1, "entry %s applied after %s", entry.index, self.applied)
-        put = kv.decode_command(entry.data) if entry.index > 1 else None
-        if put is not None:
-            result = self._execute_once(entry.index, put, put.request)
-        elif entry.index > 1 and (sequencing := decode_sequencing(entry.data)) is not None:
-            result = self._execute_once(entry.index, sequencing, None)
-        else:
-            command = replication_pb2.Command.FromString(entry.data)
-            if entry.index == 1 or command.begins_history:
-                self.generation = command.hlc
-                self.table.put(HISTORY, _U64.pack(self.generation))
-            has_request_id = command.HasField("request") and not command.HasField("decide")
-            result = self._execute_once(entry.index, command, command.request if has_request_id else None)
+        command = Command.decode(entry.data)
+        if entry.index == 1 or command.begins_history:
+            self.generation = command.hlc
+            self.table.put(HISTORY, _U64.pack(self.generation))
+        # A decision checks its request id itself, because it must still abort a duplicate.
+        result = self._execute_once(entry.index, command, command.request if command.decide is None else None)
         self.applied = entry.index
         self.applied_term = entry.term
         self._mix(entry.index.to_bytes(8, "big"))
@@ -356,54 +348,61 @@ class StateMachine:
         self._mix(request.session + request.sequence.to_bytes(8, "big"))
 
     def _execute(self, index: Index, command: Command) -> ApplyResult:
-        if isinstance(command, kv.PutCommand):
-            session = b"" if command.request is None else command.request.session
-            self.events.source = Source(WRITE, "", "", session)
-            return self._put_or_delete_key(index, command.hlc, command.key, command.value, None)
-        if isinstance(command, Sequencing):
-            return self._sequence_all(index, command.hlc, command.writes)
-        operation = command.WhichOneof("operation") or ""
-        invariant(operation in COMMANDS, "entry %s has the unknown operation %r", index, operation)
-        writer = command.request.session if command.HasField("request") else b""
-        cause = TRANSACTION if operation == "transact" else WRITE
+        writer = b"" if command.request is None else command.request.session
+        cause = WRITE if command.transact is None else TRANSACTION
         self.events.source = Source(cause, "", command.traceparent, writer)
-        return COMMANDS[operation](self, index, command)
+        now = command.hlc
+        if command.put is not None:
+            return self._on_put(index, now, command.put)
+        if command.delete is not None:
+            return self._put_or_delete_key(index, now, command.delete.key, None, command.delete.if_revision)
+        if command.sequence is not None:
+            return self._sequence_all(index, now, [write_of(write) for write in command.sequence.writes])
+        if command.transact is not None:
+            return self._on_transact(index, now, command.transact.part or TransactionPart())
+        if command.prepare is not None:
+            return self._on_prepare(index, command.prepare)
+        if command.decide is not None:
+            return self._on_decide(index, now, command.decide, command.request)
+        if command.resolve is not None:
+            return self._on_resolve(index, now, command.resolve)
+        if command.grant is not None:
+            return self._on_grant(index, command.grant)
+        if command.revoke is not None:
+            return self._on_revoke(index, command.revoke.lease)
+        if command.expire is not None:
+            return self._on_expire(index, command.expire)
+        return self._execute_maintenance(index, command)
 
-    # ---- maintenance commands ------------------------------------------------------------------------------
-
-    def _on_term_start(self, index: Index, command: replication_pb2.Command) -> None:
-        """Do nothing. The entry exists so that a new leader commits an entry of its own term."""
-
-    def _on_collect(self, index: Index, command: replication_pb2.Command) -> None:
-        self._collect(command.collect.horizon)
-
-    def _on_configure(self, index: Index, command: replication_pb2.Command) -> None:
-        self._mix(self.placement.configure(command.configure))
-
-    def _on_cluster(self, index: Index, command: replication_pb2.Command) -> MapChanged:
-        result = self.placement.change_map(command.cluster)
-        self._mix(_U64.pack(result.epoch))
-        return result
+    def _execute_maintenance(self, index: Index, command: Command) -> ApplyResult:
+        if command.cluster is not None:
+            changed_map = self.placement.change_map(command.cluster)
+            self._mix(_U64.pack(changed_map.epoch))
+            return changed_map
+        if command.retire is not None:
+            last = Origin(command.retire.node, command.retire.incarnation)
+            self.sequenced.retire(last)
+            return Retired(last)
+        if command.forget is not None:
+            self._forget(command.forget.transactions)
+        elif command.collect is not None:
+            self._collect(command.collect.horizon)
+        elif command.configure is not None:
+            self._mix(self.placement.configure(command.configure))
+        elif command.term_start is None:  # That entry exists so that a new leader commits one of its own term.
+            raise InvariantViolated(f"entry {index} has an unknown operation")
+        return None
 
     # ---- strong writes -------------------------------------------------------------------------------------
 
-    def _on_put(self, index: Index, command: replication_pb2.Command) -> WriteResult | KvnodeError | Locked:
-        put = command.put
-        expected = put.if_revision if put.HasField("if_revision") else None
+    def _on_put(self, index: Index, now: Hlc, put: PutCommand) -> WriteResult | KvnodeError | Locked:
         key = self.sequences.allocate(put.key, index) if put.sequential else put.key
         result = self._put_or_delete_key(
-            index, command.hlc, key, put.value, expected, put.ttl_ms, put.lease, put.keep_ttl
+            index, now, key, put.value, put.if_revision, put.ttl_ms, put.lease, put.keep_ttl
         )
         if put.sequential and isinstance(result, WriteResult):
             result.sequence_offset = self.sequences.offset
         return result
-
-    def _on_delete(
-        self, index: Index, command: replication_pb2.Command
-    ) -> WriteResult | KvnodeError | Locked:
-        delete = command.delete
-        expected = delete.if_revision if delete.HasField("if_revision") else None
-        return self._put_or_delete_key(index, command.hlc, delete.key, None, expected)
 
     def _put_or_delete_key(
         self,
@@ -455,21 +454,19 @@ class StateMachine:
 
     # ---- leases and expiry ---------------------------------------------------------------------------------
 
-    def _on_grant(self, index: Index, command: replication_pb2.Command) -> Granted:
-        grant = command.grant
+    def _on_grant(self, index: Index, grant: GrantCommand) -> Granted:
         lease = lease_id(self.generation, index, grant.shard, grant.owner & OWNER_MAX)
         self.expiry.leases.grant(lease, grant.ttl_ms, self.expiry.lease_time_ms)
         return Granted(lease)
 
-    def _on_revoke(self, index: Index, command: replication_pb2.Command) -> Expired:
-        lease = command.revoke.lease
+    def _on_revoke(self, index: Index, lease: int) -> Expired:
         unknown = self._unknown_of([lease])
         due = self.expiry.revoke(lease, self.transactions.locks.is_locked)
         return Expired(unknown, self._delete_due(index, due))
 
-    def _on_expire(self, index: Index, command: replication_pb2.Command) -> Expired:
+    def _on_expire(self, index: Index, command: ExpireCommand) -> Expired:
         """Renew leases before expiring any, so that a renewal that reached the leader in time counts."""
-        renewed = list(command.expire.renew)
+        renewed = command.renew
         for lease in renewed:
             self.expiry.leases.renew(lease, self.expiry.lease_time_ms)
         is_full = self._delete_due(index, self.expiry.expire(self.transactions.locks.is_locked))
@@ -493,14 +490,10 @@ class StateMachine:
 
     # ---- transactions --------------------------------------------------------------------------------------
 
-    def _on_transact(
-        self, index: Index, command: replication_pb2.Command
-    ) -> TxnResult | Locked | KvnodeError:
+    def _on_transact(self, index: Index, now: Hlc, part: TransactionPart) -> TxnResult | Locked | KvnodeError:
         """Execute a single-shard transaction."""
-        part = command.transact.part
         self.sequences.allocate_all(part, index)
-        locked = self._locked(locks_of(part))
-        if locked is not None:
+        if self.transactions.locks and (locked := self._locked(locks_of(part))) is not None:
             return locked
         reads = ReadSet(self)
         try:
@@ -510,26 +503,25 @@ class StateMachine:
             results = reads.results(branch, index)
         except (InvalidRequest, NotANumber, LeaseEnded) as error:
             return error
-        self._apply_branch(branch, index, index, command.hlc)
-        read_at = [kv_pb2.SessionPosition(revision=index)]  # The router adds the shard's number.
-        response = kv_pb2.TxnResponse(succeeded=succeeded, results=results, read_at=read_at)
-        return TxnResult(response.SerializeToString())
+        self._apply_branch(branch, index, index, now)
+        read_at = [SessionPosition(revision=index)]  # The router adds the shard's number.
+        response = TxnResponse(succeeded=succeeded, results=results, read_at=read_at)
+        return TxnResult(response.encode())
 
     def _apply_branch(self, branch: Operations, revision: Index, place: Index, hlc: Hlc) -> None:
-        for key, value, old, lifetime in list(effects_of(branch, self)):
-            self._strong_write(revision, place, hlc, key, value, old, lifetime)
+        for write in effects_of(branch, self):
+            self._strong_write(revision, place, hlc, write.key, write.value, write.old, write.lifetime)
 
     def _on_prepare(
-        self, index: Index, command: replication_pb2.Command
+        self, index: Index, prepare: PrepareCommand
     ) -> Vote | AlreadyResolved | Locked | KvnodeError:
         """Run phase one of two-phase commit: take the locks and vote yes, or reject the transaction.
 
         While the locks are held, a repeated prepare returns the same vote.
         """
         transactions = self.transactions
-        prepare = command.prepare
         txn = txn_of(prepare.transaction)
-        part = prepare.part
+        part = prepare.part or TransactionPart()
         known = transactions.prepared.get(txn)
         end = transactions.outcome_of(txn)
         if end is not None:
@@ -537,7 +529,7 @@ class StateMachine:
         if known is None:
             self.sequences.allocate_all(part, index)
         else:
-            part = known.command.part  # The stored part already has the full names of its sequential keys.
+            part = known.part  # The stored part already has the full names of its sequential keys.
         wanted = locks_of(part)
         locked = self._locked(wanted) if known is None else None
         if locked is not None:
@@ -567,24 +559,24 @@ class StateMachine:
             self._mix(txn.id)
         return vote
 
-    def _on_decide(self, index: Index, command: replication_pb2.Command) -> Decision:
+    def _on_decide(self, index: Index, now: Hlc, decide: DecideCommand, request: RequestId | None) -> Decision:
         """Record the anchor's decision unless there already is one.
 
         This executes the client's request at most once.
         """
-        decide = command.decide
+        self._forget(decide.forget)
         txn = txn_of(decide.transaction)
         if self.transactions.is_forgotten(txn):
             return Decision(TxnOutcome(committed=False), forgotten=True)
         known: object = None
-        if command.HasField("request") and decide.commit and self.transactions.outcome_of(txn) is None:
-            known = self.clients.find(command.request, command.hlc)
+        if request is not None and decide.commit and self.transactions.outcome_of(txn) is None:
+            known = self.clients.find(request, now)
             if known is not None:
                 decide.commit = False
-        end, prepared = self.transactions.on_decide(decide, command.hlc)
-        if end.committed and prepared is not None and command.HasField("request"):
-            self._record(index, command.request, TxnResult(decide.response))
-        self._end(index, command.hlc, decide.transaction, end, prepared)
+        end, prepared = self.transactions.on_decide(decide, now)
+        if end.committed and prepared is not None and request is not None:
+            self._record(index, request, TxnResult(decide.response))
+        self._end(index, now, txn, end, prepared)
         if known is None:
             return Decision(end)
         if isinstance(known, TxnResult):
@@ -595,34 +587,29 @@ class StateMachine:
             end, refused=InvalidRequest("request", "this id belongs to a request that was not a transaction")
         )
 
-    def _on_resolve(self, index: Index, command: replication_pb2.Command) -> Decision:
-        end, prepared = self.transactions.on_resolve(command.resolve)
-        self._end(index, command.hlc, command.resolve.transaction, end, prepared)
+    def _on_resolve(self, index: Index, now: Hlc, resolve: ResolveCommand) -> Decision:
+        end, prepared = self.transactions.on_resolve(resolve)
+        self._end(index, now, txn_of(resolve.transaction), end, prepared)
         return Decision(end)
 
-    def _on_forget(self, index: Index, command: replication_pb2.Command) -> None:
-        self.transactions.on_forget([txn_of(transaction) for transaction in command.forget.transactions])
+    def _forget(self, transactions: list[TransactionId]) -> None:
+        self.transactions.on_forget([txn_of(transaction) for transaction in transactions])
 
-    def _end(
-        self,
-        index: Index,
-        now: Hlc,
-        transaction: two_phase_commit_pb2.TransactionId,
-        end: TxnOutcome,
-        prepared: Prepared | None,
-    ) -> None:
+    def _end(self, index: Index, now: Hlc, txn: Txn, end: TxnOutcome, prepared: Prepared | None) -> None:
         """Run phase two: apply the writes if the transaction committed, then apply the writes that it
         blocked.
         """
-        self._mix(transaction.id + bytes([end.committed]))
+        self._mix(txn.id + (b"\1" if end.committed else b"\0"))
         if prepared is None:
             return
         if end.committed:
-            part = prepared.command.part
-            self.events.source = Source(TRANSACTION, str(txn_of(transaction)), part.traceparent, part.writer)
+            part = prepared.part
+            self.events.source = Source(TRANSACTION, str(txn), part.traceparent, part.writer)
             branch = part.then if end.succeeded else part.otherwise
             self._apply_branch(branch, prepared.index, index, end.committed_at)
-        released = locks_of(prepared.command.part) if self.blocked_writes else Locks()
+        if not self.blocked_writes:
+            return
+        released = locks_of(prepared.part)
         first_event = len(self.events.keys)
         unlocked = self.blocked_writes.take_unlocked(released, self.transactions.locks.is_locked)
         for number, write in unlocked:
@@ -645,14 +632,6 @@ class StateMachine:
             self.recent_eventual[-back] = (origin, sequence, revisions[-back], key)
 
     # ---- eventual writes -----------------------------------------------------------------------------------
-
-    def _on_retire(self, index: Index, command: replication_pb2.Command) -> Retired:
-        last = Origin(command.retire.node, command.retire.incarnation)
-        self.sequenced.retire(last)
-        return Retired(last)
-
-    def _on_sequence(self, index: Index, command: replication_pb2.Command) -> Sequenced:
-        return self._sequence_all(index, command.hlc, [write_of(write) for write in command.sequence.writes])
 
     def _sequence_all(self, index: Index, now: Hlc, writes: list[Write]) -> Sequenced:
         """Sequence the writes of one entry."""
@@ -722,27 +701,6 @@ class StateMachine:
             self.recent_eventual.append((origin, sequence, index, key))
             if len(self.recent_eventual) > limits.SEQUENCED_WRITES_PER_SHARD_MAX:
                 self.recent_eventual.popleft()
-
-
-COMMANDS: Final[dict[str, Callable[[StateMachine, Index, replication_pb2.Command], ApplyResult]]] = {
-    "term_start": StateMachine._on_term_start,
-    "collect": StateMachine._on_collect,
-    "configure": StateMachine._on_configure,
-    "cluster": StateMachine._on_cluster,
-    "put": StateMachine._on_put,
-    "delete": StateMachine._on_delete,
-    "grant": StateMachine._on_grant,
-    "revoke": StateMachine._on_revoke,
-    "expire": StateMachine._on_expire,
-    "transact": StateMachine._on_transact,
-    "prepare": StateMachine._on_prepare,
-    "decide": StateMachine._on_decide,
-    "resolve": StateMachine._on_resolve,
-    "forget": StateMachine._on_forget,
-    "sequence": StateMachine._on_sequence,
-    "retire": StateMachine._on_retire,
-}
-"""The handler of each operation of `replication_pb2.Command`. Any other operation violates an invariant."""
 
 
 def _after(prefix: bytes) -> bytes:

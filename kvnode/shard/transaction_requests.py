@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Mapping
 from typing import Any, TypeVar
 
-from kvapi.v1.replication_pb2 import Command, DecideCommand, PrepareCommand, ResolveCommand
-from kvapi.v1.two_phase_commit_pb2 import (
+from kvnode.codec.messages import (
+    Command, DecideCommand, PrepareCommand, ResolveCommand, TxnResponse,
     DecideRequest,
     DecideResponse,
     PrepareRequest,
@@ -44,7 +44,7 @@ Steps = Generator[Locks | Command | None, Any, Answer]
 def prepare(request: PrepareRequest, machine: StateMachine) -> Steps[PrepareResponse]:
     """Take the transaction's locks and return this shard's vote."""
     txn = txn_of(request.transaction)
-    result = None
+    result: object = None
     command = PrepareCommand(
         transaction=request.transaction,
         anchor=request.anchor,
@@ -82,12 +82,12 @@ def decide(request: DecideRequest, machine: StateMachine) -> Steps[DecideRespons
     txn = txn_of(request.transaction)
     transactions = machine.transactions
     ended = transactions.ended.get(txn) or transactions.unresolved_commits.get(txn)
-    client = request.request if request.HasField("request") else None
+    client = request.request
     command = DecideCommand(
         transaction=request.transaction,
         commit=request.commit,
         succeeded=request.succeeded,
-        response=request.response.SerializeToString() if client else b"",
+        response=request.response.encode() if client and request.response else b"",
     )
     decision = (
         Decision(ended) if ended else _expect((yield Command(decide=command, request=client)), Decision)
@@ -102,7 +102,7 @@ def decide(request: DecideRequest, machine: StateMachine) -> Steps[DecideRespons
         state=COMMITTED if end.committed else ABORTED, succeeded=end.succeeded, committed_at=end.committed_at
     )
     if decision.executed is not None:
-        response.executed.ParseFromString(decision.executed)
+        response.executed = TxnResponse.decode(decision.executed)
     if refused is not None:
         response.expired_clock = int(refused.metadata["clock"])
     return response
@@ -144,14 +144,14 @@ def resolve(request: ResolveRequest, machine: StateMachine) -> Steps[ResolveResp
         end = _expect((yield Command(resolve=command)), Decision).outcome
         invariant(
             end.committed == request.commit,
-            f"transaction {txn} has conflicting outcomes in shard {request.shard}; the first was {end}",
+            "transaction %s has conflicting outcomes in shard %s; the first was %s", txn, request.shard, end,
         )
     return ResolveResponse()
 
 
 def _expect(result: object, kind: type[Answer]) -> Answer:
     """Return an entry's result after checking that it has the expected type."""
-    invariant(isinstance(result, kind), f"expected {kind.__name__}, got {type(result).__name__}")
+    invariant(isinstance(result, kind), "expected %s, got %s", kind, type(result))
     assert isinstance(result, kind)
     return result
 

@@ -15,52 +15,75 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from kvapi.v1 import replication_pb2
 from kvnode import limits
+from kvnode.codec.messages import DecideCommand, EndedTransaction, PrepareCommand, PreparedTransaction, ResolveCommand, TransactionPart
 from kvnode.protocol.two_phase_commit.locks import Locks, LockTable
 from kvnode.protocol.two_phase_commit.messages import id_of, txn_of
 from kvnode.protocol.two_phase_commit.participant import ANCHOR, PARTICIPANT, Event, State, next_state
 from kvnode.shard.evaluate import Results, locks_of
-from kvnode.types import Hlc, Index, Shard, Txn
+from kvnode.types import Hlc, Index, Shard, Txn, Value
 
 
-@dataclass(slots=True)
-class Prepared:
+class Prepared(Value):
     """A transaction for which this shard has voted yes and awaits the decision."""
 
-    command: replication_pb2.PrepareCommand
-    index: Index
-    """The log index of the vote, which becomes the revision of the transaction's writes."""
-    matched: bool
-    """True if this shard's comparisons hold."""
-    size_bytes: int
+    __slots__ = ("command", "index", "matched", "part", "size_bytes")
+
+    def __init__(self, command: PrepareCommand, index: Index, matched: bool) -> None:
+        self.command = command
+        self.part = command.part or TransactionPart()
+        self.index = index
+        """The log index of the vote, which becomes the revision of the transaction's writes."""
+        self.matched = matched
+        """True if this shard's comparisons hold."""
+        self.size_bytes = len(command.encode())
+
+    def _fields(self) -> tuple[object, ...]:
+        return self.command, self.index, self.matched
 
 
-@dataclass(frozen=True, slots=True)
-class TxnOutcome:
+class TxnOutcome(Value):
     """The outcome of a transaction."""
 
-    committed: bool
-    succeeded: bool = False
-    """True if the `then` branch was taken."""
-    committed_at: Hlc = 0
-    unresolved: tuple[Shard, ...] = ()
-    """On the anchor, the participants that may not have applied the outcome yet."""
-    number: int = 0
-    """The position of this outcome among all outcomes recorded in the shard."""
+    __slots__ = ("committed", "committed_at", "number", "succeeded", "unresolved")
+
+    def __init__(
+        self,
+        committed: bool,
+        succeeded: bool = False,
+        committed_at: Hlc = 0,
+        unresolved: tuple[Shard, ...] = (),
+        number: int = 0,
+    ) -> None:
+        self.committed = committed
+        self.succeeded = succeeded
+        """True if the `then` branch was taken."""
+        self.committed_at = committed_at
+        self.unresolved = unresolved
+        """On the anchor, the participants that may not have applied the outcome yet."""
+        self.number = number
+        """The position of this outcome among all outcomes recorded in the shard."""
+
+    def _fields(self) -> tuple[object, ...]:
+        return self.committed, self.succeeded, self.committed_at, self.unresolved, self.number
 
 
-class Vote(NamedTuple):
+class Vote(Value):
     """A yes vote. The shard holds the transaction's locks and has staged its writes."""
 
-    index: Index  # type: ignore[assignment]
-    matched: bool
-    then: Results
-    """The results of the `then` branch if it is taken. Empty if this shard's comparisons rule it out."""
-    otherwise: Results
+    __slots__ = ("index", "matched", "otherwise", "then")
+
+    def __init__(self, index: Index, matched: bool, then: Results, otherwise: Results) -> None:
+        self.index = index
+        self.matched = matched
+        self.then = then
+        """The results of the `then` branch if it is taken. Empty if this shard's comparisons rule it out."""
+        self.otherwise = otherwise
+
+    def _fields(self) -> tuple[object, ...]:
+        return self.index, self.matched, self.then, self.otherwise
 
 
 class Locked(NamedTuple):
@@ -141,12 +164,12 @@ class TransactionTable:
     # ---- transitions ---------------------------------------------------------------------------------------
 
     def on_prepare(
-        self, command: replication_pb2.PrepareCommand, index: Index, matched: bool, locks: Locks
+        self, command: PrepareCommand, index: Index, matched: bool, locks: Locks
     ) -> None:
         """Record a yes vote and take its locks, which must be free."""
         txn = txn_of(command.transaction)
-        next_state(PARTICIPANT, self.state_of(txn), Event.PREPARE, f"transaction {txn}")
-        self._hold(txn, Prepared(command, index, matched, command.ByteSize()), locks)
+        next_state(PARTICIPANT, self.state_of(txn), Event.PREPARE, txn)
+        self._hold(txn, Prepared(command, index, matched), locks)
         self._changed_prepared[txn] = None
 
     def _hold(self, txn: Txn, prepared: Prepared, locks: Locks) -> None:
@@ -155,7 +178,7 @@ class TransactionTable:
         self.locks.take(txn, locks)
 
     def on_decide(
-        self, command: replication_pb2.DecideCommand, now: Hlc
+        self, command: DecideCommand, now: Hlc
     ) -> tuple[TxnOutcome, Prepared | None]:
         """Record the anchor's decision unless there already is one.
 
@@ -165,21 +188,18 @@ class TransactionTable:
         txn = txn_of(command.transaction)
         event = Event.COMMIT if command.commit else Event.ABORT
         before = self.state_of(txn)
-        after = next_state(ANCHOR, before, event, f"transaction {txn} at its anchor")
+        after = next_state(ANCHOR, before, event, txn)
         known = self.outcome_of(txn)
         if after is before and known is not None:
             return known, None
         prepared = self._release(txn)
-        outcome = TxnOutcome(committed=False)
-        if after is State.COMMITTED:
-            assert prepared is not None
-            others = tuple(
-                shard for shard in prepared.command.participants if shard != prepared.command.anchor
-            )
-            outcome = TxnOutcome(True, command.succeeded, now, others)
-        return self._remember(txn, outcome), prepared
+        if after is not State.COMMITTED:
+            return self._remember(txn, TxnOutcome(committed=False)), prepared
+        assert prepared is not None
+        others = [shard for shard in prepared.command.participants if shard != prepared.command.anchor]
+        return self._remember(txn, TxnOutcome(True, command.succeeded, now), tuple(others)), prepared
 
-    def on_resolve(self, command: replication_pb2.ResolveCommand) -> tuple[TxnOutcome, Prepared | None]:
+    def on_resolve(self, command: ResolveCommand) -> tuple[TxnOutcome, Prepared | None]:
         """Record the anchor's decision in a participant. Return the same pair as `on_decide`."""
         txn = txn_of(command.transaction)
         decided = TxnOutcome(command.commit, command.succeeded, command.committed_at)
@@ -191,7 +211,7 @@ class TransactionTable:
             # here would halt every replica, now and at every restart.
             return outcome, None
         event = Event.COMMIT if command.commit else Event.ABORT
-        next_state(PARTICIPANT, self.state_of(txn), event, f"transaction {txn}")
+        next_state(PARTICIPANT, self.state_of(txn), event, txn)
         prepared = self._release(txn)
         return self._remember(txn, decided), prepared
 
@@ -201,7 +221,7 @@ class TransactionTable:
             outcome = self.unresolved_commits.pop(txn, None)
             if outcome is not None:
                 self._drop_row(outcome.number, txn)
-                self._remember(txn, replace(outcome, unresolved=()))
+                self._remember(txn, outcome)
 
     def _release(self, txn: Txn) -> Prepared | None:
         self.releases += 1
@@ -212,9 +232,9 @@ class TransactionTable:
             self._changed_prepared[txn] = None
         return prepared
 
-    def _remember(self, txn: Txn, outcome: TxnOutcome) -> TxnOutcome:
+    def _remember(self, txn: Txn, outcome: TxnOutcome, unresolved: tuple[Shard, ...] = ()) -> TxnOutcome:
         self.ends += 1
-        outcome = replace(outcome, number=self.ends)
+        outcome = TxnOutcome(outcome.committed, outcome.succeeded, outcome.committed_at, unresolved, self.ends)
         self._changed_ends[outcome.number] = txn
         if outcome.unresolved:
             self.unresolved_commits[txn] = outcome
@@ -243,10 +263,10 @@ class TransactionTable:
             if vote is None:
                 yield txn, None
             else:
-                row = replication_pb2.PreparedTransaction(
+                row = PreparedTransaction(
                     command=vote.command, index=vote.index, matched=vote.matched
                 )
-                yield txn, row.SerializeToString()
+                yield txn, row.encode()
 
     def ended_rows_due(self) -> Iterator[tuple[int, bytes | None]]:
         """Yield the number and row of each outcome that changed since the last call. None deletes the row."""
@@ -257,26 +277,26 @@ class TransactionTable:
             if txn is None or outcome is None or outcome.number != number:
                 yield number, None
                 continue
-            row = replication_pb2.EndedTransaction(
+            row = EndedTransaction(
                 transaction=id_of(txn),
                 committed=outcome.committed,
                 succeeded=outcome.succeeded,
                 committed_at=outcome.committed_at,
-                unresolved=outcome.unresolved,
+                unresolved=list(outcome.unresolved),
                 number=number,
             )
-            yield number, row.SerializeToString()
+            yield number, row.encode()
 
     def restore(self, prepared: Iterable[bytes], ended: Iterable[bytes], horizon: Hlc, ends: int) -> None:
         """Load the table from its stored rows. `ended` must be in the order of the outcomes' numbers."""
         self.horizon = horizon
         self.ends = ends
         for row in prepared:
-            vote = replication_pb2.PreparedTransaction.FromString(row)
-            held = Prepared(vote.command, vote.index, vote.matched, vote.command.ByteSize())
-            self._hold(txn_of(vote.command.transaction), held, locks_of(vote.command.part))
+            vote = PreparedTransaction.decode(row)
+            held = Prepared(vote.command or PrepareCommand(), vote.index, vote.matched)
+            self._hold(txn_of(held.command.transaction), held, locks_of(held.part))
         for row in ended:
-            old = replication_pb2.EndedTransaction.FromString(row)
+            old = EndedTransaction.decode(row)
             outcome = TxnOutcome(
                 old.committed, old.succeeded, old.committed_at, tuple(old.unresolved), old.number
             )

@@ -1,7 +1,7 @@
 """Coordinates transactions that span several shards.
 
 The pure state machine in `protocol/two_phase_commit/attempt` chooses the requests, and this module sends them
-and waits for the responses. Each attempt is a separate transaction that keeps the priority of the first. The
+and passes the responses back. Each attempt is a separate transaction that keeps the priority of the first. The
 second phase runs in the background after the client has its response.
 
 The outcome is decided in the anchor shard's log, so a coordinator keeps no durable state. If it dies,
@@ -12,25 +12,29 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass, replace
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
-from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
+from opentelemetry.trace import SpanContext
+
 from kvnode import limits
+from kvnode.codec.messages import CollectRequest, CollectResponse, ForgetCommand, RequestId, TxnRequest, TxnResponse
 from kvnode.errors import Conflict, DeadlineExpired, KvnodeError, Overloaded, Unavailable
-from kvnode.observability.child_span import ChildSpan
-from kvnode.observability.stages import BACKOFF, DECIDE, PREPARE, REPLY, SHARD_READS
+from kvnode.observability.stages import BACKOFF, DECIDE, PREPARE, REPLY, SHARD_READS, Timeline
+from kvnode.observability.tracing import child_of
 from kvnode.protocol.two_phase_commit.attempt import Aborted, Attempt, Outcome
-from kvnode.protocol.two_phase_commit.messages import NotSent, ShardRequest
+from kvnode.protocol.two_phase_commit.messages import InDoubt, NotSent, ShardRequest
 from kvnode.protocol.two_phase_commit.participant import State
-from kvnode.routing.leader_client import LeaderClient
-from kvnode.routing.local_replicas import LocalReplicas
+from kvnode.routing.leader_client import LeaderCall, LeaderClient
+from kvnode.routing.operation import Operation, Services
+from kvnode.runtime.driver import Driver
 from kvnode.runtime.request_context import RequestContext
-from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.shard.evaluate import can_never_match, locks_of
+from kvnode.shard.replica import Replica
+from kvnode.transactions.decisions import Decisions
 from kvnode.transactions.split import ShardedTxn, attempt_of, merge_results
-from kvnode.types import Hlc, Seconds, Shard, Txn
+from kvnode.types import STRONG, Hlc, Seconds, Shard, Txn
 
 COLLECTIONS_MAX = 4
 """The number of times that a read-only transaction reads all shards without locks before it takes locks."""
@@ -38,8 +42,6 @@ RESOLVE_WITHIN: Seconds = 5.0
 """The timeout for sending the outcome to a participant. After it, `Pushes` takes over."""
 TOMBSTONE_WITHIN: Seconds = 0.5
 """The same limit for shards that have not voted, and so probably hold no locks."""
-FORGET_AFTER: Seconds = 0.1
-"""The delay for batching fully resolved transactions, so that one log entry removes many decisions."""
 SPARE_HOLD_TIMES = 2
 """The time that a transaction must have left to start preparing, as a multiple of the mean hold time.
 
@@ -49,268 +51,298 @@ BACKOFF_MIN: Seconds = 0.005
 BACKOFF_MAX: Seconds = 0.2
 
 
-@dataclass(eq=False, repr=False)
 class Coordinators:
-    """Runs the coordinator's side of all multi-shard transactions on this node."""
+    """The state that all transactions share which this node coordinates."""
 
-    local: LocalReplicas
-    leaders: LeaderClient
-    clock: Callable[[], Hlc]
-    vote_within: Seconds
-    """An attempt aborts if it lacks a vote after this time, when others would push it anyway."""
-    rng: random.Random
-    deciding: dict[Txn, asyncio.Task[Any]]
-    """The transactions that have all votes and whose decision is being committed."""
-
-    def __post_init__(self) -> None:
-        self._loop = self.local.driver.loop
-        self._start_above: Hlc = 0
-        self._running = 0
-        self._tasks = BackgroundTasks(self._loop, self._on_failed)
-        self._forgettable: dict[Shard, list[two_phase_commit_pb2.TransactionId]] = {}
+    def __init__(
+        self,
+        driver: Driver,
+        leaders: LeaderClient,
+        decisions: Decisions,
+        clock: Callable[[], Hlc],
+        vote_within: Seconds,
+        rng: random.Random,
+    ) -> None:
+        self.driver = driver
+        self.leaders = leaders
+        self.decisions = decisions
+        self.clock = clock
+        self.vote_within = vote_within
+        """An attempt aborts if it lacks a vote after this time, when others would push it anyway."""
+        self.rng = rng
+        self.start_above: Hlc = 0
+        """New attempts start no earlier, because a shard has evicted the outcomes of older transactions."""
+        self.running = 0
+        self.requests: dict[_Request, None] = {}
+        self.is_stopped = False
 
     @property
     def in_flight(self) -> int:
-        """The number of transactions that this node coordinates, plus their background requests to shards."""
-        return self._running + len(self._tasks)
+        """The number of transactions that this node coordinates, plus their requests to shards."""
+        return self.running + len(self.requests)
 
-    async def stop(self) -> None:
-        """Cancel the background tasks."""
-        await self._tasks.stop()
+    def stop(self) -> None:
+        """Fail the requests in flight, and send no more."""
+        self.is_stopped = True
+        for request in list(self.requests):
+            request.call.finish(InDoubt("the node is stopping"))
 
-    def _on_failed(self, error: BaseException) -> None:
-        if not isinstance(error, KvnodeError):
-            self.local.driver.fatal(error)
 
-    # ---- read-only -----------------------------------------------------------------------------------------
+class _Request:
+    """An attempt's request to a shard. With a `parent` span, it is recorded as the parallel span `name`."""
 
-    async def read(
-        self, request: kv_pb2.TxnRequest, parts: ShardedTxn, context: RequestContext
-    ) -> kv_pb2.TxnResponse | None:
-        """Run a read-only transaction without locks. Return None if the keys change too often for that.
+    def __init__(
+        self, runner: _AttemptRunner, ask: ShardRequest, until: Seconds, name: str, parent: SpanContext | None
+    ) -> None:
+        self.ask = ask
+        self._runner = runner
+        self._name = name
+        self._parent = parent
+        self._span = None if parent is None else child_of(parent)
+        self._began = runner.timeline.now()
+        self.call: LeaderCall = runner.owner.leaders.call(ask.shard, ask.request, until, self._on_answer, self._span)
+        runner.owner.requests[self] = None
 
-        If two consecutive reads of all shards are equal, they show the state at every moment between them.
-        """
-        before: dict[Shard, two_phase_commit_pb2.CollectResponse] = {}
-        for _ in range(COLLECTIONS_MAX):
-            try:
-                found = await self._collect(parts, context)
-            except Conflict:
-                return None
-            if before and all(found[shard].fingerprint == before[shard].fingerprint for shard in found):
-                matched = all(reply.matched for reply in found.values())
-                response = merge_results(request, parts, matched, found)
-                response.served.extend(reply.served for reply in found.values())
-                return response
-            before = found
-        return None
+    def cancel(self) -> None:
+        """Stop waiting for the response, unless it has arrived."""
+        requests = self._runner.owner.requests
+        if self in requests:
+            del requests[self]
+            self.call.cancel()
+            if self._span is not None and self._parent is not None and self._name:
+                attributes = {"kvnode.shard": self.ask.shard}
+                self._runner.timeline.add_parallel_span(self._name, self._began, attributes, self._span, self._parent)
 
-    async def _collect(
-        self, parts: ShardedTxn, context: RequestContext
-    ) -> dict[Shard, two_phase_commit_pb2.CollectResponse]:
-        calls = [
-            self.leaders.ask(
-                shard, two_phase_commit_pb2.CollectRequest(shard=shard, part=part), context.deadline
-            )
-            for shard, part in parts.parts.items()
-        ]
-        try:
-            with ChildSpan(context.timeline, SHARD_READS, REPLY):
-                replies = await asyncio.gather(*calls)
-        except NotSent as error:
-            raise DeadlineExpired(
-                f"the deadline expired before all shards were read: {error.reason}"
-            ) from error
-        return dict(zip(parts.parts, replies, strict=True))
+    def _on_answer(self, answer: Any) -> None:
+        self.cancel()
+        self._runner.owner.driver.run(self._runner.on_answer, self.ask, answer)
 
-    # ---- with two-phase commit -----------------------------------------------------------------------------
 
-    async def run(
-        self, request: kv_pb2.TxnRequest, parts: ShardedTxn, context: RequestContext
-    ) -> kv_pb2.TxnResponse:
-        """Run the transaction with two-phase commit and return its response.
+class _AttemptRunner:
+    """Sends the requests of one attempt. It outlives the client's request, so that no locks are left behind."""
 
-        Aborted attempts are retried until the deadline. They keep the first attempt's start time, so the
-        transaction eventually becomes the oldest and wins its conflicts.
+    def __init__(
+        self, owner: Coordinators, attempt: Attempt, context: RequestContext, on_outcome: Callable[[Outcome], None]
+    ) -> None:
+        self.owner = owner
+        self.timeline: Timeline = context.timeline
+        self._attempt = attempt
+        self._deadline = context.deadline
+        self._on_outcome: Callable[[Outcome], None] | None = on_outcome
+        self._prepares: list[_Request] = []
 
-        Raise `Conflict`, `DeadlineExpired`, `OutcomeUnknown`, `Overloaded`, `SessionExpired`, or a
-        participant's non-retryable error.
-        """
-        if self.in_flight >= limits.TRANSACTIONS_COORDINATED_MAX:
+    def start(self, votes_until: Seconds) -> None:
+        """Ask all shards for their votes."""
+        span = self.timeline.enter_with_span(PREPARE)
+        self._prepares = [_Request(self, ask, votes_until, "prepare", span) for ask in self._attempt.begin()]
+
+    def cancel(self) -> None:
+        """Abort the attempt, unless its decision is already being committed. No outcome is reported."""
+        self._on_outcome = None
+        if self._attempt.machine.state is State.PREPARING:
+            self._end_votes()
+            self._resolve(self._attempt.abort("its coordinator was cancelled"))
+
+    def on_answer(self, ask: ShardRequest, answer: Any) -> None:
+        """Handle a shard's response, or the error with which the request failed."""
+        if isinstance(answer, BaseException) and not isinstance(answer, (KvnodeError, NotSent)):
+            raise answer
+        attempt = self._attempt
+        before = attempt.machine.state
+        requests = attempt.on_answer(ask, answer)
+        if attempt.machine.state is State.PREPARING:
+            return
+        if before is State.PREPARING:
+            self._end_votes()
+        elif before is State.PREPARED:
+            self.owner.decisions.end(attempt.machine.txn)
+        if attempt.outcome is None:
+            self.owner.decisions.begin(attempt.machine.txn)
+            _Request(self, requests[0], self._deadline, "decide", self.timeline.enter_with_span(DECIDE))
+            return
+        self._resolve(requests)
+        on_outcome = self._on_outcome
+        if on_outcome is not None:
+            self._on_outcome = None
+            self.timeline.enter(REPLY)
+            on_outcome(attempt.outcome)
+
+    def _end_votes(self) -> None:
+        prepares = self._prepares
+        self._prepares = []
+        for prepare in prepares:
+            prepare.cancel()
+
+    def _resolve(self, requests: tuple[ShardRequest, ...]) -> None:
+        """Run the second phase in the background."""
+        owner = self.owner
+        for ask in requests:
+            if isinstance(ask.request, ForgetCommand):
+                owner.decisions.forget(ask.shard, ask.request.transactions)
+            elif not owner.is_stopped:
+                within = RESOLVE_WITHIN if self._attempt.machine.has_voted(ask.shard) else TOMBSTONE_WITHIN
+                _Request(self, ask, owner.driver.time() + within, "", self.timeline.span)
+
+
+class Coordinate(Operation):
+    """Runs a transaction with two-phase commit on the anchor's leader. The result is a `TxnResponse`.
+
+    Aborted attempts are retried until the deadline. They keep the first attempt's start time, so the
+    transaction eventually becomes the oldest and wins its conflicts.
+
+    The errors are `Conflict`, `DeadlineExpired`, `OutcomeUnknown`, `Overloaded`, `SessionExpired`, and a
+    participant's non-retryable errors.
+    """
+
+    def __init__(
+        self, services: Services, context: RequestContext, owner: Coordinators, request: TxnRequest, parts: ShardedTxn
+    ) -> None:
+        """Count the transaction until it ends. Raise `Overloaded` if the node has too many."""
+        super().__init__(services, context)
+        if owner.in_flight >= limits.TRANSACTIONS_COORDINATED_MAX:
             raise Overloaded(
                 f"{limits.TRANSACTIONS_COORDINATED_MAX} transactions are in progress on this node, "
                 "which is the maximum; try again later"
             )
-        self._running += 1
-        try:
-            start = self.clock()
-            attempt = 0
-            while True:
-                start = max(start, self._start_above)
-                outcome = await self._run_after_anchor_locks(
-                    request, parts, Txn(start, self.rng.randbytes(16)), context
-                )
-                if isinstance(outcome, KvnodeError):
-                    raise outcome
-                if not isinstance(outcome, Aborted):
-                    return outcome
-                self._start_above = max(self._start_above, outcome.horizon + 1)
-                attempt += 1
-                backoff = min(BACKOFF_MAX, BACKOFF_MIN * 2 ** min(attempt, 6)) * self.rng.uniform(0.5, 1.0)
-                if self._loop.time() + backoff >= context.deadline:
-                    times = "once" if attempt == 1 else f"{attempt} times, most recently"
-                    raise Conflict(f"the transaction was aborted {times}: {outcome.reason}")
-                context.timeline.enter(BACKOFF)
-                await asyncio.sleep(backoff)
-        finally:
-            self._running -= 1
+        owner.running += 1
+        self._owner = owner
+        self._request = request
+        self._parts = parts
+        self._start = owner.clock()
+        self._aborts = 0
+        self._claim: tuple[Replica, Txn] | None = None
+        self._runner: _AttemptRunner | None = None
+        self._locked_at: Seconds = 0.0
 
-    async def _run_after_anchor_locks(
-        self, request: kv_pb2.TxnRequest, parts: ShardedTxn, txn: Txn, context: RequestContext
-    ) -> Outcome:
-        """Wait for the anchor's locks, then run one attempt.
+    def advance(self) -> None:
+        """Begin an attempt by waiting for the anchor's locks.
 
         Waiting before anything is locked elsewhere serializes transactions that conflict on the anchor. One
         whose comparison can no longer succeed then fails without a prepare on any shard.
         """
-        replica = self.local.replica(parts.anchor)
-        part = parts.parts[parts.anchor]
-        locks = self.local.locks
-        wanted = locks_of(part, replica.machine.sequence_suffix)
-        until = context.deadline - SPARE_HOLD_TIMES * locks.mean_hold_time
-        locks.check_expected_wait(replica, wanted, until)
-        await locks.until_free(replica, wanted, replace(context, deadline=until), txn, txn)
-        began = self._loop.time()
-        try:
-            if (
-                not request.otherwise
-                and can_never_match(replica.machine, part)
-                and replica.machine.clients.is_new(request.request)
-            ):
-                # The request cannot have been executed before, because the entry that commits it also records
-                # its id in this shard.
-                return kv_pb2.TxnResponse(
-                    succeeded=False, served=[self.local.served(replica, kv_pb2.CONSISTENCY_STRONG, b"")]
-                )
-            outcome = await self._run_once(attempt_of(request, parts, txn), context)
-            locks.on_decided(self._loop.time() - began)
-            return outcome
-        finally:
-            locks.release(replica, txn)
-
-    async def _run_once(self, attempt: Attempt, context: RequestContext) -> Outcome:
-        """Run one attempt, from the first prepare to the anchor's decision."""
-        with ChildSpan(context.timeline, PREPARE, REPLY):
-            requests = await self._collect_votes(attempt, context)
-        if attempt.outcome is not None:
-            self.resolve(attempt, requests)
-            return attempt.outcome
-        (decide,) = requests
-        with ChildSpan(context.timeline, DECIDE, REPLY):
-            deciding = self._tasks.start(
-                self._decide(attempt, decide, context), f"decide {attempt.machine.txn}"
-            )
-            if deciding is None:
-                raise Unavailable("the node is stopping; use another node")
-            self.deciding[attempt.machine.txn] = deciding
-            deciding.add_done_callback(lambda _: self.deciding.pop(attempt.machine.txn))
-            # Finish the decision even if the call is cancelled, so that no locks are left behind.
-            return await asyncio.shield(deciding)
-
-    async def _collect_votes(self, attempt: Attempt, context: RequestContext) -> tuple[ShardRequest, ...]:
-        """Collect the votes, and return the requests that follow from them: the decision or the aborts."""
-        # Reserve time for the decision. Otherwise a busy node would report a definite failure too late.
-        until = min(context.deadline - self.local.locks.mean_hold_time, self._loop.time() + self.vote_within)
-        inbox: asyncio.Queue[tuple[ShardRequest, Any]] = asyncio.Queue()
-        tasks = [
-            self._tasks.start(
-                self._vote(ask, until, context, inbox), f"prepare {attempt.machine.txn} in shard {ask.shard}"
-            )
-            for ask in attempt.begin()
-        ]
-        requests: tuple[ShardRequest, ...] = ()
-        try:
-            while attempt.machine.state is State.PREPARING:
-                if self._tasks.closed:
-                    raise Unavailable("the node is stopping; use another node")
-                requests = attempt.on_answer(*await inbox.get())
-        except (Exception, asyncio.CancelledError):
-            # The call was cancelled, or the node is stopping.
-            self.resolve(attempt, attempt.abort("its coordinator was cancelled"))
-            raise
-        finally:
-            for task in tasks:
-                if task is not None:
-                    task.cancel()
-        return requests
-
-    async def _vote(
-        self,
-        ask: ShardRequest,
-        until: Seconds,
-        context: RequestContext,
-        inbox: asyncio.Queue[tuple[ShardRequest, Any]],
-    ) -> None:
-        reply: Any = NotSent("the node is stopping")
-        try:
-            with context.timeline.parallel_span("prepare", {"kvnode.shard": ask.shard}):
-                reply = await self._send(ask, until)
-        finally:
-            inbox.put_nowait((ask, reply))
-
-    async def _decide(self, attempt: Attempt, decide: ShardRequest, context: RequestContext) -> Outcome:
-        with context.timeline.parallel_span("decide", {"kvnode.shard": decide.shard}):
-            reply = await self._send(decide, context.deadline)
-        self.resolve(attempt, attempt.on_answer(decide, reply))
-        assert attempt.outcome is not None
-        return attempt.outcome
-
-    async def _send(self, ask: ShardRequest, until: Seconds) -> Any:
-        """Return the response of the shard's leader, or the error if the request failed."""
-        try:
-            return await self.leaders.ask(ask.shard, ask.request, until)
-        except (NotSent, KvnodeError) as error:
-            return error
-
-    def resolve(self, attempt: Attempt, requests: Iterable[ShardRequest]) -> None:
-        """Start the second phase in the background."""
-        for ask in requests:
-            if isinstance(ask.request, replication_pb2.ForgetCommand):
-                self.forget(ask)
-                continue
-            within = RESOLVE_WITHIN if attempt.machine.has_voted(ask.shard) else TOMBSTONE_WITHIN
-            self._tasks.start(
-                self._resolve(attempt, ask, within), f"resolve {attempt.machine.txn} in shard {ask.shard}"
-            )
-
-    async def _resolve(self, attempt: Attempt, ask: ShardRequest, within: Seconds) -> None:
-        reply = await self._send(ask, self._loop.time() + within)
-        self.resolve(attempt, attempt.on_answer(ask, reply))
-
-    # ---- removing decisions --------------------------------------------------------------------------------
-
-    def forget(self, ask: ShardRequest) -> None:
-        """Schedule the removal of a decision that all participants have applied.
-
-        The removal is best effort. If it is lost, `Pushes` on the anchor's leader resends the decision and
-        retries.
-        """
-        if ask.shard not in self._forgettable:
-            self._loop.call_later(FORGET_AFTER, self._forget, ask.shard)
-        self._forgettable.setdefault(ask.shard, []).extend(ask.request.transactions)
-
-    def _forget(self, anchor: Shard) -> None:
-        ids = self._forgettable.pop(anchor, [])
-        replica = self.local.replicas.get(anchor)
-        if (
-            self._tasks.closed
-            or replica is None
-            or not replica.takes_proposals
-            or self.local.driver.out_of_space
-        ):
+        self._start = max(self._start, self._owner.start_above)
+        txn = Txn(self._start, self._owner.rng.randbytes(16))
+        replica: Replica = self.services.local.replica(self._parts.anchor)
+        locks = self.services.locks
+        wanted = locks_of(self._parts.parts[self._parts.anchor], replica.machine.sequence_suffix)
+        self._claim = (replica, txn)
+        if locks.try_claim(replica, wanted, txn):
+            self._prepare(replica, txn, None)
             return
-        command = replication_pb2.Command(
-            hlc=self.clock(), forget=replication_pb2.ForgetCommand(transactions=ids)
-        )
-        replica.propose([(None, command.SerializeToString())])
-        self.local.driver.wake(anchor)
+        until = self.deadline - SPARE_HOLD_TIMES * locks.mean_hold_time
+        locks.check_expected_wait(replica, wanted, until)
+        until_free = partial(locks.until_free, replica, wanted, self.context.with_deadline(until), txn, txn)
+        self.wait(until_free, partial(self._prepare, replica, txn))
+
+    def _prepare(self, replica: Replica, txn: Txn, _: object) -> None:
+        request = self._request
+        if self._owner.is_stopped:
+            raise Unavailable("the node is stopping; use another node")
+        if (
+            not request.otherwise
+            and can_never_match(replica.machine, self._parts.parts[self._parts.anchor])
+            and replica.machine.clients.is_new(request.request or RequestId())
+        ):
+            # The request cannot have been executed before, because the entry that commits it also records its
+            # id in this shard.
+            self.finish(TxnResponse(served=[self.services.responses.served(replica, STRONG, b"")]))
+            return
+        now = self.services.driver.time()
+        self._locked_at = now
+        attempt = attempt_of(request, self._parts, txn)
+        self._runner = _AttemptRunner(self._owner, attempt, self.context, partial(self.resume, self._on_outcome))
+        # Reserve time for the decision. Otherwise a busy node would report a definite failure too late.
+        self._runner.start(min(self.deadline - self.services.locks.mean_hold_time, now + self._owner.vote_within))
+
+    def _on_outcome(self, outcome: Outcome) -> None:
+        now = self.services.driver.time()
+        self._end_attempt(has_outcome=True)
+        if not isinstance(outcome, Aborted):
+            self.finish(outcome)
+            return
+        self._owner.start_above = max(self._owner.start_above, outcome.horizon + 1)
+        self._aborts += 1
+        backoff = min(BACKOFF_MAX, BACKOFF_MIN * (1 << min(self._aborts, 6))) * self._owner.rng.uniform(0.5, 1.0)
+        if now + backoff >= self.deadline:
+            times = "once" if self._aborts == 1 else f"{self._aborts} times, most recently"
+            raise Conflict(f"the transaction was aborted {times}: {outcome.reason}")
+        self.context.timeline.enter(BACKOFF)
+        self.wait(partial(asyncio.sleep, backoff))
+
+    def _end_attempt(self, has_outcome: bool) -> None:
+        runner = self._runner
+        claim = self._claim
+        self._runner = None
+        self._claim = None
+        if runner is not None:
+            runner.cancel()
+            if has_outcome:
+                self.services.locks.on_decided(self.services.driver.time() - self._locked_at)
+        if claim is not None:
+            self.services.locks.release(claim[0], claim[1])
+
+    def on_end(self, error: BaseException | None) -> None:
+        """Abort an attempt that is still collecting votes, and release the anchor's locks."""
+        self._owner.running -= 1
+        self._end_attempt(has_outcome=isinstance(error, KvnodeError))
+
+
+class CollectReads(Operation):
+    """Runs a read-only transaction on several shards without locks.
+
+    If two consecutive reads of all shards are equal, they show the state at every moment between them. The
+    result is a `TxnResponse`, or None if the keys change too often for that.
+    """
+
+    def __init__(
+        self, services: Services, context: RequestContext, leaders: LeaderClient, request: TxnRequest, parts: ShardedTxn
+    ) -> None:
+        super().__init__(services, context)
+        self._leaders = leaders
+        self._request = request
+        self._parts = parts
+        self._rounds = 0
+        self._calls: list[LeaderCall] = []
+        self._before: dict[Shard, CollectResponse] = {}
+        self._found: dict[Shard, CollectResponse] = {}
+
+    def advance(self) -> None:
+        """Read all shards once."""
+        self._rounds += 1
+        self._before = self._found
+        self._found = {}
+        span = self.context.timeline.enter_with_span(SHARD_READS)
+        self._calls = [
+            self._leaders.call(shard, CollectRequest(shard=shard, part=part), self.deadline, partial(self._on_answer, shard), span)
+            for shard, part in self._parts.parts.items()
+        ]
+
+    def _on_answer(self, shard: Shard, answer: Any) -> None:
+        if isinstance(answer, Conflict):
+            self.finish(None)
+        elif isinstance(answer, NotSent):
+            self.fail(DeadlineExpired(f"the deadline expired before all shards were read: {answer.reason}"))
+        else:
+            self.resume(partial(self._on_response, shard), answer)
+
+    def _on_response(self, shard: Shard, collected: CollectResponse) -> None:
+        found = self._found
+        found[shard] = collected
+        if len(found) < len(self._parts.parts):
+            return
+        before = self._before
+        if before and all([found[other].fingerprint == before[other].fingerprint for other in found]):
+            replies = [found[other] for other in self._parts.parts]
+            response = merge_results(self._request, self._parts, all([reply.matched for reply in replies]), found)
+            response.served = [reply.served for reply in replies if reply.served is not None]
+            self.finish(response)
+        elif self._rounds < COLLECTIONS_MAX:
+            self.advance()
+        else:
+            self.finish(None)
+
+    def on_end(self, error: BaseException | None) -> None:
+        """Cancel the reads in flight."""
+        self.context.timeline.enter(REPLY)
+        for call in self._calls:
+            call.cancel()

@@ -1,17 +1,19 @@
 """Serves two-phase commit requests for the shards that this node leads.
 
-`shard/transaction_requests` yields the steps of each request, and this module performs and awaits them.
+`shard/transaction_requests` yields the steps of each request, and this module performs them.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
 
-from kvapi.v1 import kv_pb2
-from kvapi.v1.two_phase_commit_pb2 import (
+from google.protobuf.message import DecodeError
+from opentelemetry.trace import SpanContext
+
+from kvnode.codec.messages import (
     CollectRequest,
     CollectResponse,
     DecideRequest,
@@ -19,68 +21,114 @@ from kvapi.v1.two_phase_commit_pb2 import (
     PrepareRequest,
     PrepareResponse,
     ResolveRequest,
+    ResolveResponse,
+    TransactionPart,
     TransactionStatusRequest,
+    TransactionStatusResponse,
 )
 from kvnode.errors import Conflict, InvalidRequest, NotLeader, StaleShardMap
+from kvnode.observability.outcomes import outcome_of
 from kvnode.observability.recorder import Recorder
-from kvnode.observability.stages import UNTIMED, Timeline
-from kvnode.observability.timed import timed
+from kvnode.observability.stages import UNTIMED
+from kvnode.peer.relay import Relay
+from kvnode.peer.transport import PeerUnreachable
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.messages import PREPARED, txn_of
-from kvnode.routing.local_replicas import LocalReplicas
+from kvnode.routing.operation import Callback, Operation, Services
 from kvnode.runtime.request_context import RequestContext, time_to_serve
 from kvnode.shard.evaluate import ReadSet, locks_of
 from kvnode.shard.replica import Replica
-from kvnode.shard.transaction_requests import STEPS
-from kvnode.types import Seconds, Shard, Txn
+from kvnode.shard.transaction_requests import STEPS, Steps
+from kvnode.transactions.decisions import Decisions
+from kvnode.types import STRONG, NodeName, Seconds, Shard
 
-STRONG = kv_pb2.CONSISTENCY_STRONG
-TRANSACTION_ID_SIZE_BYTES = 16
+TRANSACTION_ID_SIZE_BYTES: Final = 16
 LOCK_WAIT_ROUNDS_MAX = 3
 """The number of lock releases that a lock-free read waits for before its transaction must take locks."""
 
+StepRequest = PrepareRequest | DecideRequest | ResolveRequest | TransactionStatusRequest
 
-@dataclass(eq=False, repr=False)
+
+class Method:
+    """A method of `TwoPhaseCommit`. `label` is its name in latency statistics, or empty if it has none."""
+
+    def __init__(self, name: str, label: str, parse_response: Callable[[bytes], Any]) -> None:
+        self.name = name
+        self.label = label
+        self.parse_response = parse_response
+
+
+METHODS: Final[dict[Any, Method]] = {
+    PrepareRequest: Method("Prepare", "txn/prepare", PrepareResponse.decode),
+    DecideRequest: Method("Decide", "txn/decide", DecideResponse.decode),
+    ResolveRequest: Method("Resolve", "txn/resolve", ResolveResponse.decode),
+    CollectRequest: Method("Collect", "txn/collect", CollectResponse.decode),
+    TransactionStatusRequest: Method("TransactionStatus", "", TransactionStatusResponse.decode),
+}
+"""The methods by request class."""
+
+
 class Participants:
     """Runs the participant's side of two-phase commit, for coordinators on this node and on peers."""
 
-    local: LocalReplicas
-    shards: int
-    """The cluster's shard count."""
-    vote_within: Seconds
-    """The longest time that a prepare waits for locks."""
-    recorder: Recorder
-    deciding: Mapping[Txn, asyncio.Task[Any]]
-    """The decisions that this node's coordinators are committing."""
+    def __init__(
+        self,
+        me: NodeName,
+        services: Services,
+        relay: Relay,
+        decisions: Decisions,
+        vote_within: Seconds,
+        recorder: Recorder,
+    ) -> None:
+        self._me = me
+        self._services = services
+        self._relay = relay
+        self.decisions = decisions
+        self.vote_within = vote_within
+        """The longest time that a prepare waits for locks."""
+        self.recorder = recorder
 
-    def __post_init__(self) -> None:
-        self._loop = self.local.driver.loop
-        self.handlers: dict[type, Any] = {
-            PrepareRequest: timed(self.recorder, "txn/prepare", STRONG, self.serve),
-            DecideRequest: timed(self.recorder, "txn/decide", STRONG, self.serve),
-            ResolveRequest: timed(self.recorder, "txn/resolve", STRONG, self.serve),
-            CollectRequest: timed(self.recorder, "txn/collect", STRONG, self.collect),
-            TransactionStatusRequest: self.serve,
-        }
+    def operation(self, request: Any, deadline: Seconds, parent: SpanContext | None) -> Operation:
+        """Return the operation that serves a request. Its result is the response, as an object."""
+        label = METHODS[type(request)].label
+        timeline = self.recorder.begin(label, STRONG, None, parent) if label else UNTIMED
+        now = self._services.driver.time()
+        context = RequestContext(now + time_to_serve(min(self.vote_within, deadline - now)), 0, timeline)
+        if isinstance(request, CollectRequest):
+            return _Collect(self._services, context, self, request)
+        return _Step(self._services, context, self, request)
 
-    def _context(self, deadline: Seconds | None, timeline: Timeline = UNTIMED) -> RequestContext:
-        now = self._loop.time()
-        remaining = self.vote_within if deadline is None else min(self.vote_within, deadline - now)
-        return RequestContext(now + time_to_serve(remaining), timeline=timeline)
+    def send(
+        self, node: NodeName, request: Any, deadline: Seconds, span: SpanContext | None, callback: Callable[[Any], None]
+    ) -> Any:
+        """Send a request to the participants of this node or of a peer. This is a `leader_client.Send`."""
+        if node == self._me:
+            operation = self.operation(request, deadline, span)
+            operation.start(Callback(callback))
+            return operation
+        method = METHODS[type(request)]
+        return self._relay.call(node, method.name, request.encode(), deadline, partial(_parse, method, callback), span)
 
-    def _check(self, request: Any) -> None:
-        """Reject a malformed transaction id or an unknown shard, which must never reach the log."""
-        shards = (request.anchor, *request.participants) if isinstance(request, PrepareRequest) else ()
-        size = len(request.transaction.id)
-        if size != TRANSACTION_ID_SIZE_BYTES or any(shard >= self.shards for shard in shards):
-            raise InvalidRequest(
-                "transaction",
-                f"expected an id of {TRANSACTION_ID_SIZE_BYTES} bytes and shards below {self.shards}, "
-                f"but got {size} bytes and shards {shards}",
-            )
 
-    def _leader_replica(self, shard: Shard) -> Replica:
-        replica = self.local.replicas.get(shard)
+def _parse(method: Method, callback: Callable[[Any], None], outcome: Any) -> None:
+    if isinstance(outcome, bytes):
+        try:
+            outcome = method.parse_response(outcome)
+        except DecodeError as error:
+            outcome = PeerUnreachable(f"the response to {method.name} cannot be parsed: {error}")
+    callback(outcome)
+
+
+class _ShardRequest(Operation):
+    """A request to the leader of one shard."""
+
+    def __init__(self, services: Services, context: RequestContext, owner: Participants) -> None:
+        super().__init__(services, context)
+        self.owner = owner
+
+    def leader_replica(self, shard: Shard) -> Replica:
+        """Return the shard's replica, or raise an error if it is not the leader."""
+        replica: Replica | None = self.services.local.replicas.get(shard)
         if replica is None:
             raise StaleShardMap(f"this node has no replica of shard {shard}", shard=shard)
         if not replica.is_leader:
@@ -89,77 +137,146 @@ class Participants:
             )
         return replica
 
-    # ---- prepare, decide and resolve -----------------------------------------------------------------------
+    def on_end(self, error: BaseException | None) -> None:
+        """Record the request's latency."""
+        if self.context.timeline.is_recorded:
+            outcome, status = outcome_of(error)
+            self.owner.recorder.end(self.context.timeline, outcome, status)
 
-    async def serve(self, request: Any, deadline: Seconds | None = None, timeline: Timeline = UNTIMED) -> Any:
-        """Serve a prepare, decide, resolve or status request.
 
-        A prepare waits for older conflicting transactions and pushes younger ones.
-        """
-        self._check(request)
-        txn = txn_of(request.transaction)
-        if isinstance(request, TransactionStatusRequest) and request.push and txn in self.deciding:
-            # The transaction is about to finish, so wait for it instead of aborting it.
-            await asyncio.wait((self.deciding[txn],), timeout=self.vote_within)
-        replica = self._leader_replica(
-            request.anchor if isinstance(request, DecideRequest | TransactionStatusRequest) else request.shard
-        )
-        context = self._context(deadline, timeline)
-        locks = self.local.locks
-        steps = STEPS[type(request)](request, replica.machine)
-        result = None
-        try:
-            while True:
-                try:
-                    step = steps.send(result)
-                except StopIteration as end:
-                    return self._served(replica, end.value)
-                if step is None:
-                    await self.local.read_barrier(replica, replica.raft.leader, context)
-                elif isinstance(step, Locks):
-                    locks.release(replica, txn)
-                    await locks.until_free(replica, step, context, txn, txn)
-                else:
-                    result = await self.local.propose(replica, step, context)
-        finally:
-            locks.release(replica, txn)
-            if isinstance(request, PrepareRequest) and request.turn:
-                # From here on, the transaction's locks block the next transaction's read.
-                self.local.contention.release(request.turn, request.shard)
+class _Step(_ShardRequest):
+    """A prepare, decide, resolve or status request.
 
-    def _served(self, replica: Replica, response: Any) -> Any:
-        if isinstance(response, DecideResponse) or (
-            isinstance(response, PrepareResponse) and response.state == PREPARED
-        ):
-            revision = response.index if isinstance(response, PrepareResponse) else None
-            response.served.CopyFrom(self.local.served(replica, STRONG, b"", revision=revision))
-        return response
+    A prepare waits for older conflicting transactions and pushes younger ones.
+    """
 
-    # ---- reading without locks -----------------------------------------------------------------------------
+    def __init__(self, services: Services, context: RequestContext, owner: Participants, request: StepRequest) -> None:
+        super().__init__(services, context, owner)
+        self._request = request
+        self._txn = txn_of(request.transaction)
+        self._leader: Replica | None = None
+        self._steps: Steps[Any] | None = None
 
-    async def collect(
-        self, request: CollectRequest, deadline: Seconds | None = None, timeline: Timeline = UNTIMED
-    ) -> CollectResponse:
-        """Read one shard's part of a read-only transaction, at a moment when none of it is write-locked."""
-        replica = self._leader_replica(request.shard)
-        context = self._context(deadline, timeline)
-        await self.local.read_barrier(replica, replica.raft.leader, context)
-        if not await self.local.locks.until_unlocked(
-            replica, locks_of(request.part), LOCK_WAIT_ROUNDS_MAX, context
-        ):
-            raise Conflict(
-                f"shard {request.shard}: other transactions keep the keys locked for writing",
-                shard=request.shard,
+    def advance(self) -> None:
+        """Check the request and begin its steps."""
+        request = self._request
+        self._check()
+        if isinstance(request, TransactionStatusRequest) and request.push:
+            ended = self.owner.decisions.until_ended(self._txn)
+            if ended is not None:
+                # The transaction is about to finish, so wait for it instead of aborting it.
+                patience = (self.deadline - self.services.driver.time()) / 2
+                self.wait(partial(asyncio.wait, (ended,), timeout=patience), self._begin)
+                return
+        self._begin(None)
+
+    def _check(self) -> None:
+        """Reject a malformed transaction id or an unknown shard, which must never reach the log."""
+        request = self._request
+        count = self.services.shard_map.shards
+        shards = [request.anchor, *request.participants] if isinstance(request, PrepareRequest) else []
+        size = len(self._txn.id)
+        if size != TRANSACTION_ID_SIZE_BYTES or any(shard >= count for shard in shards):
+            raise InvalidRequest(
+                "transaction",
+                f"expected an id of {TRANSACTION_ID_SIZE_BYTES} bytes and shards below {count}, "
+                f"but got {size} bytes and shards {tuple(shards)}",
             )
+
+    def _begin(self, _: object) -> None:
+        request = self._request
+        if isinstance(request, (PrepareRequest, ResolveRequest)):
+            replica = self.leader_replica(request.shard)
+        else:
+            replica = self.leader_replica(request.anchor)
+        self._leader = replica
+        self._steps = STEPS[type(request)](request, replica.machine)
+        self.on_result(replica, None)
+
+    def on_result(self, replica: Replica, result: Any) -> None:
+        """Pass a step's result to the handler, and start its next step."""
+        assert self._steps is not None
+        try:
+            step = self._steps.send(result)
+        except StopIteration as end:
+            self._respond(replica, end.value)
+            return
+        if step is None:
+            self.get_read_index(replica, replica.raft.leader)
+        elif isinstance(step, Locks):
+            self._claim(replica, step)
+        else:
+            if step.decide is not None:
+                step.decide.forget = self.owner.decisions.take_forgettable(replica.shard)
+            self.propose(replica, step)
+
+    def _claim(self, replica: Replica, wanted: Locks) -> None:
+        locks = self.services.locks
+        txn = self._txn
+        locks.release(replica, txn)
+        if locks.try_claim(replica, wanted, txn):
+            self.on_result(replica, None)
+        else:
+            until_free = partial(locks.until_free, replica, wanted, self.context, txn, txn)
+            self.wait(until_free, partial(self.on_result, replica))
+
+    def _respond(self, replica: Replica, response: Any) -> None:
+        if isinstance(response, DecideResponse):
+            response.served = self.services.responses.served(replica, STRONG, b"")
+        elif isinstance(response, PrepareResponse) and response.state == PREPARED:
+            response.served = self.services.responses.served(replica, STRONG, b"", response.index)
+        self.finish(response)
+
+    def on_end(self, error: BaseException | None) -> None:
+        """Release the transaction's claim and its reservations in this shard."""
+        request = self._request
+        if self._leader is not None:
+            self.services.locks.release(self._leader, self._txn)
+            if isinstance(request, PrepareRequest) and len(request.turn):
+                # From here on, the transaction's locks block the next transaction's read.
+                self.services.contention.release(request.turn, request.shard)
+        super().on_end(error)
+
+
+class _Collect(_ShardRequest):
+    """Reads one shard's part of a read-only transaction, at a moment when none of it is write-locked."""
+
+    def __init__(
+        self, services: Services, context: RequestContext, owner: Participants, request: CollectRequest
+    ) -> None:
+        super().__init__(services, context, owner)
+        self._shard = request.shard
+        self._part = request.part or TransactionPart()
+
+    def advance(self) -> None:
+        """Confirm the leadership."""
+        replica = self.leader_replica(self._shard)
+        self.get_read_index(replica, replica.raft.leader)
+
+    def on_result(self, replica: Replica, result: Any) -> None:
+        """Read the keys once they are unlocked."""
+        locks = self.services.locks
+        wanted = locks_of(self._part)
+        if locks.lowest_prepare_index(replica, wanted) is None:
+            self._read(replica, True)
+        else:
+            until_unlocked = partial(locks.until_unlocked, replica, wanted, LOCK_WAIT_ROUNDS_MAX, self.context)
+            self.wait(until_unlocked, partial(self._read, replica))
+
+    def _read(self, replica: Replica, is_unlocked: bool) -> None:
+        if not is_unlocked:
+            raise Conflict(
+                f"shard {self._shard}: other transactions keep the keys locked for writing", shard=self._shard
+            )
+        self.services.local.check_hosted(replica)
         read_set = ReadSet(replica.machine)
-        part = request.part
-        matched = read_set.matches(part.compare)
+        part = self._part
+        matched = read_set.matches(part.compare, [])
         then = read_set.results(part.then, 0) if matched else []
         otherwise = read_set.results(part.otherwise, 0)
-        return CollectResponse(
-            matched=matched,
-            then=then,
-            otherwise=otherwise,
-            fingerprint=read_set.fingerprint,
-            served=self.local.served(replica, STRONG, b""),
+        served = self.services.responses.served(replica, STRONG, b"")
+        self.finish(
+            CollectResponse(
+                matched=matched, then=then, otherwise=otherwise, fingerprint=read_set.fingerprint, served=served
+            )
         )

@@ -17,7 +17,7 @@ from typing import Any
 
 import structlog
 
-from kvapi.v1 import replication_pb2
+from kvnode.codec.messages import ForgetCommand
 from kvnode.errors import KvnodeError, Unavailable
 from kvnode.protocol.two_phase_commit.messages import NotSent
 from kvnode.protocol.two_phase_commit.push import Steps, push, resend_commit
@@ -26,7 +26,7 @@ from kvnode.runtime.driver import Driver
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.shard.replica import Replica
 from kvnode.shard.transaction_table import TxnOutcome
-from kvnode.transactions.coordinators import Coordinators
+from kvnode.transactions.decisions import Decisions
 from kvnode.types import Seconds, Shard, Txn
 
 logger = structlog.get_logger(__name__)
@@ -49,7 +49,7 @@ class Pushes:
     driver: Driver
     replicas: Mapping[Shard, Replica]
     leaders: LeaderClient
-    coordinators: Coordinators
+    decisions: Decisions
     push_after: Seconds
 
     def __post_init__(self) -> None:
@@ -191,7 +191,7 @@ class Pushes:
                 for error in response:
                     if isinstance(error, BaseException):
                         raise error
-            elif isinstance(step.request, replication_pb2.ForgetCommand):
-                self.coordinators.forget(step)
+            elif isinstance(step.request, ForgetCommand):
+                self.decisions.forget(step.shard, step.request.transactions)
             else:
                 response = await self.leaders.ask(*step, until)

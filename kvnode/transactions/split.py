@@ -2,104 +2,112 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import NamedTuple
+from functools import partial
 
-from kvapi.v1 import kv_pb2, two_phase_commit_pb2
-from kvcommon.hashing import anchor_key, shards_of_prefix
+from kvcommon.hashing import shards_of_prefix
 from kvnode import limits
+from kvnode.codec.messages import (
+    BatchOperation,
+    BatchResult,
+    CollectResponse,
+    PrepareResponse,
+    RangeResponse,
+    SessionPosition,
+    TransactionPart,
+    TxnRequest,
+    TxnResponse,
+)
 from kvnode.errors import InvalidRequest
 from kvnode.protocol.two_phase_commit.attempt import Attempt, Votes
 from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.evaluate import written_keys
 from kvnode.types import Shard, Txn
 
-
-class ResultSlot(NamedTuple):
-    """The location of one operation's result among the results of a shard."""
-
-    shard: Shard
-    number: int
-    """The operation's position in the shard's part of the branch."""
+ResultSlot = tuple[Shard, int]
+"""The location of an operation's result: a shard, and the operation's position in its part of the branch."""
 
 
-@dataclass(frozen=True, slots=True)
 class ShardedTxn:
-    """A transaction request, split by shard."""
+    """A validated transaction request, split by shard. Every attempt of a request gets the same anchor."""
 
-    parts: dict[Shard, two_phase_commit_pb2.TransactionPart]
-    anchor: Shard
-    then: list[list[ResultSlot]]
-    """The result slots of each operation in the branch. A range may have one in every shard."""
-    otherwise: list[list[ResultSlot]]
-    reads_only: bool
+    def __init__(self, request: TxnRequest, shard_map: ShardMap) -> None:
+        self.parts: dict[Shard, TransactionPart] = {}
+        for compare in request.compare:
+            self._part(shard_map.shard_of(compare.key)).compare.append(compare)
+        self.then = self._assign(request.then, True, shard_map)
+        """The result slots of each operation in the branch. A range may have one in every shard."""
+        self.otherwise = self._assign(request.otherwise, False, shard_map)
+        if len(self.parts) > 1:
+            self.parts = {shard: self.parts[shard] for shard in sorted(self.parts)}
+        self.anchor = shard_map.shard_of(anchor_key(request))
+        if self.anchor not in self.parts:  # The anchor key is a range's prefix, whose own shard may not take part.
+            self.anchor = min(self.parts)
+        self.reads_only = not written_keys(request.then) and not written_keys(request.otherwise)
 
+    def _part(self, shard: Shard) -> TransactionPart:
+        part = self.parts.get(shard)
+        if part is None:
+            part = TransactionPart()
+            self.parts[shard] = part
+        return part
 
-def split(request: kv_pb2.TxnRequest, shard_map: ShardMap) -> ShardedTxn:
-    """Split a validated request by shard. Every attempt of a request gets the same anchor."""
-    parts: dict[Shard, two_phase_commit_pb2.TransactionPart] = defaultdict(
-        two_phase_commit_pb2.TransactionPart
-    )
-    for compare in request.compare:
-        parts[shard_map.shard_of(compare.key)].compare.append(compare)
-
-    def assign_slots(branch: str) -> list[list[ResultSlot]]:
-        found = []
-        for operation in getattr(request, branch):
-            slots = []
+    def _assign(self, branch: list[BatchOperation], is_then: bool, shard_map: ShardMap) -> list[list[ResultSlot]]:
+        found: list[list[ResultSlot]] = []
+        for operation in branch:
+            slots: list[ResultSlot] = []
             for shard in _shards_of(operation, shard_map):
-                own = getattr(parts[shard], branch)
-                slots.append(ResultSlot(shard, len(own)))
+                own = self._part(shard).then if is_then else self._part(shard).otherwise
+                slots.append((shard, len(own)))
                 own.append(operation)
             found.append(slots)
         return found
 
-    then = assign_slots("then")
-    otherwise = assign_slots("otherwise")
-    first = anchor_key(request)
-    anchor = shard_map.shard_of(first)
-    if anchor not in parts:  # The anchor key is a range's prefix, whose own shard may not take part.
-        anchor = min(parts)
-    reads_only = not any(True for branch in (request.then, request.otherwise) for _ in written_keys(branch))
-    return ShardedTxn(dict(sorted(parts.items())), anchor, then, otherwise, reads_only)
 
-
-def _shards_of(operation: kv_pb2.BatchOperation, shard_map: ShardMap) -> list[Shard]:
-    which = operation.WhichOneof("operation")
-    if which is None or which == "range":
+def _shards_of(operation: BatchOperation, shard_map: ShardMap) -> list[Shard]:
+    if operation.range is not None:
         return shards_of_prefix(operation.range.prefix, shard_map.shards)
-    return [shard_map.shard_of(getattr(operation, which).key)]
+    return [shard_map.shard_of(written_keys([operation])[0] if operation.get is None else operation.get.key)]
 
 
-ShardResults = two_phase_commit_pb2.PrepareResponse | two_phase_commit_pb2.CollectResponse
+def anchor_key(request: TxnRequest) -> bytes:
+    """Return the same key as `kvcommon.hashing.anchor_key`, by which clients choose the coordinator."""
+    for branch in (request.then, request.otherwise):
+        if counters := [item.increment.key for item in branch if item.increment is not None]:
+            return min(counters)
+        if written := written_keys(branch):
+            return written[0]
+    operations = request.then + request.otherwise
+    keys = [compare.key for compare in request.compare]
+    keys += [item.get.key for item in operations if item.get is not None]
+    keys += [item.range.prefix for item in operations if item.range is not None]
+    return keys[0] if keys else b""
+
+
+ShardResults = PrepareResponse | CollectResponse
 """A shard's response with the results of both branches."""
 
 
 def merge_results(
-    request: kv_pb2.TxnRequest,
+    request: TxnRequest,
     parts: ShardedTxn,
     succeeded: bool,
     found: Mapping[Shard, ShardResults],
     transaction_id: str = "",
-) -> kv_pb2.TxnResponse:
+) -> TxnResponse:
     """Merge the shards' results into one response. Raise `InvalidRequest` if it is too large."""
-    response = kv_pb2.TxnResponse(succeeded=succeeded, transaction_id=transaction_id)
+    response = TxnResponse(succeeded=succeeded, transaction_id=transaction_id)
     operations = request.then if succeeded else request.otherwise
     for operation, slots in zip(operations, parts.then if succeeded else parts.otherwise, strict=True):
-        results = [
-            (found[slot.shard].then if succeeded else found[slot.shard].otherwise)[slot.number]
-            for slot in slots
-        ]
-        if len(results) == 1:
+        results = [(found[shard].then if succeeded else found[shard].otherwise)[at] for shard, at in slots]
+        if operation.range is None or len(results) == 1:
             response.results.append(results[0])
         else:
-            merged = _merge_pages(
-                [result.range for result in results], operation.range.limit or limits.RANGE_LIMIT_DEFAULT
-            )
-            response.results.append(kv_pb2.BatchResult(range=merged))
-    if response.ByteSize() > limits.TRANSACTION_RESPONSE_SIZE_BYTES_MAX:
+            pages = [result.range for result in results if result.range is not None]
+            merged = _merge_pages(pages, operation.range.limit or limits.RANGE_LIMIT_DEFAULT)
+            response.results.append(BatchResult(range=merged))
+    has_reads = any(item.get is not None or item.range is not None for item in operations)
+    if has_reads and len(response.encode()) > limits.TRANSACTION_RESPONSE_SIZE_BYTES_MAX:
         raise InvalidRequest(
             "then",
             f"the response would exceed the limit of {limits.TRANSACTION_RESPONSE_SIZE_BYTES_MAX} bytes; "
@@ -108,26 +116,26 @@ def merge_results(
     return response
 
 
-def attempt_of(request: kv_pb2.TxnRequest, parts: ShardedTxn, txn: Txn) -> Attempt:
+def attempt_of(request: TxnRequest, parts: ShardedTxn, txn: Txn) -> Attempt:
     """Create the state machine for one attempt of the request."""
 
-    def join(succeeded: bool, votes: Votes) -> kv_pb2.TxnResponse:
-        response = merge_results(request, parts, succeeded, votes, str(txn))
-        for shard, vote in sorted(votes.items()):
-            response.read_at.add(shard=shard, revision=vote.index)
-        return response
-
-    client = request.request if request.HasField("request") else None
-    return Attempt(txn, parts.anchor, parts.parts, client, join, request.turn)
+    join = partial(_join, request, parts, txn)
+    return Attempt(txn, parts.anchor, parts.parts, request.request, join, request.turn)
 
 
-def _merge_pages(pages: list[kv_pb2.RangeResponse], limit: int) -> kv_pb2.RangeResponse:
+def _join(request: TxnRequest, parts: ShardedTxn, txn: Txn, succeeded: bool, votes: Votes) -> TxnResponse:
+    response = merge_results(request, parts, succeeded, votes, str(txn))
+    response.read_at = [SessionPosition(shard=shard, revision=votes[shard].index) for shard in parts.parts]
+    return response
+
+
+def _merge_pages(pages: list[RangeResponse], limit: int) -> RangeResponse:
     """Merge the shards' pages in key order. The result ends no later than the first truncated page."""
     known_to = min((page.next_page_token for page in pages if page.next_page_token), default=None)
     items = sorted((item for page in pages for item in page.items), key=lambda item: item.key)
     if known_to is not None:
         items = [item for item in items if item.key <= known_to]
-    response = kv_pb2.RangeResponse(items=items[:limit], count=min(limit, len(items)))
+    response = RangeResponse(items=items[:limit], count=min(limit, len(items)))
     if len(items) > limit:
         response.next_page_token = items[limit - 1].key
     elif known_to is not None:

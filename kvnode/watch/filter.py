@@ -8,6 +8,7 @@ from typing import Any
 import xxhash
 
 from kvapi.v1 import kv_pb2
+from kvnode.codec.messages import RangeRequest
 from kvnode.routing.ranges import range_bounds
 from kvnode.shard.event_buffer import ORDINAL_MAX, Event, Source
 from kvnode.shard.state_machine import EVENTUAL
@@ -39,7 +40,7 @@ class Filter:
     @classmethod
     def of(cls, request: kv_pb2.WatchRequest) -> Filter:
         """Return the filter of a validated request."""
-        bounds = kv_pb2.RangeRequest(prefix=request.prefix, start=request.start, end=request.end)
+        bounds = RangeRequest(prefix=request.prefix, start=request.start, end=request.end)
         start, end = (request.key, request.key + b"\0") if request.key else range_bounds(bounds)
         tentative = request.consistency == kv_pb2.CONSISTENCY_EVENTUAL
         kinds = frozenset(

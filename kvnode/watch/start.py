@@ -10,7 +10,8 @@ from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.errors import Compacted
 from kvnode.protocol.two_phase_commit.locks import Interval
 from kvnode.routing import session
-from kvnode.routing.router import SESSION, STRONG, Router
+from kvnode.routing.router import Router
+from kvnode.types import SESSION, STRONG
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.request_context import RequestContext

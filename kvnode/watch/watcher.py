@@ -14,6 +14,7 @@ from typing import Final
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
+from kvnode.codec.messages import SessionPosition
 from kvnode.errors import Compacted, KvnodeError, Overloaded, StaleShardMap
 from kvnode.routing.responses import ROLES
 from kvnode.routing.shard_map import ShardMap
@@ -54,7 +55,7 @@ SCANS_IN_A_ROW_MAX: Final = 2
 """The number of consecutive scans that writes may overtake before the watch fails."""
 
 
-def position_of(token: kv_pb2.SessionPosition) -> Position:
+def position_of(token: SessionPosition) -> Position:
     """Return the event buffer position that a resume token stands for."""
     return max(
         position_after(0), position_after(token.revision, min(token.ordinal, ORDINAL_MAX) or ORDINAL_MAX)
@@ -119,7 +120,7 @@ class Watcher:
 
     # ---- position ------------------------------------------------------------------------------------------
 
-    def resume(self, token: kv_pb2.SessionPosition) -> None:
+    def resume(self, token: SessionPosition) -> None:
         """Continue after a resume token, whose position the replica must have applied."""
         if self._group.filter.tentative:
             self._tentative_read = {Origin(at.node, at.incarnation): at.sequence for at in token.origins}
@@ -128,7 +129,7 @@ class Watcher:
                 self._tentative_read = {
                     origin: sequence for origin, sequence in self._tentative_read.items() if origin in known
                 }
-        if token.HasField("synced"):
+        if token.synced is not None:
             self.reset(token.synced, is_resync=True)
         else:
             self._move_to(position_of(token))

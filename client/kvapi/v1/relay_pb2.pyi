@@ -41,16 +41,14 @@ class RelayRequest(_message.Message):
     def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., calls: _Optional[_Iterable[_Union[RelayCall, _Mapping]]] = ..., cancelled: _Optional[_Iterable[int]] = ..., access_epoch: _Optional[int] = ..., sent_bytes: _Optional[int] = ...) -> None: ...
 
 class RelayResult(_message.Message):
-    __slots__ = ("id", "response", "error", "refusal")
+    __slots__ = ("id", "response", "error")
     ID_FIELD_NUMBER: _ClassVar[int]
     RESPONSE_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
-    REFUSAL_FIELD_NUMBER: _ClassVar[int]
     id: int
     response: bytes
     error: _kv_pb2.OperationError
-    refusal: str
-    def __init__(self, id: _Optional[int] = ..., response: _Optional[bytes] = ..., error: _Optional[_Union[_kv_pb2.OperationError, _Mapping]] = ..., refusal: _Optional[str] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., response: _Optional[bytes] = ..., error: _Optional[_Union[_kv_pb2.OperationError, _Mapping]] = ...) -> None: ...
 
 class RelayResponse(_message.Message):
     __slots__ = ("message", "results", "received_bytes")

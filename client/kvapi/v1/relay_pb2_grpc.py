@@ -48,6 +48,9 @@ class RelayServicer(object):
 
     def Relay(self, request_iterator, context):
         """Serves calls until the stream ends, which cancels those that have no result yet.
+
+        The caller sends no calls until an empty request has been answered, so a stream that fails earlier has had
+        no effect. The peer ends a stream with OK only after it has sent the result of every call that it started.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

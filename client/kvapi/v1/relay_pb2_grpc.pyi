@@ -38,7 +38,11 @@ class RelayStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> RelayAsyncStub: ...
     Relay: _grpc.StreamStreamMultiCallable[_relay_pb2.RelayRequest, _relay_pb2.RelayResponse]
-    """Serves calls until the stream ends, which cancels those that have no result yet."""
+    """Serves calls until the stream ends, which cancels those that have no result yet.
+
+    The caller sends no calls until an empty request has been answered, so a stream that fails earlier has had
+    no effect. The peer ends a stream with OK only after it has sent the result of every call that it started.
+    """
 
 @_typing.type_check_only
 class RelayAsyncStub(RelayStub):
@@ -46,7 +50,11 @@ class RelayAsyncStub(RelayStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Relay: _aio.StreamStreamMultiCallable[_relay_pb2.RelayRequest, _relay_pb2.RelayResponse]  # type: ignore[assignment]
-    """Serves calls until the stream ends, which cancels those that have no result yet."""
+    """Serves calls until the stream ends, which cancels those that have no result yet.
+
+    The caller sends no calls until an empty request has been answered, so a stream that fails earlier has had
+    no effect. The peer ends a stream with OK only after it has sent the result of every call that it started.
+    """
 
 class RelayServicer(metaclass=_abc_1.ABCMeta):
     """Carries forwarded `KV` requests, `Replication.ReadIndex` and all methods of `TwoPhaseCommit`."""
@@ -57,6 +65,10 @@ class RelayServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_relay_pb2.RelayRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_relay_pb2.RelayResponse], _abc.AsyncIterator[_relay_pb2.RelayResponse]]:
-        """Serves calls until the stream ends, which cancels those that have no result yet."""
+        """Serves calls until the stream ends, which cancels those that have no result yet.
+
+        The caller sends no calls until an empty request has been answered, so a stream that fails earlier has had
+        no effect. The peer ends a stream with OK only after it has sent the result of every call that it started.
+        """
 
 def add_RelayServicer_to_server(servicer: RelayServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -1,6 +1,7 @@
 """Authenticates and authorizes the calls of one gRPC method.
 
-This module has the synchronous checks that every request passes, on the fast path and in `interceptor`.
+This module has the synchronous checks that every request passes. `kv_guard` applies them to the unary methods
+of `KV`, and `interceptor` to all other methods.
 """
 
 from __future__ import annotations
@@ -9,40 +10,35 @@ from collections.abc import Callable
 from typing import Any, Final
 
 import kvwire
-from kvapi.v1 import kv_pb2, members_pb2
+from kvapi.v1 import members_pb2
 from kvnode import limits
 from kvnode.api.auth import policy
 from kvnode.api.auth.policy import DENY_ALL, POLICIES
 from kvnode.api.validation.malformed import MalformedRequest
-from kvnode.codec import kv
+from kvnode.codec.messages import BatchRequest
+from kvnode.api.methods import may_write
 from kvnode.errors import KvnodeError, OutcomeUnknown, PermissionDenied, Unauthenticated, Unavailable
 from kvnode.grpc_status import finish
-from kvnode.security.active_calls import ActiveCalls
 from kvnode.security.audit import CHANGE, REFUSED, WRITE
 from kvnode.security.authenticator import Authenticator
 from kvnode.security.principal import ANONYMOUS, Principal
 
-InlineHandler = Callable[..., bool]
-"""An inline handler, which receives the call and the message's bytes.
+InlineHandler = Callable[[kvwire.ServerCall, Any], bool]
+"""The inline handler of a stream, which receives the call and either a message's bytes or the parsed message."""
 
-A stream's handler may receive a parsed request instead. A unary handler receives the user's name as a third
-argument if the caller is a user.
-"""
-PUT: Final = "/kvapi.v1.KV/Put"
-GET: Final = "/kvapi.v1.KV/Get"
+AUDITED_SIZE_MAX: Final = 4_096
+"""The maximum number of characters of a request in an audit entry."""
 UNAUTHENTICATED_SIZE_BYTES_MAX: Final = 1_024
 """The size limit for messages from unauthenticated clients."""
 
 
 class MethodAuthorizer:
-    """Applies the `MethodPolicy` of one method. `handler` is the method's `grpc.RpcMethodHandler`."""
+    """Applies the `MethodPolicy` of one method."""
 
-    def __init__(self, authenticator: Authenticator, path: str, handler: Any) -> None:
+    def __init__(self, authenticator: Authenticator, path: str) -> None:
         self._authenticator = authenticator
         self.path = path
         self.policy = POLICIES.get(path, DENY_ALL)
-        self._parse = handler.request_deserializer
-        self._is_stream: bool = handler.request_streaming
         self.runs_to_completion = bool(self.policy.permission) and self.policy.audited == CHANGE
         """True for administrative changes, which are not reauthorized while they run.
 
@@ -98,15 +94,15 @@ class MethodAuthorizer:
     ) -> Principal:
         """Authorize a call in flight again, and return its caller with the current permissions.
 
-        `before` is the caller as it was last authorized. `request` is the parsed request or its bytes, or
-        None for a stream. If the call is no longer allowed, raise the error that ends it.
+        `before` is the caller as it was last authorized. `request` is None for a stream.
+        If the call is no longer allowed, raise the error that ends it.
         """
         try:
             caller = self.authenticate(connection, metadata, peer)
             if request is not None and caller != before:
-                self.authorize(caller, self._parsed(request))
+                self.authorize(caller, request)
         except KvnodeError as denial:
-            error = _revocation_error(denial, self._parsed(request))
+            error = _revocation_error(denial, request)
             # If the client receives the denial itself, it is audited when it is sent.
             if error is not denial:
                 self.audit_denial(denial, peer)
@@ -121,9 +117,6 @@ class MethodAuthorizer:
                 "resume the watches on a new stream"
             )
         return caller
-
-    def _parsed(self, request: Any) -> Any:
-        return self._parse(request) if isinstance(request, bytes) else request
 
     def audit_denial(self, error: KvnodeError, peer: str) -> KvnodeError:
         """Record an authentication or permission error in the audit log, and return the error."""
@@ -141,98 +134,39 @@ class MethodAuthorizer:
             caller is not ANONYMOUS or self._authenticator.tls is not None
         )
 
-    def _is_simple_and_allowed(self, caller: Principal, message: bytes) -> bool:
-        """Return True for a simple put or get of a permitted key, which needs no further checks."""
-        if self.path == PUT:
-            return (put := kv.decode_put(message)) is not None and put.key.startswith(
-                caller.permissions.write
-            )
-        return (
-            self.path == GET
-            and (get := kv.decode_get(message)) is not None
-            and get.key.startswith(caller.permissions.read)
+    def audit(self, caller: Principal, peer: str, description: str, outcome: str) -> None:
+        """Record a call that has ended in the audit log. `outcome` is the name of its gRPC status."""
+        self._authenticator.audit.record(
+            self.policy.audited,
+            method=self.path,
+            caller=str(caller),
+            credential=caller.credential,
+            peer=peer,
+            request=description[:AUDITED_SIZE_MAX],
+            outcome=outcome,
         )
 
-    def handle_inline(self, inner: InlineHandler, call: kvwire.ServerCall, message: bytes) -> bool:
-        """Authorize the call and run the inline handler `inner`.
-
-        Return False to fall back to the async handler, which writes audit entries and reports errors.
-        """
+    def handle_stream_message(
+        self, parse: Callable[[bytes], Any], inner: InlineHandler, call: kvwire.ServerCall, message: bytes
+    ) -> bool:
+        """Authorize one message of a stream, and pass it to the inline handler `inner`."""
         passed: Any = message
         try:
             caller = self.caller_of(call)
-            if (
-                caller is not ANONYMOUS
-                and not caller.permissions.admin
-                and not self._is_simple_and_allowed(caller, message)
-            ):
-                request = self._parse(message)
+            if caller is not ANONYMOUS:
+                request = parse(message)
                 self.authorize(caller, request)
-                if type(request) is kv_pb2.BatchRequest:
-                    # The rules may have modified the operations, so encode the batch again.
-                    passed = request.SerializeToString()
-                elif self._is_stream and type(request) is not MalformedRequest:
+                if type(request) is not MalformedRequest:
                     passed = request
         except KvnodeError as error:
-            if self._is_stream:
-                finish(call, self.audit_denial(error, call.protocol.peer))
-            return call.done  # The async handler reports the error of a unary call.
-        if self.is_audited(caller):
-            return False
-        if caller.kind != "user":
-            return inner(call, passed)
-        if not inner(call, passed, caller.name):
-            return False
-        if not call.done:
-            active = _InlineCall(self, self._authenticator.active_calls, caller, call, passed)
-            self._authenticator.active_calls.add(active)
-            call.add_done_callback(active.on_done)
-        return True
-
-
-class _InlineCall:
-    """An `ActiveCall` on the fast path.
-
-    Once the call is finished, the fast path drops its response and starts no more work for it.
-    """
-
-    def __init__(
-        self,
-        authorizer: MethodAuthorizer,
-        calls: ActiveCalls,
-        caller: Principal,
-        call: kvwire.ServerCall,
-        message: bytes,
-    ) -> None:
-        self.expires = caller.expires
-        self._authorizer = authorizer
-        self._calls = calls
-        self._caller = caller
-        self._call = call
-        self._message = message
-
-    def reauthorize(self) -> None:
-        """Finish the call with an error if its user is no longer allowed to make it."""
-        call = self._call
-        # If the call has fallen back to a task, the interceptor reauthorizes it.
-        if call.done or call.task is not None:
-            return
-        link = call.protocol
-        try:
-            self._authorizer.reauthorize(
-                self._caller, link.auth_context, call.head.metadata, link.peer, self._message
-            )
-        except KvnodeError as error:
-            finish(call, self._authorizer.audit_denial(error, link.peer))
-
-    def on_done(self, _: object) -> None:
-        """Stop tracking the call."""
-        self._calls.remove(self)
+            finish(call, self.audit_denial(error, call.protocol.peer))
+            return True
+        return inner(call, passed)
 
 
 def _revocation_error(denial: KvnodeError, request: Any) -> KvnodeError:
     """Return the error for an authorized call that is no longer allowed. `request` is None for a stream."""
-    if policy.may_write(request):
+    if may_write(request):
         # Clients treat a denial as definite, but the write may already be in a log.
         return OutcomeUnknown(
             "the caller lost its permission during the write, which may or may not take effect: "
@@ -241,7 +175,7 @@ def _revocation_error(denial: KvnodeError, request: Any) -> KvnodeError:
     if request is None and isinstance(denial, Unauthenticated):
         # Return a retryable error, because the client may have newer credentials by now.
         return Unavailable(f"{denial.message}; resume the stream with current credentials")
-    if isinstance(request, kv_pb2.BatchRequest) and isinstance(denial, PermissionDenied):
+    if isinstance(request, BatchRequest) and isinstance(denial, PermissionDenied):
         return Unavailable(f"{denial.message}; resend the batch to get the results of its other operations")
     return denial
 

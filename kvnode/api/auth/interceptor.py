@@ -22,7 +22,12 @@ from kvcommon.credentials import TOKEN_FORM
 from kvnode import limits
 from kvnode.api.auth import policy
 from kvnode.api.auth.authorizer import InlineHandler, MethodAuthorizer, check_headers
-from kvnode.api.auth.policy import key_of
+from kvnode.api.auth.describe import describe
+from kvnode.api.auth.kv_guard import KvGuard
+from kvnode.api.client_calls import AwaitedCall
+from kvnode.api.health import KV_SERVICE
+from kvnode.api.kv_service import KvService
+from kvnode.api.methods import METHODS
 from kvnode.api.validation import kv
 from kvnode.api.validation.malformed import Behavior, MalformedRequest, shape_of
 from kvnode.api.watch_handler import DeniedWatch
@@ -30,9 +35,6 @@ from kvnode.errors import KvnodeError
 from kvnode.grpc_status import abort, to_operation_error
 from kvnode.security.authenticator import Authenticator
 from kvnode.security.principal import ANONYMOUS, CALLER, Principal
-
-AUDITED_SIZE_MAX = 4_096
-"""The maximum number of characters of a request in an audit entry."""
 
 
 class AuthInterceptor:
@@ -42,6 +44,7 @@ class AuthInterceptor:
         self._server = server
         self._authenticator = authenticator
         self._authorizers: dict[str, MethodAuthorizer] = {}
+        self._parsers: dict[str, Callable[[bytes], Any]] = {}
         self.header_filter = partial(check_headers, self._authorizers)
 
     def add_registered_method_handlers(self, service: str, handlers: Mapping[str, Any]) -> None:
@@ -49,24 +52,60 @@ class AuthInterceptor:
         guarded = {}
         for name, handler in handlers.items():
             path = f"/{service}/{name}"
-            authorizer = self._authorizers[path] = MethodAuthorizer(self._authenticator, path, handler)
+            authorizer = self._authorizers[path] = MethodAuthorizer(self._authenticator, path)
+            self._parsers[path] = handler.request_deserializer
             guarded[name] = (
                 handler
                 if path == policy.UNAUTHENTICATED_METHOD
                 else _AuthorizedMethod(self._authenticator, authorizer, handler).handler()
             )
+        self._register(service, guarded)
+
+    def _register(self, service: str, handlers: dict[str, Any]) -> None:
         # The asyncio server of grpcio 1.81 ignores registered method handlers, so also add a generic one.
-        self._server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, guarded),))
-        self._server.add_registered_method_handlers(service, guarded)
+        self._server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, handlers),))
+        self._server.add_registered_method_handlers(service, handlers)
 
     def add_inline_handlers(self, service: str, handlers: Mapping[str, InlineHandler]) -> None:
-        """Register a service's inline handlers with the same checks, if the server supports them."""
+        """Register the inline handlers of a service's streams with the same checks, if the server has them."""
+        guarded: dict[str, Any] = {}
+        for name, inner in handlers.items():
+            path = f"/{service}/{name}"
+            guarded[name] = partial(self._authorizers[path].handle_stream_message, self._parsers[path], inner)
+        self._register_inline(service, guarded)
+
+    def _register_inline(self, service: str, handlers: dict[str, Any]) -> None:
         if hasattr(self._server, "add_inline_handlers"):
-            guarded = {
-                name: partial(self._authorizers[f"/{service}/{name}"].handle_inline, inner)
-                for name, inner in handlers.items()
-            }
-            self._server.add_inline_handlers(service, guarded)
+            self._server.add_inline_handlers(service, handlers)
+
+    def add_kv_service(self, service: KvService) -> None:
+        """Register the unary methods of `KV`. Both transports pass a call's bytes to the same `KvGuard`."""
+        awaited: dict[str, Any] = {}
+        inline: dict[str, Any] = {}
+        for method in METHODS:
+            path = f"/{KV_SERVICE}/{method.name}"
+            authorizer = self._authorizers[path] = MethodAuthorizer(self._authenticator, path)
+            guard = KvGuard(self._authenticator, authorizer, method, service)
+            awaited[method.name] = grpc.unary_unary_rpc_method_handler(partial(_await_call, guard))
+            inline[method.name] = guard.on_wire_call
+        self._register(KV_SERVICE, awaited)
+        self._register_inline(KV_SERVICE, inline)
+
+
+async def _await_call(guard: KvGuard, message: bytes, context: Any) -> bytes:
+    """Serve a call on grpcio, or a compressed one on kvwire."""
+    call = AwaitedCall(context, asyncio.get_running_loop())
+    try:
+        guard.on_call(call, message)
+        outcome, trailers = await call.outcome
+    finally:
+        call.cancel()
+    if isinstance(outcome, KvnodeError):
+        await abort(context, outcome, trailers)
+    assert isinstance(outcome, bytes)
+    if trailers:
+        context.set_trailing_metadata(trailers)
+    return outcome
 
 
 class _AuthorizedMethod:
@@ -100,14 +139,6 @@ class _AuthorizedMethod:
                 response = await self._unary(caller, request, context)
             caller = call.caller
             if (
-                type(response) is kv_pb2.OperationResponse
-                and response.key
-                and not response.key.startswith(caller.permissions.read)
-            ):
-                raise policy.denied(
-                    caller, "see the status of this operation: it lacks read permission for the key"
-                )
-            if (
                 type(response) is members_pb2.JoinResponse
                 and caller is not ANONYMOUS
                 and self._authenticator.is_removed(caller.name)
@@ -118,50 +149,9 @@ class _AuthorizedMethod:
             await abort(context, self._authorizer.audit_denial(error, peer))
 
     async def _unary(self, caller: Principal, request: Any, context: Any) -> Any:
-        if type(request) is kv_pb2.BatchRequest:
-            return await self._batch(caller, request, context)
-        if type(request) is kv_pb2.RenewRequest and len(request.leases) <= limits.RENEW_LEASES_MAX:
-            return await self._renew(caller, request, context)
         self._authorizer.authorize(caller, request)
-        return await self._serve_and_audit(caller, request, context)
-
-    async def _batch(self, caller: Principal, request: kv_pb2.BatchRequest, context: Any) -> Any:
-        """Authorize each operation separately, because the SDK combines unrelated calls into one batch."""
-        denials: dict[int, KvnodeError] = {}
-        if caller is not ANONYMOUS:
-            kv.check_batch(request)
-            for number, operation in enumerate(request.operations):
-                try:
-                    policy.authorize_operation(caller, operation)
-                except KvnodeError as error:
-                    denials[number] = self._authorizer.audit_denial(error, context.peer())
-        for number in reversed(denials):
-            del request.operations[number]
-        response = await self._serve_and_audit(caller, request, context)
-        for number, denial in denials.items():
-            response.results.insert(number, kv_pb2.BatchResult(error=to_operation_error(denial)))
-        return response
-
-    async def _renew(self, caller: Principal, request: kv_pb2.RenewRequest, context: Any) -> Any:
-        """Renew the leases that the caller may use, and report the others as denied.
-
-        The SDK renews unrelated leases in one call, so one denial must not fail the rest.
-        """
-        denied = [lease for lease in request.leases if not policy.may_use_lease(caller, lease)]
-        if 0 < len(denied) < len(request.leases):
-            self._authorizer.audit_denial(policy.denied(caller, f"renew lease {denied[0]}"), context.peer())
-            request.leases[:] = [lease for lease in request.leases if policy.may_use_lease(caller, lease)]
-        self._authorizer.authorize(caller, request)
-        response = await self._serve_and_audit(caller, request, context)
-        response.denied.extend(denied)
-        return response
-
-    async def _serve_and_audit(self, caller: Principal, request: Any, context: Any) -> Any:
-        description = (
-            _describe(request)
-            if self._authorizer.is_audited(caller) and type(request) is not MalformedRequest
-            else None
-        )
+        is_audited = self._authorizer.is_audited(caller) and type(request) is not MalformedRequest
+        description = describe(request) if is_audited else None
         if description is None:
             return await self._serve(request, context)
         outcome = "CANCELLED"
@@ -174,14 +164,7 @@ class _AuthorizedMethod:
             outcome = getattr(context.code(), "name", "FAILED")
             raise
         finally:
-            identity = {"caller": str(caller), "credential": caller.credential, "peer": peer}
-            self._authenticator.audit.record(
-                self._authorizer.policy.audited,
-                method=self._authorizer.path,
-                **identity,
-                request=description[:AUDITED_SIZE_MAX],
-                outcome=outcome,
-            )
+            self._authorizer.audit(caller, peer, description, outcome)
 
     async def _serve_stream_response(self, request: Any, context: Any) -> AsyncIterator[Any]:
         peer = context.peer()
@@ -285,9 +268,6 @@ class _TaskCall:
         context = self._context
         if self._error is not None or context.done():
             return
-        if not self.caller.user and policy.may_write(self._request):
-            # Only the entry node knows the user of a forwarded write, so it decides about the response.
-            return
         self._map = self._authenticator.map
         metadata = context.invocation_metadata() or ()
         try:
@@ -298,31 +278,3 @@ class _TaskCall:
             self._error = error
             if self._task is not None and self._task is not asyncio.current_task():
                 self._is_cancelled = self._task.cancel()
-
-
-def _describe(request: Any) -> str | None:
-    """Describe a request for the audit log, without values or secrets. Return None if it has no writes."""
-    if isinstance(request, kv_pb2.BatchRequest | kv_pb2.TxnRequest):
-        parts: Iterable[Any] = (
-            request.operations
-            if isinstance(request, kv_pb2.BatchRequest)
-            else chain(request.then, request.otherwise)
-        )
-        parts = islice(parts, max(limits.BATCH_OPERATIONS_MAX, limits.TRANSACTION_OPERATIONS_MAX))
-        writes = [
-            (kind, operation)
-            for operation in parts
-            if (kind := operation.WhichOneof("operation") or "") in policy.WRITES
-        ]
-        return (
-            ", ".join(f"{kind} {_describe(getattr(operation, kind))}" for kind, operation in writes) or None
-        )
-    if hasattr(request, "key_text"):
-        return repr(key_of(request)[: policy.SHOWN_SIZE_BYTES_MAX])[1:]
-    if isinstance(request, access_pb2.ChangeAccessRequest) and request.HasField("add_token"):
-        request = access_pb2.ChangeAccessRequest(add_token=request.add_token)
-        request.add_token.ClearField("sha256")
-    text = TOKEN_FORM.sub(r"kvt_\1", text_format.MessageToString(request, as_one_line=True))
-    if isinstance(request, cluster_pb2.ChangeMembersRequest):
-        return redact_message(text[: policy.SHOWN_SIZE_BYTES_MAX])
-    return text

@@ -16,6 +16,7 @@ from kvapi.v1 import kv_pb2
 from kvcommon.lease_ids import OWNER_SHIFT
 from kvnode import limits
 from kvnode.api.validation import kv, txn
+from kvnode.codec.messages import BatchOperation, BatchRequest, Compare, DeleteRequest, GetRequest, IncrementRequest, PutRequest, RangeRequest, TxnRequest
 from kvnode.errors import PermissionDenied, Unavailable
 from kvnode.peer.rpcs import PEER_RPCS
 from kvnode.protocol.placement.cluster_map import node_of
@@ -25,15 +26,6 @@ from kvnode.security.principal import Principal
 
 Rule = Callable[[Principal, Any], None]
 """A check of one request, which raises the error of `denied` if the caller may not make it."""
-WRITES = ("put", "delete", "increment")
-WRITE_REQUESTS = (
-    kv_pb2.PutRequest,
-    kv_pb2.DeleteRequest,
-    kv_pb2.IncrementRequest,
-    kv_pb2.GrantRequest,
-    kv_pb2.RenewRequest,
-    kv_pb2.RevokeRequest,
-)
 SHOWN_SIZE_BYTES_MAX = limits.KEY_SIZE_BYTES_MAX
 
 
@@ -48,10 +40,13 @@ class MethodPolicy(NamedTuple):
     """The audit event for calls of the method, or an empty string if they are not audited."""
 
 
-def key_of(request: Any, field: str = "key") -> bytes:
-    """Return a key field of the request, from either its bytes form or its text form."""
-    key: bytes = getattr(request, field) or getattr(request, f"{field}_text").encode()
-    return key
+def key_of(request: PutRequest | GetRequest | DeleteRequest | IncrementRequest | Compare) -> bytes:
+    """Return the key of a request, from either its bytes form or its text form."""
+    return _either(request.key, request.key_text)
+
+
+def _either(value: bytes, text: str) -> bytes:
+    return value if len(value) else text.encode()
 
 
 def denied(caller: Principal, action: str) -> PermissionDenied | Unavailable:
@@ -64,28 +59,29 @@ def denied(caller: Principal, action: str) -> PermissionDenied | Unavailable:
     return PermissionDenied(f"{caller} may not {action}", caller=caller, credential=caller.credential)
 
 
-def _read(caller: Principal, request: Any) -> None:
-    if not (key := key_of(request)).startswith(caller.permissions.read):
+def _read(caller: Principal, key: bytes) -> None:
+    if not key.startswith(caller.permissions.read):
         raise denied(caller, f"read key {key[:SHOWN_SIZE_BYTES_MAX]!r}")
 
 
-def _write(caller: Principal, request: Any) -> None:
-    if not (key := key_of(request)).startswith(caller.permissions.write):
+def _write(caller: Principal, key: bytes) -> None:
+    if not key.startswith(caller.permissions.write):
         raise denied(caller, f"write key {key[:SHOWN_SIZE_BYTES_MAX]!r}")
 
 
-def _get(caller: Principal, request: kv_pb2.GetRequest) -> None:
-    _read(caller, request)
-    if (
-        request.HasField("turn")
-        and not request.turn.over
-        and not key_of(request).startswith(caller.permissions.write)
-    ):
-        request.ClearField("turn")  # A caller that cannot write the key must not delay those that can.
+def _change(caller: Principal, request: DeleteRequest | IncrementRequest) -> None:
+    _write(caller, key_of(request))
 
 
-def _put(caller: Principal, request: kv_pb2.PutRequest) -> None:
-    _write(caller, request)
+def _get(caller: Principal, request: GetRequest) -> None:
+    key = key_of(request)
+    _read(caller, key)
+    if request.turn is not None and not request.turn.over and not key.startswith(caller.permissions.write):
+        request.turn = None  # A caller that cannot write the key must not delay those that can.
+
+
+def _put(caller: Principal, request: PutRequest) -> None:
+    _write(caller, key_of(request))
     # `keep_ttl` may keep another user's lease on the key. That is safe, because it neither extends the lease
     # nor attaches another key to it.
     if request.lease:
@@ -94,8 +90,10 @@ def _put(caller: Principal, request: kv_pb2.PutRequest) -> None:
 
 def _range(caller: Principal, request: Any) -> None:
     """Require read permission for the whole range. The page token is ignored, because it only narrows it."""
-    bounds = kv_pb2.RangeRequest(
-        prefix=key_of(request, "prefix"), start=key_of(request, "start"), end=key_of(request, "end")
+    bounds = RangeRequest(
+        prefix=_either(request.prefix, request.prefix_text),
+        start=_either(request.start, request.start_text),
+        end=_either(request.end, request.end_text),
     )
     start, end = range_bounds(bounds)
     if not caller.permissions.reads_between(start, end):
@@ -107,42 +105,38 @@ def _range(caller: Principal, request: Any) -> None:
         )
 
 
-def authorize_operation(caller: Principal, item: kv_pb2.BatchOperation) -> None:
+def authorize_operation(caller: Principal, item: BatchOperation) -> None:
     """Authorize one operation of a batch or a transaction."""
-    if (kind := item.WhichOneof("operation")) is not None:
-        OPERATIONS[kind](caller, getattr(item, kind))
+    kind, request = txn.request_of(item)
+    if request is not None:
+        OPERATIONS[kind](caller, request)
 
 
-def may_write(request: Any) -> bool:
-    """Return True if a request to the `KV` service can change data."""
-    if isinstance(request, kv_pb2.BatchRequest):
-        return any(item.WhichOneof("operation") in WRITES for item in request.operations)
-    if isinstance(request, kv_pb2.TxnRequest):
-        return any(item.WhichOneof("operation") in WRITES for item in (*request.then, *request.otherwise))
-    return isinstance(request, WRITE_REQUESTS)
-
-
-def _batch(caller: Principal, request: kv_pb2.BatchRequest) -> None:
+def _batch(caller: Principal, request: BatchRequest) -> None:
     kv.check_batch(request)
     for item in request.operations:
         authorize_operation(caller, item)
 
 
-def _txn(caller: Principal, request: kv_pb2.TxnRequest) -> None:
+def _txn(caller: Principal, request: TxnRequest) -> None:
     txn.check_size(request)
     for compare in request.compare:
-        _read(caller, compare)
-    for item in (*request.then, *request.otherwise):
+        _read(caller, key_of(compare))
+    for item in request.then + request.otherwise:
         authorize_operation(caller, item)
 
 
 def _watch(caller: Principal, request: kv_pb2.WatchRequest) -> None:
-    if not (request.stop or request.grant):
-        (_read if key_of(request) else _range)(caller, request)
+    if request.stop or request.grant:
+        return
+    if key := _either(request.key, request.key_text):
+        _read(caller, key)
+    else:
+        _range(caller, request)
 
 
 def _grant(caller: Principal, request: kv_pb2.GrantRequest) -> None:
-    _write(caller, request)
+    _write(caller, _either(request.key, request.key_text))
     if caller.kind == "user":
         request.owner = caller.number
 
@@ -170,8 +164,9 @@ def _read_all(caller: Principal, request: Any) -> None:
 
 
 def _sender(caller: Principal, request: Any) -> None:
-    if node_of(request.message.from_node) != caller.name:
-        raise PermissionDenied(f"{caller} may not send messages as node {request.message.from_node[:64]!r}")
+    sender = "" if request.message is None else request.message.from_node
+    if node_of(sender) != caller.name:
+        raise PermissionDenied(f"{caller} may not send messages as node {sender[:64]!r}")
 
 
 def _service(name: str, **policies: MethodPolicy) -> dict[str, MethodPolicy]:
@@ -181,8 +176,8 @@ def _service(name: str, **policies: MethodPolicy) -> dict[str, MethodPolicy]:
 OPERATIONS: Mapping[str, Rule] = {
     "put": _put,
     "get": _get,
-    "delete": _write,
-    "increment": _write,
+    "delete": _change,
+    "increment": _change,
     "range": _range,
 }
 UNAUTHENTICATED_METHOD = "/grpc.health.v1.Health/Check"
@@ -197,8 +192,8 @@ POLICIES: Mapping[str, MethodPolicy] = {
         "kvapi.v1.KV",
         Put=MethodPolicy(rule=_put, audited=WRITE),
         Get=MethodPolicy(rule=_get),
-        Delete=MethodPolicy(rule=_write, audited=WRITE),
-        Increment=MethodPolicy(rule=_write, audited=WRITE),
+        Delete=MethodPolicy(rule=_change, audited=WRITE),
+        Increment=MethodPolicy(rule=_change, audited=WRITE),
         Range=MethodPolicy(rule=_range),
         Batch=MethodPolicy(rule=_batch, audited=WRITE),
         Txn=MethodPolicy(rule=_txn, audited=WRITE),

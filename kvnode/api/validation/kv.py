@@ -6,59 +6,65 @@ requests again.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
-from kvapi.v1 import kv_pb2, two_phase_commit_pb2
+from kvapi.v1 import kv_pb2
 from kvnode import limits
-from kvnode.codec import kv
+from kvnode.codec.messages import (
+    BatchRequest,
+    DeleteRequest,
+    GetRequest,
+    IncrementRequest,
+    PutRequest,
+    RangeRequest,
+    RequestId,
+)
 from kvnode.errors import InvalidRequest, SessionLost
 from kvnode.routing import session
-from kvnode.shard.client_sessions import RequestId
+from kvnode.types import BOUNDED, EVENTUAL, SESSION, STRONG
 
-STRONG = kv_pb2.CONSISTENCY_STRONG
-EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
-WRITE_CONSISTENCIES: Final = (STRONG, EVENTUAL)
+WRITE_CONSISTENCIES: Final[tuple[int, ...]] = (STRONG, EVENTUAL)
 REQUEST_SESSION_SIZE_BYTES: Final = 16
 """The size of the client id in a request id, and of the transaction id in a reservation."""
-Write = kv_pb2.PutRequest | kv_pb2.DeleteRequest | kv_pb2.IncrementRequest
-Read = kv_pb2.GetRequest | kv_pb2.RangeRequest | kv_pb2.WatchRequest
-EVENTUAL_REQUEST_ID_MESSAGE: Final = "only strong writes can have a request id; omit it from eventual writes"
-READ_CONSISTENCIES: Final = (STRONG, EVENTUAL, kv_pb2.CONSISTENCY_SESSION, kv_pb2.CONSISTENCY_BOUNDED)
+Write = PutRequest | DeleteRequest | IncrementRequest
+READ_CONSISTENCIES: Final[tuple[int, ...]] = (STRONG, EVENTUAL, SESSION, BOUNDED)
 
 
-def check_put(request: kv_pb2.PutRequest) -> None:
+def check_put(request: PutRequest) -> None:
     """Validate a put, and normalize its `key`, `value` and `consistency` in place."""
-    decode_text_fields(request, "key", "key_text")
-    decode_text_fields(request, "value", "value_text")
-    check_key(request.key)
-    check_value(request.value)
+    check_put_data(request)
     _check_write(request)
 
 
-def check_simple(request: kv.SimpleRequest) -> None:
-    """Validate a simple put or get. `LocalReplicas.check_generation` checks its session token."""
+def check_put_data(request: PutRequest) -> None:
+    """Validate and normalize the key and the value of a put."""
+    request.key = either("key", request.key, request.key_text)
+    request.value = either("value", request.value, request.value_text)
+    request.key_text = ""
+    request.value_text = ""
     check_key(request.key)
     check_value(request.value)
-    if request.request is not None:
-        _check_id_fields(request.request, "request")
-        if request.consistency == kv.EVENTUAL:
-            raise InvalidRequest("request", EVENTUAL_REQUEST_ID_MESSAGE)
 
 
-def check_delete(request: kv_pb2.DeleteRequest) -> None:
+def check_key_field(request: GetRequest | DeleteRequest | IncrementRequest) -> None:
+    """Validate and normalize the key of a request."""
+    request.key = either("key", request.key, request.key_text)
+    request.key_text = ""
+    check_key(request.key)
+
+
+def check_delete(request: DeleteRequest) -> None:
     """Validate a delete, and normalize its `key` and `consistency` in place."""
-    decode_text_fields(request, "key", "key_text")
-    check_key(request.key)
+    check_key_field(request)
     _check_write(request)
 
 
-def check_increment(request: kv_pb2.IncrementRequest) -> None:
+def check_increment(request: IncrementRequest) -> None:
     """Validate an increment, and normalize its `key` and `consistency` in place."""
-    decode_text_fields(request, "key", "key_text")
-    check_key(request.key)
+    check_key_field(request)
     _check_write(request)
     check_bounds(request)
-    if request.consistency == EVENTUAL and (request.HasField("min") or request.HasField("max")):
+    if request.consistency == EVENTUAL and (request.min is not None or request.max is not None):
         raise InvalidRequest(
             "min",
             "only strong increments can have bounds, "
@@ -66,19 +72,19 @@ def check_increment(request: kv_pb2.IncrementRequest) -> None:
         )
 
 
-def check_bounds(request: kv_pb2.IncrementRequest) -> None:
+def check_bounds(request: IncrementRequest) -> None:
     """Check that an increment's `min` does not exceed its `max`."""
-    if request.HasField("min") and request.HasField("max") and request.min > request.max:
+    if request.min is not None and request.max is not None and request.min > request.max:
         raise InvalidRequest("min", f"{request.min} is greater than max, which is {request.max}")
 
 
-def check_get(request: kv_pb2.GetRequest) -> None:
+def check_get(request: GetRequest) -> None:
     """Validate a get, and normalize its `key` and `consistency` in place."""
-    decode_text_fields(request, "key", "key_text")
-    check_key(request.key)
-    _check_consistency(request, READ_CONSISTENCIES)
-    _check_staleness(request)
-    if request.HasField("turn"):
+    check_key_field(request)
+    request.consistency = _consistency(request.consistency, READ_CONSISTENCIES)
+    check_session(request.session)
+    _check_staleness(request.consistency, request.max_staleness_ms)
+    if request.turn is not None:
         if request.consistency != STRONG:
             raise InvalidRequest("turn", "only strong reads can reserve a key")
         check_turn(request.turn.transaction, "turn.transaction")
@@ -92,23 +98,29 @@ def check_turn(transaction: bytes, path: str) -> None:
         )
 
 
-def check_range(request: kv_pb2.RangeRequest, shards: int) -> None:
+def check_range(request: RangeRequest, shards: int) -> None:
     """Validate a range request, and normalize its bounds and `consistency` in place."""
-    for name in ("prefix", "start", "end"):
-        decode_text_fields(request, name, f"{name}_text")
+    request.prefix = either("prefix", request.prefix, request.prefix_text)
+    request.start = either("start", request.start, request.start_text)
+    request.end = either("end", request.end, request.end_text)
+    request.prefix_text = ""
+    request.start_text = ""
+    request.end_text = ""
     check_range_limits(request)
-    _check_bounds_and_shard(request, shards)
+    _check_order(request.start, request.end)
+    check_shard(request.shard or 0, shards)
     if len(request.page_token) > limits.KEY_SIZE_BYTES_MAX:
         raise InvalidRequest(
             "page_token", "not a valid page token; pass the next_page_token of the previous page"
         )
-    _check_consistency(request, READ_CONSISTENCIES)
-    _check_staleness(request)
+    request.consistency = _consistency(request.consistency, READ_CONSISTENCIES)
+    check_session(request.session)
+    _check_staleness(request.consistency, request.max_staleness_ms)
 
 
-def check_range_limits(request: kv_pb2.RangeRequest) -> None:
+def check_range_limits(request: RangeRequest) -> None:
     """Check the lengths of a range's bounds and its page size."""
-    _check_lengths(request)
+    _check_lengths(request.prefix, request.start, request.end)
     if request.limit > limits.RANGE_LIMIT_MAX:
         raise InvalidRequest(
             "limit",
@@ -127,16 +139,19 @@ def check_watch(request: kv_pb2.WatchRequest, shards: int) -> None:
             f"the cluster was restored with {shards} shards instead of {request.shards}; start a new watch"
         )
     for name in ("key", "prefix", "start", "end"):
-        decode_text_fields(request, name, f"{name}_text")
-    _check_lengths(request)
-    _check_bounds_and_shard(request, shards)
+        move_text_field(request, name)
+    _check_lengths(request.prefix, request.start, request.end)
+    _check_order(request.start, request.end)
+    check_shard(request.shard, shards)
     if request.key:
         check_key(request.key)
         if request.prefix or request.start or request.end:
             raise InvalidRequest(
                 "key", "cannot be combined with prefix, start or end; watch either a key or a range"
             )
-    _check_consistency(request, READ_CONSISTENCIES)
+    consistency: Any = _consistency(request.consistency, READ_CONSISTENCIES)
+    request.consistency = consistency
+    check_session(request.session)
     if request.max_staleness_ms and request.consistency == EVENTUAL:
         raise InvalidRequest(
             "max_staleness_ms",
@@ -162,19 +177,15 @@ def check_watch(request: kv_pb2.WatchRequest, shards: int) -> None:
         ) from None
 
 
-def _check_lengths(request: kv_pb2.RangeRequest | kv_pb2.WatchRequest) -> None:
-    for name in ("prefix", "start", "end"):
-        if len(getattr(request, name)) > limits.KEY_SIZE_BYTES_MAX + 1:
-            raise InvalidRequest(
-                name,
-                f"has {len(getattr(request, name))} bytes, but a key has at most {limits.KEY_SIZE_BYTES_MAX}",
-            )
+def _check_lengths(prefix: bytes, start: bytes, end: bytes) -> None:
+    for name, bound in (("prefix", prefix), ("start", start), ("end", end)):
+        if len(bound) > limits.KEY_SIZE_BYTES_MAX + 1:
+            raise InvalidRequest(name, f"has {len(bound)} bytes, but a key has at most {limits.KEY_SIZE_BYTES_MAX}")
 
 
-def _check_bounds_and_shard(request: kv_pb2.RangeRequest | kv_pb2.WatchRequest, shards: int) -> None:
-    if request.end and request.start >= request.end:
+def _check_order(start: bytes, end: bytes) -> None:
+    if end and start >= end:
         raise InvalidRequest("end", "must be greater than start; leave it empty for no upper bound")
-    check_shard(request.shard, shards)
 
 
 def check_shard(shard: int, shards: int) -> None:
@@ -183,36 +194,29 @@ def check_shard(shard: int, shards: int) -> None:
         raise InvalidRequest("shard", f"there is no shard {shard}; the cluster has {shards} shards")
 
 
-def check_batch(request: kv_pb2.BatchRequest) -> None:
-    """Check the size of a batch. Each of its operations is validated, and can fail, separately."""
+def check_batch(request: BatchRequest) -> None:
+    """Check the number of a batch's operations. Each of them is validated, and can fail, separately."""
     if len(request.operations) > limits.BATCH_OPERATIONS_MAX:
         raise InvalidRequest(
             "operations",
             f"the batch has {len(request.operations)} operations, "
             f"but the limit is {limits.BATCH_OPERATIONS_MAX}; split it",
         )
-    if request.ByteSize() > limits.REQUEST_SIZE_BYTES_MAX:
-        raise InvalidRequest(
-            "operations",
-            f"the batch has {request.ByteSize()} bytes, but the limit is {limits.REQUEST_SIZE_BYTES_MAX}; "
-            "split it",
-        )
 
 
-def encode_text_fields(response: kv_pb2.GetResponse | kv_pb2.KeyValue, key: bytes) -> None:
-    """Set `key_text` and `value_text` in a response, replacing bytes that are not valid UTF-8."""
-    response.key_text = key.decode(errors="replace")
-    response.value_text = response.value.decode(errors="replace")
+def either(name: str, value: bytes, text: str) -> bytes:
+    """Return the value of the field `name`, which a request may set either as bytes or as text."""
+    if not len(text):
+        return value
+    if len(value):
+        raise InvalidRequest(f"{name}_text", f"{name} is also set; set only one of the two")
+    return text.encode()
 
 
-def decode_text_fields(request: object, name: str, text_name: str) -> None:
-    """Move the text field `text_name`, if it is set, into the bytes field `name`."""
-    text = getattr(request, text_name)
-    if text:
-        if getattr(request, name):
-            raise InvalidRequest(text_name, f"{name} is also set; set only one of the two")
-        setattr(request, name, text.encode())
-        setattr(request, text_name, "")
+def move_text_field(request: Any, name: str) -> None:
+    """Move the text form of a library message's field, if it is set, into the bytes field `name`."""
+    setattr(request, name, either(name, getattr(request, name), getattr(request, f"{name}_text")))
+    setattr(request, f"{name}_text", "")
 
 
 def check_key(key: bytes) -> None:
@@ -231,52 +235,45 @@ def check_value(value: bytes) -> None:
         )
 
 
-def _check_consistency(request: Write | Read, allowed: tuple[int, ...]) -> None:
-    if request.consistency == kv_pb2.CONSISTENCY_UNSPECIFIED:
-        request.consistency = STRONG
-    elif request.consistency not in allowed:
-        names = ", ".join(kv_pb2.Consistency.Name(consistency) for consistency in allowed)
-        raise InvalidRequest(
-            "consistency", f"{request.consistency} is not valid for this operation; use one of {names}"
-        )
-    check_session(request)
+def _consistency(consistency: int, allowed: tuple[int, ...]) -> int:
+    """Return the consistency to use for the one that a request states."""
+    if consistency and consistency not in allowed:
+        names = ", ".join(kv_pb2.Consistency.Name(item) for item in allowed)
+        raise InvalidRequest("consistency", f"{consistency} is not valid for this operation; use one of {names}")
+    return consistency or STRONG
 
 
-def check_session(request: Write | Read | kv_pb2.TxnRequest) -> None:
-    """Check that the request's session token, if it has one, is well-formed."""
-    if request.session:
+def check_session(token: bytes) -> None:
+    """Check that a session token, if there is one, is well-formed."""
+    if len(token):
         # Decode it now. When the response's token is built, a write has already taken effect.
-        session.decode(request.session)
+        session.decode(token)
 
 
-def check_request_id(
-    request: Write | kv_pb2.TxnRequest | two_phase_commit_pb2.DecideRequest, path: str
-) -> None:
-    """Check that the request id, if there is one, is well-formed. `path` is the field's name in errors."""
-    if request.HasField("request"):
-        _check_id_fields(request.request, path)
-
-
-def _check_id_fields(name: RequestId, path: str) -> None:
+def check_request_id(name: RequestId | None) -> None:
+    """Check that the field `request`, if it is set, is a well-formed request id."""
+    if name is None:
+        return
     if len(name.session) != REQUEST_SESSION_SIZE_BYTES:
         raise InvalidRequest(
-            f"{path}.session",
+            "request.session",
             f"has {len(name.session)} bytes, but must be {REQUEST_SESSION_SIZE_BYTES} random bytes",
         )
     if not name.acknowledged < name.sequence:
         raise InvalidRequest(
-            f"{path}.acknowledged",
+            "request.acknowledged",
             f"{name.acknowledged} must be less than sequence, which is {name.sequence}",
         )
 
 
 def _check_write(request: Write) -> None:
-    _check_consistency(request, WRITE_CONSISTENCIES)
-    check_request_id(request, "request")
+    request.consistency = _consistency(request.consistency, WRITE_CONSISTENCIES)
+    check_session(request.session)
+    check_request_id(request.request)
     if request.consistency == EVENTUAL:
-        if request.HasField("request"):
-            raise InvalidRequest("request", EVENTUAL_REQUEST_ID_MESSAGE)
-        if not isinstance(request, kv_pb2.IncrementRequest) and request.HasField("if_revision"):
+        if request.request is not None:
+            raise InvalidRequest("request", "only strong writes can have a request id; omit it from eventual writes")
+        if not isinstance(request, IncrementRequest) and request.if_revision is not None:
             raise InvalidRequest(
                 "if_revision",
                 "only strong writes can be conditional, "
@@ -292,9 +289,8 @@ def _check_write(request: Write) -> None:
         )
 
 
-def _check_staleness(request: kv_pb2.GetRequest | kv_pb2.RangeRequest) -> None:
-    bounded = request.consistency == kv_pb2.CONSISTENCY_BOUNDED
-    if bounded and not request.max_staleness_ms:
+def _check_staleness(consistency: int, max_staleness_ms: int) -> None:
+    if consistency == BOUNDED and not max_staleness_ms:
         raise InvalidRequest("max_staleness_ms", "must be set for a bounded read")
-    if not bounded and request.max_staleness_ms:
+    if consistency != BOUNDED and max_staleness_ms:
         raise InvalidRequest("max_staleness_ms", "allowed only for bounded reads")

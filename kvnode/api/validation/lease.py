@@ -4,25 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvapi.v1 import kv_pb2, two_phase_commit_pb2
+from kvapi.v1 import kv_pb2
 from kvcommon.hashing import hashed_part
 from kvcommon.lease_ids import shard_of_lease
 from kvnode import limits
 from kvnode.api.validation import kv
-from kvnode.api.validation.txn import field_path
+from kvnode.codec.messages import PutRequest
 from kvnode.errors import InvalidRequest
 from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.sequences import sequential_key
+from kvnode.types import EVENTUAL
 
 
-def check_put(request: kv_pb2.PutRequest, shard_map: ShardMap) -> None:
+def check_put(request: PutRequest, shard_map: ShardMap) -> None:
     """Validate the TTL, lease and sequential flag of a put whose key is already validated."""
     if not (request.ttl_ms or request.lease or request.sequential):
         return
     check_ttl(request.ttl_ms)
-    for name in ("lease", "sequential"):
-        if getattr(request, name) and request.consistency == kv_pb2.CONSISTENCY_EVENTUAL:
-            raise InvalidRequest(name, "allowed only for strong writes; an eventual write can use ttl_ms")
+    if request.consistency == EVENTUAL and (request.lease or request.sequential):
+        name = "lease" if request.lease else "sequential"
+        raise InvalidRequest(name, "allowed only for strong writes; an eventual write can use ttl_ms")
     if request.lease and request.ttl_ms:
         raise InvalidRequest("ttl_ms", "cannot be combined with lease; set only one of the two")
     if request.lease and shard_of_lease(request.lease) != (shard := shard_map.shard_of(request.key)):
@@ -39,18 +40,9 @@ def check_put(request: kv_pb2.PutRequest, shard_map: ShardMap) -> None:
             )
 
 
-def check_txn(request: kv_pb2.TxnRequest | two_phase_commit_pb2.TransactionPart, shard_map: ShardMap) -> None:
-    """Validate the TTLs, leases and sequential keys in both branches of a transaction."""
-    for name, branch in (("then", request.then), ("else", request.otherwise)):
-        for number, operation in enumerate(branch):
-            with field_path(f"{name}[{number}].{operation.WhichOneof('operation')}"):
-                check_put(operation.put, shard_map)
-                check_ttl(operation.increment.ttl_ms)
-
-
 def check_grant(request: kv_pb2.GrantRequest, shard_map: ShardMap) -> None:
     """Validate a lease grant, and normalize its `key` and `ttl_ms` in place."""
-    kv.decode_text_fields(request, "key", "key_text")
+    kv.move_text_field(request, "key")
     if not request.key:
         raise InvalidRequest(
             "key", "must not be empty; a lease belongs to one shard, so name a key that will use it"

@@ -11,10 +11,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from kvapi.v1 import election_pb2, failure_detection_pb2, members_pb2, replication_pb2, two_phase_commit_pb2
+from kvapi.v1 import election_pb2, failure_detection_pb2, members_pb2, replication_pb2
 from kvcommon.addresses import InvalidAddress, host_and_port
 from kvnode import limits
 from kvnode.api.validation import kv, lease, txn
+from kvnode.codec.messages import CollectRequest, DecideRequest, PrepareRequest, ResolveRequest, TransactionId, TransactionPart, TransactionStatusRequest
 from kvnode.errors import InvalidRequest, StaleShardMap
 from kvnode.protocol.placement.cluster_map import validate_map
 from kvnode.protocol.raft import validation
@@ -40,11 +41,11 @@ class PeerValidator:
             replication_pb2.AppendRequest: self._append,
             replication_pb2.InstallSnapshotRequest: self._snapshot,
             replication_pb2.ReplicateEventualRequest: self._eventual,
-            two_phase_commit_pb2.PrepareRequest: self._prepare,
-            two_phase_commit_pb2.DecideRequest: self._decide,
-            two_phase_commit_pb2.ResolveRequest: self._resolve,
-            two_phase_commit_pb2.CollectRequest: self._collect,
-            two_phase_commit_pb2.TransactionStatusRequest: lambda request: _check_start(request.transaction),
+            PrepareRequest: self._prepare,
+            DecideRequest: self._decide,
+            ResolveRequest: self._resolve,
+            CollectRequest: self._collect,
+            TransactionStatusRequest: lambda request: _check_start(request.transaction),
             members_pb2.JoinRequest: self._introduction,
             members_pb2.ChangeRequest: self._change,
         }
@@ -213,10 +214,12 @@ class PeerValidator:
                 f"sequence number {write.sequence}, timestamp {write.hlc} or base {write.base} is out of "
                 "range",
             )
-        with txn.field_path(path):
+        try:
             self._check_key(batch.shard, write.key)
             kv.check_value(write.value)
             lease.check_ttl(write.ttl_ms)
+        except InvalidRequest as error:
+            raise txn.within(path, error) from None
 
     def _eventual_response(self, response: replication_pb2.ReplicateEventualResponse) -> None:
         for number, held in enumerate(response.held):
@@ -224,8 +227,10 @@ class PeerValidator:
 
     def _check_response_shard(self, path: str, shard: Shard) -> None:
         # Accept any existing shard, because it may have moved away since this node sent the request.
-        with txn.field_path(path):
+        try:
             kv.check_shard(shard, self._map.shards)
+        except InvalidRequest as error:
+            raise txn.within(path, error) from None
 
     def _check_shard(self, shard: Shard) -> None:
         """Raise `StaleShardMap` if the shard does not exist.
@@ -244,7 +249,7 @@ class PeerValidator:
 
     # ---- two-phase commit ----------------------------------------------------------------------------------
 
-    def _prepare(self, request: two_phase_commit_pb2.PrepareRequest) -> None:
+    def _prepare(self, request: PrepareRequest) -> None:
         _check_start(request.transaction)
         participants = dict.fromkeys(request.participants)
         if (
@@ -257,24 +262,22 @@ class PeerValidator:
             )
         self._check_part(request.shard, request.part)
 
-    def _collect(self, request: two_phase_commit_pb2.CollectRequest) -> None:
+    def _collect(self, request: CollectRequest) -> None:
         self._check_part(request.shard, request.part)
 
-    def _check_part(self, shard: Shard, part: two_phase_commit_pb2.TransactionPart) -> None:
-        with txn.field_path("part"):
-            txn.check_count(part)
-            for path, key in txn.check_operations(part):
-                if self._map.shard_of(key) != shard:
-                    raise InvalidRequest(
-                        path, f"key {key!r} belongs to shard {self._map.shard_of(key)}, not to shard {shard}"
-                    )
-            lease.check_txn(part, self._map)
+    def _check_part(self, shard: Shard, part: TransactionPart | None) -> None:
+        try:
+            if part is not None:
+                txn.check_count(part)
+                txn.check_operations(part, self._map, shard)
+        except InvalidRequest as error:
+            raise txn.within("part", error) from None
 
     @staticmethod
-    def _decide(request: two_phase_commit_pb2.DecideRequest) -> None:
+    def _decide(request: DecideRequest) -> None:
         _check_start(request.transaction)
-        kv.check_request_id(request, "request")
-        size = request.response.ByteSize()
+        kv.check_request_id(request.request)
+        size = 0 if request.response is None else len(request.response.encode())
         if size > limits.CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX:
             raise InvalidRequest(
                 "response",
@@ -283,7 +286,7 @@ class PeerValidator:
             )
 
     @staticmethod
-    def _resolve(request: two_phase_commit_pb2.ResolveRequest) -> None:
+    def _resolve(request: ResolveRequest) -> None:
         _check_start(request.transaction)
         if request.committed_at > NUMBER_MAX:
             raise InvalidRequest("committed_at", f"timestamp {request.committed_at} is out of range")
@@ -294,8 +297,8 @@ def _raise_if(field: str, problem: str | None) -> None:
         raise InvalidRequest(field, problem)
 
 
-def _check_start(transaction: two_phase_commit_pb2.TransactionId) -> None:
-    if transaction.start > NUMBER_MAX:
+def _check_start(transaction: TransactionId | None) -> None:
+    if transaction is not None and transaction.start > NUMBER_MAX:
         raise InvalidRequest("transaction.start", f"timestamp {transaction.start} is out of range")
 
 

@@ -2,53 +2,61 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
+from typing import Final
 
-from kvapi.v1 import kv_pb2, two_phase_commit_pb2
+from kvapi.v1 import kv_pb2
 from kvnode import limits
-from kvnode.api.validation import kv
-from kvnode.errors import InvalidRequest
-
-TxnOrPart = kv_pb2.TxnRequest | two_phase_commit_pb2.TransactionPart
-_FORBIDDEN_FIELDS = (
-    "consistency",
-    "if_revision",
-    "acks",
-    "session",
-    "request",
-    "max_staleness_ms",
-    "start",
-    "end",
-    "page_token",
-    "shard",
-    "turn",
+from kvnode.api.validation import kv, lease
+from kvnode.codec.messages import (
+    BatchOperation,
+    Compare,
+    DeleteRequest,
+    GetRequest,
+    IncrementRequest,
+    PutRequest,
+    RangeRequest,
+    TransactionPart,
+    TxnRequest,
 )
-"""The fields of single operations that are not allowed inside a transaction."""
+from kvnode.errors import InvalidRequest
+from kvnode.routing.shard_map import ShardMap
+from kvnode.types import STRONG, Shard
+
+TxnOrPart = TxnRequest | TransactionPart
+Request = PutRequest | GetRequest | DeleteRequest | IncrementRequest | RangeRequest
+
+OPERATORS: Final = frozenset(kv_pb2.CompareOperator.values())
+ORDERING_OPERATORS: Final = frozenset((kv_pb2.COMPARE_OPERATOR_GREATER, kv_pb2.COMPARE_OPERATOR_LESS))
 
 
-def check_txn(request: kv_pb2.TxnRequest) -> None:
+def request_of(operation: BatchOperation) -> tuple[str, Request | None]:
+    """Return the kind and the request of an operation in a batch or a transaction, or "" and None."""
+    if operation.put is not None:
+        return "put", operation.put
+    if operation.get is not None:
+        return "get", operation.get
+    if operation.delete is not None:
+        return "delete", operation.delete
+    if operation.increment is not None:
+        return "increment", operation.increment
+    return "" if operation.range is None else "range", operation.range
+
+
+def check_txn(request: TxnRequest, shard_map: ShardMap) -> None:
     """Validate a transaction, and convert all its keys and values to bytes in place."""
     check_size(request)
-    for _ in check_operations(request):
-        pass
-    kv.check_request_id(request, "request")
-    kv.check_session(request)
-    if request.turn:
+    check_operations(request, shard_map)
+    kv.check_request_id(request.request)
+    kv.check_session(request.session)
+    if len(request.turn):
         kv.check_turn(request.turn, "turn")
 
 
-def check_size(request: kv_pb2.TxnRequest) -> None:
-    """Check that the transaction is neither empty nor too large. Call this before iterating over it."""
+def check_size(request: TxnRequest) -> None:
+    """Check that the transaction is neither empty nor too long. Call this before iterating over it."""
     if not (request.compare or request.then or request.otherwise):
         raise InvalidRequest("then", "the transaction is empty; add a comparison or an operation")
     check_count(request)
-    if request.ByteSize() > limits.REQUEST_SIZE_BYTES_MAX:
-        raise InvalidRequest(
-            "then",
-            f"the transaction has {request.ByteSize()} bytes, "
-            f"but the limit is {limits.REQUEST_SIZE_BYTES_MAX}",
-        )
 
 
 def check_count(request: TxnOrPart) -> None:
@@ -62,71 +70,105 @@ def check_count(request: TxnOrPart) -> None:
         )
 
 
-def check_operations(request: TxnOrPart) -> Iterator[tuple[str, bytes]]:
-    """Validate the comparisons and operations, and yield the field path and key of all except ranges."""
+def check_operations(request: TxnOrPart, shard_map: ShardMap, shard: Shard | None = None) -> None:
+    """Validate the comparisons and operations. With `shard`, all keys must belong to that shard."""
     for number, compare in enumerate(request.compare):
-        _check_compare(f"compare[{number}]", compare)
-        yield f"compare[{number}].key", compare.key
-    for name, operations in (("then", request.then), ("else", request.otherwise)):
-        written: dict[bytes, None] = {}
-        for number, operation in enumerate(operations):
-            path = f"{name}[{number}]"
-            key = _check_operation(path, operation)
-            if key is None:
-                continue
-            if operation.WhichOneof("operation") != "get":
-                if key in written:
-                    raise InvalidRequest(path, f"key {key!r} is written twice in one branch; write it once")
-                written[key] = None
-            yield f"{path}.key", key
+        if not compare.has_operand:
+            raise InvalidRequest(
+                f"compare[{number}]", "the comparison has no operand; set value, number, revision or exists"
+            )
+        try:
+            _check_compare(compare)
+            _check_shard(compare.key, shard_map, shard)
+        except InvalidRequest as error:
+            raise within(f"compare[{number}]", error) from None
+    _check_branch("then", request.then, shard_map, shard)
+    _check_branch("else", request.otherwise, shard_map, shard)
 
 
-def _check_compare(path: str, compare: kv_pb2.Compare) -> None:
-    if compare.WhichOneof("operand") is None:
-        raise InvalidRequest(path, "the comparison has no operand; set value, number, revision or exists")
-    if compare.operator not in kv_pb2.CompareOperator.values():
-        raise InvalidRequest(f"{path}.operator", f"{compare.operator} is not a valid comparison operator")
-    with field_path(path):
-        kv.decode_text_fields(compare, "key", "key_text")
-        if compare.WhichOneof("operand") == "value_text":
-            compare.value = compare.value_text.encode()
-        kv.check_key(compare.key)
-        kv.check_value(compare.value)
-    ordered = compare.operator in (kv_pb2.COMPARE_OPERATOR_GREATER, kv_pb2.COMPARE_OPERATOR_LESS)
-    if ordered and compare.WhichOneof("operand") == "exists":
-        raise InvalidRequest(f"{path}.operator", "existence can only be compared with = and !=")
+def _check_branch(name: str, branch: list[BatchOperation], shard_map: ShardMap, shard: Shard | None) -> None:
+    written: dict[bytes, None] = {}
+    for number, operation in enumerate(branch):
+        kind, request = request_of(operation)
+        if request is None:
+            raise InvalidRequest(
+                f"{name}[{number}]", "the operation is empty; set put, get, delete, increment or range"
+            )
+        try:
+            _check_operation(request, shard_map)
+        except InvalidRequest as error:
+            raise within(f"{name}[{number}].{kind}", error) from None
+        if isinstance(request, RangeRequest):
+            continue
+        key = request.key
+        if not isinstance(request, GetRequest):
+            if key in written:
+                raise InvalidRequest(
+                    f"{name}[{number}]", f"key {key!r} is written twice in one branch; write it once"
+                )
+            written[key] = None
+        try:
+            _check_shard(key, shard_map, shard)
+        except InvalidRequest as error:
+            raise within(f"{name}[{number}]", error) from None
 
 
-def _check_operation(path: str, operation: kv_pb2.BatchOperation) -> bytes | None:
-    """Validate one operation, and return its key, or None for a range."""
-    kind = operation.WhichOneof("operation")
-    if kind is None:
-        raise InvalidRequest(path, "the operation is empty; set put, get, delete, increment or range")
-    request: Any = getattr(operation, kind)
-    for name in _FORBIDDEN_FIELDS:
-        field = request.DESCRIPTOR.fields_by_name.get(name)
-        is_set = field is not None and (
-            request.HasField(name) if field.has_presence else bool(getattr(request, name))
-        )
-        strong = name == "consistency" and request.consistency == kv_pb2.CONSISTENCY_STRONG
-        if is_set and not strong:
-            raise InvalidRequest(f"{path}.{kind}.{name}", "not allowed inside a transaction")
-    with field_path(f"{path}.{kind}"):
-        if kind == "range":
-            _check_range(request)
-            return None
-        kv.decode_text_fields(request, "key", "key_text")
-        kv.check_key(request.key)
-        if kind == "increment":
-            kv.check_bounds(request)
-        if kind == "put":
-            kv.decode_text_fields(request, "value", "value_text")
-            kv.check_value(request.value)
-    return bytes(request.key)
+def _check_shard(key: bytes, shard_map: ShardMap, shard: Shard | None) -> None:
+    if shard is not None and shard_map.shard_of(key) != shard:
+        raise InvalidRequest("key", f"key {key!r} belongs to shard {shard_map.shard_of(key)}, not to shard {shard}")
 
 
-def _check_range(request: kv_pb2.RangeRequest) -> None:
-    kv.decode_text_fields(request, "prefix", "prefix_text")
+def _check_compare(compare: Compare) -> None:
+    if compare.operator not in OPERATORS:
+        raise InvalidRequest("operator", f"{compare.operator} is not a valid comparison operator")
+    compare.key = kv.either("key", compare.key, compare.key_text)
+    compare.key_text = ""
+    if compare.value_text is not None:
+        compare.value = compare.value_text.encode()
+        compare.value_text = None
+    kv.check_key(compare.key)
+    kv.check_value(compare.value or b"")
+    if compare.exists is not None and compare.operator in ORDERING_OPERATORS:
+        raise InvalidRequest("operator", "existence can only be compared with = and !=")
+
+
+def _check_operation(request: Request, shard_map: ShardMap) -> None:
+    _forbid("consistency", request.consistency not in (0, STRONG))
+    _forbid("session", len(request.session) > 0)
+    if isinstance(request, RangeRequest):
+        _check_range(request)
+        return
+    if isinstance(request, GetRequest):
+        _forbid("max_staleness_ms", request.max_staleness_ms > 0)
+        _forbid("turn", request.turn is not None)
+        kv.check_key_field(request)
+        return
+    _forbid("if_revision", not isinstance(request, IncrementRequest) and request.if_revision is not None)
+    _forbid("acks", request.acks > 0)
+    _forbid("request", request.request is not None)
+    if isinstance(request, PutRequest):
+        kv.check_put_data(request)
+        lease.check_put(request, shard_map)
+        return
+    kv.check_key_field(request)
+    if isinstance(request, IncrementRequest):
+        kv.check_bounds(request)
+        lease.check_ttl(request.ttl_ms)
+
+
+def _forbid(field: str, is_set: bool) -> None:
+    if is_set:
+        raise InvalidRequest(field, "not allowed inside a transaction")
+
+
+def _check_range(request: RangeRequest) -> None:
+    _forbid("max_staleness_ms", request.max_staleness_ms > 0)
+    _forbid("start", len(request.start) > 0)
+    _forbid("end", len(request.end) > 0)
+    _forbid("page_token", len(request.page_token) > 0)
+    _forbid("shard", request.shard is not None)
+    request.prefix = kv.either("prefix", request.prefix, request.prefix_text)
+    request.prefix_text = ""
     if not request.prefix:
         raise InvalidRequest("prefix", "must not be empty for a range inside a transaction")
     for name in ("count_only", "reverse", "start_text", "end_text"):
@@ -138,26 +180,6 @@ def _check_range(request: kv_pb2.RangeRequest) -> None:
     kv.check_range_limits(request)
 
 
-class field_path:
-    """A context manager that prefixes the field of an `InvalidRequest` with its parent's path."""
-
-    def __init__(self, path: str) -> None:
-        self._path = path
-
-    def __enter__(self) -> None:
-        return None
-
-    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if isinstance(error, InvalidRequest):
-            raise InvalidRequest(f"{self._path}.{error.field}", error.description) from None
-
-
-def encode_text_results(request: kv_pb2.TxnRequest, response: kv_pb2.TxnResponse) -> None:
-    """Set the text form of the keys and values in a transaction's read results."""
-    for operation, result in zip(
-        request.then if response.succeeded else request.otherwise, response.results, strict=False
-    ):
-        if result.WhichOneof("result") == "get":
-            kv.encode_text_fields(result.get, operation.get.key)
-        for item in result.range.items if result.WhichOneof("result") == "range" else ():
-            kv.encode_text_fields(item, item.key)
+def within(path: str, error: InvalidRequest) -> InvalidRequest:
+    """Return the error for a field, with the path of the field's parent as a prefix."""
+    return InvalidRequest(f"{path}.{error.field}", error.description)

@@ -21,7 +21,7 @@ from typing import Final
 
 from kvapi.v1 import replication_pb2
 from kvnode.protocol.eventual.watermarks import EVERYTHING, Watermarks
-from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write, write_of
+from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write, decode_write
 from kvnode.types import Change, Hlc, Index, NodeName, Origin, Seconds, Shard
 
 _SEQUENCE: Final = attrgetter("sequence")
@@ -132,7 +132,7 @@ class PendingWrites:
         queue.held = max(queue.held, settled)
         queue.durable = max(queue.durable, settled)
         new = []
-        for write in map(write_of, batch.writes):
+        for write in [decode_write(message.SerializeToString()) for message in batch.writes]:
             if write.sequence <= queue.held:
                 continue
             if write.sequence > queue.held + 1 or self.is_full:

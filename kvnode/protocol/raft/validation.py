@@ -12,7 +12,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from kvapi.v1 import replication_pb2
-from kvnode.codec import kv
+from kvnode.codec.messages import Command
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION
 from kvnode.protocol.raft.core import Raft
 from kvnode.protocol.raft.role import ENTRY_COMMAND, Role
@@ -79,19 +79,13 @@ def _is_command(kind: int, data: bytes) -> bool:
 
     The kind matters because a configuration entry takes effect before it is applied.
     """
-    if kv.decode_command(data) is not None:
-        return kind == ENTRY_COMMAND
     try:
-        command = _parse(data)
+        command = Command.decode(data)
     except DecodeError:
         return False
-    operation = command.WhichOneof("operation")
-    if operation == "configure":
+    if command.configure is not None:
         return kind == ENTRY_CONFIGURATION and len(command.configure.voters) > 0
-    return kind == ENTRY_COMMAND and operation is not None
-
-
-_parse = replication_pb2.Command.FromString
+    return kind == ENTRY_COMMAND and command.has_operation
 
 
 def _contradiction(r: Raft, previous: Index, previous_term: Term, terms: list[Term]) -> str | None:

@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
-from kvapi.v1 import kv_pb2
-from kvapi.v1.two_phase_commit_pb2 import (
+from kvnode.codec.messages import (
+    RequestId,
+    TxnResponse,
     DecideRequest,
     DecideResponse,
     PrepareRequest,
@@ -44,7 +45,7 @@ class Aborted(NamedTuple):
     horizon: Hlc = 0
 
 
-Outcome = kv_pb2.TxnResponse | KvnodeError | Aborted
+Outcome = TxnResponse | KvnodeError | Aborted
 
 
 class Attempt:
@@ -55,8 +56,8 @@ class Attempt:
         txn: Txn,
         anchor: Shard,
         parts: Mapping[Shard, TransactionPart],
-        client: kv_pb2.RequestId | None,
-        join: Callable[[bool, Votes], kv_pb2.TxnResponse],
+        client: RequestId | None,
+        join: Callable[[bool, Votes], TxnResponse],
         turn: bytes = b"",
     ) -> None:
         """Create an attempt.
@@ -75,7 +76,7 @@ class Attempt:
         self._join = join
         self._turn = turn
         self._votes: dict[Shard, PrepareResponse] = {}
-        self._response = kv_pb2.TxnResponse()
+        self._response = TxnResponse()
 
     def begin(self) -> tuple[ShardRequest, ...]:
         """Start phase one, and return a prepare request for every shard."""
@@ -131,19 +132,18 @@ class Attempt:
             )
         committed = answer.state == COMMITTED
         reason = "aborted by another transaction that was waiting for its locks"
-        if answer.HasField("expired_clock"):
+        if answer.expired_clock is not None:
             self.outcome = SessionExpired(
                 "cannot tell whether the request was already executed: it is too old, or the client's clock "
                 "is too far ahead; this attempt was not executed",
                 clock=answer.expired_clock,
             )
-        elif committed or answer.HasField("executed"):
-            response = self.outcome = answer.executed if answer.HasField("executed") else self._response
-            response.served.extend(
-                vote.served for shard, vote in self._votes.items() if shard != self.machine.anchor
-            )
+        elif committed or answer.executed is not None:
+            response = answer.executed or self._response
+            self.outcome = response
+            served = [vote.served for shard, vote in self._votes.items() if shard != self.machine.anchor]
             # Use the anchor's position from the decide response, which includes the decision.
-            response.served.append(answer.served)
+            response.served.extend([item for item in (*served, answer.served) if item is not None])
         else:
             self.outcome = Aborted(reason)
         return self._requests(self.machine.on_decided(committed, answer.committed_at, reason))
@@ -153,7 +153,7 @@ class Attempt:
         return self._requests(self.machine.on_decision_lost())
 
     def _requests(self, actions: Iterable[Action]) -> tuple[ShardRequest, ...]:
-        return tuple(map(self._request, actions))
+        return tuple([self._request(action) for action in actions])
 
     def _request(self, action: Action) -> ShardRequest:
         txn = self.machine.txn
@@ -175,7 +175,8 @@ class Attempt:
                 anchor=anchor,
                 commit=True,
                 succeeded=action.succeeded,
-                response=self._response,
+                # The anchor stores the response only for a client that can retry.
+                response=None if self._client is None else self._response,
                 request=self._client,
             )
             return ShardRequest(anchor, decide)
@@ -183,4 +184,4 @@ class Attempt:
             return forget(txn, anchor)
         if action.shard == anchor:
             return ShardRequest(anchor, DecideRequest(transaction=id_of(txn), anchor=anchor, commit=False))
-        return resolve(txn, *action)
+        return resolve(txn, action.shard, action.commit, action.succeeded, action.committed_at)

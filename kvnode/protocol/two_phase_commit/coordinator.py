@@ -89,7 +89,7 @@ class Coordinator:
 
     def __init__(self, txn: Txn, anchor: Shard, participants: Sequence[Shard]) -> None:
         """Create a coordinator. `participants` lists each shard once, including the anchor."""
-        invariant(anchor in participants, f"transaction {txn}: the anchor {anchor} is not a participant")
+        invariant(anchor in participants, "transaction %s: the anchor %s is not a participant", txn, anchor)
         self.txn = txn
         self.anchor = anchor
         self.participants = tuple(participants)
@@ -100,7 +100,7 @@ class Coordinator:
         self._resolved: dict[Shard, None] = {}
 
     def _transition(self, event: Event) -> None:
-        self.state = next_state(TRANSITIONS, self.state, event, f"transaction {self.txn}")
+        self.state = next_state(TRANSITIONS, self.state, event, self.txn)
 
     @property
     def succeeded(self) -> bool:

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from kvnode.invariant import invariant
-from kvnode.types import Txn
+from kvnode.types import Txn, Value
 
 
 class Interval(NamedTuple):
@@ -28,12 +28,20 @@ class Interval(NamedTuple):
         return self.start <= key and (self.end is None or key < self.end)
 
 
-class Locks(NamedTuple):
+class Locks(Value):
     """The locks that one transaction needs in one shard."""
 
-    writes: tuple[bytes, ...] = ()
-    reads: tuple[bytes, ...] = ()
-    ranges: tuple[Interval, ...] = ()
+    __slots__ = ("ranges", "reads", "writes")
+
+    def __init__(
+        self, writes: tuple[bytes, ...] = (), reads: tuple[bytes, ...] = (), ranges: tuple[Interval, ...] = ()
+    ) -> None:
+        self.writes = writes
+        self.reads = reads
+        self.ranges = ranges
+
+    def _fields(self) -> tuple[object, ...]:
+        return self.writes, self.reads, self.ranges
 
     def cover(self, key: bytes) -> bool:
         """Return True if any of the locks covers the key."""
@@ -64,7 +72,7 @@ class LockTable:
     @property
     def ranges(self) -> int:
         """The number of range locks held."""
-        return sum(map(len, self._ranges.values()))
+        return sum([len(intervals) for intervals in self._ranges.values()]) if self._ranges else 0
 
     def held(self, txn: Txn) -> Locks:
         """Return the locks that the transaction holds."""
@@ -72,9 +80,9 @@ class LockTable:
 
     def take(self, txn: Txn, locks: Locks) -> None:
         """Grant the locks to a transaction. They must not conflict with any held lock."""
-        invariant(txn not in self._held, f"transaction {txn} takes locks twice")
+        invariant(txn not in self._held, "transaction %s takes locks twice", txn)
         conflicts = self.conflicts(locks)
-        invariant(not conflicts, f"transaction {txn} takes locks that {conflicts} holds")
+        invariant(not conflicts, "transaction %s takes locks that %s holds", txn, conflicts)
         self._held[txn] = locks
         for key in locks.writes:
             self._writers[key] = txn
@@ -123,7 +131,8 @@ class LockTable:
             return ()
         found: dict[Txn, None] = {}
         for key in wanted.writes:
-            found.update(dict.fromkeys(self.holders(key)))
+            if self._ranges or key in self._writers or key in self._readers:
+                found.update(dict.fromkeys(self.holders(key)))
         for key in wanted.reads:
             writer = self._writers.get(key)
             if writer is not None:

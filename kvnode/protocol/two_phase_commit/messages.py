@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from kvapi.v1 import replication_pb2, two_phase_commit_pb2
+from kvapi.v1 import two_phase_commit_pb2
+from kvnode.codec.messages import ForgetCommand, ResolveRequest, TransactionId
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.types import Hlc, Shard, Txn
 
-COMMITTED = two_phase_commit_pb2.TRANSACTION_STATE_COMMITTED
-ABORTED = two_phase_commit_pb2.TRANSACTION_STATE_ABORTED
-PREPARED = two_phase_commit_pb2.TRANSACTION_STATE_PREPARED
-FAILED = two_phase_commit_pb2.TRANSACTION_STATE_FAILED
-STATES: dict[State, two_phase_commit_pb2.TransactionState] = {
+COMMITTED: Final[int] = two_phase_commit_pb2.TRANSACTION_STATE_COMMITTED
+ABORTED: Final[int] = two_phase_commit_pb2.TRANSACTION_STATE_ABORTED
+PREPARED: Final[int] = two_phase_commit_pb2.TRANSACTION_STATE_PREPARED
+FAILED: Final[int] = two_phase_commit_pb2.TRANSACTION_STATE_FAILED
+STATES: Final[dict[State, int]] = {
     State.INIT: two_phase_commit_pb2.TRANSACTION_STATE_INIT,
     State.PREPARED: PREPARED,
     State.COMMITTED: COMMITTED,
@@ -40,14 +41,14 @@ class InDoubt(NotSent):
     """The request timed out, and an attempt may have reached a log or may still reach one."""
 
 
-def id_of(txn: Txn) -> two_phase_commit_pb2.TransactionId:
+def id_of(txn: Txn) -> TransactionId:
     """Convert a transaction id to its protobuf message."""
-    return two_phase_commit_pb2.TransactionId(start=txn.start, id=txn.id)
+    return TransactionId(start=txn.start, id=txn.id)
 
 
-def txn_of(pb: two_phase_commit_pb2.TransactionId) -> Txn:
-    """Convert a protobuf message to a transaction id."""
-    return Txn(pb.start, pb.id)
+def txn_of(message: TransactionId | None) -> Txn:
+    """Convert a protobuf message to a transaction id. An absent message counts as an empty one."""
+    return Txn(0, b"") if message is None else Txn(message.start, message.id)
 
 
 def forget(txn: Txn, anchor: Shard) -> ShardRequest:
@@ -55,14 +56,14 @@ def forget(txn: Txn, anchor: Shard) -> ShardRequest:
 
     No response is awaited. If the request is lost, the anchor's leader checks the participants again.
     """
-    return ShardRequest(anchor, replication_pb2.ForgetCommand(transactions=[id_of(txn)]))
+    return ShardRequest(anchor, ForgetCommand(transactions=[id_of(txn)]))
 
 
 def resolve(txn: Txn, shard: Shard, commit: bool, succeeded: bool, committed_at: Hlc) -> ShardRequest:
     """Return the request that sends a transaction's outcome to a participant."""
     return ShardRequest(
         shard,
-        two_phase_commit_pb2.ResolveRequest(
+        ResolveRequest(
             transaction=id_of(txn), shard=shard, commit=commit, succeeded=succeeded, committed_at=committed_at
         ),
     )

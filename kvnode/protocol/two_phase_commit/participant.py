@@ -11,6 +11,7 @@ from enum import StrEnum
 from typing import TypeVar
 
 from kvnode.invariant import invariant
+from kvnode.types import Txn
 
 E = TypeVar("E")
 
@@ -66,9 +67,9 @@ ANCHOR: Table = {
 """The transitions of the anchor, whose log records the decision."""
 
 
-def next_state(table: Mapping[tuple[State, E], State], state: State, event: E, what: str) -> State:
-    """Return the state after `event`. `what` names the transaction in the error for an invalid transition."""
+def next_state(table: Mapping[tuple[State, E], State], state: State, event: E, txn: Txn) -> State:
+    """Return the state of the transaction after `event`, which must be a valid transition."""
     following = table.get((state, event))
-    invariant(following is not None, f"{what}: {event} is invalid in state {state}")
+    invariant(following is not None, "transaction %s: %s is invalid in state %s", txn, event, state)
     assert following is not None
     return following

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Generator, Iterable
 from typing import Any
 
-from kvapi.v1.two_phase_commit_pb2 import TransactionStatusRequest
+from kvnode.codec.messages import TransactionStatusRequest
 from kvnode.protocol.two_phase_commit.messages import COMMITTED, ShardRequest, forget, id_of, resolve
 from kvnode.types import Hlc, Shard, Txn
 

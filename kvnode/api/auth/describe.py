@@ -1,0 +1,33 @@
+"""Describes requests for the audit log, without values or secrets."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from google.protobuf import text_format
+
+from kvapi.v1 import access_pb2, cluster_pb2
+from kvcommon.addresses import redact_message
+from kvcommon.credentials import TOKEN_FORM
+from kvnode import limits
+from kvnode.api.auth import policy
+from kvnode.api.methods import may_write
+from kvnode.api.validation.txn import request_of
+from kvnode.codec.messages import BatchRequest, DeleteRequest, IncrementRequest, PutRequest, TxnRequest
+
+
+def describe(request: Any) -> str | None:
+    """Return the description of a request, or None if it is a batch or a transaction without writes."""
+    if isinstance(request, BatchRequest | TxnRequest):
+        parts = request.operations if isinstance(request, BatchRequest) else request.then + request.otherwise
+        items = map(request_of, parts[: max(limits.BATCH_OPERATIONS_MAX, limits.TRANSACTION_OPERATIONS_MAX)])
+        return ", ".join(f"{kind} {describe(item)}" for kind, item in items if may_write(item)) or None
+    if isinstance(request, PutRequest | DeleteRequest | IncrementRequest):
+        return repr(policy.key_of(request)[: policy.SHOWN_SIZE_BYTES_MAX])[1:]
+    if isinstance(request, access_pb2.ChangeAccessRequest) and request.HasField("add_token"):
+        request = access_pb2.ChangeAccessRequest(add_token=request.add_token)
+        request.add_token.ClearField("sha256")
+    text = TOKEN_FORM.sub(r"kvt_\1", text_format.MessageToString(request, as_one_line=True))
+    if isinstance(request, cluster_pb2.ChangeMembersRequest):
+        return redact_message(text[: policy.SHOWN_SIZE_BYTES_MAX])
+    return text

@@ -1,0 +1,189 @@
+"""Authenticates, authorizes and audits the calls of one unary `KV` method, on both transports (invariant 27).
+
+A call is authorized again when the rules change or its credential expires. No response is therefore sent to a
+caller that has lost the permission for it.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import kvwire
+from kvapi.v1 import kv_pb2
+from kvnode import limits
+from kvnode.api.auth import policy
+from kvnode.api.auth.authorizer import MethodAuthorizer
+from kvnode.api.auth.describe import describe
+from kvnode.api.client_calls import ClientCall, WireCall
+from kvnode.api.kv_service import KvService
+from kvnode.api.methods import Method
+from kvnode.api.validation import kv
+from kvnode.codec.messages import BatchOperation, BatchRequest, BatchResponse, BatchResult
+from kvnode.errors import KvnodeError
+from kvnode.grpc_status import to_operation_error
+from kvnode.observability.outcomes import outcome_of
+from kvnode.observability.rpc import Trailers
+from kvnode.runtime.call import Call
+from kvnode.security.authenticator import Authenticator
+from kvnode.security.principal import ANONYMOUS, Principal
+
+
+class KvGuard:
+    """Passes the calls of one method to the `KvService` if their callers may make them."""
+
+    def __init__(
+        self, authenticator: Authenticator, authorizer: MethodAuthorizer, method: Method, service: KvService
+    ) -> None:
+        self._authenticator = authenticator
+        self._authorizer = authorizer
+        self._method = method
+        self._service = service
+
+    def on_wire_call(self, wire_call: kvwire.ServerCall, message: bytes) -> bool:
+        """Serve a call as a kvwire inline handler."""
+        call = WireCall(wire_call)
+        try:
+            self._serve(self._authorizer.caller_of(wire_call), call, message)
+        except KvnodeError as error:
+            call.fail(self._authorizer.audit_denial(error, call.peer))
+        if not call.is_done:
+            wire_call.add_done_callback(call.on_closed)
+        return True
+
+    def on_call(self, call: ClientCall, message: bytes) -> None:
+        """Serve a call of any transport."""
+        try:
+            self._serve(self._authorizer.authenticate(call.connection, call.metadata, call.peer), call, message)
+        except KvnodeError as error:
+            call.fail(self._authorizer.audit_denial(error, call.peer))
+
+    def _serve(self, caller: Principal, call: ClientCall, message: bytes) -> None:
+        user = "" if caller is ANONYMOUS else caller.user
+        if not self._service.admit(self._method, call, user):
+            return
+        request = self._method.parse(message)
+        is_audited = self._authorizer.is_audited(caller)
+        served: Call = call
+        if caller is not ANONYMOUS or is_audited:
+            served = _AuthorizedCall(self._authenticator, self._authorizer, caller, call, request, is_audited)
+        self._service.serve(self._method, served, request, len(message), user)
+
+
+class _AuthorizedCall(Call):
+    """The service's view of a call whose caller is known. It is an `ActiveCall`."""
+
+    def __init__(
+        self,
+        authenticator: Authenticator,
+        authorizer: MethodAuthorizer,
+        caller: Principal,
+        call: ClientCall,
+        request: Any,
+        is_audited: bool,
+    ) -> None:
+        """Authorize the request, or raise the denial. The denied parts of a batch or a renewal are removed."""
+        super().__init__(call.headers, call.peer, call.deadline)
+        self.expires = caller.expires
+        self._authenticator = authenticator
+        self._authorizer = authorizer
+        self._caller = caller
+        self._call = call
+        self._request = request
+        self._map = authenticator.map
+        self._denials: dict[int, KvnodeError] = {}
+        """The denied operations of a batch, by position."""
+        self._denied_leases: list[int] = []
+        if isinstance(request, BatchRequest) and caller is not ANONYMOUS:
+            self._authorize_batch(request)
+        else:
+            if type(request) is kv_pb2.RenewRequest and len(request.leases) <= limits.RENEW_LEASES_MAX:
+                self._remove_denied_leases(request)
+            authorizer.authorize(caller, request)
+        self._description = describe(request) if is_audited else None
+        call.on_cancel = self._on_cancelled
+        if caller is not ANONYMOUS:
+            authenticator.active_calls.add(self)
+
+    def _authorize_batch(self, request: BatchRequest) -> None:
+        """Authorize each operation separately, because the SDK combines unrelated calls into one batch."""
+        kv.check_batch(request)
+        allowed: list[BatchOperation] = []
+        for number, operation in enumerate(request.operations):
+            try:
+                policy.authorize_operation(self._caller, operation)
+                allowed.append(operation)
+            except KvnodeError as error:
+                error.__traceback__ = None  # Its frames refer to this call, which would be a reference cycle.
+                self._denials[number] = self._authorizer.audit_denial(error, self.peer)
+        request.operations = allowed
+
+    def _remove_denied_leases(self, request: kv_pb2.RenewRequest) -> None:
+        """Keep the leases that the caller may use, because the SDK renews unrelated leases in one call."""
+        caller = self._caller
+        denied = [lease for lease in request.leases if not policy.may_use_lease(caller, lease)]
+        if 0 < len(denied) < len(request.leases):
+            self._authorizer.audit_denial(policy.denied(caller, f"renew lease {denied[0]}"), self.peer)
+            request.leases[:] = [lease for lease in request.leases if policy.may_use_lease(caller, lease)]
+            self._denied_leases = denied
+
+    def reauthorize(self) -> None:
+        """End the call with an error if its caller is no longer allowed to make it."""
+        try:
+            if not self.is_done:
+                self._authorize_again()
+        except KvnodeError as error:
+            self._call.fail(self._authorizer.audit_denial(error, self.peer))
+            self._on_cancelled()
+
+    def _authorize_again(self) -> None:
+        call = self._call
+        self._map = self._authenticator.map
+        self._caller = self._authorizer.reauthorize(
+            self._caller, call.connection, call.metadata, call.peer, self._request
+        )
+
+    def _on_cancelled(self) -> None:
+        self._close("CANCELLED")
+        self.cancel()
+
+    def send_response(self, response: bytes, trailers: Trailers) -> None:
+        """Send the response if the caller may still see it."""
+        self._close("OK")
+        authenticator = self._authenticator
+        try:
+            if self._caller is not ANONYMOUS:
+                if authenticator.map is not self._map or authenticator.wall_clock() >= self.expires:
+                    self._authorize_again()
+                response = self._adjusted(response)
+        except KvnodeError as error:
+            self._call.fail(self._authorizer.audit_denial(error, self.peer))
+        else:
+            self._call.respond(response, trailers)
+
+    def send_error(self, error: KvnodeError, trailers: Trailers) -> None:
+        """Send the error."""
+        self._close(outcome_of(error)[1])
+        self._call.fail(error, trailers)
+
+    def _adjusted(self, response: bytes) -> bytes:
+        """Return the response with the results of the denied parts, or raise the denial of the whole."""
+        if self._denials:
+            batch = BatchResponse.decode(response)
+            for number, denial in self._denials.items():
+                batch.results.insert(number, BatchResult(error=to_operation_error(denial)))
+            return batch.encode()
+        if self._denied_leases:
+            denied: bytes = kv_pb2.RenewResponse(denied=self._denied_leases).SerializeToString()
+            return response + denied
+        if type(self._request) is kv_pb2.OperationRequest:
+            key = kv_pb2.OperationResponse.FromString(response).key
+            if key and not key.startswith(self._caller.permissions.read):
+                raise policy.denied(
+                    self._caller, "see the status of this operation: it lacks read permission for the key"
+                )
+        return response
+
+    def _close(self, outcome: str) -> None:
+        self._authenticator.active_calls.remove(self)
+        if self._description is not None:
+            self._authorizer.audit(self._caller, self.peer, self._description, outcome)

@@ -1,0 +1,75 @@
+"""Adapts a client's unary call on kvwire or on grpcio to `Call`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import kvwire
+from kvnode.errors import KvnodeError
+from kvnode.grpc_status import finish
+from kvnode.observability.rpc import Trailers, headers_of
+from kvnode.runtime.call import Call
+from kvnode.types import Seconds
+
+
+class ClientCall(Call):
+    """A call that arrives with a client's credentials. `connection` is gRPC's `auth_context()`."""
+
+    def __init__(self, connection: Any, metadata: Any, peer: str, deadline: Seconds | None) -> None:
+        super().__init__(headers_of(metadata), peer, deadline)
+        self.connection = connection
+        self.metadata = metadata
+
+
+class WireCall(ClientCall):
+    """A call that kvwire has passed to an inline handler."""
+
+    def __init__(self, call: kvwire.ServerCall) -> None:
+        link = call.protocol
+        super().__init__(link.auth_context, call.head.metadata, link.peer, call.deadline)
+        self._call = call
+
+    def on_closed(self, _: object) -> None:
+        """Stop the work if the client has cancelled the call or its deadline has passed."""
+        self.cancel()
+
+    def send_response(self, response: bytes, trailers: Trailers) -> None:
+        """Send the response, in one buffer if there are no trailers."""
+        if trailers:
+            self._call.post(response)
+            self._call.finish(0, "", trailers)
+        else:
+            self._call.respond(response)
+
+    def send_error(self, error: KvnodeError, trailers: Trailers) -> None:
+        """Send the error's status."""
+        finish(self._call, error, trailers)
+
+    def reject(self, error: KvnodeError, encoded: bytes, should_shed: Callable[[Seconds], bool]) -> None:
+        """Fail the call, and shed the next ones on its connection while the overload lasts."""
+        self.is_done = True
+        self._call.finish(error.code, error.message, encoded)
+        self._call.shed_connection(encoded, should_shed)
+
+
+class AwaitedCall(ClientCall):
+    """A call whose handler is a coroutine, as on grpcio. `context` is its `grpc.aio.ServicerContext`."""
+
+    def __init__(self, context: Any, loop: asyncio.AbstractEventLoop) -> None:
+        remaining = context.time_remaining()
+        deadline = None if remaining is None else loop.time() + remaining
+        super().__init__(context.auth_context(), context.invocation_metadata() or (), context.peer(), deadline)
+        self.outcome: asyncio.Future[tuple[bytes | KvnodeError, Trailers]] = loop.create_future()
+        """The serialized response or the error, and the trailing metadata."""
+
+    def send_response(self, response: bytes, trailers: Trailers) -> None:
+        """Wake the handler with the response."""
+        if not self.outcome.done():
+            self.outcome.set_result((response, trailers))
+
+    def send_error(self, error: KvnodeError, trailers: Trailers) -> None:
+        """Wake the handler with the error."""
+        if not self.outcome.done():
+            self.outcome.set_result((error, trailers))

@@ -1,0 +1,57 @@
+"""Validates and serves the lease methods of the `KV` service."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from kvapi.v1 import kv_pb2
+from kvcommon.lease_ids import shard_of_lease
+from kvnode import limits
+from kvnode.api.admission import AdmissionController
+from kvnode.api.validation import kv, lease
+from kvnode.leases.router import LeaseRouter
+from kvnode.observability.rpc import make_current
+from kvnode.routing.proposer import Proposer
+from kvnode.routing.shard_map import ShardMap
+from kvnode.runtime.request_context import RequestContext
+
+
+@dataclass(eq=False, repr=False)
+class LeaseHandlers:
+    """Serves `Grant`, `Renew`, `Revoke` and `Leases`."""
+
+    router: LeaseRouter
+    shard_map: ShardMap
+    proposer: Proposer
+    admission: AdmissionController
+
+    async def serve(self, request: Any, context: RequestContext) -> Any:
+        """Serve a request and return its response."""
+        make_current(context.timeline)
+        if isinstance(request, kv_pb2.GrantRequest):
+            lease.check_grant(request, self.shard_map)
+            serve: Any = self.router.grant
+        elif isinstance(request, kv_pb2.RenewRequest):
+            lease.check_leases("leases", request.leases, self.shard_map)
+            # The entry node has already counted a forwarded renewal.
+            serve = self.router.renew if context.hops else self._renew
+        elif isinstance(request, kv_pb2.RevokeRequest):
+            lease.check_leases("lease", [request.lease], self.shard_map)
+            serve = self.router.revoke
+        else:
+            kv.check_shard(request.shard, self.shard_map.shards)
+            serve = self.router.leases
+        self.proposer.check_no_split_restore()
+        return await serve(request, context)
+
+    async def _renew(self, request: kv_pb2.RenewRequest, context: RequestContext) -> kv_pb2.RenewResponse:
+        """Serve a renewal within its caller's own limit, regardless of other load (invariant 21)."""
+        caller = f"user {context.user}" if context.user else f"the connection from {context.timeline.peer}"
+        shards = len(set(map(shard_of_lease, request.leases)))
+        weight = 1 + len(request.leases) + limits.RENEW_CALL_WEIGHT * shards
+        self.admission.begin_renewal(caller, weight)
+        try:
+            return await self.router.renew(request, context)
+        finally:
+            self.admission.end_renewal(caller, weight)

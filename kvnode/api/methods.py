@@ -1,0 +1,92 @@
+"""The unary methods of the `KV` service, and the parsing of their requests."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from google.protobuf.message import DecodeError
+
+from kvapi.v1 import kv_pb2
+from kvnode import limits
+from kvnode.codec.messages import (
+    BatchRequest,
+    DeleteRequest,
+    GetRequest,
+    IncrementRequest,
+    PutRequest,
+    RangeRequest,
+    TxnRequest,
+)
+from kvnode.codec.protobuf import TooManyParts
+from kvnode.errors import InvalidRequest
+
+WRITE_REQUESTS: Final = (
+    PutRequest,
+    DeleteRequest,
+    IncrementRequest,
+    kv_pb2.GrantRequest,
+    kv_pb2.RenewRequest,
+    kv_pb2.RevokeRequest,
+)
+
+
+class Method:
+    """A unary method of `KV`."""
+
+    def __init__(self, name: str, decode: Callable[[bytes, int], Any]) -> None:
+        self.name = name
+        self.label = name.lower()
+        """The operation's name in metrics and traces."""
+        self.is_renewal = name == "Renew"
+        self._decode = decode
+
+    def parse(self, message: bytes) -> Any:
+        """Return the request. Raise `InvalidRequest` if it is malformed or too large."""
+        if len(message) > limits.REQUEST_SIZE_BYTES_MAX:
+            size = f"has {len(message)} bytes, but the limit is {limits.REQUEST_SIZE_BYTES_MAX}"
+            if self.name == "Batch":
+                raise InvalidRequest("operations", f"the batch {size}; split it")
+            if self.name == "Txn":
+                raise InvalidRequest("then", f"the transaction {size}")
+        try:
+            return self._decode(message, limits.REQUEST_PARTS_MAX)
+        except DecodeError as error:
+            raise InvalidRequest("request", f"cannot be parsed: {error}") from None
+        except TooManyParts:
+            raise InvalidRequest(
+                "request",
+                f"has too many operations; the limit is {limits.BATCH_OPERATIONS_MAX} for a batch and "
+                f"{limits.TRANSACTION_OPERATIONS_MAX} for a transaction",
+            ) from None
+
+
+def _with_library(name: str, request_class: Any) -> Method:
+    return Method(name, lambda message, _: request_class.FromString(message))
+
+
+METHODS: Final = (
+    Method("Put", PutRequest.decode),
+    Method("Get", GetRequest.decode),
+    Method("Delete", DeleteRequest.decode),
+    Method("Increment", IncrementRequest.decode),
+    Method("Range", RangeRequest.decode),
+    Method("Batch", BatchRequest.decode),
+    Method("Txn", TxnRequest.decode),
+    _with_library("Operation", kv_pb2.OperationRequest),
+    _with_library("Grant", kv_pb2.GrantRequest),
+    _with_library("Renew", kv_pb2.RenewRequest),
+    _with_library("Revoke", kv_pb2.RevokeRequest),
+    _with_library("Leases", kv_pb2.LeasesRequest),
+)
+
+
+def may_write(request: Any) -> bool:
+    """Return True if a request to the `KV` service can change data."""
+    if isinstance(request, BatchRequest):
+        operations = request.operations
+    elif isinstance(request, TxnRequest):
+        operations = request.then + request.otherwise
+    else:
+        return isinstance(request, WRITE_REQUESTS)
+    return any(item.put is not None or item.delete is not None or item.increment is not None for item in operations)

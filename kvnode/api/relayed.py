@@ -1,0 +1,84 @@
+"""The handlers of the calls that peers make through `Relay`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from google.protobuf.message import DecodeError
+
+from kvnode import limits
+from kvnode.api import methods
+from kvnode.api.kv_service import KvService
+from kvnode.codec.messages import ReadIndexRequest
+from kvnode.errors import InvalidRequest, KvnodeError
+from kvnode.peer.relay_server import Handler, RelayedCall
+from kvnode.routing.operation import Callback, Operation
+from kvnode.routing.reads import ConfirmReadIndex
+from kvnode.runtime.request_context import RequestContext
+from kvnode.transactions import participants
+from kvnode.types import NodeName, Seconds
+
+
+class RelayedMethods:
+    """Serves forwarded `KV` requests, read indexes and the steps of two-phase commit."""
+
+    def __init__(
+        self, kv: KvService, shards: participants.Participants, validate: Callable[[NodeName, Any], None]
+    ) -> None:
+        """Create the handlers. `validate(sender, request)` raises `InvalidRequest` for a faulty request."""
+        self._kv = kv
+        self._participants = shards
+        self._validate = validate
+
+    def handlers(self) -> dict[str, Handler]:
+        """Return the handler of each method, by name."""
+        found: dict[str, Handler] = {"ReadIndex": self._read_index}
+        for method in methods.METHODS:
+            found[method.name] = partial(self._forwarded, method)
+        for request_class, step in participants.METHODS.items():
+            found[step.name] = partial(self._two_phase_commit, request_class.decode)
+        return found
+
+    def _forwarded(self, method: methods.Method, call: RelayedCall, message: bytes) -> None:
+        # Only the entry node knows the user, and has authorized the request. It also decides about the response
+        # to a write if the rules change later.
+        call.check_access_rules()
+        call.hops = max(call.hops, 1)
+        if self._kv.admit(method, call, ""):
+            request = method.parse(message)
+            call.is_read = not methods.may_write(request)
+            self._kv.serve(method, call, request, len(message), "")
+
+    def _read_index(self, call: RelayedCall, message: bytes) -> None:
+        request: ReadIndexRequest = _parse(ReadIndexRequest.decode, message)
+        _start(ConfirmReadIndex(self._kv.services, RequestContext(self._deadline_of(call)), request.shard), call)
+
+    def _two_phase_commit(self, decode: Callable[[bytes], Any], call: RelayedCall, message: bytes) -> None:
+        request = _parse(decode, message)
+        self._validate(call.sender, request)
+        _start(self._participants.operation(request, self._deadline_of(call), call.headers.remote_span()), call)
+
+    def _deadline_of(self, call: RelayedCall) -> Seconds:
+        latest = self._kv.services.driver.time() + limits.REQUEST_WAIT_S_MAX
+        return latest if call.deadline is None else min(call.deadline, latest)
+
+
+def _parse(decode: Callable[[bytes], Any], message: bytes) -> Any:
+    try:
+        return decode(message)
+    except DecodeError as error:
+        raise InvalidRequest("request", f"cannot be parsed: {error}") from None
+
+
+def _start(operation: Operation, call: RelayedCall) -> None:
+    call.on_cancel = operation.cancel
+    operation.start(Callback(partial(_end, call)))
+
+
+def _end(call: RelayedCall, outcome: Any) -> None:
+    if isinstance(outcome, KvnodeError):
+        call.fail(outcome)
+    else:
+        call.respond(outcome.encode())

@@ -1,0 +1,288 @@
+"""Calls peers on behalf of clients, with one message per peer and event loop iteration (relay.proto).
+
+Forwarded requests, read indexes and the steps of two-phase commit travel this way. A call costs a few bytes in
+a shared message instead of a gRPC stream and a task on each side.
+
+Invariants:
+
+- A call's callback runs exactly once unless the call is cancelled, and never before `Relay.call` returns.
+- A `PeerUnreachable` is marked as refused only if the peer did not start the call and never will.
+- A call is sent at most once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final
+
+from opentelemetry.trace import SpanContext
+
+from kvapi.v1 import message_pb2
+from kvnode import limits
+from kvnode.codec.messages import RelayCall, RelayRequest, RelayResponse, RelayResult
+from kvnode.errors import KvnodeError
+from kvnode.grpc_status import from_operation_error
+from kvnode.observability.tracing import traceparent_of
+from kvnode.peer.header import PeerHeaders
+from kvnode.peer.transport import PeerUnreachable, RelayStream, Transport
+from kvnode.runtime.deadlines import Deadlines, Expiring
+from kvnode.runtime.tasks import BackgroundTasks, deliver
+from kvnode.types import NodeName, Seconds
+
+CONTROL_METHODS: Final = frozenset({"ReadIndex", "TransactionStatus", "Renew"})
+"""The small calls that use the control connection, so that they never queue behind data (invariant 21)."""
+READ_METHODS: Final = frozenset({"ReadIndex", "Collect"})
+"""The calls from whose responses this node serves a client's read."""
+
+OnOutcome = Callable[[Any], None]
+"""A callback that receives the serialized response, the peer's `KvnodeError`, or `PeerUnreachable`."""
+
+
+class PeerCall(Expiring):
+    """A call that is waiting to be sent or for its result."""
+
+    def __init__(self, lane: _Lane, message: RelayCall, deadline: Seconds, callback: OnOutcome) -> None:
+        super().__init__(deadline)
+        self.lane = lane
+        self.message = message
+        self.is_sent = False
+        self._callback: OnOutcome | None = callback
+
+    @property
+    def is_done(self) -> bool:
+        """True if the call has its outcome or was cancelled."""
+        return self._callback is None
+
+    def cancel(self) -> None:
+        """Stop waiting, and ask the peer to stop too. The call may still take effect."""
+        if self._callback is not None:
+            self._callback = None
+            self.lane.forget(self)
+
+    def finish(self, outcome: object) -> None:
+        """Pass the outcome to the callback, unless the call has ended."""
+        callback = self._callback
+        self.cancel()
+        if callback is not None:
+            callback(outcome)
+
+    def expire(self) -> None:
+        """Fail the call, because its deadline has passed."""
+        self.finish(PeerUnreachable(f"{self.lane.peer} did not respond in time", refused=not self.is_sent))
+
+
+class Relay:
+    """The calling side of all relay streams of a node."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        headers: PeerHeaders,
+        deadlines: Deadlines,
+        loop: asyncio.AbstractEventLoop,
+        fetch_map: Callable[[NodeName, int], Awaitable[None]],
+    ) -> None:
+        """Create the relay. `fetch_map` fetches and adopts a peer's cluster map of at least the given epoch."""
+        self.transport = transport
+        self.headers = headers
+        self.deadlines = deadlines
+        self.loop = loop
+        self.fetch_map = fetch_map
+        self.tasks = BackgroundTasks(loop)
+        self._lanes: dict[tuple[NodeName, bool], _Lane] = {}
+
+    def call(
+        self,
+        to: NodeName,
+        method: str,
+        request: bytes,
+        deadline: Seconds,
+        callback: OnOutcome,
+        span: SpanContext | None = None,
+        hops: int = 0,
+    ) -> PeerCall:
+        """Add a call to the next message for a peer.
+
+        Args:
+            to: The peer.
+            method: The name of the method, such as "Put".
+            request: The serialized request.
+            deadline: The event loop time at which the call fails with `PeerUnreachable`.
+            callback: Receives the outcome.
+            span: The parent of the peer's span.
+            hops: The number of times that a `KV` request has been forwarded, including this time.
+        """
+        is_control = method in CONTROL_METHODS
+        lane = self._lanes.get((to, is_control))
+        if lane is None or not lane.takes_calls:
+            if lane is not None:
+                lane.schedule()  # It closes its stream once it has no calls.
+            lane = _Lane(self, to, is_control)
+            self._lanes[to, is_control] = lane
+        message = RelayCall(method=method, request=request, hops=hops)
+        if span is not None:
+            message.traceparent = traceparent_of(span)
+            if span.trace_state:
+                message.tracestate = span.trace_state.to_header()
+        call = PeerCall(lane, message, deadline, callback)
+        lane.add(call)
+        return call
+
+    def on_lane_ended(self, lane: _Lane) -> None:
+        """Forget a lane whose stream has ended."""
+        if self._lanes.get((lane.peer, lane.is_control)) is lane:
+            del self._lanes[lane.peer, lane.is_control]
+
+
+class _Lane:
+    """One relay stream and its calls."""
+
+    def __init__(self, relay: Relay, peer: NodeName, is_control: bool) -> None:
+        self.peer = peer
+        self.is_control = is_control
+        self._relay = relay
+        self._stream: RelayStream | None = None
+        self._is_open = False
+        """True once the peer has responded. No call is sent earlier."""
+        self._has_ended = False
+        self._is_scheduled = False
+        self._last_id = 0
+        self._unsent: dict[int, PeerCall] = {}
+        self._sent: dict[int, PeerCall] = {}
+        self._cancelled: list[int] = []
+        self._sent_bytes = 0
+        self._received_bytes = 0
+
+    @property
+    def takes_calls(self) -> bool:
+        """False if the stream's connection is being replaced. Calls that are waiting still use it."""
+        return self._stream is None or not self._stream.is_retired
+
+    def add(self, call: PeerCall) -> None:
+        """Send the call with the next message."""
+        self._last_id += 1
+        call.message.id = self._last_id
+        self._unsent[self._last_id] = call
+        self._relay.deadlines.add(call)
+        self.schedule()
+
+    def forget(self, call: PeerCall) -> None:
+        """Drop a call that has ended. If it has no result yet, notify the peer."""
+        self._relay.deadlines.remove(call)
+        if not call.is_sent:
+            self._unsent.pop(call.message.id, None)
+        elif self._sent.pop(call.message.id, None) is not None:
+            self._cancelled.append(call.message.id)
+            self.schedule()
+
+    def schedule(self) -> None:
+        """Send what has accumulated, after the callbacks that are ready in this loop iteration have run."""
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._relay.loop.call_soon(self._flush)
+
+    def _flush(self) -> None:
+        self._is_scheduled = False
+        if self._has_ended:
+            return
+        if not self._unsent and not self._sent and not self.takes_calls:
+            self._end(PeerUnreachable(f"{self.peer}: the connection was replaced"))
+        elif not self._is_open:
+            self._greet()
+        else:
+            while (self._unsent or self._cancelled) and not self._has_ended:
+                self._send_next()
+
+    def _greet(self) -> None:
+        """Open the stream if necessary, and send an empty request, to which the peer responds at once."""
+        if self._stream is None:
+            try:
+                self._stream = self._relay.transport.open_relay(
+                    self.peer, self.is_control, self._on_response, self._end
+                )
+            except PeerUnreachable as error:
+                self._end(error)
+        self._send(RelayRequest())
+
+    def _send_next(self) -> None:
+        request = RelayRequest(cancelled=self._cancelled)
+        self._cancelled = []
+        now: Seconds = self._relay.loop.time()
+        size_limit = self._sent_bytes + limits.RELAY_MESSAGE_SIZE_BYTES
+        rejected: list[PeerCall] = []
+        for call in list(self._unsent.values()):
+            if self._sent_bytes >= size_limit:
+                break
+            message = call.message
+            del self._unsent[message.id]
+            if self._sent_bytes - self._received_bytes > limits.RELAY_BACKLOG_SIZE_BYTES_MAX:
+                rejected.append(call)
+                continue
+            call.is_sent = True
+            self._sent[message.id] = call
+            self._sent_bytes += len(message.request) + limits.RELAY_CALL_OVERHEAD_BYTES
+            message.timeout_us = max(0, int((call.deadline - now) * 1e6))
+            request.calls.append(message)
+        if request.calls or request.cancelled:
+            self._send(request)
+        for unsent in rejected:
+            unsent.finish(PeerUnreachable(f"{self.peer} has not read earlier requests yet", refused=True))
+
+    def _send(self, request: RelayRequest) -> None:
+        if self._stream is not None and not self._has_ended:
+            headers = self._relay.headers
+            request.message = message_pb2.Message()
+            request.access_epoch = headers.map.access.epoch
+            request.sent_bytes = self._sent_bytes
+            self._stream.send(headers.add_header(self.peer, request))
+
+    def _on_response(self, response: RelayResponse) -> None:
+        if self._has_ended:
+            return
+        headers = self._relay.headers
+        header = response.message or message_pb2.Message()
+        response.message = header
+        try:
+            headers.check(response)
+        except KvnodeError as error:
+            self._end(error)
+            return
+        if not self._is_open or not self.takes_calls:
+            self._is_open = True
+            self.schedule()
+        self._received_bytes = max(self._received_bytes, response.received_bytes)
+        map_epoch: int = header.map_epoch
+        has_newer_map = map_epoch > headers.map.epoch
+        for result in response.results:
+            call = self._sent.pop(result.id, None)
+            if call is None:
+                continue
+            if has_newer_map and result.response is not None and call.message.method in READ_METHODS:
+                # Invariant 27: the read is authorized by rules that are at least as new as the peer's.
+                fetch = partial(self._relay.fetch_map, self.peer, map_epoch)
+                self._relay.tasks.start(deliver(fetch, partial(_on_map_fetched, call, result)), "fetch the map")
+            else:
+                call.finish(_outcome_of(result))
+
+    def _end(self, error: Exception | None) -> None:
+        """Fail all calls. `error` is None if the peer has answered every call that it started."""
+        if self._has_ended:
+            return
+        self._has_ended = True
+        self._relay.on_lane_ended(self)
+        if self._stream is not None:
+            self._stream.close()
+        reason = f"{self.peer} is stopping" if error is None else str(error)
+        for call in [*self._sent.values(), *self._unsent.values()]:
+            is_refused = error is None or not call.is_sent
+            call.finish(PeerUnreachable(reason, refused=is_refused, lost=not is_refused))
+
+
+def _outcome_of(result: RelayResult) -> object:
+    return from_operation_error(result.error) if result.error is not None else result.response or b""
+
+
+def _on_map_fetched(call: PeerCall, result: RelayResult, fetched: object) -> None:
+    call.finish(fetched if isinstance(fetched, BaseException) else _outcome_of(result))

@@ -1,0 +1,188 @@
+"""Serves the relay streams that peers open to this node (relay.proto, and `peer.relay` for the caller)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+
+from kvapi.v1 import message_pb2
+from kvnode import limits
+from kvnode.codec.messages import RelayCall, RelayRequest, RelayResponse, RelayResult
+from kvnode.errors import InvalidRequest, KvnodeError, Unavailable
+from kvnode.grpc_status import to_operation_error
+from kvnode.observability.rpc import Headers, Trailers
+from kvnode.peer.header import PeerHeaders
+from kvnode.runtime.call import Call
+from kvnode.types import NodeName, Seconds
+
+
+class RelayedCall(Call):
+    """A call that has arrived on a relay stream."""
+
+    def __init__(self, session: RelaySession, message: RelayCall, access_epoch: int, now: Seconds) -> None:
+        headers = Headers(message.traceparent, message.tracestate)
+        super().__init__(headers, session.peer, now + message.timeout_us / 1e6, message.hops)
+        self.sender = session.sender
+        self._session = session
+        self._id = message.id
+        self._access_epoch = access_epoch
+        self.is_read = False
+        """True if the response discloses keys to a client, so that the rules must still hold when it is sent."""
+
+    def check_access_rules(self) -> None:
+        """Raise `Unavailable` if the access rules are newer than those that authorized the call (invariant 27)."""
+        if self._access_epoch < self._session.access_epoch:
+            raise Unavailable(
+                "the access rules have changed since the forwarding node authorized the request; try again"
+            )
+
+    def send_response(self, response: bytes, trailers: Trailers) -> None:
+        """Add the response to the stream's next message."""
+        try:
+            if self.is_read:
+                self.check_access_rules()
+        except Unavailable as error:
+            self.send_error(error, trailers)
+        else:
+            self._session.add_result(RelayResult(id=self._id, response=response))
+
+    def send_error(self, error: KvnodeError, trailers: Trailers) -> None:
+        """Add the error to the stream's next message."""
+        self._session.add_result(RelayResult(id=self._id, error=to_operation_error(error)))
+
+
+Handler = Callable[[RelayedCall, bytes], None]
+"""Starts to serve a call with its serialized request. It may raise a `KvnodeError` if nothing has started."""
+
+
+class RelaySession:
+    """The `RelayReceiver` of one stream."""
+
+    def __init__(
+        self,
+        handlers: Mapping[str, Handler],
+        headers: PeerHeaders,
+        loop: asyncio.AbstractEventLoop,
+        peer: str,
+        send: Callable[[RelayResponse], None],
+        end: Callable[[KvnodeError | None], None],
+    ) -> None:
+        """Create the session.
+
+        Args:
+            handlers: The handler of each method, by name.
+            headers: Checks and adds the message headers.
+            loop: The event loop.
+            peer: The caller's address in gRPC's format.
+            send: Sends a message on the stream.
+            end: Ends the stream with an error, or with OK.
+        """
+        self.peer = peer
+        self.sender: NodeName = ""
+        self._handlers = handlers
+        self._headers = headers
+        self._loop = loop
+        self._send = send
+        self._end = end
+        self._calls: dict[int, RelayedCall] = {}
+        self._results: list[RelayResult] = []
+        self._results_size_bytes = 0
+        self._received_bytes = 0
+        self._reported_bytes = 0
+        self._is_scheduled = False
+        self._is_draining = False
+        self._is_closed = False
+
+    @property
+    def access_epoch(self) -> int:
+        """The epoch of this node's access rules."""
+        epoch: int = self._headers.map.access.epoch
+        return epoch
+
+    def on_request(self, request: RelayRequest) -> None:
+        """Start and cancel the calls of one message. An invalid header ends the stream."""
+        if self._is_closed:
+            return
+        header = request.message or message_pb2.Message()
+        request.message = header
+        try:
+            self._headers.check(request)
+        except KvnodeError as error:
+            self.close()
+            self._end(error)
+            return
+        self.sender = header.from_node
+        for number in request.cancelled:
+            cancelled = self._calls.pop(number, None)
+            if cancelled is not None:
+                cancelled.cancel()
+        now: Seconds = self._loop.time()
+        for message in request.calls:
+            self._start(message, request.access_epoch, now)
+        self._received_bytes = max(self._received_bytes, request.sent_bytes)
+        if (
+            not (request.calls or request.cancelled)
+            or self._is_draining
+            or self._received_bytes - self._reported_bytes >= limits.RELAY_MESSAGE_SIZE_BYTES
+        ):
+            self._schedule()
+
+    def _start(self, message: RelayCall, access_epoch: int, now: Seconds) -> None:
+        if message.id in self._calls:  # It is a duplicate, and the first call's result will answer it.
+            return
+        call = RelayedCall(self, message, access_epoch, now)
+        self._calls[message.id] = call
+        handler = self._handlers.get(message.method)
+        try:
+            if self._is_draining:
+                raise Unavailable(f"{self._headers.me} is stopping; use another node")
+            if handler is None:
+                raise InvalidRequest("method", f"{message.method[:64]!r} cannot be called through the relay")
+            handler(call, message.request)
+        except KvnodeError as error:
+            call.fail(error)
+
+    def add_result(self, result: RelayResult) -> None:
+        """Send a call's result with the next message."""
+        self._calls.pop(result.id, None)
+        self._results.append(result)
+        self._results_size_bytes += limits.RELAY_CALL_OVERHEAD_BYTES + len(result.response or b"")
+        if self._results_size_bytes >= limits.RELAY_MESSAGE_SIZE_BYTES:
+            self._send_results()
+        self._schedule()
+
+    def drain(self) -> None:
+        """Reject new calls, and end the stream with OK when the running ones have their results."""
+        self._is_draining = True
+        self._schedule()
+
+    def close(self) -> None:
+        """Cancel the running calls, because the stream has ended."""
+        self._is_closed = True
+        calls = list(self._calls.values())
+        self._calls.clear()
+        for call in calls:
+            call.cancel()
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._loop.call_soon(self._flush)
+
+    def _flush(self) -> None:
+        self._is_scheduled = False
+        if self.sender:
+            self._send_results()
+        if self._is_draining and not self._calls and not self._is_closed:
+            self.close()
+            self._end(None)
+
+    def _send_results(self) -> None:
+        response = RelayResponse(
+            message=message_pb2.Message(), results=self._results, received_bytes=self._received_bytes
+        )
+        self._results = []
+        self._results_size_bytes = 0
+        self._reported_bytes = self._received_bytes
+        if not self._is_closed:
+            self._send(self._headers.add_header(self.sender, response))

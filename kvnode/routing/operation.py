@@ -1,0 +1,349 @@
+"""The base class of everything that a node does for a request. An operation is completed by callbacks.
+
+An operation asks the `Planner` for its next step and starts it. A proposal, a read index and a forwarded
+request need no task, coroutine or timer: their results arrive in a callback, which continues the operation in
+the same loop iteration. Only a wait for a leader, a lock or a session runs in a task. That task does nothing
+else, and the operation plans again when it ends.
+
+Invariants:
+
+- An operation has at most one step in progress, and every step ends by the operation's deadline.
+- An operation ends exactly once: with a result or an error for its responder, or by `cancel`.
+- An unexpected exception fails only its operation. A violated invariant halts the node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final
+
+import structlog
+
+from kvnode.codec.messages import Command
+from kvnode.concurrency.contention_queue import ContentionQueue
+from kvnode.concurrency.lock_wait_queue import LockWaitQueue
+from kvnode.errors import DeadlineExpired, KvnodeError
+from kvnode.invariant import InvariantViolated
+from kvnode.observability.stages import READ_INDEX, REPLY
+from kvnode.protocol.eventual.write import Ttl
+from kvnode.routing.forwarder import Forwarder
+from kvnode.routing.local_replicas import LocalReplicas
+from kvnode.routing.planner import Planner, WaitForLeader
+from kvnode.routing.proposer import Proposer
+from kvnode.routing.read_index import ReadIndexes
+from kvnode.routing.responses import Responses
+from kvnode.routing.router import Router
+from kvnode.routing.shard_map import ShardMap
+from kvnode.runtime.deadlines import Deadlines, Expiring
+from kvnode.runtime.driver import Driver
+from kvnode.runtime.request_context import RequestContext
+from kvnode.runtime.tasks import deliver
+from kvnode.runtime.waiters import resolve
+from kvnode.shard.replica import Replica
+from kvnode.types import Change, Index, NodeName, Seconds
+
+logger = structlog.get_logger(__name__)
+
+DEADLINE_TOLERANCE: Final[Seconds] = 0.05
+"""A cancellation this close to the deadline counts as a timeout, because timers are imprecise."""
+
+_PROPOSAL: Final = 1
+_EVENTUAL_WRITE: Final = 2
+_READ_INDEX: Final = 3
+
+
+class Services:
+    """The parts of a node that operations use."""
+
+    def __init__(
+        self,
+        *,
+        driver: Driver,
+        deadlines: Deadlines,
+        shard_map: ShardMap,
+        planner: Planner,
+        proposer: Proposer,
+        read_indexes: ReadIndexes,
+        forwarder: Forwarder,
+        responses: Responses,
+        locks: LockWaitQueue,
+        contention: ContentionQueue,
+        local: LocalReplicas,
+        router: Router,
+    ) -> None:
+        self.driver = driver
+        self.deadlines = deadlines
+        self.shard_map = shard_map
+        self.planner = planner
+        self.proposer = proposer
+        self.read_indexes = read_indexes
+        self.forwarder = forwarder
+        self.responses = responses
+        self.locks = locks
+        self.contention = contention
+        self.local = local
+        self.router = router
+
+
+class Operation(Expiring):
+    """A request, or a part of one, that is in progress.
+
+    A subclass implements `advance`, which starts one step or calls `finish`. Its methods may raise a
+    `KvnodeError`, which fails the operation. An operation is the `Waiter` of its own steps.
+    """
+
+    def __init__(self, services: Services, context: RequestContext) -> None:
+        super().__init__(context.deadline)
+        self.services = services
+        self.context = context
+        self._responder: Any = None
+        self._is_done = False
+        self._step: Any = None
+        """The task, forwarded request or other operation in progress. It has a method `cancel`."""
+        self._replica: Replica | None = None
+        """The replica from which a reply is expected."""
+        self._awaited = 0
+        self._index: Index = 0
+
+    # ---- for the owner -------------------------------------------------------------------------------------
+
+    def start(self, responder: Any) -> None:
+        """Begin. `responder` is the `Waiter` for the result, and may be completed before this returns."""
+        self._responder = responder
+        try:
+            self.advance()
+        except (Exception, InvariantViolated) as error:
+            self._crash(error)
+
+    def cancel(self) -> None:
+        """End the operation without a result. A write may still take effect."""
+        self._end(asyncio.CancelledError())
+
+    # ---- for subclasses to override ------------------------------------------------------------------------
+
+    def advance(self) -> None:
+        """Plan the next step and start it."""
+        raise NotImplementedError
+
+    def on_result(self, replica: Replica, result: Any) -> None:
+        """Handle the result of `propose`, `accept_eventual` or `get_read_index`."""
+        raise NotImplementedError
+
+    def on_error(self, replica: Replica, error: KvnodeError) -> None:
+        """Handle the error of one of those steps."""
+        self.fail(error)
+
+    def on_forwarded(self, response: bytes) -> None:
+        """Handle the serialized response to `forward`."""
+        self.finish(response)
+
+    def on_end(self, error: BaseException | None) -> None:
+        """Release what the operation holds. This runs once, before the responder is completed."""
+
+    # ---- steps ---------------------------------------------------------------------------------------------
+
+    def propose(self, replica: Replica, command: Command) -> None:
+        """Propose a command on this leader. The result is that of applying it."""
+        self._check_deadline()
+        self._index = self.services.proposer.propose(replica, command, self, self.context.timeline)
+        self._expect(replica, _PROPOSAL)
+
+    def accept_eventual(
+        self, replica: Replica, key: bytes, change: Change, acks: int, token: bytes, ttl: Ttl
+    ) -> None:
+        """Accept an eventual write. The result is the `Write`, once it is durable on this node."""
+        self._check_deadline()
+        timeline = self.context.timeline
+        self.services.proposer.accept_eventual(replica, key, change, acks, token, self, timeline, ttl)
+        self._expect(replica, _EVENTUAL_WRITE)
+
+    def get_read_index(self, replica: Replica, leader: NodeName) -> None:
+        """Get a read index. The result is that index, once the replica has applied it."""
+        self._check_deadline()
+        timeline = self.context.timeline
+        timeline.shard = replica.shard
+        timeline.enter(READ_INDEX)
+        self.services.read_indexes.request(replica, leader, self, self.deadline)
+        self._expect(replica, _READ_INDEX)
+
+    def forward(
+        self, to: NodeName, method: str, request: bytes, *, is_write: bool, is_parked: bool = False
+    ) -> None:
+        """Forward a serialized request. See `Forwarder.forward`."""
+        self._step = self.services.forwarder.forward(
+            to, method, request, self.context, self._on_forward_ended, is_write=is_write, is_parked=is_parked
+        )
+
+    def wait(self, wait: Callable[[], Awaitable[Any]], then: Callable[[Any], None] | None = None) -> None:
+        """Await `wait()` in a task. Then call `then` with its result, or else `advance`."""
+        self._step = self.services.driver.loop.create_task(deliver(wait, partial(self.resume, then)))
+
+    def wait_for_leader(self, plan: WaitForLeader) -> None:
+        """Wait until the shard has a leader, and then plan again."""
+        self.wait(partial(self.services.router.leader, plan.shard, self.context, plan.for_write))
+
+    def run(self, operation: Operation, then: Callable[[Any], None]) -> None:
+        """Run another operation as a step of this one, and call `then` with its result."""
+        self._step = operation
+        operation.start(Callback(partial(self.resume, then)))
+
+    def resume(self, then: Callable[[Any], None] | None, outcome: Any) -> None:
+        """Continue after a step with `then(outcome)` or `advance`, or fail if `outcome` is an exception."""
+        if self._is_done:
+            return
+        self._step = None
+        if isinstance(outcome, BaseException):
+            self._crash(outcome)
+            return
+        try:
+            if then is None:
+                self.advance()
+            else:
+                then(outcome)
+        except (Exception, InvariantViolated) as error:
+            self._crash(error)
+
+    def finish(self, result: object) -> None:
+        """End the operation with its result, which for a request is the serialized response."""
+        responder = self._responder
+        if self._end(None):
+            resolve(responder, result)
+
+    def fail(self, error: KvnodeError) -> None:
+        """End the operation with an error."""
+        responder = self._responder
+        if self._end(error):
+            resolve(responder, error)
+
+    # ---- the `Waiter` interface, and the deadline ----------------------------------------------------------
+
+    def done(self) -> bool:
+        """Return True if the operation has ended."""
+        return self._is_done
+
+    def set_result(self, result: Any, /) -> None:
+        """Continue with a replica's reply."""
+        replica = self._replica
+        assert replica is not None
+        if self._awaited == _READ_INDEX:
+            self.context.timeline.enter(REPLY)
+        elif self._awaited == _EVENTUAL_WRITE:
+            self.context.timeline.record_eventual_write(self.services.driver.times, replica.shard, result.sequence)
+        self._stop_expecting()
+        try:
+            self.on_result(replica, result)
+        except (Exception, InvariantViolated) as error:
+            self._crash(error)
+
+    def set_exception(self, error: KvnodeError, /) -> None:
+        """Continue with a replica's error."""
+        replica = self._replica
+        assert replica is not None
+        self._stop_expecting()
+        try:
+            self.on_error(replica, error)
+        except (Exception, InvariantViolated) as other:
+            self._crash(other)
+
+    def expire(self) -> None:
+        """Fail with an error that says what the operation was waiting for."""
+        replica = self._replica
+        assert replica is not None
+        local = self.services.local
+        is_read = self._awaited == _READ_INDEX
+        self.fail(local.read_timeout_error(replica) if is_read else local.write_timeout_error(replica))
+
+    # ---- internals -----------------------------------------------------------------------------------------
+
+    def _check_deadline(self) -> None:
+        if self.services.driver.time() >= self.deadline:
+            raise DeadlineExpired("the deadline expired before the request was proposed; nothing was stored")
+
+    def _expect(self, replica: Replica, awaited: int) -> None:
+        self._replica = replica
+        self._awaited = awaited
+        self.services.deadlines.add(self)
+
+    def _stop_expecting(self) -> None:
+        replica = self._replica
+        if replica is not None:
+            self._replica = None
+            self.services.deadlines.remove(self)
+            if self._awaited == _PROPOSAL:
+                self.context.timeline.record_proposal(self.services.driver.times, replica.shard, self._index)
+
+    def _on_forward_ended(self, outcome: Any) -> None:
+        self.resume(self.on_forwarded, outcome)
+
+    def _end(self, error: BaseException | None) -> bool:
+        if self._is_done:
+            return False
+        self._is_done = True
+        self._responder = None
+        if self._replica is not None:
+            self._replica.waiters.forget(self)
+            self._stop_expecting()
+        step = self._step
+        if step is not None:
+            self._step = None
+            step.cancel()
+        self.on_end(error)
+        return True
+
+    def _crash(self, error: BaseException) -> None:
+        if isinstance(error, InvariantViolated):
+            self.services.driver.fatal(error)
+        elif isinstance(error, KvnodeError):
+            error.__traceback__ = None  # Its frames refer to the request, which may in turn keep the error.
+            self.fail(error)
+        else:
+            self.fail(unexpected(error))
+
+
+class Callback:
+    """A `Waiter` that passes its result or exception to a function."""
+
+    def __init__(self, function: Callable[[Any], None]) -> None:
+        self._function = function
+
+    def done(self) -> bool:
+        """Return False, because the function decides whether it still needs the outcome."""
+        return False
+
+    def set_result(self, result: Any, /) -> None:
+        """Call the function with the result."""
+        self._function(result)
+
+    def set_exception(self, error: KvnodeError, /) -> None:
+        """Call the function with the error."""
+        self._function(error)
+
+
+class CoroutineOperation(Operation):
+    """An operation that only awaits a coroutine, for requests that are too rare to need callbacks."""
+
+    def __init__(self, services: Services, context: RequestContext, serve: Callable[[], Awaitable[Any]]) -> None:
+        super().__init__(services, context)
+        self._serve = serve
+
+    def advance(self) -> None:
+        """Start the coroutine."""
+        self.wait(self._serve, self._respond)
+
+    def _respond(self, response: Any) -> None:
+        self.finish(response.SerializeToString())
+
+
+def unexpected(error: BaseException) -> KvnodeError:
+    """Log an exception that a bug has caused, and return the error for the client."""
+    logger.error("unexpected exception in a request", exc_info=error)
+    return KvnodeError(f"Unexpected {type(error)}: {error}")
+
+
+def cancellation_error(services: Services, deadline: Seconds) -> BaseException:
+    """Return the error to record for a cancelled request. At its deadline, that is a timeout."""
+    if services.driver.time() >= deadline - DEADLINE_TOLERANCE:
+        return DeadlineExpired("the deadline expired")
+    return asyncio.CancelledError()

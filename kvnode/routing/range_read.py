@@ -1,0 +1,288 @@
+"""Serves a range read by reading each shard, locally or on another node, and merging the results by key.
+
+A strong page is a consistent snapshot of each shard, but not of all shards together. A range inside a
+transaction is consistent across shards.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Final
+
+from kvcommon.hashing import shards_of_prefix
+from kvnode.codec.messages import RangeRequest, RangeResponse, Served
+from kvnode.observability.stages import REPLY, SHARD_READS
+from kvnode.protocol.two_phase_commit.locks import Interval, Locks
+from kvnode.routing.operation import Callback, Operation, Services
+from kvnode.routing.planner import Forward, Read, Serve, WaitForLeader
+from kvnode.routing.range_page import Page, count_keys, read_page
+from kvnode.routing.ranges import range_bounds
+from kvnode.routing.reads import ShardRead
+from kvnode.runtime.request_context import RequestContext
+from kvnode.shard.replica import Replica
+from kvnode.types import BOUNDED, EVENTUAL, SESSION, STRONG, Index, NodeName, Shard, Txn
+
+OPTIMISTIC_READS_MAX: Final = 3
+"""The number of optimistic reads of a page before it queues for locks and blocks newer writers."""
+
+
+class RangeRead(Operation):
+    """A validated `KV.Range` request: one page of a range, or a count of its keys."""
+
+    def __init__(self, services: Services, context: RequestContext, request: RangeRequest) -> None:
+        super().__init__(services, context)
+        self._request = request
+        start, end = range_bounds(request)
+        self._wanted = Interval(start, end)
+        self._shards: list[Shard] = (
+            shards_of_prefix(request.prefix, services.shard_map.shards) if request.shard is None else [request.shard]
+        )
+        self._running: list[_Part] = []
+        self._missing = 0
+        self._parts: dict[Shard, Replica | RangeResponse] = {}
+        """For each shard that is ready, the local replica that may be read, or the response of a peer."""
+        self._has_rechecked_staleness = False
+        self._reads = 0
+        self._count = 0
+        self._uncounted: list[Replica] = []
+        self._count_from = start
+
+    # ---- waiting for the shards ----------------------------------------------------------------------------
+
+    def advance(self) -> None:
+        """Prepare all shards concurrently."""
+        if len(self._shards) > 1:
+            self.context.timeline.enter(SHARD_READS)
+        self._prepare(self._shards)
+
+    def _prepare(self, shards: list[Shard]) -> None:
+        context = self.context.untimed() if len(self._shards) > 1 else self.context
+        parts = [_Part(self.services, context, self._request, self._wanted, shard) for shard in shards]
+        self._running = parts
+        self._missing = len(parts)
+        responder = Callback(self._on_part_ended)
+        for part in parts:
+            if not self.done():
+                part.start(responder)
+
+    def _on_part_ended(self, outcome: Any) -> None:
+        self.resume(self._on_part, outcome)
+
+    def _on_part(self, part: _Part) -> None:
+        assert part.found is not None
+        self._parts[part.read.shard] = part.found
+        self._missing -= 1
+        if self._missing:
+            return
+        self._running = []
+        if len(self._shards) > 1:
+            if stale := self._stale_shards():
+                self._prepare(stale)
+                return
+            self.context.timeline.enter(REPLY)
+        if self._request.count_only:
+            self._count = sum([response.count for response in self._remote()])
+            self._uncounted = self._local()
+            self._count_step(None)
+        else:
+            self._read_page(None)
+
+    def _stale_shards(self) -> list[Shard]:
+        """Return the shards whose replicas have exceeded the staleness bound while the others were prepared.
+
+        They are checked only once. A majority's confirmation is one round trip old when it arrives, so a
+        tighter bound would loop until the deadline.
+        """
+        if self._request.consistency != BOUNDED or self._has_rechecked_staleness:
+            return []
+        self._has_rechecked_staleness = True
+        bound = self._request.max_staleness_ms
+        return [replica.shard for replica in self._local() if self.services.planner.is_too_stale(replica, bound)]
+
+    def _local(self) -> list[Replica]:
+        """Return the local replicas to read. Raise `NoLeader` if one has been removed from this node."""
+        parts = [self._parts[shard] for shard in self._shards]
+        replicas = [part for part in parts if isinstance(part, Replica)]
+        for replica in replicas:
+            self.services.local.check_hosted(replica)
+        return replicas
+
+    def _remote(self) -> list[RangeResponse]:
+        parts = [self._parts[shard] for shard in self._shards]
+        return [part for part in parts if isinstance(part, RangeResponse)]
+
+    def on_end(self, error: BaseException | None) -> None:
+        """Cancel the shards that are not ready."""
+        running = self._running
+        self._running = []
+        for part in running:
+            part.cancel()
+
+    # ---- reading -------------------------------------------------------------------------------------------
+
+    def _count_step(self, _: object) -> None:
+        """Count a bounded number of keys, and then let other callers run."""
+        if self._uncounted:
+            replica = self._uncounted[-1]
+            self.services.local.check_hosted(replica)
+            tentative = self._request.consistency in (EVENTUAL, SESSION)
+            count, following = count_keys(replica, self._count_from, self._wanted.end, tentative)
+            self._count += count
+            self._count_from = self._wanted.start if following is None else following
+            if following is None:
+                self._uncounted.pop()
+        if self._uncounted:
+            self.services.driver.loop.call_soon(self.resume, self._count_step, None)
+        else:
+            served = self._served(self._local())
+            self.finish(RangeResponse(count=self._count, served=served, reverse=self._request.reverse).encode())
+
+    def _read_page(self, _: object) -> None:
+        """Respond with the page, unless prepared transactions make a shard's rows inconsistent.
+
+        The page is then read again. If transactions keep writing a shard's rows, that shard is read through
+        its leader's lock queue.
+        """
+        request = self._request
+        wanted = self._wanted
+        local = self._local()
+        page = read_page(request, wanted.start, wanted.end, local, self._remote())
+        self._reads += 1
+        for replica in local:
+            if request.consistency != STRONG or not replica.machine.transactions.locks:
+                continue
+            seen = _covered_by(page, wanted, request.reverse)
+            prepare_index = self._conflicting_prepare(replica, seen)
+            if prepare_index is None:
+                continue
+            if self._reads < OPTIMISTIC_READS_MAX:
+                locks = self.services.locks
+                self.wait(partial(locks.until_readable, replica, seen, prepare_index, self.context), self._read_page)
+            else:
+                queued = _QueuedPart(self.services, self.context, request, wanted, replica.shard)
+                self.run(queued, partial(self._on_queued_part, replica.shard))
+            return
+        self.finish(_encode(page, request, self._served(local)))
+
+    def _on_queued_part(self, shard: Shard, response: bytes) -> None:
+        self._parts[shard] = RangeResponse.decode(response)
+        self._read_page(None)
+
+    def _conflicting_prepare(self, replica: Replica, seen: Interval) -> Index | None:
+        """Return the first conflicting prepare's index if the rows that were read may include a newer write.
+
+        The page would show the newer write without the prepared transaction's writes, which may not be a
+        consistent state of the shard. Return None if the page is consistent.
+        """
+        prepare_index: Index | None = self.services.locks.lowest_prepare_index(replica, Locks(ranges=(seen,)))
+        if prepare_index is None:
+            return None
+        machine = replica.machine
+        newest = max([version.effective_index for _, version in machine.scan(seen.start, seen.end)], default=0)
+        return prepare_index if max(newest, machine.gc_threshold) >= prepare_index else None
+
+    def _served(self, local: list[Replica]) -> list[Served]:
+        request = self._request
+        tentative = request.consistency in (EVENTUAL, SESSION)
+        served: list[Served] = []
+        for replica in local:
+            writes = replica.pending_writes.positions() if tentative else None
+            served.append(self.services.responses.served(replica, request.consistency, request.session, None, writes))
+        for response in self._remote():
+            served.extend(response.served)
+        return served
+
+
+class _Part(ShardRead):
+    """Makes one shard of a range ready. Its result is the part itself."""
+
+    def __init__(
+        self, services: Services, context: RequestContext, request: RangeRequest, wanted: Interval, shard: Shard
+    ) -> None:
+        read = Read(shard, [wanted], request.consistency, request.session, request.max_staleness_ms)
+        super().__init__(services, context, read)
+        self._request = request
+        self.found: Replica | RangeResponse | None = None
+
+    def serve(self, replica: Replica) -> None:
+        """Report that the local replica may be read."""
+        self.found = replica
+        self.finish(self)
+
+    def forward_to(self, node: NodeName) -> None:
+        """Let another node read the shard."""
+        request = self._request
+        context = self.context
+        # Counting a large shard may take longer than the usual limit on a request's wait.
+        if request.count_only:
+            self.context = context.with_deadline(max(context.deadline, context.caller_deadline))
+        part = _for_shard(request, self.read.shard)
+        self.forward(node, "Range", part, is_write=False, is_parked=request.consistency == SESSION)
+
+    def on_forwarded(self, response: bytes) -> None:
+        """Report the other node's rows."""
+        self.found = RangeResponse.decode(response)
+        self.finish(self)
+
+
+class _QueuedPart(Operation):
+    """Reads one shard's page through its leader's lock queue.
+
+    The leader lets older transactions finish first and makes younger ones wait.
+    """
+
+    def __init__(
+        self, services: Services, context: RequestContext, request: RangeRequest, wanted: Interval, shard: Shard
+    ) -> None:
+        super().__init__(services, context)
+        self._request = request
+        self._wanted = wanted
+        self._shard = shard
+        self._claim: tuple[Replica, Txn] | None = None
+
+    def advance(self) -> None:
+        """Join the queue if this node is the leader."""
+        plan = self.services.planner.plan_write(self._shard)
+        if isinstance(plan, Serve):
+            locks = self.services.locks
+            priority = locks.new_priority()
+            self._claim = (plan.replica, priority)
+            wanted = Locks(ranges=(self._wanted,))
+            until_free = partial(locks.until_free, plan.replica, wanted, self.context, priority, priority)
+            self.wait(until_free, partial(self._read, plan.replica))
+        elif isinstance(plan, Forward):
+            self.forward(plan.to, "Range", _for_shard(self._request, self._shard), is_write=False)
+        else:
+            assert isinstance(plan, WaitForLeader)
+            self.wait_for_leader(plan)
+
+    def _read(self, replica: Replica, _: object) -> None:
+        request = self._request
+        self.services.local.check_hosted(replica)
+        page = read_page(request, self._wanted.start, self._wanted.end, [replica], [])
+        self.finish(_encode(page, request, [self.services.responses.served(replica, STRONG, request.session)]))
+
+    def on_end(self, error: BaseException | None) -> None:
+        """Let the transactions behind this read proceed."""
+        if self._claim is not None:
+            self.services.locks.release(self._claim[0], self._claim[1])
+
+
+def _covered_by(page: Page, wanted: Interval, reverse: bool) -> Interval:
+    """Return the part of `wanted` that the page has scanned."""
+    last = page.next_page_token
+    if not last:
+        return wanted
+    return Interval(last, wanted.end) if reverse else Interval(wanted.start, last + b"\0")
+
+
+def _for_shard(request: RangeRequest, shard: Shard) -> bytes:
+    """Return the serialized request, limited to one shard."""
+    part = RangeRequest.decode(request.encode())
+    part.shard = shard
+    return part.encode()
+
+
+def _encode(page: Page, request: RangeRequest, served: list[Served]) -> bytes:
+    rest = RangeResponse(next_page_token=page.next_page_token, count=page.count, served=served, reverse=request.reverse)
+    return page.encoded_items + rest.encode()

@@ -1,0 +1,163 @@
+"""The operations that read from one shard. Their requests are validated."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Final
+
+from kvnode.codec.messages import GetRequest, GetResponse, ReadIndexResponse, Turn
+from kvnode.errors import KvnodeError, NoLeader, NotLeader, StaleShardMap
+from kvnode.routing.operation import Operation, Services
+from kvnode.routing.planner import Forward, GetReadIndex, Read, Serve, WaitForLeader, WaitForWriter
+from kvnode.routing.responses import add_text
+from kvnode.runtime.request_context import RequestContext
+from kvnode.shard.replica import Replica
+from kvnode.types import SESSION, STRONG, NodeName, Shard
+
+SESSION_WAIT_SHARE: Final = 0.5
+"""The fraction of the remaining time that a replica waits to catch up with a session before it forwards."""
+
+
+class ShardRead(Operation):
+    """A read of one shard. It follows the planner until a replica may serve it or it must be forwarded."""
+
+    def __init__(self, services: Services, context: RequestContext, read: Read) -> None:
+        super().__init__(services, context)
+        self.read = read
+        self._leader: NodeName = ""
+
+    def serve(self, replica: Replica) -> None:
+        """Read from the replica, which satisfies the requested consistency at this moment."""
+        raise NotImplementedError
+
+    def forward_to(self, node: NodeName) -> None:
+        """Forward the read."""
+        raise NotImplementedError
+
+    def advance(self) -> None:
+        """Carry out the planner's next step."""
+        services = self.services
+        plan = services.planner.plan_read(self.read, self.context.may_forward)
+        if isinstance(plan, Serve):
+            self.serve(plan.replica)
+        elif isinstance(plan, GetReadIndex):
+            self._leader = plan.leader
+            self.get_read_index(plan.replica, plan.leader)
+        elif isinstance(plan, Forward):
+            self.forward_to(plan.to)
+        elif isinstance(plan, WaitForLeader):
+            self.wait_for_leader(plan)
+        elif isinstance(plan, WaitForWriter):
+            self.wait(partial(services.locks.until_readable, plan.replica, plan.keys, plan.index, self.context))
+        else:
+            self._wait_for_session(plan.replica)
+
+    def _wait_for_session(self, replica: Replica) -> None:
+        self.read.has_waited_for_session = True
+        now = self.services.driver.time()
+        # The leader cannot forward the read, so it waits for all of the remaining time.
+        share = SESSION_WAIT_SHARE if self.context.may_forward and not replica.is_leader else 1.0
+        until = now + (self.deadline - now) * share
+        self.wait(partial(self.services.local.wait_for_session, replica, self.read.seen, until, self.context))
+
+    def on_result(self, replica: Replica, result: Any) -> None:
+        """Plan again with the read index."""
+        self.read.allow(replica, result)
+        self.advance()
+
+    def on_error(self, replica: Replica, error: KvnodeError) -> None:
+        """Plan again if the leader has changed.
+
+        Otherwise clients that do not use the SDK would see an error at every leadership transfer.
+        """
+        if isinstance(error, NoLeader) and replica.raft.leader != self._leader:
+            self.advance()
+        else:
+            self.fail(error)
+
+
+class Get(ShardRead):
+    """A get. With a `Turn`, it first passes the key's reservations, which only the shard's leader knows."""
+
+    def __init__(self, services: Services, context: RequestContext, request: GetRequest) -> None:
+        shard = services.shard_map.shard_of(request.key)
+        read = Read(shard, [request.key], request.consistency, request.session, request.max_staleness_ms)
+        super().__init__(services, context, read)
+        self._request = request
+        self._has_passed_queue = False
+
+    def advance(self) -> None:
+        """Carry out the planner's next step."""
+        turn = self._request.turn
+        if turn is None or self._has_passed_queue:
+            super().advance()
+            return
+        plan = self.services.planner.plan_write(self.read.shard)
+        if isinstance(plan, Serve):
+            self._enter_queue(plan.replica, turn)
+        elif isinstance(plan, Forward):
+            self.forward_to(plan.to)
+        else:
+            assert isinstance(plan, WaitForLeader)
+            self.wait_for_leader(plan)
+
+    def _enter_queue(self, replica: Replica, turn: Turn) -> None:
+        contention = self.services.contention
+        request = self._request
+        if turn.over:
+            contention.release(turn.transaction)
+            served = self.services.responses.served(replica, STRONG, request.session)
+            self.finish(GetResponse(served=served).encode())
+        elif contention.applies_to(request.key, turn):
+            self.wait(partial(contention.acquire, replica, request.key, turn, self.context), self._pass_queue)
+        else:
+            self._pass_queue(None)
+
+    def _pass_queue(self, _: object) -> None:
+        self._has_passed_queue = True
+        self.advance()
+
+    def serve(self, replica: Replica) -> None:
+        """Respond with the key's value."""
+        request = self._request
+        if request.turn is not None:
+            self.services.contention.prolong(request.key, request.turn.transaction)
+        response = self.services.responses.get(replica, request.session, request.key, request.consistency)
+        if request.text:
+            add_text(response, request.key)
+        self.finish(response.encode())
+
+    def forward_to(self, node: NodeName) -> None:
+        """Forward the get."""
+        request = self._request
+        may_wait = request.consistency == SESSION or (request.turn is not None and request.turn.wait)
+        self.forward(node, "Get", request.encode(), is_write=False, is_parked=may_wait)
+
+    def on_end(self, error: BaseException | None) -> None:
+        """Release the reservation if the read has failed."""
+        turn = self._request.turn
+        if error is not None and turn is not None and self._has_passed_queue:
+            self.services.contention.release(turn.transaction)
+
+
+class ConfirmReadIndex(Operation):
+    """Serves a follower's call of `Replication.ReadIndex` on the leader. The result is the response."""
+
+    def __init__(self, services: Services, context: RequestContext, shard: Shard) -> None:
+        super().__init__(services, context)
+        self._shard = shard
+
+    def advance(self) -> None:
+        """Start a read on the local replica."""
+        shard = self._shard
+        me = self.services.forwarder.me
+        replica = self.services.driver.replicas.get(shard)
+        if replica is None:
+            raise StaleShardMap(f"{me} has no replica of shard {shard}", shard=shard)
+        if not replica.is_leader:
+            raise NotLeader(f"shard {shard}: {me} is not the leader", shard=shard, leader="")
+        self.get_read_index(replica, me)
+
+    def on_result(self, replica: Replica, result: Any) -> None:
+        """Respond with the index."""
+        self.finish(ReadIndexResponse(index=result, term=replica.raft.term))

@@ -1,0 +1,264 @@
+"""The operations that write to one shard: puts, deletes and increments. Their requests are validated."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from kvnode.codec.messages import (
+    BatchOperation,
+    Command,
+    DeleteCommand,
+    DeleteRequest,
+    DeleteResponse,
+    IncrementRequest,
+    IncrementResponse,
+    PutCommand,
+    PutRequest,
+    PutResponse,
+    Served,
+    TransactCommand,
+    TransactionPart,
+    TxnResponse,
+)
+from kvnode.codec.protobuf import Message
+from kvnode.errors import InvalidRequest
+from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
+from kvnode.protocol.two_phase_commit.locks import Locks
+from kvnode.routing.operation import Operation, Services
+from kvnode.routing.planner import Forward, Serve, WaitForLeader
+from kvnode.runtime.request_context import RequestContext
+from kvnode.shard.client_sessions import TxnResult, WriteResult
+from kvnode.shard.counters import number_of
+from kvnode.shard.evaluate import keeps_ttl
+from kvnode.shard.replica import Replica
+from kvnode.shard.sequences import sequential_key
+from kvnode.shard.transaction_table import Locked
+from kvnode.types import EVENTUAL, STRONG, Change, Shard, Txn
+
+
+class StrongWrite(Operation):
+    """A request that is one entry in one shard's log.
+
+    It waits until no transaction's locks conflict with it. If a transaction locks a key before the entry is
+    applied, the entry has no effect, and the write waits and proposes it again.
+    """
+
+    def __init__(
+        self, services: Services, context: RequestContext, method: str, request: Message, shard: Shard
+    ) -> None:
+        super().__init__(services, context)
+        self._method = method
+        self._request = request
+        self._shard = shard
+        self._priority: Txn | None = None
+
+    def locks_in(self, replica: Replica) -> Locks:
+        """Return the locks that must be free."""
+        raise NotImplementedError
+
+    def command(self) -> Command:
+        """Return the log entry."""
+        raise NotImplementedError
+
+    def response(self, replica: Replica, result: Any) -> Message:
+        """Return the response to the entry's result."""
+        raise NotImplementedError
+
+    def advance(self) -> None:
+        """Propose the entry, forward the request, or wait."""
+        plan = self.services.planner.plan_write(self._shard, self.locks_in)
+        if isinstance(plan, Serve):
+            self.propose(plan.replica, self.command())
+        elif isinstance(plan, Forward):
+            self.forward(plan.to, self._method, self._request.encode(), is_write=True)
+        elif isinstance(plan, WaitForLeader):
+            self.wait_for_leader(plan)
+        else:
+            locks = self.services.locks
+            self._priority = self._priority or locks.new_priority()
+            until_free = partial(locks.until_free, plan.replica, plan.wanted, self.context, self._priority)
+            self.wait(until_free, partial(self._on_turn, plan.replica))
+
+    def _on_turn(self, replica: Replica, _: object) -> None:
+        # Do not plan again. A younger transaction that was woken together with this write has already claimed
+        # the keys, and a series of those would starve it.
+        self.services.local.check_hosted(replica)
+        self.propose(replica, self.command())
+
+    def on_result(self, replica: Replica, result: Any) -> None:
+        """Respond, unless the entry has found a key locked."""
+        if type(result) is Locked:
+            self.advance()
+        else:
+            self.finish(self.response(replica, result).encode())
+
+
+class Put(StrongWrite):
+    """A strong put."""
+
+    def __init__(self, services: Services, context: RequestContext, request: PutRequest) -> None:
+        super().__init__(services, context, "Put", request, services.shard_map.shard_of(request.key))
+        self._put = request
+
+    def locks_in(self, replica: Replica) -> Locks:
+        """Return the lock on the key, which for a sequential put is its probable full name."""
+        put = self._put
+        return Locks(writes=(put.key + replica.machine.sequence_suffix if put.sequential else put.key,))
+
+    def command(self) -> Command:
+        """Return a `PutCommand`."""
+        request = self._put
+        put = PutCommand(
+            key=request.key,
+            value=request.value,
+            if_revision=request.if_revision,
+            lease=request.lease,
+            ttl_ms=request.ttl_ms,
+            sequential=request.sequential,
+            keep_ttl=request.keep_ttl,
+        )
+        return Command(put=put, request=request.request)
+
+    def response(self, replica: Replica, result: Any) -> Message:
+        """Return a `PutResponse`."""
+        put = self._put
+        written = _write_result(result)
+        revision = written.revision
+        return PutResponse(
+            revision=revision,
+            key=sequential_key(put.key, revision + written.sequence_offset) if put.sequential else b"",
+            served=self.services.responses.served(replica, STRONG, put.session, revision),
+        )
+
+
+class Delete(StrongWrite):
+    """A strong delete."""
+
+    def __init__(self, services: Services, context: RequestContext, request: DeleteRequest) -> None:
+        super().__init__(services, context, "Delete", request, services.shard_map.shard_of(request.key))
+        self._delete = request
+
+    def locks_in(self, replica: Replica) -> Locks:
+        """Return the lock on the key."""
+        return Locks(writes=(self._delete.key,))
+
+    def command(self) -> Command:
+        """Return a `DeleteCommand`."""
+        request = self._delete
+        delete = DeleteCommand(key=request.key, if_revision=request.if_revision)
+        return Command(delete=delete, request=request.request)
+
+    def response(self, replica: Replica, result: Any) -> Message:
+        """Return a `DeleteResponse`."""
+        written = _write_result(result)
+        served = self.services.responses.served(replica, STRONG, self._delete.session, written.revision)
+        return DeleteResponse(found=written.existed, revision=written.revision, served=served)
+
+
+class Increment(StrongWrite):
+    """A strong increment. It is a transaction of one log entry, so it leaves no locks behind."""
+
+    def __init__(self, services: Services, context: RequestContext, request: IncrementRequest) -> None:
+        super().__init__(services, context, "Increment", request, services.shard_map.shard_of(request.key))
+        self._increment = request
+
+    def locks_in(self, replica: Replica) -> Locks:
+        """Return the lock on the key."""
+        return Locks(writes=(self._increment.key,))
+
+    def command(self) -> Command:
+        """Return a `TransactCommand`."""
+        request = self._increment
+        increment = IncrementRequest(
+            key=request.key,
+            by=1 if request.by is None else request.by,
+            min=request.min,
+            max=request.max,
+            ttl_ms=request.ttl_ms,
+            keep_ttl=request.keep_ttl,
+        )
+        # An increment that is out of bounds runs the `otherwise` branch, where it returns the current value.
+        branch = [BatchOperation(increment=increment)]
+        part = TransactionPart(then=branch, otherwise=branch)
+        return Command(transact=TransactCommand(part=part), request=request.request)
+
+    def response(self, replica: Replica, result: Any) -> Message:
+        """Return an `IncrementResponse`."""
+        results = TxnResponse.decode(result.response).results if isinstance(result, TxnResult) else []
+        response = results[0].increment if len(results) == 1 else None
+        if response is None:
+            raise InvalidRequest(
+                "request",
+                "this request id was already used for a request that was not an increment; use a new id",
+            )
+        token = self._increment.session
+        response.served = self.services.responses.served(replica, STRONG, token, response.revision)
+        return response
+
+
+def _write_result(result: object) -> WriteResult:
+    if not isinstance(result, WriteResult):
+        raise InvalidRequest("request", "this request id was already used for a transaction; use a new id")
+    return result
+
+
+class EventualWrite(Operation):
+    """An eventual put, delete or increment.
+
+    The write is ordered after the session's earlier reads and writes, even if nodes with faster clocks served
+    them.
+    """
+
+    def __init__(
+        self, services: Services, context: RequestContext, request: PutRequest | DeleteRequest | IncrementRequest
+    ) -> None:
+        super().__init__(services, context)
+        self._request = request
+
+    def advance(self) -> None:
+        """Accept the write on the local replica, or forward it."""
+        request = self._request
+        plan = self.services.planner.plan_eventual(self.services.shard_map.shard_of(request.key))
+        change: Change = None
+        ttl = NO_TTL
+        method = "Delete"
+        if isinstance(request, PutRequest):
+            method = "Put"
+            change = request.value
+            if request.ttl_ms or request.keep_ttl:
+                ttl = Ttl(request.ttl_ms, request.keep_ttl)
+        elif isinstance(request, IncrementRequest):
+            method = "Increment"
+            change = 1 if request.by is None else request.by
+            ttl = Ttl(request.ttl_ms, keeps_ttl(request))
+        if isinstance(plan, Forward):
+            self.forward(plan.to, method, request.encode(), is_write=True)
+            return
+        if isinstance(request, IncrementRequest):
+            number_of(request.key, plan.replica.machine.version(request.key))  # This raises `NotANumber`.
+        self.accept_eventual(plan.replica, request.key, change, request.acks, request.session, ttl)
+
+    def on_result(self, replica: Replica, result: Any) -> None:
+        """Respond once the write is on as many replicas as the client has asked for."""
+        write: Write = result
+        acks = self._request.acks
+        if acks <= 1:
+            self._respond(replica, write, 1)
+        else:
+            until_held = partial(self.services.local.wait_for_acks, replica, write.sequence, acks, self.context)
+            self.wait(until_held, partial(self._respond, replica, write))
+
+    def _respond(self, replica: Replica, write: Write, acks: int) -> None:
+        responses = self.services.responses
+        request = self._request
+        name = responses.operation_id(replica, write.sequence)
+        served: Served = responses.served(
+            replica, EVENTUAL, request.session, None, {replica.me: write.sequence}, write.hlc
+        )
+        if isinstance(request, PutRequest):
+            self.finish(PutResponse(operation_id=name, acks=acks, served=served).encode())
+        elif isinstance(request, DeleteRequest):
+            self.finish(DeleteResponse(operation_id=name, acks=acks, served=served).encode())
+        else:
+            self.finish(IncrementResponse(operation_id=name, acks=acks, served=served).encode())

@@ -1,0 +1,175 @@
+"""The operation for `KV.Txn`, which chooses how and where a transaction runs.
+
+A transaction within one shard is one log entry, and one that spans shards uses two-phase commit. Both run on
+the leader of the anchor shard. A read-only transaction is first tried without locks or log entries.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvnode.codec.messages import Command, TransactCommand, TransactionPart, TxnRequest, TxnResponse
+from kvnode.codec.protobuf import Message
+from kvnode.errors import InvalidRequest
+from kvnode.protocol.two_phase_commit.locks import Interval, Locks
+from kvnode.routing import session
+from kvnode.routing.operation import Operation, Services
+from kvnode.routing.planner import Forward, Read, Serve, WaitForLeader
+from kvnode.routing.reads import ShardRead
+from kvnode.routing.responses import add_text
+from kvnode.routing.writes import StrongWrite
+from kvnode.runtime.request_context import RequestContext
+from kvnode.shard.client_sessions import TxnResult
+from kvnode.shard.evaluate import ReadSet, locks_of
+from kvnode.shard.replica import Replica
+from kvnode.transactions.coordinators import CollectReads, Coordinate, Coordinators
+from kvnode.transactions.split import ShardedTxn
+from kvnode.types import STRONG, NodeName, Shard
+
+READS_MAX = 4
+"""The number of lock-free attempts of a read-only transaction within one shard before it takes locks."""
+
+
+class Transaction(Operation):
+    """A validated `KV.Txn` request."""
+
+    def __init__(
+        self, services: Services, context: RequestContext, coordinators: Coordinators, request: TxnRequest
+    ) -> None:
+        super().__init__(services, context)
+        self._coordinators = coordinators
+        self._request = request
+        self._parts = ShardedTxn(request, services.shard_map)
+        # If a read of several shards was forwarded, the entry node has already tried it without locks.
+        self._is_lock_free = self._parts.reads_only and (len(self._parts.parts) == 1 or not context.hops)
+
+    def advance(self) -> None:
+        """Run the transaction in the cheapest way that has not failed yet."""
+        services = self.services
+        context = self.context
+        request = self._request
+        parts = self._parts
+        anchor = parts.anchor
+        if len(parts.parts) == 1 and not parts.reads_only:
+            self.run(_Transact(services, context, request, anchor, parts.parts[anchor]), self._on_response)
+        elif len(parts.parts) == 1 and self._is_lock_free:
+            self.run(_ReadOneShard(services, context, request, anchor, parts.parts[anchor]), self._on_response)
+        elif self._is_lock_free:
+            self.run(CollectReads(services, context, self._coordinators.leaders, request, parts), self._on_response)
+        else:
+            self._coordinate()
+
+    def _coordinate(self) -> None:
+        request = self._request
+        parts = self._parts
+        plan = self.services.planner.plan_write(parts.anchor)
+        if isinstance(plan, Serve):
+            traceparent = self.context.timeline.traceparent
+            for part in parts.parts.values():
+                part.traceparent = traceparent
+                part.writer = b"" if request.request is None else request.request.session
+            self.run(Coordinate(self.services, self.context, self._coordinators, request, parts), self._on_response)
+        elif isinstance(plan, Forward):
+            self.forward(plan.to, "Txn", request.encode(), is_write=not parts.reads_only)
+        else:
+            assert isinstance(plan, WaitForLeader)
+            self.wait_for_leader(plan)
+
+    def _on_response(self, response: TxnResponse | bytes | None) -> None:
+        """Finish with a response, which is complete if it is serialized. None means that locks are needed."""
+        if response is None:
+            self._is_lock_free = False
+            self.advance()
+        else:
+            self.finish(response if isinstance(response, bytes) else _complete(self._request, response).encode())
+
+    def on_end(self, error: BaseException | None) -> None:
+        """Release the client's reservations on this node."""
+        if len(self._request.turn):
+            self.services.contention.release(self._request.turn)
+
+
+def _complete(request: TxnRequest, response: TxnResponse) -> TxnResponse:
+    """Add the text fields, and make the last session token cover the request's token and all shards."""
+    if len(response.served) > 1 or (response.served and len(request.session)):
+        tokens = [served.session for served in response.served]
+        response.served[-1].session = session.merge([request.session, *tokens])
+    if request.text:
+        operations = request.then if response.succeeded else request.otherwise
+        for operation, result in zip(operations, response.results, strict=False):
+            if result.get is not None:
+                add_text(result.get, b"" if operation.get is None else operation.get.key)
+            elif result.range is not None:
+                for item in result.range.items:
+                    add_text(item, item.key)
+    return response
+
+
+class _Transact(StrongWrite):
+    """Runs a transaction within one shard as a single log entry."""
+
+    def __init__(
+        self, services: Services, context: RequestContext, request: TxnRequest, shard: Shard, part: TransactionPart
+    ) -> None:
+        super().__init__(services, context, "Txn", request, shard)
+        self._txn = request
+        self._part = part
+
+    def locks_in(self, replica: Replica) -> Locks:
+        """Return the locks of both branches."""
+        return locks_of(self._part, replica.machine.sequence_suffix)
+
+    def command(self) -> Command:
+        """Return a `TransactCommand`."""
+        return Command(transact=TransactCommand(part=self._part), request=self._txn.request)
+
+    def response(self, replica: Replica, result: Any) -> Message:
+        """Return the complete `TxnResponse`."""
+        if not isinstance(result, TxnResult):
+            raise InvalidRequest(
+                "request",
+                "this request id was already used for a request that was not a transaction; use a new id",
+            )
+        response = TxnResponse.decode(result.response)
+        if response.read_at:
+            response.read_at[0].shard = replica.shard
+        response.served.append(self.services.responses.served(replica, STRONG, b""))
+        return _complete(self._txn, response)
+
+
+class _ReadOneShard(ShardRead):
+    """Runs a read-only transaction within one shard with ReadIndex. The result is None if writers interfere."""
+
+    def __init__(
+        self, services: Services, context: RequestContext, request: TxnRequest, shard: Shard, part: TransactionPart
+    ) -> None:
+        wanted = locks_of(part)
+        targets: list[bytes | Interval] = [*wanted.reads, *wanted.ranges]
+        super().__init__(services, context, Read(shard, targets))
+        self._request = request
+        self._part = part
+        self._wanted = wanted
+        self._reads = 0
+
+    def forward_to(self, node: NodeName) -> None:
+        """Forward the transaction."""
+        self.forward(node, "Txn", self._request.encode(), is_write=False)
+
+    def serve(self, replica: Replica) -> None:
+        """Evaluate the transaction, and respond if it has seen a consistent state."""
+        part = self._part
+        read_set = ReadSet(replica.machine)
+        succeeded = read_set.matches(part.compare, [])
+        results = read_set.results(part.then if succeeded else part.otherwise, 0)
+        prepare_index = self.services.locks.lowest_prepare_index(replica, self._wanted)
+        self._reads += 1
+        if prepare_index is None or read_set.newest < prepare_index:
+            # Every row that was read is older than every unresolved prepare, so the result is the state just
+            # before the first of them.
+            served = self.services.responses.served(replica, STRONG, b"")
+            self.finish(TxnResponse(succeeded=succeeded, results=results, served=[served]))
+        elif self._reads < READS_MAX:
+            self.read.allow(replica, prepare_index)
+            self.advance()
+        else:
+            self.finish(None)
