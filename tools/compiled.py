@@ -105,6 +105,7 @@ SERVER = (
     "kvnode/protocol/two_phase_commit/lock_queue.py",
     "kvnode/protocol/two_phase_commit/locks.py",
     "kvnode/routing/proposer.py",
+    "kvnode/routing/range_page.py",
     "kvnode/routing/responses.py",
     "kvnode/routing/session.py",
     "kvnode/routing/shard_map.py",
