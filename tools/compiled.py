@@ -145,6 +145,7 @@ SERVER = (
     "kvnode/storage/memtable.py",
     "kvnode/storage/records.py",
     "kvnode/storage/snapshot.py",
+    "kvnode/storage/store_reader.py",
     "kvnode/storage/wal.py",
     "kvnode/types.py",
     "kvnode/watch/event_batch.py",

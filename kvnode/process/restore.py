@@ -199,12 +199,10 @@ def _open_data_dir(path: str, stack: ExitStack) -> SurvivingDataDir:
             f"{path} belongs to no cluster, judging by the readable part of its WAL: omit this directory"
         )
     store = stack.enter_context(closing(LmdbStore(os.path.join(path, STORE_NAME), MIB, is_read_only=True)))
-    store.skipped = {}
+    skipped = store.skip_corrupt_rows()
     for shard in range(recovered.identity.shards):
         deque(store.scan(shard, b"", None), maxlen=0)
-    return SurvivingDataDir(
-        recovered.identity, recovered.cluster_map, recovered, store, store.skipped, losses
-    )
+    return SurvivingDataDir(recovered.identity, recovered.cluster_map, recovered, store, skipped, losses)
 
 
 def _until_corruption(records: Iterator[Record], path: str, losses: list[str]) -> Iterator[Record]:

@@ -52,8 +52,6 @@ SESSION_POLLED_AFTER: Seconds = 0.5
 """A session read that has waited this long starts to poll. Waking many reads on every write would be slow."""
 SESSION_POLL_INTERVAL_MAX: Seconds = 0.5
 """The longest interval between two polls of a session read."""
-SCAN_ROWS_PER_ITERATION = 2_000
-"""The number of rows that a range count scans before it yields to the event loop."""
 
 
 @dataclass(eq=False, repr=False)

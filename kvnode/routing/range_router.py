@@ -7,23 +7,19 @@ transaction is consistent across shards.
 from __future__ import annotations
 
 import asyncio
-import heapq
 import itertools
-import operator
-from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any
 
 from kvapi.v1 import kv_pb2
 from kvcommon.hashing import shards_of_prefix
-from kvnode import limits
+from kvnode.codec import messages
 from kvnode.observability.stages import REPLY, SHARD_READS
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
-from kvnode.routing.local_replicas import SCAN_ROWS_PER_ITERATION, LocalReplicas
-from kvnode.routing.ranges import key_value, range_bounds
+from kvnode.routing.local_replicas import LocalReplicas
+from kvnode.routing.range_page import count_keys, read_page
+from kvnode.routing.ranges import range_bounds
 from kvnode.routing.router import BOUNDED, EVENTUAL, SESSION, STRONG, Router, is_too_stale
 from kvnode.runtime.request_context import RequestContext
-from kvnode.shard.read import scan
 from kvnode.shard.replica import Replica
 from kvnode.types import Index, Shard
 
@@ -93,16 +89,10 @@ class RangeRouter:
         If transactions keep writing a shard's rows, that shard is read through the lock queue, and its result
         moves from `local` to `remote`.
         """
-        tentative = request.consistency in (EVENTUAL, SESSION)
         for attempt in itertools.count(1):
             for replica in local:
                 self._local.check_hosted(replica)
-            rows: list[Iterator[tuple[bytes, Any]]] = [
-                scan(replica, *wanted, tentative, request.reverse) for replica in local
-            ]
-            rows.extend(iter([(item.key, item) for item in part.items]) for part in remote)
-            merged = heapq.merge(*rows, key=lambda row: row[0], reverse=request.reverse)
-            self._fill_page(response, request, merged, remote)
+            self._fill_page(response, request, wanted, local, remote)
             seen = wanted
             last = response.next_page_token
             if last:
@@ -142,7 +132,7 @@ class RangeRouter:
         response = kv_pb2.RangeResponse(reverse=request.reverse)
         try:
             await locks.until_free(replica, Locks(ranges=(wanted,)), context, priority, priority)
-            self._fill_page(response, part, scan(replica, *wanted, False, request.reverse), [])
+            self._fill_page(response, part, wanted, [replica], [])
         finally:
             locks.release(replica, priority)
         response.served.append(self._local.served(replica, request.consistency, request.session))
@@ -195,50 +185,24 @@ class RangeRouter:
         total = 0
         while True:
             self._local.check_hosted(replica)
-            scanned = 0
-            for key, seen in scan(replica, start, end, tentative):
-                scanned += 1
-                total += seen is not None
-                last = key
-                if scanned == SCAN_ROWS_PER_ITERATION:
-                    break
-            if scanned < SCAN_ROWS_PER_ITERATION:
+            count, rest = count_keys(replica, start, end, tentative)
+            total += count
+            if rest is None:
                 return total
-            start = last + b"\0"
+            start = rest
             await asyncio.sleep(0)
 
     def _fill_page(
         self,
         response: kv_pb2.RangeResponse,
         request: kv_pb2.RangeRequest,
-        rows: Iterator[tuple[bytes, Any]],
+        wanted: Interval,
+        local: list[Replica],
         remote: list[kv_pb2.RangeResponse],
     ) -> None:
-        """Add rows until the page is full or the scan limit is reached.
-
-        The page token is the last scanned key.
-        """
-        limit = request.limit or limits.RANGE_LIMIT_DEFAULT
+        parts = [messages.RangeResponse.decode(part.SerializeToString()) for part in remote]
+        page = read_page(messages.RangeRequest.decode(request.SerializeToString()), *wanted, local, parts)
         del response.items[:]
-        # The keys after the end of a truncated part are unknown, so the page must end there at the latest.
-        nearest, is_after = (max, operator.lt) if request.reverse else (min, operator.gt)
-        known_to = nearest((part.next_page_token for part in remote if part.next_page_token), default=None)
-        response.next_page_token = known_to or b""
-        size = 0
-        last = b""
-        for scanned, (key, row) in enumerate(rows):
-            if known_to is not None and is_after(key, known_to):
-                break
-            if (
-                len(response.items) == limit
-                or size > limits.RANGE_RESPONSE_SIZE_BYTES_MAX
-                or scanned == limits.RANGE_ROWS_SCANNED_MAX
-            ):
-                response.next_page_token = last
-                break
-            last = key
-            if row is not None:
-                item = row if isinstance(row, kv_pb2.KeyValue) else key_value(key, row, request.keys_only)
-                response.items.append(item)
-                size += len(key) + len(item.value) + 64
-        response.count = len(response.items)
+        response.MergeFromString(page.encoded_items)
+        response.count = page.count
+        response.next_page_token = page.next_page_token

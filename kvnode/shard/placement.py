@@ -21,6 +21,9 @@ class Table(Protocol):
     def scan(
         self, start: bytes, end: bytes | None, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]: ...
+    def count(self, start: bytes, end: bytes | None, budget: int) -> tuple[int, bytes | None]: ...
+    @property
+    def is_flushing(self) -> bool: ...
 
 
 class MapChanged(NamedTuple):

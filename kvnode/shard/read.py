@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import heapq
-from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvnode.protocol.eventual.conflict import Current, Stamp, resolve_conflict
 from kvnode.shard.counters import changed
 from kvnode.shard.replica import Replica
 from kvnode.shard.version import Version
 from kvnode.types import Origin
+
+_PENDING_KEY_COST: Final = 32
+"""Overlaying a key's pending writes takes about as long as counting this many stored keys."""
 
 
 class VisibleVersion:
@@ -38,10 +39,13 @@ def read_key(replica: Replica, key: bytes, tentative: bool) -> VisibleVersion | 
 
     If `tentative` is set, the result includes the effect of pending eventual writes.
     """
-    return _visible(replica, key, replica.machine.version(key), tentative)
+    return visible_version(replica, key, replica.machine.version(key), tentative)
 
 
-def _visible(replica: Replica, key: bytes, version: Version | None, tentative: bool) -> VisibleVersion | None:
+def visible_version(
+    replica: Replica, key: bytes, version: Version | None, tentative: bool
+) -> VisibleVersion | None:
+    """Return the result of `read_key` for a key whose stored version has already been read."""
     visible = _overlay(replica, key, version) if tentative else None
     if visible is None and version is not None:
         visible = _stored(replica, version)
@@ -80,35 +84,38 @@ def _overlay(replica: Replica, key: bytes, version: Version | None) -> VisibleVe
     return visible
 
 
-def scan(
-    replica: Replica, start: bytes, end: bytes | None, tentative: bool, reverse: bool = False
-) -> Iterator[tuple[bytes, VisibleVersion | None]]:
-    """Yield the keys in [start, end) with their visible versions, in ascending or descending order.
+def pending_keys(replica: Replica, start: bytes, end: bytes | None) -> list[bytes]:
+    """Return the sorted keys in [start, end) whose tentative version may differ from the stored one."""
+    blocked = replica.machine.blocked_writes
+    if not replica.pending_writes.size and not blocked:
+        return []
+    keys = dict.fromkeys([*replica.pending_writes.pending_keys(), *blocked.keys()])
+    return sorted([key for key in keys if start <= key and (end is None or key < end)])
 
-    Deleted keys are yielded with None, so that the caller can count the rows scanned. The iterator becomes
-    invalid when the caller yields to the event loop.
+
+def count_live(
+    replica: Replica, start: bytes, end: bytes | None, tentative: bool, budget: int
+) -> tuple[int, bytes | None]:
+    """Count the keys in [start, end) that have a visible value.
+
+    `budget` and the result are those of `Table.count`.
     """
-    rows: Iterator[tuple[bytes, Version | None]] = replica.machine.scan(start, end, reverse)
-    waiting = replica.machine.blocked_writes
-    if tentative and (replica.pending_writes.size or waiting):
-        keys = dict.fromkeys([*replica.pending_writes.pending_keys(), *waiting.keys()])
-        pending = sorted(
-            (key for key in keys if start <= key and (end is None or key < end)), reverse=reverse
-        )
-        rows = _merge(rows, iter([(key, None) for key in pending]), reverse)
-    for key, version in rows:
-        visible = _visible(replica, key, version, tentative)
-        yield key, visible if visible is not None and visible.version.value is not None else None
-
-
-def _merge(
-    rows: Iterator[tuple[bytes, Version | None]],
-    pending: Iterator[tuple[bytes, Version | None]],
-    reverse: bool,
-) -> Iterator[tuple[bytes, Version | None]]:
-    """Merge stored rows and pending keys in key order. A key in both is yielded once, with its stored row."""
-    last: bytes | None = None
-    for key, version in heapq.merge(rows, pending, key=lambda row: row[0], reverse=reverse):
-        if key != last:
-            yield key, version
-        last = key
+    pending = pending_keys(replica, start, end) if tentative else []
+    pending_max = 1 + budget // _PENDING_KEY_COST
+    cut = pending[pending_max] if len(pending) > pending_max else None
+    if cut is not None:
+        end = cut
+    if replica.installing:
+        count, rest = replica.machine.count_by_rows(start, end, budget)
+    else:
+        count, rest = replica.machine.count(start, end, budget)
+    if rest is None:
+        rest = cut
+    for key in pending:
+        if rest is not None and key >= rest:
+            break
+        version = replica.machine.version(key)
+        visible = _overlay(replica, key, version)
+        if visible is not None:
+            count += (visible.version.value is not None) - (version is not None and version.value is not None)
+    return count, rest

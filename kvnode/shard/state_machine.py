@@ -75,12 +75,16 @@ from kvnode.shard.transaction_table import (
     TxnOutcome,
     Vote,
 )
-from kvnode.shard.version import Version, decode_version, encode_version
+from kvnode.shard.version import Version, decode_version, encode_version, is_tombstone
 from kvnode.types import Entry, Hlc, Index, Origin, Term
 
 WRITE: Final[int] = kv_pb2.EVENT_CAUSE_WRITE
 TRANSACTION: Final[int] = kv_pb2.EVENT_CAUSE_TRANSACTION
 EVENTUAL: Final[int] = kv_pb2.EVENT_CAUSE_EVENTUAL
+_ROW_COST: Final = 3
+"""Reading a small row takes about as long as counting this many keys. Each KiB of a row adds one."""
+_TOMBSTONE_COST: Final = 8
+"""Finding a tombstone through its index takes about as long as counting this many keys."""
 _U64: Final = struct.Struct(">Q")
 _hash: Final[Callable[[bytes, int], int]] = xxhash.xxh3_64_intdigest
 Command = kv.PutCommand | Sequencing | replication_pb2.Command
@@ -219,9 +223,51 @@ class StateMachine:
 
     def scan(self, start: bytes, end: bytes | None, reverse: bool = False) -> Iterator[tuple[bytes, Version]]:
         """Yield the versions of the keys in [start, end), including tombstones, in either direction."""
+        for key, row in self.scan_rows(start, end, reverse):
+            yield key, decode_version(row)
+
+    def scan_rows(self, start: bytes, end: bytes | None, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the same keys as `scan`, with their versions still encoded."""
         self._check_not_corrupt()
         for key, row in self.table.scan(DATA + start, _after(DATA) if end is None else DATA + end, reverse):
-            yield key[1:], decode_version(row)
+            yield key[1:], row
+
+    def count(self, start: bytes, end: bytes | None, budget: int) -> tuple[int, bytes | None]:
+        """Count the live keys in [start, end). `budget` and the result are those of `Table.count`.
+
+        A key does not show whether its row is a tombstone. If the shard has few tombstones, their index
+        identifies them. Otherwise, and during a flush, all rows are read and verified.
+        """
+        self._check_not_corrupt()
+        if self.tombstones * _TOMBSTONE_COST > budget or self.table.is_flushing:
+            return self.count_by_rows(start, end, budget)
+        count, rest = self.table.count(DATA + start, _after(DATA) if end is None else DATA + end, budget)
+        if rest is not None:
+            rest = rest[1:]
+        return count - self._tombstones_in(start, end if rest is None else rest), rest
+
+    def _tombstones_in(self, start: bytes, end: bytes | None) -> int:
+        if not self.tombstones:
+            return 0
+        count = 0
+        # The index also lists keys that have been written or deleted again.
+        for key in dict.fromkeys([row_key[9:] for row_key, _ in self._tombstones(self.applied)]):
+            if start <= key and (end is None or key < end):
+                version = self.version(key)
+                if version is not None and version.value is None:
+                    count += 1
+        return count
+
+    def count_by_rows(self, start: bytes, end: bytes | None, budget: int) -> tuple[int, bytes | None]:
+        """Count like `count`, but in a single scan, so that the store may change meanwhile."""
+        count = 0
+        for key, row in self.scan_rows(start, end, False):
+            if budget <= 0:
+                return count, key
+            budget -= _ROW_COST + len(row) // 1024
+            if not is_tombstone(row):
+                count += 1
+        return count, None
 
     def mark_corrupt(self, by: CorruptRow) -> None:
         """Mark the state as corrupt and drop the buffered events, so that watches resume elsewhere."""

@@ -180,6 +180,19 @@ def _at(row: bytes, offset: int) -> int:
     return unsigned(read_i64_be(row, offset))
 
 
+def plain_value(row: bytes) -> bytes | None:
+    """Return the value of a row, or None if it is a tombstone, expires, has a lease or is malformed."""
+    if len(row) < _HEADER_SIZE or row[0]:
+        return None
+    begin = _HEADER_SIZE + row[_HEADER_SIZE - 1]
+    return row[begin:] if begin <= len(row) else None
+
+
+def revisions_of(row: bytes) -> tuple[Index, Index, int, Hlc]:
+    """Return the `revision`, `create_revision`, `version` and `hlc` of a well-formed row."""
+    return _at(row, 1), _at(row, 9), _at(row, 17), _at(row, 25)
+
+
 def is_tombstone(row: bytes) -> bool:
     """Return True if the row is a tombstone, without decoding it."""
     return bool(row[0] & _TOMBSTONE)

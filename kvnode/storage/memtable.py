@@ -13,10 +13,8 @@ Invariants:
 
 from __future__ import annotations
 
-import heapq
 from bisect import bisect_left, insort
 from collections.abc import Iterator, Mapping
-from operator import itemgetter
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
@@ -33,6 +31,12 @@ INSERTION_RATIO: Final = 32
 
 Otherwise all are sorted.
 """
+_LOOKUP_COST: Final = 5
+"""A lookup in the store takes about as long as counting this many of its rows."""
+_CHANGES_PER_COUNT: Final = 256
+"""A count checks its budget after this many keys of the memtable."""
+Row = tuple[bytes, bytes]
+Change = tuple[bytes, bytes | None]
 
 
 class _Keys:
@@ -71,6 +75,7 @@ class Table:
         "_frozen",
         "_frozen_bytes",
         "_frozen_keys",
+        "_is_stored",
         "_keys",
         "_memory",
         "_shard",
@@ -88,6 +93,8 @@ class Table:
         self._frozen: dict[bytes, bytes | None] | None = None
         self._frozen_keys = _Keys()
         self._frozen_bytes = 0
+        self._is_stored: dict[bytes, bool] = {}
+        """Whether the store has a row for a key of the active memtable, if a count has looked that up."""
 
     def get(self, key: bytes) -> bytes | None:
         """Return the key's value, or None."""
@@ -118,36 +125,65 @@ class Table:
             self.size_bytes += len(key) + ROW_OVERHEAD_BYTES
         memory[key] = None
 
-    def scan(self, start: bytes, end: bytes | None, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+    def scan(self, start: bytes, end: bytes | None, reverse: bool = False) -> Iterator[Row]:
         """Iterate over the rows in [start, end) in byte order, or in reverse. An `end` of None is unbounded.
 
         The caller may write during the scan, but must not let other code run. Use `view` for that.
         """
-        if reverse:
-            return self._scan_back(start, end)
-        newer = _overlay(self._memory, self._keys.ordered(), start, end)
+        rows = self._store.scan(self._shard, start, end, reverse)
         if self._frozen is not None:
-            newer = _merge(newer, _overlay(self._frozen, self._frozen_keys.ordered(), start, end))
-        first = next(newer, None)
-        rows = self._store.scan(self._shard, start, end)
-        return rows if first is None else _merge_live(first, newer, rows)
+            rows = _overlay(self._frozen, self._frozen_keys.ordered(), rows, start, end, reverse)
+        return _overlay(self._memory, self._keys.ordered(), rows, start, end, reverse)
 
-    def view(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def count(self, start: bytes, end: bytes | None, budget: int) -> tuple[int, bytes | None]:
+        """Count the rows in [start, end), with about the work that `budget` keys of the store take.
+
+        Return the count and the `start` of the remainder, or None if there is none. No flush may be in
+        progress, because the store would change between the reads.
+        """
+        invariant(self._frozen is None, "shard %s: rows were counted during a flush", self._shard)
+        keys = self._keys.ordered()
+        at: int = bisect_left(keys, start)
+        high: int = len(keys) if end is None else bisect_left(keys, end)
+        total = 0
+        while True:
+            cut = min(at + _CHANGES_PER_COUNT, high)
+            stored, rest = self._store.count(self._shard, start, keys[cut] if cut < high else end, budget)
+            if rest is not None:
+                cut = bisect_left(keys, rest)
+            elif cut < high:
+                rest = keys[cut]
+            known = len(self._is_stored)
+            total += stored + self._rows_added(keys[at:cut])
+            budget -= stored + (cut - at) // 2 + (len(self._is_stored) - known) * _LOOKUP_COST
+            if rest is None or budget <= 0:
+                return total, rest
+            start = rest
+            at = cut
+
+    def _rows_added(self, keys: list[bytes]) -> int:
+        """Return the net number of rows that these keys of the active memtable add to the store's rows."""
+        added = 0
+        for key in keys:
+            is_stored = self._is_stored.get(key)
+            if is_stored is None:
+                # Comparing with the keys that the store has counted would not do, because they are not
+                # verified. A corrupt key could differ from this key, or become equal to it.
+                is_stored = self._store.get(self._shard, key) is not None
+                self._is_stored[key] = is_stored
+            if self._memory[key] is not None:
+                added += 1
+            if is_stored:
+                added -= 1
+        return added
+
+    def view(self, start: bytes, end: bytes) -> Iterator[Row]:
         """Iterate over a point-in-time view of [start, end), unaffected by later writes and flushes.
 
         This copies the memtables immediately, and sorts the copy when the first row is requested.
         """
         changes = {**(self._frozen or {}), **self._memory}
         return _iterate_view(changes, self._store.scan(self._shard, start, end), start, end)
-
-    def _scan_back(self, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        layers: list[Iterator[Change]] = [
-            _overlay(self._memory, self._keys.ordered(), start, end, reverse=True)
-        ]
-        if self._frozen is not None:
-            layers.append(_overlay(self._frozen, self._frozen_keys.ordered(), start, end, reverse=True))
-        layers.append(self._store.scan(self._shard, start, end, reverse=True))
-        return _newest(heapq.merge(*layers, key=itemgetter(0), reverse=True))
 
     def freeze(self) -> Mapping[bytes, bytes | None]:
         """Start a flush: freeze the active memtable and return it. A value of None is a tombstone.
@@ -166,6 +202,7 @@ class Table:
 
         This does nothing if `reset` was called during the flush.
         """
+        self._is_stored = {}
         if self._frozen is None:
             return
         if not flushed:
@@ -180,6 +217,12 @@ class Table:
         """Discard both memtables, because a snapshot has replaced the shard's rows in the store."""
         self._memory, self._keys, self.size_bytes = {}, _Keys(), 0
         self._frozen, self._frozen_keys = None, _Keys()
+        self._is_stored = {}
+
+    @property
+    def is_flushing(self) -> bool:
+        """True between `freeze` and `thaw`."""
+        return self._frozen is not None
 
     @property
     def unflushed_bytes(self) -> int:
@@ -191,77 +234,52 @@ class Table:
         return len(self._memory)
 
 
-Change = tuple[bytes, bytes | None]
+def _iterate_view(
+    changes: dict[bytes, bytes | None], rows: Iterator[Row], start: bytes, end: bytes
+) -> Iterator[Row]:
+    yield from _overlay(changes, sorted(changes), rows, start, end, False)
 
 
 def _overlay(
-    values: Mapping[bytes, bytes | None],
+    changes: dict[bytes, bytes | None],
     keys: list[bytes],
+    older: Iterator[Row],
     start: bytes,
     end: bytes | None,
-    reverse: bool = False,
-) -> Iterator[Change]:
-    found = range(bisect_left(keys, start), len(keys) if end is None else bisect_left(keys, end))
-    for index in reversed(found) if reverse else found:
-        key = keys[index]
-        yield key, values[key]
+    reverse: bool,
+) -> Iterator[Row]:
+    """Apply the changes in [start, end) to the rows of an older layer. `keys` are their sorted keys."""
+    low: int = bisect_left(keys, start)
+    high: int = len(keys) if end is None else bisect_left(keys, end)
+    if low >= high:
+        return older
+    if reverse:
+        return _merge(changes, keys, high - 1, low - 1, older)
+    return _merge(changes, keys, low, high, older)
 
 
-def _iterate_view(
-    changes: dict[bytes, bytes | None], rows: Iterator[tuple[bytes, bytes]], start: bytes, end: bytes
-) -> Iterator[tuple[bytes, bytes]]:
-    newer = _overlay(changes, sorted(changes), start, end)
-    first = next(newer, None)
-    yield from rows if first is None else _merge_live(first, newer, rows)
-
-
-def _merge(newer: Iterator[Change], older: Iterator[Change]) -> Iterator[Change]:
-    """Merge two sorted iterators. If both have a key, the newer change wins."""
-    above = next(newer, None)
-    below = next(older, None)
-    while above is not None and below is not None:
-        if below[0] < above[0]:
-            yield below
-            below = next(older, None)
-        else:
-            if below[0] == above[0]:
-                below = next(older, None)
-            yield above
-            above = next(newer, None)
-    if above is not None:
-        yield above
-        yield from newer
-    elif below is not None:
-        yield below
-        yield from older
-
-
-def _newest(changes: Iterator[Change]) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the first, and thus newest, change of each key, unless it is a tombstone."""
-    last: bytes | None = None
-    for key, value in changes:
-        if key != last and value is not None:
+def _merge(
+    changes: dict[bytes, bytes | None], keys: list[bytes], at: int, stop: int, older: Iterator[Row]
+) -> Iterator[Row]:
+    """Merge the changes from `keys[at]` to just before `keys[stop]` over the rows of an older layer."""
+    reverse = stop < at
+    step = -1 if reverse else 1
+    for older_key, older_value in older:
+        is_replaced = False
+        while at != stop and not is_replaced:
+            key = keys[at]
+            is_replaced = key == older_key
+            if not is_replaced and (key < older_key) == reverse:
+                break
+            at += step
+            value = changes[key]
+            if value is not None:
+                yield key, value
+        if not is_replaced:
+            yield older_key, older_value
+    while at != stop:
+        key = keys[at]
+        at += step
+        value = changes[key]
+        if value is not None:
             yield key, value
-        last = key
-
-
-def _merge_live(
-    first: Change, newer: Iterator[Change], older: Iterator[tuple[bytes, bytes]]
-) -> Iterator[tuple[bytes, bytes]]:
-    """Merge sorted changes over the store's rows, omitting deleted keys."""
-    above: Change | None = first
-    for row in older:
-        while above is not None and above[0] < row[0]:
-            if above[1] is not None:
-                yield above[0], above[1]
-            above = next(newer, None)
-        if above is None:
-            yield row
-            yield from older
-            return
-        if above[0] != row[0]:
-            yield row
-    while above is not None:
-        if above[1] is not None:
-            yield above[0], above[1]
-        above = next(newer, None)

@@ -10,29 +10,29 @@ Invariants:
 - No read transaction outlives the next commit, unless a scan or snapshot still uses it. LMDB cannot reuse
   pages that an old reader may need.
 
-`commit`, `replace`, `scrub`, `repack` and compaction run on the flush thread. `get` and `scan` run on the
-event loop's thread, and `snapshot` on any thread.
+`commit`, `replace`, `scrub`, `repack` and compaction run on the flush thread. `get`, `scan` and `count` run
+on the event loop's thread, and `snapshot` on any thread. `store_reader` implements the reads.
 """
 
 from __future__ import annotations
 
 import errno
 import os
-import threading
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol, cast
+from typing import Any, NamedTuple, Protocol
 
 import lmdb
 
-from kvnode.errors import RESTORE_ADVICE, Corrupt, CorruptRow
+from kvnode.errors import RESTORE_ADVICE, Corrupt
 from kvnode.storage import checksums
 from kvnode.storage.disk import DiskFailed, OutOfSpace, fsync_directory
 from kvnode.storage.store_copy import DATA_NAME, CopyFailed, Pace, StoreCopy, remove_copies, used_bytes
+from kvnode.storage.store_reader import StoreReader, seek
 from kvnode.types import Shard
 
 CHUNK_ROWS = 64
@@ -89,6 +89,12 @@ class Store(Protocol):
         """Iterate over a point-in-time view of [start, end) in byte order, or in reverse.
 
         An `end` of None means the end of the shard.
+        """
+
+    def count(self, shard: Shard, start: bytes, end: bytes | None, rows_max: int) -> tuple[int, bytes | None]:
+        """Count up to `rows_max` rows of [start, end). Return the count and the next key, if there is one.
+
+        A corrupt row is either counted as if it were intact, or raises `CorruptRow`.
         """
 
     def commit(self, rows: Mapping[Shard, Iterable[tuple[bytes, bytes | None]]]) -> None:
@@ -158,12 +164,6 @@ class LmdbStore:
             remove_copies(os.fspath(directory))
         self._directory = os.fspath(directory)
         self._failed: str | None = None
-        self._lock = threading.Lock()
-        self._read: lmdb.Transaction | None = None
-        self.corrupt_shards: dict[Shard, str] = {}
-        self.skipped: dict[Shard, dict[bytes, None]] | None = None
-        """If set to a dict, reads treat corrupt rows as absent and record their keys here by shard."""
-        self._prefixes: dict[Shard, bytes] = {}
         self._copy: StoreCopy | None = None
         # Read-ahead would waste I/O on random reads. The map is not writable, so that a full disk causes an
         # error and not a SIGBUS.
@@ -176,7 +176,7 @@ class LmdbStore:
             max_spare_txns=4,
         )
         try:
-            self._env = self._open(
+            env = self._open(
                 self._directory, readonly=is_read_only, create=not is_read_only, lock=not is_read_only
             )
         except (lmdb.CorruptedError, lmdb.InvalidError, lmdb.VersionMismatchError) as error:
@@ -196,6 +196,12 @@ class LmdbStore:
             raise DiskFailed(
                 f"cannot open the store in {self._directory}: {error}. Check the disk (kernel log, SMART)"
             ) from error
+        self._reader = StoreReader(env, self._directory)
+        self.corrupt_shards = self._reader.corrupt_shards
+        # Methods that delegate to the compiled reader would add an interpreted call to every read.
+        self.get = self._reader.get
+        self.scan = self._reader.scan
+        self.count = self._reader.count
         self._page_bytes: int = self._env.stat()["psize"]
         # Deletes before the restart are unknown, so assume the worst.
         self._deleted_rows: int = self._env.stat()["entries"]
@@ -203,44 +209,20 @@ class LmdbStore:
             # LMDB syncs its files but not their directory entries, and WAL truncation relies on both.
             fsync_directory(self._directory)
 
-    def get(self, shard: Shard, key: bytes) -> bytes | None:
-        full_key = (self._prefixes.get(shard) or self._prefix(shard)) + key
-        try:
-            txn = self._read or self._begin()
-            value = cast("bytes | None", txn.get(full_key))
-            if value is None:
-                self._check_absent(txn.cursor(), full_key)
-            elif checksums.is_intact(full_key, value):
-                return value[: -checksums.SIZE_BYTES]
-            else:
-                self._on_corrupt_row(full_key, value)
-            return None
-        except lmdb.Error as error:
-            raise self._read_error(error) from error
+    @property
+    def _env(self) -> Any:
+        return self._reader.env
 
-    def _check_absent(self, cursor: Any, sought: bytes) -> None:
-        """Verify that a failed lookup ended between two intact keys that enclose `sought`."""
-        if is_before_end := cursor.set_range(sought):
-            key, value = cursor.item()
-            if key <= sought or not checksums.is_key_intact(key, value):
-                self._on_corrupt_row(key, value)
-        if cursor.prev() if is_before_end else cursor.last():
-            key, value = cursor.item()
-            if key >= sought or not checksums.is_key_intact(key, value):
-                self._on_corrupt_row(key, value)
-
-    def scan(self, shard: Shard, start: bytes, end: bytes | None, reverse: bool = False) -> Iterator[Row]:
-        try:
-            txn = self._read or self._begin()
-        except lmdb.Error as error:
-            raise self._read_error(error) from error
-        return self._rows(txn, shard, start, end, reverse)
+    def skip_corrupt_rows(self) -> dict[Shard, dict[bytes, None]]:
+        """Make reads treat corrupt rows as absent. Return the dict that collects their keys by shard."""
+        self._reader.skipped = {}
+        return self._reader.skipped
 
     def commit(self, rows: Mapping[Shard, Iterable[tuple[bytes, bytes | None]]]) -> None:
         deleted_rows = 0
         with self._transaction() as (txn, cursor):
             for shard, changes in rows.items():
-                prefix = self._prefix(shard)
+                prefix = self._reader.prefix(shard)
                 pending = iter(changes)
                 while chunk := list(islice(pending, CHUNK_ROWS)):
                     puts: list[Row] = []
@@ -276,7 +258,7 @@ class LmdbStore:
 
         A transaction cannot reuse the pages that it frees, so unchanged large rows stay in place.
         """
-        prefix = self._prefix(shard)
+        prefix = self._reader.prefix(shard)
         large: set[bytes] = set()
 
         def is_unwanted(key: bytes, value: bytes) -> bool:
@@ -313,9 +295,9 @@ class LmdbStore:
 
     def _delete(self, cursor: Any, shard: Shard, is_unwanted: Callable[[bytes, bytes], bool]) -> None:
         """Delete the shard's corrupt rows, and those for which `is_unwanted(key, value)` is true."""
-        prefix = self._prefix(shard)
+        prefix = self._reader.prefix(shard)
         seen = 0
-        found = self._seek(cursor, prefix, False)
+        found = seek(cursor, prefix, False)
         while found:
             key, value = cursor.item()
             if key[:2] > prefix and checksums.is_key_intact(key, value):
@@ -332,68 +314,35 @@ class LmdbStore:
             if seen % CHUNK_ROWS == 0:
                 time.sleep(YIELD_S)
 
-    def _seek(self, cursor: Any, bound: bytes | None, reverse: bool) -> bool:
-        """Move the cursor to the nearest intact key before the range that a scan from `bound` covers.
-
-        If there is no such key, move it to the first key in scan order. Return False if the store is empty.
-        """
-        found = (bound is not None and cursor.set_range(bound)) or cursor.last()
-        while found and bound is not None:
-            key, value = cursor.item()
-            if (key >= bound) == reverse and checksums.is_key_intact(key, value):
-                return True
-            found = cursor.next() if reverse else cursor.prev()
-        return bool(cursor.last() if reverse else cursor.first())
-
     def scrub(self, after: bytes, size_bytes: int) -> tuple[bytes, int]:
         checked = 0
         try:
             with self._env.begin() as txn, txn.cursor() as cursor:
-                if self._seek(cursor, after + b"\0", False):
+                if seek(cursor, after + b"\0", False):
                     for key, value in cursor.iternext():
                         checked += len(key) + len(value)
                         if not checksums.is_intact(key, value):
-                            self._record_corruption(key, value)
+                            self._reader.record_corruption(key, value)
                         elif key > after:
                             after = key
                             if checked >= size_bytes:
                                 return after, checked
         except lmdb.Error as error:
-            raise self._read_error(error) from error
+            raise self._reader.read_error(error) from error
         return b"", checked
 
     def _stored(self, key: bytes, value: bytes) -> Row:
         return key, checksums.append_checksums(key, value)
 
-    def _record_corruption(self, key: bytes, stored: bytes) -> Shard:
-        shard = checksums.shard_of(key, stored)
-        self.corrupt_shards[shard] = (
-            f"row {key[2:82]!r} in {self._directory} fails its checksum or is out of order"
-        )
-        return shard
-
-    def _on_corrupt_row(self, key: bytes, stored: bytes) -> None:
-        """Record a corrupt row, and raise `CorruptRow` unless corrupt rows are being skipped.
-
-        The error omits the key, because it may be a neighboring key that the reader is not allowed to see.
-        """
-        shard = self._record_corruption(key, stored)
-        if self.skipped is None:
-            raise CorruptRow(
-                f"shard {shard}: a stored row is corrupt on this node; other replicas may have it intact",
-                shard=shard,
-            )
-        self.skipped.setdefault(shard, {})[key[2:]] = None
-
     @contextmanager
     def snapshot(self, shard: Shard) -> Iterator[Iterable[Row]]:
         txn = self._env.begin(buffers=False)
-        rows = self._rows(txn, shard, b"", None)
+        rows = self._reader.rows(txn, shard, b"", None, False)
         try:
             yield rows
         finally:
             # The reader slot is freed only when the last reference to the transaction is gone, not on abort.
-            # A traceback may keep the generator alive, so close it to drop its reference.
+            # A traceback may keep the iterator alive, so close it to drop its reference.
             rows.close()
             txn.abort()
 
@@ -440,7 +389,7 @@ class LmdbStore:
             # A corrupt key must not move, because only at its old position does it reveal that a row is
             # missing.
             if not checksums.is_key_intact(key, value):
-                self._record_corruption(key, value)
+                self._reader.record_corruption(key, value)
                 return [], b""
             if not self._uses_overflow_pages(value):
                 run.append((key, value))
@@ -480,11 +429,7 @@ class LmdbStore:
         self._copy = None
         # The old environment is not closed. Its readers keep it alive, and its space is freed when the last
         # one ends.
-        old = self._env, self._read
-        with self._lock:
-            self._env = copy.env
-            self._read = None
-        del old  # Freeing a large file is slow, so it happens outside the lock.
+        self._reader.switch_to(copy.env)
         return None
 
     def discard_compaction(self) -> None:
@@ -494,40 +439,8 @@ class LmdbStore:
         remove_copies(self._directory)
 
     def close(self) -> None:
-        with self._lock:
-            self._read = None
+        self._reader.release()
         self._env.close()
-
-    def _begin(self) -> lmdb.Transaction:
-        """Begin the read transaction that all reads share until the next commit completes.
-
-        This holds the lock. Otherwise a transaction that began before a commit could be stored after
-        `_transaction` has dropped its predecessor, and reads would be stale.
-        """
-        with self._lock:
-            self._read = txn = self._env.begin(buffers=False)
-            return txn
-
-    def _rows(
-        self, txn: lmdb.Transaction, shard: Shard, start: bytes, end: bytes | None, reverse: bool = False
-    ) -> Generator[Row, None, None]:
-        prefix = self._prefix(shard)
-        first = prefix + start
-        limit = successor(prefix) if end is None else prefix + end
-        try:
-            cursor = txn.cursor()
-            if not self._seek(cursor, limit if reverse else first, reverse):
-                return
-            for key, value in cast("Iterator[Row]", cursor.iterprev() if reverse else cursor.iternext()):
-                is_inside = first <= key and (limit is None or key < limit)
-                if is_inside and checksums.is_intact(key, value):
-                    yield key[2:], value[: -checksums.SIZE_BYTES]
-                elif is_inside or not checksums.is_key_intact(key, value):
-                    self._on_corrupt_row(key, value)
-                elif (key < first) == reverse:
-                    return
-        except lmdb.Error as error:
-            raise self._read_error(error) from error
 
     @contextmanager
     def _transaction(self) -> Iterator[tuple[lmdb.Transaction, lmdb.Cursor]]:
@@ -548,8 +461,7 @@ class LmdbStore:
             )
             raise DiskFailed(self._failed) from error
         finally:
-            with self._lock:
-                self._read = None
+            self._reader.release()
 
     def _release_pages(self) -> None:
         """Commit a no-op, because LMDB reuses the pages that a commit frees only after the next commit."""
@@ -570,21 +482,6 @@ class LmdbStore:
             return False
         status = os.statvfs(self._directory)
         return status.f_bavail * status.f_frsize < FULL_SIZE_BYTES or os.strerror(errno.EDQUOT) in str(error)
-
-    def _prefix(self, shard: Shard) -> bytes:
-        prefix = self._prefixes.get(shard)
-        if prefix is None:
-            prefix = self._prefixes[shard] = shard.to_bytes(2, "big")
-        return prefix
-
-    def _read_error(self, error: lmdb.Error) -> Exception:
-        """Translate a read error, and drop the shared transaction, which LMDB has invalidated."""
-        with self._lock:
-            self._read = None
-        message = f"cannot read the store in {self._directory}: {error}"
-        if isinstance(error, lmdb.CorruptedError | lmdb.PageNotFoundError):
-            return Corrupt(message, file=self._directory)
-        return DiskFailed(message)
 
 
 def successor(prefix: bytes) -> bytes | None:

@@ -66,6 +66,11 @@ class MemoryStore:
         found = _scan(rows.values, rows.ordered(), start, end, reverse) if rows else ()
         return (self._checked(shard, key, value) for key, value in found)
 
+    def count(self, shard: Shard, start: bytes, end: bytes | None, rows_max: int) -> tuple[int, bytes | None]:
+        rows = self._shards.get(shard)
+        keys = [key for key, _ in _scan(rows.values, rows.ordered(), start, end)] if rows else []
+        return (rows_max, keys[rows_max]) if len(keys) > rows_max else (len(keys), None)
+
     def commit(self, rows: Mapping[Shard, Iterable[tuple[bytes, bytes | None]]]) -> None:
         changed: dict[Shard, _Rows] = {}
         for shard, changes in rows.items():

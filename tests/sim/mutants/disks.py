@@ -240,8 +240,8 @@ MUTANTS = (
         (
             Change(
                 "kvnode.storage.memtable",
-                "        if self._frozen is not None:\n            newer = _merge(",
-                "        if False:\n            newer = _merge(",
+                "        if self._frozen is not None:\n            rows = _overlay(",
+                "        if False:\n            rows = _overlay(",
             ),
         ),
     ),

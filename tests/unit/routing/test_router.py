@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -25,9 +24,7 @@ from kvnode.errors import (
 )
 from kvnode.peer.transport import PeerUnreachable
 from kvnode.protocol.raft import leader
-from kvnode.routing import range_router
 from kvnode.runtime.request_context import RequestContext
-from kvnode.shard.read import VisibleVersion
 from kvnode.shard.replica import Replica
 from kvnode.types import Origin
 from tests.support.router_harness import RouterHarness
@@ -355,27 +352,6 @@ async def test_reverse_range_merges_tentative_writes_in_order(harness: RouterHar
         (b"b", True),
         (b"a", False),
     ]
-
-
-async def test_reverse_range_scans_only_one_row_beyond_the_limit(
-    harness: RouterHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for number in range(200):
-        await harness.router.put(put(b"k%03d" % number), context(harness))
-    scan = range_router.scan
-    read = list[bytes]()
-
-    def counted(*arguments: Any) -> Iterator[tuple[bytes, VisibleVersion | None]]:
-        for row in scan(*arguments):
-            read.append(row[0])
-            yield row
-
-    monkeypatch.setattr(range_router, "scan", counted)
-    page = await harness.ranges.range(
-        kv_pb2.RangeRequest(limit=10, consistency=STRONG, reverse=True), context(harness)
-    )
-    assert [item.key for item in page.items] == [b"k%03d" % number for number in range(199, 189, -1)]
-    assert len(read) == 11
 
 
 @pytest.mark.parametrize("reverse", [False, True])

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvnode.errors import CorruptRow
+from kvnode.storage.memtable import Table
 from kvnode.storage.store import LmdbStore
 
 ROWS = [(b"d%03d" % number, b"value %d" % number) for number in range(300)]
@@ -59,6 +60,24 @@ def test_corrupt_value_is_rejected_and_its_neighbours_are_served(directory: Path
         with pytest.raises(CorruptRow):
             store.get(1, b"d004")
         assert scrubbed(store) == {1}
+
+
+@pytest.mark.parametrize("row", [0, 9, 10, 15, 19, 20, 299])
+def test_count_with_a_corrupt_key_is_exact_or_fails(directory: Path, row: int) -> None:
+    """The key is at a bound, next to one or inside the range, and the memtable may have it as well."""
+    whole = (directory / "data.mdb").read_bytes()
+    for bit in range(48):
+        (directory / "data.mdb").write_bytes(whole)
+        flip(directory, row, 8 * len(ROWS[row][1]) + bit)
+        with opened(directory) as store:
+            rewritten = Table(1, store)
+            rewritten.put(*ROWS[row])
+            for table in (rewritten, *(Table(shard, store) for shard in range(3))):
+                for start, end, count in ((b"d010", b"d020", 10), (b"d00:", b"d01:", 10), (b"", None, 300)):
+                    with suppress(CorruptRow):
+                        assert table.count(start, end, 1000) == (count, None)
+            with suppress(CorruptRow):
+                assert store.count(1, b"d010", None, 5) == (5, b"d015")
 
 
 @pytest.mark.slow

@@ -129,6 +129,30 @@ def test_table_scan_stays_valid_while_the_caller_writes() -> None:
         assert [key for key, _ in table.scan(b"", None)] == [b"0%03d" % i for i in range(count)]
 
 
+def test_table_count_covers_a_large_memtable_in_bounded_steps() -> None:
+    table, store = table_over()
+    store.commit({1: [(b"%04d" % number, b"") for number in range(0, 3000, 2)]})
+    for number in range(0, 3000, 3):
+        table.put(b"%04d" % number, b"")
+    steps = []
+    start: bytes | None = b""
+    while start is not None:
+        count, start = table.count(start, None, 2000)
+        steps.append(count)
+    assert sum(steps) == 2000
+    assert len(steps) > 1
+
+
+def test_table_count_forgets_its_lookups_when_a_snapshot_replaces_the_rows() -> None:
+    table, store = table_over()
+    table.put(b"a", b"1")
+    assert table.count(b"", None, 100) == (1, None)
+    store.replace(1, b"", [(b"a", b"2")])
+    table.reset()
+    table.put(b"a", b"3")
+    assert table.count(b"", None, 100) == (1, None)
+
+
 KEYS = st.binary(min_size=1, max_size=2)
 
 
@@ -179,6 +203,13 @@ class TableModel(RuleBasedStateMachine):
         ]
         assert list(self.table.scan(start, end)) == expected
         assert list(self.table.scan(start, end, reverse=True)) == expected[::-1]
+
+    @precondition(lambda self: self.frozen is None)
+    @rule(start=st.binary(max_size=1), end=st.none() | KEYS, budget=st.integers(1, 10))
+    def count(self, start: bytes, end: bytes | None, budget: int) -> None:
+        count, rest = self.table.count(start, end, budget)
+        assert rest is None or rest > start
+        assert count == len(list(self.table.scan(start, rest or end)))
 
     @invariant()
     def size_is_the_sum(self) -> None:

@@ -61,6 +61,8 @@ def test_store_scan_of_the_last_shard_ends(store: Store) -> None:
     """The key prefix of shard 65535 has no successor."""
     store.commit({65535: [(b"\xff" * 3, b"x")], 65534: [(b"a", b"y")]})
     assert list(store.scan(65535, b"", None)) == [(b"\xff" * 3, b"x")]
+    assert list(store.scan(65535, b"", None, True)) == [(b"\xff" * 3, b"x")]
+    assert store.count(65535, b"", None, 5) == (1, None)
     assert list(store.scan(65534, b"", None)) == [(b"a", b"y")]
 
 
@@ -194,6 +196,8 @@ def test_store_lmdb_and_memory_agree(
                 == list(real.scan(shard, start, end, reverse=True))
                 == list(fake.scan(shard, start, end, True))
             )
+            for rows_max in (1, 2, 1000):
+                assert real.count(shard, start, end, rows_max) == fake.count(shard, start, end, rows_max)
 
 
 def test_store_lmdb_keeps_commits_after_reopen(tmp_path: Path) -> None:
@@ -261,10 +265,10 @@ def test_store_translates_lmdb_errors(tmp_path: Path, error: lmdb.Error, raised:
     """OutOfSpace is recoverable, and any other error is permanent."""
     store = LmdbStore(tmp_path, MIB)
     environment = store._env
-    store._env = _FailingEnvironment(error)
+    store._reader.env = _FailingEnvironment(error)
     with pytest.raises(raised):
         store.commit({1: [(b"a", b"1")]})
-    store._env = environment
+    store._reader.env = environment
     if raised is DiskFailed:
         with pytest.raises(DiskFailed):
             store.commit({1: [(b"a", b"1")]})
@@ -279,13 +283,13 @@ def test_store_lmdb_short_write_on_full_disk_is_out_of_space(
     """LMDB reports an I/O error, so the store checks the free space to tell the two apart."""
     store = LmdbStore(tmp_path, MIB)
     environment = store._env
-    store._env = _FailingEnvironment(lmdb.Error("mdb_txn_commit: Input/output error"))
+    store._reader.env = _FailingEnvironment(lmdb.Error("mdb_txn_commit: Input/output error"))
     full = os.statvfs_result([4096, 4096, 100, 7, 7, 100, 7, 7, 0, 255])
     with monkeypatch.context() as patch:
         patch.setattr(os, "statvfs", lambda _: full)
         with pytest.raises(OutOfSpace):
             store.commit({1: [(b"a", b"1")]})
-    store._env = environment
+    store._reader.env = environment
     store.commit({1: [(b"a", b"1")]})
     store.close()
 
@@ -362,6 +366,7 @@ def test_successor_is_first_key_after_prefix(prefix: bytes, after: bytes | None)
 READS: dict[str, Callable[[LmdbStore], object]] = {
     "get": lambda store: store.get(1, b"0500"),
     "scan": lambda store: next(store.scan(1, b"0500", None)),
+    "count": lambda store: store.count(1, b"0500", None, 1),
     "scrub": lambda store: store.scrub(b"\0\1" + b"0500", 1),
 }
 
@@ -395,6 +400,6 @@ def test_store_lmdb_page_that_is_lost_is_corrupt_and_other_pages_stay_readable(
 def test_store_lmdb_read_error_is_a_disk_failure(tmp_path: Path, read: str) -> None:
     """No error of the lmdb package reaches the caller."""
     with closing(LmdbStore(tmp_path, MIB)) as store, closing(store._env):
-        store._env = _FailingEnvironment(lmdb.Error("mdb_txn_begin: Input/output error"))
+        store._reader.env = _FailingEnvironment(lmdb.Error("mdb_txn_begin: Input/output error"))
         with pytest.raises(DiskFailed, match="cannot read the store"):
             READS[read](store)

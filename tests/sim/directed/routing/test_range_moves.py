@@ -10,7 +10,7 @@ from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient
 from kvnode.errors import NoLeader
 from kvnode.membership.replica_manager import KEEP_NO_ROWS
-from kvnode.routing import range_router
+from kvnode.routing import range_page
 from kvnode.runtime.request_context import RequestContext
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
@@ -23,7 +23,7 @@ async def test_count_fails_when_a_shard_moves_away(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch, shard: int
 ) -> None:
     """The count spans many event loop iterations, and the rows are deleted during one of them."""
-    monkeypatch.setattr(range_router, "SCAN_ROWS_PER_ITERATION", 1)
+    monkeypatch.setattr(range_page, "COUNT_STEP_KEYS", 1)
     await kv.put_many({f"k{number}": "v" for number in range(KEYS)})
     node = cluster.node("n3")
     node.storage.flusher.interval = 0.1
