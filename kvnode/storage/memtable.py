@@ -72,10 +72,10 @@ class Table:
     """The ordered rows of one shard, across memtables and store. Only the event loop's thread may use it."""
 
     __slots__ = (
+        "_added",
         "_frozen",
         "_frozen_bytes",
         "_frozen_keys",
-        "_is_stored",
         "_keys",
         "_memory",
         "_shard",
@@ -93,8 +93,8 @@ class Table:
         self._frozen: dict[bytes, bytes | None] | None = None
         self._frozen_keys = _Keys()
         self._frozen_bytes = 0
-        self._is_stored: dict[bytes, bool] = {}
-        """Whether the store has a row for a key of the active memtable, if a count has looked that up."""
+        self._added: dict[bytes, int] = {}
+        """The rows that a key of the active memtable adds to the store (1, 0 or -1), once it was counted."""
 
     def get(self, key: bytes) -> bytes | None:
         """Return the key's value, or None."""
@@ -109,7 +109,10 @@ class Table:
         """Set the key's value."""
         memory = self._memory
         if key in memory:
-            self.size_bytes += len(value) - len(memory[key] or b"")
+            old = memory[key]
+            self.size_bytes += len(value) - len(old or b"")
+            if old is None:
+                self._added.pop(key, 0)
         else:
             self._keys.new.append(key)
             self.size_bytes += len(key) + len(value) + ROW_OVERHEAD_BYTES
@@ -120,6 +123,7 @@ class Table:
         memory = self._memory
         if key in memory:
             self.size_bytes -= len(memory[key] or b"")
+            self._added.pop(key, 0)
         else:
             self._keys.new.append(key)
             self.size_bytes += len(key) + ROW_OVERHEAD_BYTES
@@ -153,9 +157,9 @@ class Table:
                 cut = bisect_left(keys, rest)
             elif cut < high:
                 rest = keys[cut]
-            known = len(self._is_stored)
+            known = len(self._added)
             total += stored + self._rows_added(keys[at:cut])
-            budget -= stored + (cut - at) // 2 + (len(self._is_stored) - known) * _LOOKUP_COST
+            budget -= stored + (cut - at) // 2 + (len(self._added) - known) * _LOOKUP_COST
             if rest is None or budget <= 0:
                 return total, rest
             start = rest
@@ -163,19 +167,18 @@ class Table:
 
     def _rows_added(self, keys: list[bytes]) -> int:
         """Return the net number of rows that these keys of the active memtable add to the store's rows."""
-        added = 0
+        total = 0
         for key in keys:
-            is_stored = self._is_stored.get(key)
-            if is_stored is None:
+            added = self._added.get(key)
+            if added is None:
                 # Comparing with the keys that the store has counted would not do, because they are not
                 # verified. A corrupt key could differ from this key, or become equal to it.
-                is_stored = self._store.get(self._shard, key) is not None
-                self._is_stored[key] = is_stored
-            if self._memory[key] is not None:
-                added += 1
-            if is_stored:
-                added -= 1
-        return added
+                added = 0 if self._memory[key] is None else 1
+                if self._store.get(self._shard, key) is not None:
+                    added -= 1
+                self._added[key] = added
+            total += added
+        return total
 
     def view(self, start: bytes, end: bytes) -> Iterator[Row]:
         """Iterate over a point-in-time view of [start, end), unaffected by later writes and flushes.
@@ -202,7 +205,7 @@ class Table:
 
         This does nothing if `reset` was called during the flush.
         """
-        self._is_stored = {}
+        self._added = {}
         if self._frozen is None:
             return
         if not flushed:
@@ -217,7 +220,7 @@ class Table:
         """Discard both memtables, because a snapshot has replaced the shard's rows in the store."""
         self._memory, self._keys, self.size_bytes = {}, _Keys(), 0
         self._frozen, self._frozen_keys = None, _Keys()
-        self._is_stored = {}
+        self._added = {}
 
     @property
     def is_flushing(self) -> bool:

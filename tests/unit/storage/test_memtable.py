@@ -143,6 +143,15 @@ def test_table_count_covers_a_large_memtable_in_bounded_steps() -> None:
     assert len(steps) > 1
 
 
+def test_table_count_follows_a_key_that_is_deleted_and_written_again() -> None:
+    table, _ = table_over(a=b"1")
+    for _ in range(2):
+        table.put(b"a", b"2")
+        assert table.count(b"", None, 100) == (1, None)
+        table.delete(b"a")
+        assert table.count(b"", None, 100) == (0, None)
+
+
 def test_table_count_forgets_its_lookups_when_a_snapshot_replaces_the_rows() -> None:
     table, store = table_over()
     table.put(b"a", b"1")
