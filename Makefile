@@ -7,6 +7,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.set-up
 SLOW_STAMP := $(VENV)/.set-up-slow
+BENCH_STAMP := $(VENV)/.set-up-bench
 PYTEST := $(BIN)/python -m pytest
 # Debian ships ensurepip in a separate package. Without it, the system's pip installs pip into .venv.
 VENV_OF_PYTHON = if "$(PYTHON)" -c 'import ensurepip' 2>/dev/null; then "$(PYTHON)" -m venv $(VENV); else \
@@ -104,6 +105,11 @@ $(STAMP): constraints.txt pyproject.toml client/pyproject.toml | $(BIN)/pip
 $(SLOW_STAMP): $(STAMP)
 	$(REQUIREMENTS) "kvnode[test-slow]" > $(VENV)/requirements-slow.txt
 	$(INSTALL) --requirement $(VENV)/requirements-slow.txt
+	@touch $@
+
+$(BENCH_STAMP): $(STAMP)
+	$(REQUIREMENTS) "kvnode[bench]" > $(VENV)/requirements-bench.txt
+	$(INSTALL) --requirement $(VENV)/requirements-bench.txt
 	@touch $@
 
 # `lock` and `upgrade` do not depend on `setup`, which fails while pyproject.toml contradicts constraints.txt.
@@ -243,8 +249,8 @@ integration: wheel-venv setup-slow ## Run the tests with real processes and disk
 systemd-test: wheel-venv ## Test the unit files with a real systemd in namespaces. This needs root.
 	$(WHEEL_PYTEST) -q tests/systemd
 
-bench: setup ## Compare kvnode with etcd (on PATH, or ETCD=...) in five minutes. Try ARGS="--overload" or "--failover 20".
-	$(BIN)/python benchmarks/bench.py $(ARGS)
+bench: wheel-venv $(BENCH_STAMP) ## Compare the compiled wheels with etcd (on PATH, or ETCD=...) in six minutes, and update docs/performance.md. Try ARGS="--help".
+	$(BIN)/python benchmarks/bench.py --python .venv-wheel/bin/python $(ARGS)
 
 curves: setup ## Measure how throughput scales with clients, values, shards, nodes and keys. Try ARGS="--only shards".
 	$(BIN)/python benchmarks/curves.py $(ARGS)

@@ -1,11 +1,13 @@
-"""Compare kvnode with etcd, print the first table of docs/performance.md, and append to history.jsonl.
+"""Compare kvnode with etcd, write results.json, and update the charts and tables of docs/performance.md.
 
 The same gRPC load generator (`grpcload.c`) drives both systems in alternating rounds. Trust the ratios rather
 than the absolute numbers, because everything shares one machine whose speed varies. etcd is looked up on PATH
-unless ETCD is set. Without etcd, only kvnode is measured.
+unless ETCD is set. Without etcd, only kvnode is measured. A run without etcd, with `--only` or with `--json`
+changes neither results.json nor the documentation.
 
 Example:
     make bench ARGS="--rounds 5 --seconds 2"     # more precise than the default
+    make bench ARGS="--only 'get*' --only put"   # some of the workloads in workloads.py
     ETCD=/path/to/etcd make bench
     python benchmarks/bench.py --overload        # up to five times the peak throughput
     python benchmarks/bench.py --failover 20     # kill -9 the leader 20 times in each system
@@ -14,62 +16,90 @@ Example:
 from __future__ import annotations
 
 import argparse
-import importlib.util
 import json
 import os
 import statistics
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Sequence
+from contextlib import closing
+from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import grpc
+from comparison import Clusters, measure_workload
+from loaders import Failed, build_grpcload
 from measure import end_cleanly, machine, memory_mib
-from systems import GET_EVENTUAL, GET_STRONG, PUT_EVENTUAL, PUT_STRONG, Etcd, Kvnode, System, etcd_program
+from results import RESULTS, progress_line, sections
+from systems import PUT_STRONG, Etcd, Kvnode, System, etcd_program
+from workloads import WORKLOADS, Workload
 
-LEVELS = {"1 caller": (1, 1), "32 callers": (4, 8), "1,024 callers": (8, 128)}
-"""The number of connections, and the number of calls in flight on each."""
-HISTORY = Path(__file__).with_name("history.jsonl")
 VALUE_SIZE_BYTES = 64
 OVERLOAD_S = 60
+SERVER_PROBE = """
+import importlib.util, platform
+origin = importlib.util.find_spec("kvnode.protocol.raft.core").origin
+print("interpreted" if origin.endswith(".py") else "compiled", "on Python", platform.python_version())
+"""
 
 
-def compare(systems: Sequence[System], rounds: int, seconds: float) -> dict[str, float]:
-    """Print the comparison table, and return the ratios of kvnode's median throughput to etcd's."""
-    ratios = {}
-    print(
-        f"{'':14}{'':15}"
-        + "".join(f"{system.name + ' /s':>12}{'p50 ms':>8}{'p99':>8}" for system in systems)
-        + "   ratio"
-    )
-    for operation in (PUT_STRONG, GET_STRONG, GET_EVENTUAL, PUT_EVENTUAL):
-        for level, (connections, in_flight) in LEVELS.items():
-            results: dict[str, list[dict[str, float]]] = {}
-            for _ in range(rounds):
-                for system in systems:
-                    # etcd has no eventual put, so ours is compared with its ordinary put.
-                    measured = operation if operation in system.paths else PUT_STRONG
-                    results.setdefault(system.name, []).append(
-                        system.load(measured, connections, in_flight, seconds, VALUE_SIZE_BYTES)
-                    )
-            medians = {
-                name: [
-                    statistics.median(run[metric] for run in runs)
-                    for metric in ("per_second", "p50_us", "p99_us")
-                ]
-                for name, runs in results.items()
-            }
-            line = "".join(
-                f"{rate:12,.0f}{p50 / 1000:8.2f}{p99 / 1000:8.2f}" for rate, p50, p99 in medians.values()
-            )
-            if len(medians) == 2:
-                (ours, our_p50, _), (theirs, their_p50, _) = medians.values()
-                ratios[f"{operation}, {level}"] = round(ours / theirs, 2)
-                line += f"   ×{ours / theirs:.2f}, p50 ×{our_p50 / their_p50:.2f}"
-            print(f"{operation:14}{level:15}{line}", flush=True)
-    return ratios
+def describe_run(python: Sequence[str], etcd: str | None) -> dict[str, Any]:
+    """Return the date, the versions and the machine of this run."""
+
+    def output(*command: str | Path) -> str:
+        # Outside the checkout, the interpreter imports the same kvnode as the nodes do.
+        return subprocess.check_output(command, text=True, cwd=tempfile.gettempdir()).strip()
+
+    git = ["git", "-C", str(RESULTS.parent), "describe", "--always", "--dirty"]
+    return {
+        "day": time.strftime("%Y-%m-%d"),
+        "commit": subprocess.run(git, stdout=subprocess.PIPE, text=True).stdout.strip() or "unknown",
+        "kvnode": output(*python, "-c", SERVER_PROBE),
+        "etcd": output(os.path.abspath(etcd), "--version").split()[2] if etcd else None,
+        "cores": os.cpu_count(),
+        "load_average": round(os.getloadavg()[0], 2),
+    }
+
+
+def compare(options: argparse.Namespace, python: Sequence[str], workloads: Sequence[Workload]) -> int:
+    """Measure the workloads, save and publish the results, and return the exit code."""
+    etcd = etcd_program()
+    should_publish = etcd is not None and not options.only and not options.json
+    if should_publish:
+        # Import matplotlib now, so that its absence does not surface after minutes of measuring.
+        from publish import publish
+    path = RESULTS if should_publish else options.json
+    build_grpcload()
+    rows: list[dict[str, Any]] = []
+    results = describe_run(python, etcd) | {
+        "rounds": options.rounds,
+        "seconds": options.seconds,
+        "rows": rows,
+    }
+    print(f"{machine()}; kvnode is {results['kvnode']}; etcd is {results['etcd'] or 'not installed'}")
+    with closing(Clusters(python, etcd)) as clusters:
+        for position, workload in enumerate(workloads):
+            clusters.stop_unused(workloads[position:])
+            try:
+                rows.append(measure_workload(workload, clusters, options.rounds, options.seconds))
+            except (Failed, grpc.RpcError) as error:
+                print(f"{workload.name}: not measured: {error}", file=sys.stderr)
+                continue
+            print(progress_line(rows[-1]), flush=True)
+            if path:
+                path.write_text(json.dumps(results, indent=1) + "\n")
+    generated = sections(results)
+    print(*filter(None, (generated[name] for name in ("mean", "transaction-latency", "memory"))), sep="\n\n")
+    if len(rows) < len(workloads):
+        print("Some workloads were not measured, so the documentation is unchanged.", file=sys.stderr)
+        return 1
+    if should_publish:
+        publish(RESULTS)
+    return 0
 
 
 def overload(kvnode: Kvnode, seconds: float) -> None:
@@ -143,51 +173,34 @@ def main() -> int:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=1.0, help="duration of each measurement")
+    parser.add_argument("--seconds", type=float, default=1.5, help="duration of each measurement")
+    parser.add_argument(
+        "--only", action="append", metavar="PATTERN", help="a workload's name or a glob; can be repeated"
+    )
+    parser.add_argument("--python", help="the interpreter whose installed kvnode is measured")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write the results to this file instead")
     parser.add_argument("--overload", action="store_true")
     parser.add_argument("--failover", type=int, metavar="KILLS", default=0)
     options = parser.parse_args()
     end_cleanly()
-    spec = importlib.util.find_spec("kvnode.protocol.raft.core")
-    is_compiled = spec is not None and not str(spec.origin).endswith(".py")
-    program = None if options.overload else etcd_program()
-    print(
-        f"{machine()}; kvnode is {'compiled' if is_compiled else 'interpreted (make compiled)'}", flush=True
-    )
-    systems: list[System] = []
-    try:
-        kvnode = Kvnode()
-        systems.append(kvnode)
-        if program:
-            systems.append(Etcd(program))
+    # With -I, a checkout on PYTHONPATH cannot shadow the kvnode that is installed for the interpreter.
+    python = [os.path.abspath(options.python), "-I"] if options.python else [sys.executable]
+    if not options.overload and not options.failover:
+        patterns = options.only or ["*"]
+        workloads = [one for one in WORKLOADS if any(fnmatchcase(one.name, glob) for glob in patterns)]
+        if not workloads:
+            parser.error(f"--only matches none of: {'; '.join(one.name for one in WORKLOADS)}")
+        return compare(options, python, workloads)
+    print(f"{machine()}; kvnode is {describe_run(python, None)['kvnode']}", flush=True)
+    with closing(Kvnode(python=python)) as kvnode:
         if options.overload:
             overload(kvnode, options.seconds * 8)
-        elif options.failover:
-            for system in systems:
-                failover(system, options.failover)
-        else:
-            ratios = compare(systems, options.rounds, options.seconds)
-            if ratios:
-                append_history(ratios, is_compiled, getattr(systems[-1], "version", ""))
-    finally:
-        for system in systems:
-            system.close()
+            return 0
+        failover(kvnode, options.failover)
+    if program := etcd_program():
+        with closing(Etcd(program)) as etcd:
+            failover(etcd, options.failover)
     return 0
-
-
-def append_history(ratios: dict[str, float], is_compiled: bool, etcd: str) -> None:
-    """Append this commit's ratios to history.jsonl."""
-    git = ["git", "-C", str(HISTORY.parent), "describe", "--always", "--dirty"]
-    commit = subprocess.run(git, stdout=subprocess.PIPE, text=True).stdout.strip()
-    line = {
-        "commit": commit,
-        "day": time.strftime("%Y-%m-%d"),
-        "compiled": is_compiled,
-        "etcd": etcd,
-        "ratios": ratios,
-    }
-    with HISTORY.open("a") as history:
-        history.write(json.dumps(line) + "\n")
 
 
 if __name__ == "__main__":

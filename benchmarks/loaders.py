@@ -1,7 +1,7 @@
 """Wrappers for two load generators written in C: our grpcload, built on first use, and nghttp2's h2load.
 
-grpcload counts only calls with grpc-status 0, but supports neither TLS nor streams. h2load supports both, but
-checks only the HTTP status.
+grpcload counts only calls with grpc-status 0, but does not support streams. h2load supports them, but checks
+only the HTTP status.
 """
 
 from __future__ import annotations
@@ -34,17 +34,17 @@ def build_grpcload() -> Path:
     if compiler is None:
         raise SystemExit(
             "Cannot build the load generator: no C compiler found. "
-            "On Debian, run apt-get install gcc libnghttp2-dev."
+            "On Debian, run apt-get install gcc libnghttp2-dev libssl-dev."
         )
     BINARY.parent.mkdir(exist_ok=True)
     completed = subprocess.run(
-        [compiler, "-O2", "-o", BINARY, source, "-lnghttp2"],
+        [compiler, "-O2", "-o", BINARY, source, "-lnghttp2", "-lssl", "-lcrypto"],
         stderr=subprocess.PIPE,
         stdin=subprocess.DEVNULL,
         text=True,
     )
     if completed.returncode:
-        hint = "On Debian, run apt-get install libnghttp2-dev.\n" if "nghttp2" in completed.stderr else ""
+        hint = "On Debian, the load generator needs: apt-get install libnghttp2-dev libssl-dev\n"
         raise SystemExit(f"{hint}{source.name} does not compile:\n{completed.stderr}")
     return BINARY
 
@@ -82,6 +82,15 @@ def grpcload(target: str, path: str, connections: int, in_flight: int, seconds: 
     found: dict[str, Any] = json.loads(output)
     if found["bad"] or found["transport_errors"] or not found["good"]:
         raise Failed(f"calls of {path} failed: {output}")
+    return found
+
+
+def replay(options: Sequence[Any], seconds: float, seed: int) -> dict[str, Any]:
+    """Run grpcload on a file of whole requests and return its report. Raise `Failed` if no call succeeds."""
+    output = _run([build_grpcload(), "-b", *options, "-s", seconds, "-w", WARM_UP_S, "-r", seed], seconds)
+    found: dict[str, Any] = json.loads(output)
+    if not found["good"]:
+        raise Failed(f"no call succeeded within {seconds} s: {output}")
     return found
 
 

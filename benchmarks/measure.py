@@ -65,36 +65,30 @@ class Usage(NamedTuple):
         }
 
 
+def process_cpu_s(pid: int) -> float:
+    """Read the user and system time of a process from /proc."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / CLOCK_TICKS
+
+
+def process_memory_mib(pid: int) -> dict[str, float]:
+    """Return the resident, private (anonymous), file-mapped and peak memory of a process in MiB."""
+    lines = dict(
+        line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines() if ":" in line
+    )
+    fields = {"resident": "VmRSS", "private": "RssAnon", "mapped": "RssFile", "peak": "VmHWM"}
+    return {label: round(int(lines[field].split()[0]) / 1024, 1) for label, field in fields.items()}
+
+
 def usage(playground: Playground) -> Usage:
-    """Read the user and system time of every node's process from /proc."""
-    cpu = {}
-    for node in playground.nodes:
-        if node.pid is not None:
-            fields = Path(f"/proc/{node.pid}/stat").read_text().rpartition(")")[2].split()
-            cpu[node.name] = (int(fields[11]) + int(fields[12])) / CLOCK_TICKS
+    """Read the CPU time of every running node."""
+    cpu = {node.name: process_cpu_s(node.pid) for node in playground.nodes if node.pid is not None}
     return Usage(time.monotonic(), cpu)
 
 
 def memory_mib(playground: Playground) -> dict[str, dict[str, float]]:
-    """Return the resident, private, file-mapped and peak memory of each node's process in MiB."""
-    found = {}
-    for node in playground.nodes:
-        if node.pid is not None:
-            lines = dict(
-                line.split(":", 1)
-                for line in Path(f"/proc/{node.pid}/status").read_text().splitlines()
-                if ":" in line
-            )
-            found[node.name] = {
-                label: round(int(lines[field].split()[0]) / 1024, 1)
-                for label, field in (
-                    ("resident", "VmRSS"),
-                    ("private", "RssAnon"),
-                    ("mapped", "RssFile"),
-                    ("peak", "VmHWM"),
-                )
-            }
-    return found
+    """Return `process_memory_mib` for every running node."""
+    return {node.name: process_memory_mib(node.pid) for node in playground.nodes if node.pid is not None}
 
 
 def disk_mib(playground: Playground) -> dict[str, float]:

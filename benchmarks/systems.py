@@ -11,17 +11,23 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 import tempfile
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Any, ClassVar
 
 import grpc
 from loaders import WARM_UP_S, build_grpcload
+from measure import kvctl
 
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc
+from kvcommon.credentials import ANY_NODE, DIRECTORY_VARIABLE, Credentials
+from kvcommon.hashing import shard_of
+from kvctl.ca import CertificateAuthority
 from kvctl.playground.cluster import Playground, free_base_port
 
 KEYS = [b"bench/%03d/key-%06d" % (number % 100, number) for number in range(1_000)]
@@ -30,7 +36,7 @@ GET_STRONG = "strong get"
 PUT_EVENTUAL = "eventual put"
 GET_EVENTUAL = "eventual get"
 SETTLED_S = 8.0
-"""The time after a start until every shard is led by its preferred node."""
+"""The longest time after a start until every shard is led by its preferred node."""
 
 
 class System(ABC):
@@ -41,6 +47,8 @@ class System(ABC):
     """The gRPC method of each operation."""
     tails: ClassVar[Mapping[str, str]] = {}
     """The hex-encoded bytes to append to the requests of each operation."""
+    credentials: Path | None = None
+    """The directory with the client's certificate, or None if the cluster does not use TLS."""
 
     @abstractmethod
     def leaders(self, keys: Iterable[bytes]) -> dict[bytes, str]:
@@ -62,6 +70,22 @@ class System(ABC):
     @abstractmethod
     def addresses(self) -> list[str]:
         """The addresses of all nodes."""
+
+    @property
+    @abstractmethod
+    def pids(self) -> list[int]:
+        """The process ids of all nodes."""
+
+    def channel(self, address: str) -> grpc.Channel:
+        """Open a channel to a node."""
+        if self.credentials is None:
+            return grpc.insecure_channel(address)
+        user = Credentials.read(self.credentials)
+        return grpc.secure_channel(
+            address,
+            grpc.ssl_channel_credentials(user.ca_certs, user.private_key, user.cert_chain),
+            [("grpc.ssl_target_name_override", ANY_NODE)],
+        )
 
     def load(
         self, operation: str, connections: int, in_flight: int, seconds: float, value: int, *more: str
@@ -108,7 +132,17 @@ class System(ABC):
 
 
 class Kvnode(System):
-    """A kvnode cluster that runs this checkout's code, which is compiled if `make compiled` was run."""
+    """A kvnode cluster.
+
+    Args:
+        nodes: The number of nodes.
+        shards: The number of shards.
+        python: The command that starts the nodes' interpreter. The default runs this checkout's code, which
+            is compiled if `make compiled` was run.
+        transport: The value of `node.transport`, or None for the default.
+        tls_prefix: If this is set, the cluster uses mutual TLS, and the client is a user whose role may read
+            and write only this prefix.
+    """
 
     name = "kvnode"
     paths: ClassVar[Mapping[str, str]] = {
@@ -124,32 +158,83 @@ class Kvnode(System):
         GET_EVENTUAL: "1001",
     }
 
-    def __init__(self, nodes: int = 3, shards: int = 8) -> None:
+    def __init__(
+        self,
+        nodes: int = 3,
+        shards: int = 8,
+        *,
+        python: Sequence[str] = (sys.executable,),
+        transport: str | None = None,
+        tls_prefix: str = "",
+    ) -> None:
         self._directory = Path(tempfile.mkdtemp(prefix="kvnode-bench-"))
-        self.playground = Playground.create(
-            self._directory / "cluster", nodes, free_base_port(nodes), shards=shards
-        )
-        self.playground.up()
-        time.sleep(SETTLED_S if nodes > 1 else 0.5)
         self._killed = ""
+        self.playground = Playground.create(
+            self._directory / "cluster",
+            nodes,
+            free_base_port(nodes),
+            shards=shards,
+            transport=transport,
+            settings={"security.credentials": "tls"} if tls_prefix else None,
+            command=[*python, "-m", "kvnode", "run", "--config", "{config}"],
+        )
+        try:
+            if tls_prefix:
+                self._start_with_tls(tls_prefix)
+            else:
+                self.playground.up()
+            self._wait_for_preferred_leaders()
+        except BaseException:
+            self.close()
+            raise
+
+    def _start_with_tls(self, prefix: str) -> None:
+        authority = CertificateAuthority.create(self._directory / "certificates")
+        for node in self.playground.nodes:
+            node.config_path.with_name("tls").symlink_to(authority.issue("node", node.name))
+        # The playground and kvctl take the administrator's credentials from the environment.
+        os.environ[DIRECTORY_VARIABLE] = str(authority.directory / "admin")
+        try:
+            self.playground.up()
+            kvctl(self.playground, "role", "set", "bench", "--write", prefix)
+            kvctl(self.playground, "user", "set", "bench", "bench")
+        finally:
+            del os.environ[DIRECTORY_VARIABLE]
+        self.credentials = authority.issue("user", "bench")
+
+    def _wait_for_preferred_leaders(self) -> None:
+        deadline = time.monotonic() + SETTLED_S
+        while time.monotonic() < deadline:
+            time.sleep(0.5)
+            if all(shard.leader == shard.replicas[0] for shard in self._topology().shards):
+                return
+
+    def _topology(self) -> cluster_pb2.TopologyResponse:
+        alive = next(node for node in self.playground.nodes if node.name != self._killed)
+        with self.channel(alive.address) as channel:
+            return cluster_pb2_grpc.ClusterStub(channel).Topology(cluster_pb2.TopologyRequest(), timeout=5)
 
     @property
     def addresses(self) -> list[str]:
         return [node.address for node in self.playground.nodes]
 
+    @property
+    def pids(self) -> list[int]:
+        return [node.pid for node in self.playground.nodes if node.pid is not None]
+
     def leaders(self, keys: Iterable[bytes]) -> dict[bytes, str]:
-        alive = next(node for node in self.playground.nodes if node.name != self._killed)
-        with grpc.insecure_channel(alive.address) as channel:
-            stub = cluster_pb2_grpc.ClusterStub(channel)
-            return {key: stub.Locate(cluster_pb2.LocateRequest(key=key), timeout=5).leader for key in keys}
+        addresses = {node.name: node.address for node in self.playground.nodes}
+        for _ in range(200):
+            shards = self._topology().shards
+            if all(shard.leader for shard in shards):
+                by_shard = [addresses[shard.leader] for shard in shards]
+                return {key: by_shard[shard_of(key, len(by_shard))] for key in keys}
+            time.sleep(0.1)
+        raise SystemExit("a shard of kvnode has no leader after 20 s")
 
     def terms(self) -> int:
         """Return the sum of the Raft terms of all shards, which grows with every election."""
-        with grpc.insecure_channel(self.addresses[0]) as channel:
-            topology = cluster_pb2_grpc.ClusterStub(channel).Topology(
-                cluster_pb2.TopologyRequest(), timeout=5
-            )
-        return sum(shard.term for shard in topology.shards)
+        return sum(shard.term for shard in self._topology().shards)
 
     def kill(self, address: str) -> None:
         self._killed = next(node.name for node in self.playground.nodes if node.address == address)
@@ -219,6 +304,10 @@ class Etcd(System):
     def addresses(self) -> list[str]:
         return [self._address(number) for number in range(3)]
 
+    @property
+    def pids(self) -> list[int]:
+        return [process.pid for process in self._processes]
+
     def _leader(self) -> str:
         for _ in range(200):
             for address in self.addresses:
@@ -259,6 +348,18 @@ class Etcd(System):
 def etcd_program() -> str | None:
     """Return the path of etcd from the ETCD variable or from PATH, or None if it is not installed."""
     return shutil.which(os.environ.get("ETCD") or "etcd")
+
+
+def field(number: int, value: int | bytes) -> bytes:
+    """Encode a varint or length-delimited protobuf field. The project has no generated classes for etcd."""
+    if isinstance(value, int):
+        return _varint(number << 3) + _varint(value)
+    return _varint(number << 3 | 2) + _varint(len(value)) + value
+
+
+@cache
+def _varint(value: int) -> bytes:
+    return bytes([value]) if value < 128 else bytes([value & 127 | 128]) + _varint(value >> 7)
 
 
 def fields_of(raw: bytes) -> dict[int, Any]:

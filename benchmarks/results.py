@@ -1,0 +1,216 @@
+"""Summarizes the results of `make bench` and formats them for docs/performance.md. It performs no I/O.
+
+The results describe the run and have one row per workload. A row names its `cluster` and its `baseline`,
+which is None if it has none. Its `rounds` map each of the two to the figures of every round.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import statistics
+import textwrap
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+RESULTS = Path(__file__).resolve().with_name("results.json")
+THROUGHPUT_CHART = "performance-throughput.svg"
+LATENCY_CHART = "performance-latency.svg"
+GROUPS = ("core", "further", "single", "tls", "grpcio")
+CLUSTER_LABELS = {
+    "kvnode": "kvnode",
+    "etcd": "etcd",
+    "tls": "kvnode with TLS",
+    "grpcio": "kvnode with grpcio",
+}
+_MARKED = re.compile(r"<!-- bench: ([\w-]+) -->\n.*?<!-- /bench -->", re.DOTALL)
+
+Row = Mapping[str, Any]
+
+
+class Figure(NamedTuple):
+    """A typical value and the range around it."""
+
+    value: float
+    low: float
+    high: float
+
+    def text(self, prefix: str = "") -> str:
+        """Format the figure as, for example, "1,230 (1,100–1,310)"."""
+        return f"{prefix}{rounded(self.value)} ({rounded(self.low)}–{rounded(self.high)})"
+
+
+def rounded(value: float) -> str:
+    """Format a value with three significant digits, but at most two decimals."""
+    value = float(f"{value:.3g}") if value >= 1 else value
+    return f"{value:,.{2 - min(2, int(math.log10(max(1, value))))}f}"
+
+
+def values(row: Row, cluster: str, metric: str) -> list[float]:
+    """Return a metric of one cluster for every round."""
+    return [one[metric] for one in row["rounds"][cluster]]
+
+
+def spread(samples: Sequence[float]) -> Figure:
+    """Return the median, the minimum and the maximum."""
+    return Figure(statistics.median(samples), min(samples), max(samples))
+
+
+def quotient(dividends: Sequence[float], divisors: Sequence[float]) -> Figure:
+    """Return the ratio of the medians, and the lowest and highest ratio within a round."""
+    by_round = [dividend / divisor for dividend, divisor in zip(dividends, divisors, strict=True)]
+    return Figure(statistics.median(dividends) / statistics.median(divisors), min(by_round), max(by_round))
+
+
+def ratio(row: Row, metric: str = "per_second") -> Figure:
+    """Return a metric of the cluster under test as a multiple of the baseline's."""
+    return quotient(values(row, row["cluster"], metric), values(row, row["baseline"], metric))
+
+
+def against_etcd(rows: Iterable[Row]) -> list[Row]:
+    """Return the rows that were measured in turns with etcd."""
+    return [row for row in rows if row["baseline"] == "etcd"]
+
+
+def geometric_mean(rows: Iterable[Row]) -> Figure | None:
+    """Return the geometric means of the core workloads' ratios and of their bounds, if there are any."""
+    ratios = [ratio(row) for row in against_etcd(rows) if row["group"] == "core"]
+    return Figure(*map(statistics.geometric_mean, zip(*ratios, strict=True))) if ratios else None
+
+
+def progress_line(row: Row) -> str:
+    """Format the medians of a row for the terminal."""
+    parts = [f"{row['name']:34}"]
+    for cluster in row["rounds"]:
+        rate, p50, p99, cpu = (
+            statistics.median(values(row, cluster, metric))
+            for metric in ("per_second", "p50_ms", "p99_ms", "cpu_us")
+        )
+        failed = sum(values(row, cluster, "failed"))
+        parts.append(
+            f"{cluster:6} {rate:7,.0f}/s p50 {p50:6.2f} p99 {p99:6.1f} ms {cpu:6,.0f} µs {failed} failed"
+        )
+    return " | ".join([*parts, ratio(row).text("×")] if row["baseline"] else parts)
+
+
+def sections(results: Mapping[str, Any]) -> dict[str, str]:
+    """Return the Markdown for each marked section of the page."""
+    rows = results["rows"]
+    mean = geometric_mean(rows)
+    return {
+        "run": _paragraph(
+            f"The figures are from one run on {results['day']}, on {results['cores']} cores, with "
+            f"{results['rounds']} rounds of {results['seconds']:g} s per workload and system. kvnode is "
+            f"commit `{results['commit']}`, {results['kvnode']}, and etcd is version {results['etcd']}."
+        ),
+        "throughput-chart": f"![The throughput of kvnode as a multiple of etcd's]({THROUGHPUT_CHART})",
+        "latency-chart": f"![The p50 and p99 latency of kvnode and etcd]({LATENCY_CHART})",
+        "mean": f"The geometric mean of the core workloads' ratios is **{mean.text('×')}**." if mean else "",
+        "etcd-faster": _etcd_faster(rows),
+        "latency": _latency_table([row for row in rows if row["group"] != "single"]),
+        "single-latency": _latency_table([row for row in rows if row["group"] == "single"]),
+        "transaction-latency": _transaction_latency(rows),
+        "memory": _memory_table(rows),
+    } | {group: _throughput_table([row for row in rows if row["group"] == group]) for group in GROUPS}
+
+
+def refresh(page: str, generated: Mapping[str, str]) -> str:
+    """Replace the text between each `<!-- bench: NAME -->` and the next `<!-- /bench -->`.
+
+    Raises:
+        ValueError: The page does not have exactly one marked section for each name.
+    """
+    marked = sorted(_MARKED.findall(page))
+    if marked != sorted(generated):
+        raise ValueError(f"the page marks the sections {marked}, but it must mark {sorted(generated)}")
+    return _MARKED.sub(lambda at: f"<!-- bench: {at[1]} -->\n\n{generated[at[1]]}\n\n<!-- /bench -->", page)
+
+
+def _paragraph(text: str) -> str:
+    return textwrap.fill(text, 110, break_on_hyphens=False)
+
+
+def _table(heads: Sequence[str], lines: Iterable[Sequence[str]]) -> str:
+    alignment = ["---", *["---:"] * (len(heads) - 1)]
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in (heads, alignment, *lines))
+
+
+def _cell(row: Row, side: str, metric: str) -> str:
+    return spread(values(row, row[side], metric)).text() if row[side] else "–"
+
+
+def _failures(row: Row, side: str) -> str:
+    return f"{sum(values(row, row[side], 'failed')):,}" if row[side] else "–"
+
+
+def _throughput_table(rows: Sequence[Row]) -> str:
+    is_plaintext_baseline = any(row["baseline"] == "kvnode" for row in rows)
+    ours, theirs = ("TLS", "plaintext") if is_plaintext_baseline else ("kvnode", "etcd")
+    heads = ["Workload", "Ratio", f"Requests/s, {ours}", f"Requests/s, {theirs}", f"CPU µs, {ours}"]
+    return _table(
+        [*heads, f"Failed, {ours}", f"Failed, {theirs}"],
+        (
+            [
+                row["name"],
+                ratio(row).text("×") if row["baseline"] else "–",
+                _cell(row, "cluster", "per_second"),
+                _cell(row, "baseline", "per_second"),
+                _cell(row, "cluster", "cpu_us"),
+                _failures(row, "cluster"),
+                _failures(row, "baseline"),
+            ]
+            for row in rows
+        ),
+    )
+
+
+def _latency_table(rows: Sequence[Row]) -> str:
+    lines = []
+    for row in rows:
+        cells = [row["name"]]
+        for metric in ("p50_ms", "p99_ms"):
+            cells.append(_cell(row, "cluster", metric))
+            cells.append(_cell(row, "baseline", metric) if row["baseline"] == "etcd" else "–")
+        lines.append(cells)
+    return _table(["Workload", "p50 ms, kvnode", "p50 ms, etcd", "p99 ms, kvnode", "p99 ms, etcd"], lines)
+
+
+def _transaction_latency(rows: Sequence[Row]) -> str:
+    by_name = {row["name"]: row for row in rows}
+    transaction = by_name.get("transaction, two keys, one caller")
+    put = by_name.get("put, one caller")
+    if transaction is None or put is None:
+        return ""
+    factor = quotient(values(transaction, "kvnode", "p50_ms"), values(put, "kvnode", "p50_ms"))
+    return (
+        f"With one caller, the p50 of kvnode's two-key transaction is **{factor.text('×')}** that of its put."
+    )
+
+
+def _memory_table(rows: Sequence[Row]) -> str:
+    samples: dict[str, list[float]] = {}
+    for row in rows:
+        for cluster, rounds in row["rounds"].items():
+            if row["group"] == "core" or cluster in ("tls", "grpcio"):
+                samples.setdefault(cluster, []).extend(mib for one in rounds for mib in one["anonymous_mib"])
+    lines = ([CLUSTER_LABELS[cluster], spread(found).text()] for cluster, found in samples.items())
+    return _table(["Cluster", "Anonymous memory per node, MiB"], lines) if samples else ""
+
+
+def _etcd_faster(rows: Sequence[Row]) -> str:
+    lines = []
+    for row in sorted(against_etcd(rows), key=ratio):
+        throughput = ratio(row)
+        p99 = ratio(row, "p99_ms")
+        findings = []
+        if throughput.value < 1:
+            findings.append(f"{throughput.text('×')} of etcd's throughput")
+        if p99.value > 1:
+            findings.append(f"{p99.text('×')} of etcd's p99 latency")
+        if findings:
+            lines.append(f"- **{row['name']}**: kvnode has {' and '.join(findings)}.")
+    return (
+        "\n".join(lines)
+        or "In this run, etcd had neither a higher throughput nor a lower p99 in any workload."
+    )

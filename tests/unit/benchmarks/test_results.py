@@ -1,0 +1,89 @@
+"""Tests the summary of `make bench` and the refresh of the marked sections in docs/performance.md."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from benchmarks.results import Figure, geometric_mean, ratio, refresh, rounded, sections
+from tests.support.source_files import ROOT
+
+
+def rounds(*rates: float, **more: Any) -> list[dict[str, Any]]:
+    defaults = {"p50_ms": 1.0, "p99_ms": 5.0, "failed": 0, "cpu_us": 100.0, "anonymous_mib": [50.0] * 3}
+    return [defaults | {"per_second": rate} | more for rate in rates]
+
+
+def row(name: str, ours: list[Any], theirs: list[Any] | None, **more: Any) -> dict[str, Any]:
+    found = {"name": name, "group": "core", "cluster": "kvnode", "baseline": theirs and "etcd"} | more
+    return found | {"rounds": {found["cluster"]: ours} | ({found["baseline"]: theirs} if theirs else {})}
+
+
+def generate(*rows: dict[str, Any]) -> dict[str, str]:
+    run = {"day": "2030-01-02", "commit": "abc", "kvnode": "compiled", "etcd": "3.5", "cores": 2}
+    return sections(run | {"rounds": 3, "seconds": 1.5, "rows": rows})
+
+
+def test_ratio_divides_medians_and_takes_spread_from_paired_rounds() -> None:
+    assert ratio(row("put", rounds(100, 300, 200), rounds(200, 100, 50))) == Figure(2.0, 0.5, 4.0)
+
+
+def test_geometric_mean_covers_only_core_workloads() -> None:
+    rows = [
+        row("put", rounds(800), rounds(100)),
+        row("get", rounds(50), rounds(100)),
+        row("batch", rounds(1), rounds(100), group="further"),
+    ]
+    assert geometric_mean(rows) == pytest.approx((2, 2, 2))
+
+
+@pytest.mark.parametrize(
+    ("value", "text"), [(0.114, "0.11"), (1.5, "1.50"), (9.996, "10.0"), (355.4, "355"), (25_852, "25,900")]
+)
+def test_figures_have_at_most_three_significant_digits(value: float, text: str) -> None:
+    assert rounded(value) == text
+
+
+def test_list_names_only_workloads_in_which_etcd_is_faster() -> None:
+    generated = generate(
+        row("put", rounds(200), rounds(100)),
+        row("get", rounds(200, p99_ms=15.0), rounds(100)),
+        row("range", rounds(50), rounds(100)),
+        row("put, TLS", rounds(50), rounds(100), group="tls", cluster="tls", baseline="kvnode"),
+    )
+    assert generated["etcd-faster"].splitlines() == [
+        "- **range**: kvnode has ×0.50 (0.50–0.50) of etcd's throughput.",
+        "- **get**: kvnode has ×3.00 (3.00–3.00) of etcd's p99 latency.",
+    ]
+
+
+def test_row_without_baseline_shows_its_spread_and_total_failures() -> None:
+    table = generate(row("increment", rounds(30, 10, 20, failed=2), None, group="further"))["further"]
+    assert table.splitlines()[-1] == "| increment | – | 20.0 (10.0–30.0) | – | 100 (100–100) | 6 | – |"
+
+
+def test_transaction_latency_is_relative_to_put_of_one_caller() -> None:
+    generated = generate(
+        row("put, one caller", rounds(1, p50_ms=2.0), rounds(1), group="single"),
+        row("transaction, two keys, one caller", rounds(1, p50_ms=5.0), rounds(1), group="single"),
+    )
+    assert "×2.50" in generated["transaction-latency"]
+
+
+def test_refresh_replaces_only_marked_text() -> None:
+    page = "A\n<!-- bench: one -->\nold\n<!-- /bench -->\nB\n<!-- bench: two -->\n<!-- /bench -->\nC"
+    assert refresh(page, {"one": "1", "two": "2"}) == (
+        "A\n<!-- bench: one -->\n\n1\n\n<!-- /bench -->\nB\n<!-- bench: two -->\n\n2\n\n<!-- /bench -->\nC"
+    )
+
+
+def test_refresh_rejects_missing_end_marker_instead_of_deleting_prose() -> None:
+    page = "<!-- bench: one -->\nProse.\n<!-- bench: two -->\n<!-- /bench -->"
+    with pytest.raises(ValueError, match="must mark"):
+        refresh(page, {"one": "1", "two": "2"})
+
+
+def test_performance_page_marks_every_generated_section() -> None:
+    page = (ROOT / "docs" / "performance.md").read_text(encoding="utf-8")
+    assert "2030-01-02" in refresh(page, generate())
