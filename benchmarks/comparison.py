@@ -29,6 +29,7 @@ class Clusters:
 
     def get(self, name: str) -> System | None:
         """Return a cluster that holds the initial keys, or None for etcd if it is not installed."""
+        began = time.monotonic()
         if name not in self._running and (system := self._start(name)):
             try:
                 fill(system)
@@ -37,6 +38,7 @@ class Clusters:
                 system.close()
                 raise
             self._running[name] = system
+            print(f"Started and filled the cluster {name} in {time.monotonic() - began:.0f} s.", flush=True)
         return self._running.get(name)
 
     def _start(self, name: str) -> System | None:

@@ -127,8 +127,8 @@ def refresh(page: str, generated: Mapping[str, str]) -> str:
     return _MARKED.sub(lambda at: f"<!-- bench: {at[1]} -->\n\n{generated[at[1]]}\n\n<!-- /bench -->", page)
 
 
-def _paragraph(text: str) -> str:
-    return textwrap.fill(text, 110, break_on_hyphens=False)
+def _paragraph(text: str, indent: str = "") -> str:
+    return textwrap.fill(text, 110, subsequent_indent=indent, break_on_hyphens=False)
 
 
 def _table(heads: Sequence[str], lines: Iterable[Sequence[str]]) -> str:
@@ -209,7 +209,7 @@ def _etcd_faster(rows: Sequence[Row]) -> str:
         if p99.value > 1:
             findings.append(f"{p99.text('×')} of etcd's p99 latency")
         if findings:
-            lines.append(f"- **{row['name']}**: kvnode has {' and '.join(findings)}.")
+            lines.append(_paragraph(f"- **{row['name']}**: kvnode has {' and '.join(findings)}.", "  "))
     return (
         "\n".join(lines)
         or "In this run, etcd had neither a higher throughput nor a lower p99 in any workload."

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 from loaders import Failed
@@ -270,20 +271,26 @@ def fill(system: System) -> None:
     keys_by_leader: dict[str, list[bytes]] = {}
     for name, leader in system.leaders(_consecutive(0, KEYS)).items():
         keys_by_leader.setdefault(leader, []).append(name)
-    for leader, keys in keys_by_leader.items():
-        batches = [keys[first : first + PAGE_KEYS] for first in range(0, len(keys), PAGE_KEYS)]
-        if isinstance(system, Etcd):
-            _send(system, leader, "/etcdserverpb.KV/Txn", map(_etcd_put_batch, batches))
-            grants = (field(1, 3_600) + field(2, lease) for lease in range(1, ETCD_LEASES + 1))
-            _send(system, leader, "/etcdserverpb.Lease/LeaseGrant", grants)
-        else:
-            requests = (_put_batch(batch).SerializeToString() for batch in batches)
-            responses = _send(system, leader, "/kvapi.v1.KV/Batch", requests)
-            if not all(_has_no_errors(kv_pb2.BatchResponse.FromString(raw)) for raw in responses):
-                raise Failed(f"{leader} rejected some of the initial keys; retry on an idle machine")
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(partial(_fill_node, system), keys_by_leader.keys(), keys_by_leader.values()))
+
+
+def _fill_node(system: System, leader: str, keys: list[bytes]) -> None:
+    batches = [keys[first : first + PAGE_KEYS] for first in range(0, len(keys), PAGE_KEYS)]
+    if isinstance(system, Etcd):
+        _send(system, leader, "/etcdserverpb.KV/Txn", map(_etcd_put_batch, batches))
+        grants = (field(1, 3_600) + field(2, lease) for lease in range(1, ETCD_LEASES + 1))
+        _send(system, leader, "/etcdserverpb.Lease/LeaseGrant", grants)
+    else:
+        requests = (_put_batch(batch).SerializeToString() for batch in batches)
+        responses = _send(system, leader, "/kvapi.v1.KV/Batch", requests)
+        if not all(_has_no_errors(kv_pb2.BatchResponse.FromString(raw)) for raw in responses):
+            raise Failed(f"{leader} rejected some of the initial keys; retry on an idle machine")
 
 
 def _send(system: System, address: str, path: str, requests: Iterable[bytes]) -> list[bytes]:
-    with system.channel(address) as channel, ThreadPoolExecutor(2) as pool:
+    # Three kvnode leaders are filled at the same time, whereas etcd has only one.
+    callers = 8 if isinstance(system, Etcd) else 2
+    with system.channel(address) as channel, ThreadPoolExecutor(callers) as pool:
         call = channel.unary_unary(path)
         return list(pool.map(lambda request: call(request, timeout=30), requests))
