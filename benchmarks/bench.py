@@ -173,7 +173,7 @@ def main() -> int:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=1.5, help="duration of each measurement")
+    parser.add_argument("--seconds", type=float, default=1.2, help="duration of each measurement")
     parser.add_argument(
         "--only", action="append", metavar="PATTERN", help="a workload's name or a glob; can be repeated"
     )
