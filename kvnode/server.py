@@ -25,8 +25,6 @@ from kvapi.v1 import (
 )
 from kvnode.api.access_service import AccessService
 from kvnode.api.auth.interceptor import AuthInterceptor
-from kvnode.api.watch_handler import serve_watches
-from kvnode.security.principal import CALLER
 from kvnode.api.backup_service import BackupService
 from kvnode.api.cluster_service import ClusterService
 from kvnode.api.diagnostics import DiagnosticsHandlers
@@ -40,11 +38,13 @@ from kvnode.api.status import StatusHandlers
 from kvnode.api.topology import TopologyHandlers
 from kvnode.api.transaction_admin import TransactionAdmin
 from kvnode.api.validation.malformed import DecodingServer
+from kvnode.api.watch_handler import serve_watches
 from kvnode.metrics import collectors
 from kvnode.metrics.registry import Metrics
 from kvnode.node import Node
 from kvnode.peer.rpcs import PEER_RPCS
 from kvnode.security.authenticator import Authenticator
+from kvnode.security.principal import CALLER
 from kvnode.types import Seconds
 
 CLOSE_MAX: Seconds = 0.5
@@ -186,7 +186,9 @@ def add_services(
     """
 
     def watch(requests: Any, context: Any) -> Any:
-        return serve_watches(node.serving.watches, node.core.shard_map.shards, requests, context, CALLER.get().user)
+        return serve_watches(
+            node.serving.watches, node.core.shard_map.shards, requests, context, CALLER.get().user
+        )
 
     safe: Any = DecodingServer(server)
     access = AccessService(node.membership.controller, _map_change_client(node), node.serving.proposer)

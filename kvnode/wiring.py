@@ -14,9 +14,13 @@ from functools import partial
 from kvapi.v1 import gossip_pb2, members_pb2, message_pb2, replication_pb2
 from kvnode.api.admission import AdmissionController
 from kvnode.api.kv_service import KvService
+from kvnode.api.lease_handlers import LeaseHandlers
+from kvnode.api.relayed import RelayedMethods
 from kvnode.api.validation.peer import PeerValidator
 from kvnode.backup.coordinator import BackupCoordinator
 from kvnode.backup.participant import BackupParticipant
+from kvnode.concurrency.contention_queue import ContentionQueue
+from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.config.settings import Config
 from kvnode.environment import Environment
 from kvnode.leases.lessor import Lessor
@@ -40,30 +44,26 @@ from kvnode.peer.leader_balancer import LeaderBalancer
 from kvnode.peer.leadership_transfer import LeadershipTransfer
 from kvnode.peer.liveness import Liveness, StatusPublisher
 from kvnode.peer.outbox import PeerOutbox
+from kvnode.peer.relay import Relay
 from kvnode.peer.scrubber import Scrubber
 from kvnode.peer.snapshots import Snapshots
 from kvnode.peer.transport import CheckedTransport, Transport
 from kvnode.protocol.failure_detection import FailureDetectionSettings, FailureDetector
 from kvnode.protocol.gossip import Gossip, GossipSettings
 from kvnode.protocol.placement.cluster_map import ClusterMap, peers_in
+from kvnode.routing.forwarder import Forwarder
 from kvnode.routing.leader_client import LeaderClient, send_in_task
 from kvnode.routing.local_replicas import LocalReplicas
-from kvnode.routing.proposer import Proposer
-from kvnode.api.lease_handlers import LeaseHandlers
-from kvnode.api.relayed import RelayedMethods
-from kvnode.concurrency.contention_queue import ContentionQueue
-from kvnode.concurrency.lock_wait_queue import LockWaitQueue
-from kvnode.peer.relay import Relay
-from kvnode.routing.forwarder import Forwarder
 from kvnode.routing.operation import Services
 from kvnode.routing.planner import Planner
+from kvnode.routing.proposer import Proposer
 from kvnode.routing.read_index import ReadIndexes
 from kvnode.routing.responses import Responses
-from kvnode.runtime.deadlines import Deadlines
 from kvnode.routing.router import Router
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.clock import ClockBoundWriter, NodeClock
 from kvnode.runtime.compaction import COMPACTION_SHARE, Compaction
+from kvnode.runtime.deadlines import Deadlines
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.event_log import ClusterEventLog
 from kvnode.runtime.flusher import Flusher
@@ -412,7 +412,9 @@ class Serving:
     kv: KvService
 
 
-def _build_routing(core: Core, storage: Storage, peers: Peers, push: Callable[[Shard, Txn], None]) -> Services:
+def _build_routing(
+    core: Core, storage: Storage, peers: Peers, push: Callable[[Shard, Txn], None]
+) -> Services:
     me = core.me.node
     now = core.clock.now
     driver = storage.driver
@@ -435,7 +437,14 @@ def _build_routing(core: Core, storage: Storage, peers: Peers, push: Callable[[S
     planner = Planner(me, shard_map, replicas, locks, detector.routable, driver.time)
     forwarder = Forwarder(me, shard_map, peers.relay, peers.deadlines, driver.time)
     local = LocalReplicas(
-        me, driver, replicas, proposer, read_indexes, responses, locks, lambda peer: not detector.suspected(peer)
+        me,
+        driver,
+        replicas,
+        proposer,
+        read_indexes,
+        responses,
+        locks,
+        lambda peer: not detector.suspected(peer),
     )
     return Services(
         driver=driver,
@@ -598,7 +607,9 @@ def build_peer_handler(
 ) -> PeerHandler:
     """Build the handler that dispatches each peer request to the subsystem that serves it."""
     relayed = RelayedMethods(
-        serving.kv, serving.two_phase.participants, lambda sender, request: handler.fast_handler.validate(sender, request)
+        serving.kv,
+        serving.two_phase.participants,
+        lambda sender, request: handler.fast_handler.validate(sender, request),
     )
     handler: PeerHandler = PeerHandler(
         storage.driver,

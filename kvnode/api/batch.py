@@ -1,7 +1,7 @@
 """The operation for `KV.Batch`, which runs independent operations concurrently.
 
-All operations start in the same loop iteration. Those for one shard therefore share a WAL write and an append,
-and those for one peer are forwarded in one message.
+All operations start in the same loop iteration. Those for one shard therefore share a WAL write and an
+append, and those for one peer are forwarded in one message.
 """
 
 from __future__ import annotations

@@ -60,7 +60,9 @@ class AwaitedCall(ClientCall):
     def __init__(self, context: Any, loop: asyncio.AbstractEventLoop) -> None:
         remaining = context.time_remaining()
         deadline = None if remaining is None else loop.time() + remaining
-        super().__init__(context.auth_context(), context.invocation_metadata() or (), context.peer(), deadline)
+        super().__init__(
+            context.auth_context(), context.invocation_metadata() or (), context.peer(), deadline
+        )
         self.outcome: asyncio.Future[tuple[bytes | KvnodeError, Trailers]] = loop.create_future()
         """The serialized response or the error, and the trailing metadata."""
 

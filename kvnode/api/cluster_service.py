@@ -126,7 +126,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
         context: grpc.aio.ServicerContext[Any, Any],
     ) -> Response:
         instrumentation = self.instrumentation
-        headers = headers_of(context.invocation_metadata())  # type: ignore[arg-type]
+        headers = headers_of(context.invocation_metadata())
         name = "cluster." + type(request).__name__.removesuffix("Request")
         timeline = instrumentation.start(name, 0, headers, context.peer())
         make_current(timeline)

@@ -135,7 +135,7 @@ class KvService:
             request.start()
 
     def operation_for(self, request: Any, context: RequestContext) -> Operation:
-        """Validate a request, and return the operation that serves it. Raise a `KvnodeError` if it is invalid."""
+        """Validate a request, and return its operation. Raise a `KvnodeError` if it is invalid."""
         services = self.services
         shard_map = services.shard_map
         proposer = services.proposer
@@ -174,7 +174,9 @@ class KvService:
         if isinstance(request, BatchRequest):
             kv.check_batch(request)
             return Batch(services, context, request, self.operation_for, self.instrumentation)
-        serve = services.router.operation if isinstance(request, kv_pb2.OperationRequest) else self._leases.serve
+        serve = (
+            services.router.operation if isinstance(request, kv_pb2.OperationRequest) else self._leases.serve
+        )
         return CoroutineOperation(services, context, partial(serve, request, context))
 
 

@@ -89,4 +89,6 @@ def may_write(request: Any) -> bool:
         operations = request.then + request.otherwise
     else:
         return isinstance(request, WRITE_REQUESTS)
-    return any(item.put is not None or item.delete is not None or item.increment is not None for item in operations)
+    return any(
+        item.put is not None or item.delete is not None or item.increment is not None for item in operations
+    )

@@ -11,7 +11,6 @@ import grpc
 from google.protobuf.message import DecodeError
 
 import kvwire
-
 from kvnode import limits
 from kvnode.api.peer_streams import PeerStreams
 from kvnode.codec.messages import RelayRequest, RelayResponse

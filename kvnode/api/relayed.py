@@ -42,8 +42,8 @@ class RelayedMethods:
         return found
 
     def _forwarded(self, method: methods.Method, call: RelayedCall, message: bytes) -> None:
-        # Only the entry node knows the user, and has authorized the request. It also decides about the response
-        # to a write if the rules change later.
+        # Only the entry node knows the user, and has authorized the request. It also decides about the
+        # response to a write if the rules change later.
         call.check_access_rules()
         call.hops = max(call.hops, 1)
         if self._kv.admit(method, call, ""):
@@ -53,12 +53,16 @@ class RelayedMethods:
 
     def _read_index(self, call: RelayedCall, message: bytes) -> None:
         request: ReadIndexRequest = _parse(ReadIndexRequest.decode, message)
-        _start(ConfirmReadIndex(self._kv.services, RequestContext(self._deadline_of(call)), request.shard), call)
+        _start(
+            ConfirmReadIndex(self._kv.services, RequestContext(self._deadline_of(call)), request.shard), call
+        )
 
     def _two_phase_commit(self, decode: Callable[[bytes], Any], call: RelayedCall, message: bytes) -> None:
         request = _parse(decode, message)
         self._validate(call.sender, request)
-        _start(self._participants.operation(request, self._deadline_of(call), call.headers.remote_span()), call)
+        _start(
+            self._participants.operation(request, self._deadline_of(call), call.headers.remote_span()), call
+        )
 
     def _deadline_of(self, call: RelayedCall) -> Seconds:
         latest = self._kv.services.driver.time() + limits.REQUEST_WAIT_S_MAX

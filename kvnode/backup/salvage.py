@@ -12,16 +12,16 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from kvapi.v1 import backup_peer_pb2, members_pb2, replication_pb2
+from kvapi.v1 import members_pb2
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
 from kvnode.backup.coordinator import header_of
-from kvnode.backup.shard_snapshot import ShardSnapshot
+from kvnode.backup.shard_snapshot import ShardSnapshot, commit_of
 from kvnode.codec.messages import Command, PrepareCommand
 from kvnode.errors import Corrupt, UnusableDirectory
 from kvnode.invariant import InvariantViolated
 from kvnode.protocol.clock import BOUND_AHEAD_MS
 from kvnode.protocol.raft.log import RaftLog
-from kvnode.protocol.two_phase_commit.messages import id_of, txn_of
+from kvnode.protocol.two_phase_commit.messages import txn_of
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.runtime.wal_replay import Identity, Recovered
 from kvnode.shard.evaluate import written_keys
@@ -165,9 +165,7 @@ class Salvage:
         """Yield the keys of all shards."""
         prepared = (txn for shard in self._shards.values() for txn in shard.machine.transactions.prepared)
         commits = [
-            backup_peer_pb2.CommittedTransaction(
-                transaction=id_of(txn), succeeded=outcome.succeeded, committed_at=outcome.committed_at
-            )
+            commit_of(txn, outcome)
             for txn in dict.fromkeys(prepared)
             if (outcome := self._commits.get(txn)) is not None
         ]
@@ -227,7 +225,9 @@ class Salvage:
             parts = {shard: vote for shard, vote in parts.items() if shard not in missing}
             if outcome is not None and missing:
                 branches = (
-                    vote.part.then if outcome.succeeded else vote.part.otherwise for vote in parts.values() if vote.part
+                    vote.part.then if outcome.succeeded else vote.part.otherwise
+                    for vote in parts.values()
+                    if vote.part
                 )
                 keys = _format_keys([key for branch in branches for key in written_keys(branch)])
                 applied_in, missing_in = (", ".join(map(str, shards)) for shards in (parts, missing))

@@ -8,25 +8,30 @@ from operator import itemgetter
 
 from kvapi.v1.backup_pb2 import BackupChunk
 from kvapi.v1.backup_peer_pb2 import CommittedTransaction
-from kvnode.protocol.two_phase_commit.messages import id_of, txn_of
+from kvapi.v1.two_phase_commit_pb2 import TransactionId
 from kvnode.shard.evaluate import Write, effects_of
 from kvnode.shard.row_layout import DATA
 from kvnode.shard.state_machine import StateMachine
+from kvnode.shard.transaction_table import TxnOutcome
 from kvnode.shard.version import Version, decode_version, encode_version
 from kvnode.storage.memtable import Table
 from kvnode.storage.store import Row, successor
+from kvnode.types import Txn
 
 SLICE_ROWS = 64
 SLICE_SIZE_BYTES = 64 * 1024
 """The limit on the data that is read in one event loop iteration."""
 
 
+def commit_of(txn: Txn, end: TxnOutcome) -> CommittedTransaction:
+    """Return the message that describes a committed transaction."""
+    name = TransactionId(start=txn.start, id=txn.id)
+    return CommittedTransaction(transaction=name, succeeded=end.succeeded, committed_at=end.committed_at)
+
+
 def commits_of(state: StateMachine) -> list[CommittedTransaction]:
     """Return the commits that this shard anchors and that a participant may still lack (invariant 10)."""
-    return [
-        CommittedTransaction(transaction=id_of(txn), succeeded=end.succeeded, committed_at=end.committed_at)
-        for txn, end in state.transactions.unresolved_commits.items()
-    ]
+    return [commit_of(txn, end) for txn, end in state.transactions.unresolved_commits.items()]
 
 
 def append_slice(chunk: BackupChunk, part: BackupChunk) -> None:
@@ -80,7 +85,8 @@ class ShardSnapshot:
     def _rows_with_commits(self, commits: Iterable[CommittedTransaction]) -> Iterable[Row]:
         written: dict[bytes, bytes] = {}
         for commit in commits:
-            index, effects = self._staged.get((txn_of(commit.transaction), commit.succeeded), (0, []))
+            txn = Txn(commit.transaction.start, commit.transaction.id)
+            index, effects = self._staged.get((txn, commit.succeeded), (0, []))
             for effect in effects:
                 if effect.key.startswith(self._prefix):
                     written[DATA + effect.key] = _row(effect, index, commit.committed_at)
@@ -121,9 +127,10 @@ class ShardSnapshot:
 
 
 def _row(effect: Write, revision: int, hlc: int) -> bytes:
-    _, value, old, (expires, lease) = effect
+    old = effect.old
+    expires, lease = effect.lifetime
     created, version = (
         (old.create_revision, old.version + 1) if old and old.value is not None else (revision, 1)
     )
     hlc = max(hlc, old.hlc + 1 if old else 0)
-    return encode_version(revision, created, version, hlc, revision, "", 0, value, expires, lease)
+    return encode_version(revision, created, version, hlc, revision, "", 0, effect.value, expires, lease)

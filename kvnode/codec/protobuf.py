@@ -50,7 +50,7 @@ class Message:
 
 
 def normalize(library_class: Any, data: bytes) -> bytes:
-    """Return the usual encoding of a message, without unknown fields. Raise `DecodeError` if it is malformed."""
+    """Return the usual encoding of a message, without unknown fields. Raise `DecodeError` if that fails."""
     message = library_class.FromString(data)
     message.DiscardUnknownFields()
     usual: bytes = message.SerializeToString()
@@ -138,8 +138,8 @@ def write_packed(out: BytesWriter, field: int, values: list[int]) -> None:
 class Reader:
     """Reads the values of an encoded message. Its methods raise `UnusualEncoding` for unexpected input.
 
-    A generated `decode` raises the library's `DecodeError` for malformed input. It raises `TooManyParts` after
-    `parts_max` nested messages and list items, which bounds the memory that untrusted input can claim.
+    A generated `decode` raises the library's `DecodeError` for malformed input. It raises `TooManyParts`
+    after `parts_max` nested messages and list items, which bounds the memory that untrusted input can claim.
     """
 
     __slots__ = ("_data", "_parts_left", "at")

@@ -17,7 +17,14 @@ from kvcommon.watch_client import OnEnd, OnResponse, WatchStream
 from kvnode.codec.messages import RelayRequest, RelayResponse
 from kvnode.errors import KvnodeError
 from kvnode.faults.links import IN, KEEPALIVE_TIMEOUT, ORDERED, OUT, Links, OrderedDelays
-from kvnode.peer.transport import OnRelayEnd, OnRelayResponse, PeerUnreachable, PostsByCall, RelayStream, Transport
+from kvnode.peer.transport import (
+    OnRelayEnd,
+    OnRelayResponse,
+    PeerUnreachable,
+    PostsByCall,
+    RelayStream,
+    Transport,
+)
 from kvnode.types import NodeName, Seconds
 
 

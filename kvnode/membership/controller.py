@@ -22,7 +22,7 @@ from typing import Any
 
 import structlog
 
-from kvapi.v1 import access_pb2, cluster_pb2, failure_detection_pb2, members_pb2, message_pb2, replication_pb2
+from kvapi.v1 import access_pb2, cluster_pb2, failure_detection_pb2, members_pb2, message_pb2
 from kvnode import cluster_version
 from kvnode.codec.messages import Command
 from kvnode.errors import ChangeRefused, KvnodeError, NoLeader, NotLeader, Unavailable

@@ -68,7 +68,7 @@ class RpcInstrumentation:
         self._tracing = tracing
 
     def start(self, operation: str, consistency: int, headers: Headers, peer: str) -> Timeline:
-        """Start the timeline of a call. It gets a span context only if it is sampled or the caller sent one."""
+        """Start the timeline of a call. It gets a span context if it is sampled or the caller sent one."""
         remote = headers.remote_span()
         span = self._tracing.begin_sampled() if remote is None else child_of(remote)
         timeline = self._recorder.begin(operation, consistency, span, remote)

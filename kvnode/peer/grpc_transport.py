@@ -244,9 +244,7 @@ class _Connection:
             self._open[kind] = stream
         return stream
 
-    async def call(
-        self, request: Any, timeout: Seconds
-    ) -> Any:
+    async def call(self, request: Any, timeout: Seconds) -> Any:
         """Make a unary call. Raise the peer's error or `PeerUnreachable`."""
         try:
             return await self.methods[type(request)](request, timeout=timeout)
@@ -343,7 +341,8 @@ class _Peer:
         else:
             return
         self._closing.start(
-            connection.close("the connection was closed after a timeout"), f"close a connection to {self.name}"
+            connection.close("the connection was closed after a timeout"),
+            f"close a connection to {self.name}",
         )
 
     def reconnect(self) -> None:

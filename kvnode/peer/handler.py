@@ -12,7 +12,6 @@ from typing import Any
 from opentelemetry.context import attach
 
 from kvapi.v1 import election_pb2, failure_detection_pb2, gossip_pb2, members_pb2, replication_pb2
-from kvnode import limits
 from kvnode.errors import KvnodeError, StaleShardMap, Unavailable
 from kvnode.invariant import InvariantViolated, invariant
 from kvnode.observability.tracing import context_of, span_context_of
@@ -22,8 +21,8 @@ from kvnode.peer.header import PeerHeaders
 from kvnode.peer.heartbeats import Heartbeats
 from kvnode.peer.liveness import Liveness
 from kvnode.peer.relay_server import Handler, RelaySession
-from kvnode.peer.transport import OnRelayResponse, RelayReceiver
 from kvnode.peer.snapshots import Snapshots
+from kvnode.peer.transport import OnRelayResponse, RelayReceiver
 from kvnode.protocol.placement.cluster_map import ClusterMap, peers_in
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.runtime.driver import Driver
@@ -52,7 +51,8 @@ class PeerHandler(Subsystem):
         """Create the handler.
 
         `others` has the handlers of other subsystems, such as backups and membership, by request type.
-        `relayed` has those of the relayed methods, by name. `check` raises `InvalidRequest` for a request that no correct peer would send.
+        `relayed` has those of the relayed methods, by name. `check` raises `InvalidRequest` for a request
+        that no correct peer would send.
         """
         self._driver = driver
         self._replicas = replicas

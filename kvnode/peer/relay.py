@@ -1,7 +1,7 @@
 """Calls peers on behalf of clients, with one message per peer and event loop iteration (relay.proto).
 
-Forwarded requests, read indexes and the steps of two-phase commit travel this way. A call costs a few bytes in
-a shared message instead of a gRPC stream and a task on each side.
+Forwarded requests, read indexes and the steps of two-phase commit travel this way. A call costs a few bytes
+in a shared message instead of a gRPC stream and a task on each side.
 
 Invariants:
 
@@ -84,7 +84,7 @@ class Relay:
         loop: asyncio.AbstractEventLoop,
         fetch_map: Callable[[NodeName, int], Awaitable[None]],
     ) -> None:
-        """Create the relay. `fetch_map` fetches and adopts a peer's cluster map of at least the given epoch."""
+        """Create the relay. `fetch_map` adopts a peer's cluster map of at least the given epoch."""
         self.transport = transport
         self.headers = headers
         self.deadlines = deadlines
@@ -262,7 +262,9 @@ class _Lane:
             if has_newer_map and result.response is not None and call.message.method in READ_METHODS:
                 # Invariant 27: the read is authorized by rules that are at least as new as the peer's.
                 fetch = partial(self._relay.fetch_map, self.peer, map_epoch)
-                self._relay.tasks.start(deliver(fetch, partial(_on_map_fetched, call, result)), "fetch the map")
+                self._relay.tasks.start(
+                    deliver(fetch, partial(_on_map_fetched, call, result)), "fetch the map"
+                )
             else:
                 call.finish(_outcome_of(result))
 

@@ -27,10 +27,10 @@ class RelayedCall(Call):
         self._id = message.id
         self._access_epoch = access_epoch
         self.is_read = False
-        """True if the response discloses keys to a client, so that the rules must still hold when it is sent."""
+        """True if the response discloses keys, so that the rules must still hold when it is sent."""
 
     def check_access_rules(self) -> None:
-        """Raise `Unavailable` if the access rules are newer than those that authorized the call (invariant 27)."""
+        """Raise `Unavailable` if the rules have changed since the call was authorized (invariant 27)."""
         if self._access_epoch < self._session.access_epoch:
             raise Unavailable(
                 "the access rules have changed since the forwarding node authorized the request; try again"

@@ -21,8 +21,8 @@ from kvapi.v1 import (
     gossip_pb2,
     members_pb2,
     message_pb2,
-    replication_pb2,
     relay_pb2,
+    replication_pb2,
 )
 from kvnode.codec import messages, protobuf
 

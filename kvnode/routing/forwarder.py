@@ -86,7 +86,12 @@ class Forwarder:
     """Forwards the requests of one node. A request is forwarded at most `HOPS_MAX` times."""
 
     def __init__(
-        self, me: NodeName, shard_map: ShardMap, relay: Relay, deadlines: Deadlines, time: Callable[[], Seconds]
+        self,
+        me: NodeName,
+        shard_map: ShardMap,
+        relay: Relay,
+        deadlines: Deadlines,
+        time: Callable[[], Seconds],
     ) -> None:
         self.me = me
         self._map = shard_map
@@ -112,10 +117,10 @@ class Forwarder:
         is_write: bool,
         is_parked: bool = False,
     ) -> ForwardedRequest:
-        """Forward a serialized request. Later, `callback` receives the serialized response or a `KvnodeError`.
+        """Forward a serialized request. `callback` later gets the serialized response or a `KvnodeError`.
 
-        `is_parked` is for a read that may wait on the peer for a session or a reservation. It counts as parked,
-        not as forwarded.
+        `is_parked` is for a read that may wait on the peer for a session or a reservation. It counts as
+        parked, not as forwarded.
 
         Raises:
             NotLeader: The request may not be forwarded again.

@@ -17,10 +17,10 @@ from opentelemetry.trace import SpanContext
 
 from kvnode.errors import DeadlineExpired, KvnodeError, NotLeader, StaleShardMap
 from kvnode.observability.tracing import current, traceparent_of
-from kvnode.runtime.tasks import deliver
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.two_phase_commit.messages import InDoubt, NotSent
 from kvnode.routing.shard_map import ShardMap
+from kvnode.runtime.tasks import deliver
 from kvnode.types import NodeName, Seconds, Shard
 
 BACKOFF_MIN: Seconds = 0.01
@@ -156,7 +156,9 @@ class LeaderCall:
         now: Seconds = client.loop.time()
         if now >= self._until:
             reason = f"shard {self._shard}: {self._last_error}"
-            self._step = client.loop.call_soon(self.finish, InDoubt(reason) if self._is_in_doubt else NotSent(reason))
+            self._step = client.loop.call_soon(
+                self.finish, InDoubt(reason) if self._is_in_doubt else NotSent(reason)
+            )
             return
         self._node = client.target(self._shard, self._node)
         deadline = min(self._until, now + ATTEMPT_TIMEOUT)
@@ -165,7 +167,9 @@ class LeaderCall:
         self._is_sending = False
 
     def _on_outcome(self, outcome: Any) -> None:
-        if self._is_sending:  # A local handler has responded at once, but the caller expects a later callback.
+        if (
+            self._is_sending
+        ):  # A local handler has responded at once, but the caller expects a later callback.
             self._client.loop.call_soon(self._on_outcome, outcome)
             return
         self._step = None
@@ -180,7 +184,9 @@ class LeaderCall:
             if outcome.reason in RETRYABLE:
                 self._retry(outcome)
             else:
-                self.finish(InDoubt(f"shard {self._shard}: {outcome.message}") if self._is_in_doubt else outcome)
+                self.finish(
+                    InDoubt(f"shard {self._shard}: {outcome.message}") if self._is_in_doubt else outcome
+                )
         else:
             self.finish(outcome)
 
@@ -203,17 +209,26 @@ def _complete(future: asyncio.Future[Any], outcome: Any) -> None:
 
 
 def send_in_task(
-    me: NodeName, handle: Callable[[Any, Seconds], Awaitable[Any]], transport: Transport, loop: asyncio.AbstractEventLoop
+    me: NodeName,
+    handle: Callable[[Any, Seconds], Awaitable[Any]],
+    transport: Transport,
+    loop: asyncio.AbstractEventLoop,
 ) -> Send:
     """Return a `Send` for a unary peer RPC. `handle(request, deadline)` serves it on this node."""
 
     def send(
-        node: NodeName, request: Any, deadline: Seconds, span: SpanContext | None, callback: Callable[[Any], None]
+        node: NodeName,
+        request: Any,
+        deadline: Seconds,
+        span: SpanContext | None,
+        callback: Callable[[Any], None],
     ) -> asyncio.Task[None]:
         if node == me:
             return loop.create_task(deliver(partial(handle, request, deadline), callback))
         if span is not None:
             request.message.trace.traceparent = traceparent_of(span)
-        return loop.create_task(deliver(partial(transport.call, node, request, deadline - loop.time()), callback))
+        return loop.create_task(
+            deliver(partial(transport.call, node, request, deadline - loop.time()), callback)
+        )
 
     return send

@@ -13,26 +13,19 @@ from dataclasses import dataclass
 
 from kvapi.v1 import kv_pb2
 from kvnode.codec.messages import Command, SessionPosition
-from kvnode.concurrency.contention_queue import ContentionQueue
 from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.errors import (
     DeadlineExpired,
     KvnodeError,
     NoLeader,
-    NotLeader,
     OutcomeUnknown,
     Overloaded,
-    Unavailable,
 )
 from kvnode.observability.stages import ACK_WAIT, READ_INDEX, REPLY, SESSION_WAIT
-from kvnode.peer.transport import PeerUnreachable, Transport
-from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
-from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
 from kvnode.routing.proposer import Proposer
 from kvnode.routing.read_index import ReadIndexes
 from kvnode.routing.responses import Responses
-from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.request_context import RequestContext
@@ -40,9 +33,8 @@ from kvnode.runtime.timeouts import Timer, wait_for_change, wait_for_outcome
 from kvnode.runtime.waiters import resolve
 from kvnode.shard.apply_result import ApplyResult
 from kvnode.shard.replica import Replica
-from kvnode.shard.transaction_table import Locked
 from kvnode.shard.waiters import ShardWaiters
-from kvnode.types import Change, Hlc, Index, NodeName, Origin, Seconds, Shard, Txn
+from kvnode.types import Index, NodeName, Seconds, Shard
 
 OUTCOME_WAIT_MAX: Seconds = 0.7
 """The time that a stopping node waits for its proposals' outcomes. It is less than the grace period."""
@@ -52,6 +44,7 @@ SESSION_POLLED_AFTER: Seconds = 0.5
 """A session read that has waited this long starts to poll. Waking many reads on every write would be slow."""
 SESSION_POLL_INTERVAL_MAX: Seconds = 0.5
 """The longest interval between two polls of a session read."""
+
 
 @dataclass(eq=False, repr=False)
 class LocalReplicas(Subsystem):
@@ -100,9 +93,7 @@ class LocalReplicas(Subsystem):
 
     # ---- strong --------------------------------------------------------------------------------------------
 
-    async def propose(
-        self, replica: Replica, command: Command, context: RequestContext
-    ) -> ApplyResult:
+    async def propose(self, replica: Replica, command: Command, context: RequestContext) -> ApplyResult:
         """Propose a command on this leader and return its result once it is applied."""
         self._check_deadline(context)
         future = self._loop.create_future()

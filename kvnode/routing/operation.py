@@ -230,7 +230,9 @@ class Operation(Expiring):
         if self._awaited == _READ_INDEX:
             self.context.timeline.enter(REPLY)
         elif self._awaited == _EVENTUAL_WRITE:
-            self.context.timeline.record_eventual_write(self.services.driver.times, replica.shard, result.sequence)
+            self.context.timeline.record_eventual_write(
+                self.services.driver.times, replica.shard, result.sequence
+            )
         self._stop_expecting()
         try:
             self.on_result(replica, result)
@@ -324,7 +326,9 @@ class Callback:
 class CoroutineOperation(Operation):
     """An operation that only awaits a coroutine, for requests that are too rare to need callbacks."""
 
-    def __init__(self, services: Services, context: RequestContext, serve: Callable[[], Awaitable[Any]]) -> None:
+    def __init__(
+        self, services: Services, context: RequestContext, serve: Callable[[], Awaitable[Any]]
+    ) -> None:
         super().__init__(services, context)
         self._serve = serve
 

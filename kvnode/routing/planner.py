@@ -197,7 +197,8 @@ class Planner:
             else:
                 return self._plan_with_leader(read, replica, may_forward)
         if replica.machine.transactions.locks:
-            # The index may cover the prepare of a committed transaction whose writes are not applied here yet.
+            # The index may cover the prepare of a committed transaction whose writes are not applied here
+            # yet.
             for keys in read.targets:
                 if self._locks.blocks(replica, keys, read.index):
                     return WaitForWriter(replica, keys, read.index)
@@ -221,7 +222,8 @@ class Planner:
         if read.consistency == SESSION:
             # The session has seen an eventual write that only another replica has. ReadIndex cannot fetch it.
             raise Unavailable(
-                f"shard {shard}: {self._me} has not yet received all writes that the session has seen; try again",
+                f"shard {shard}: {self._me} has not yet received all writes that the session has seen; "
+                "try again",
                 shard=shard,
             )
         # A leader that exceeds the staleness bound has not heard from a majority, so it needs ReadIndex too.

@@ -121,9 +121,7 @@ class Proposer:
         version = replica.machine.version(key)
         return version is not None and version.value is not None
 
-    def propose(
-        self, replica: Replica, command: Command, waiter: Any, timeline: Timeline
-    ) -> Index:
+    def propose(self, replica: Replica, command: Command, waiter: Any, timeline: Timeline) -> Index:
         """Propose a command and return its log index. `waiter` receives the result.
 
         Raise a `KvnodeError` if the write cannot be admitted now.
@@ -133,8 +131,8 @@ class Proposer:
             raise Unavailable(RESTORING_MESSAGE)
         count = len(replica.proposals) + 1
         limits.admit(count, limits.PROPOSALS_PER_SHARD_MAX, "writes are waiting", shard=replica.shard)
-        # The only intact copy of a shard must not propose a write to a corrupt row, because it could not apply
-        # the entry.
+        # The only intact copy of a shard must not propose a write to a corrupt row, because it could not
+        # apply the entry.
         if replica.shard in self.corrupt_shards or len(replica.raft.voters) == 1:
             _verify_rows(replica, command)
         command.hlc = self._clock()

@@ -35,7 +35,9 @@ class RangeRead(Operation):
         start, end = range_bounds(request)
         self._wanted = Interval(start, end)
         self._shards: list[Shard] = (
-            shards_of_prefix(request.prefix, services.shard_map.shards) if request.shard is None else [request.shard]
+            shards_of_prefix(request.prefix, services.shard_map.shards)
+            if request.shard is None
+            else [request.shard]
         )
         self._running: list[_Part] = []
         self._missing = 0
@@ -97,7 +99,9 @@ class RangeRead(Operation):
             return []
         self._has_rechecked_staleness = True
         bound = self._request.max_staleness_ms
-        return [replica.shard for replica in self._local() if self.services.planner.is_too_stale(replica, bound)]
+        return [
+            replica.shard for replica in self._local() if self.services.planner.is_too_stale(replica, bound)
+        ]
 
     def _local(self) -> list[Replica]:
         """Return the local replicas to read. Raise `NoLeader` if one has been removed from this node."""
@@ -135,7 +139,9 @@ class RangeRead(Operation):
             self.services.driver.loop.call_soon(self.resume, self._count_step, None)
         else:
             served = self._served(self._local())
-            self.finish(RangeResponse(count=self._count, served=served, reverse=self._request.reverse).encode())
+            self.finish(
+                RangeResponse(count=self._count, served=served, reverse=self._request.reverse).encode()
+            )
 
     def _read_page(self, _: object) -> None:
         """Respond with the page, unless prepared transactions make a shard's rows inconsistent.
@@ -157,7 +163,9 @@ class RangeRead(Operation):
                 continue
             if self._reads < OPTIMISTIC_READS_MAX:
                 locks = self.services.locks
-                self.wait(partial(locks.until_readable, replica, seen, prepare_index, self.context), self._read_page)
+                self.wait(
+                    partial(locks.until_readable, replica, seen, prepare_index, self.context), self._read_page
+                )
             else:
                 queued = _QueuedPart(self.services, self.context, request, wanted, replica.shard)
                 self.run(queued, partial(self._on_queued_part, replica.shard))
@@ -178,7 +186,9 @@ class RangeRead(Operation):
         if prepare_index is None:
             return None
         machine = replica.machine
-        newest = max([version.effective_index for _, version in machine.scan(seen.start, seen.end)], default=0)
+        newest = max(
+            [version.effective_index for _, version in machine.scan(seen.start, seen.end)], default=0
+        )
         return prepare_index if max(newest, machine.gc_threshold) >= prepare_index else None
 
     def _served(self, local: list[Replica]) -> list[Served]:
@@ -187,7 +197,9 @@ class RangeRead(Operation):
         served: list[Served] = []
         for replica in local:
             writes = replica.pending_writes.positions() if tentative else None
-            served.append(self.services.responses.served(replica, request.consistency, request.session, None, writes))
+            served.append(
+                self.services.responses.served(replica, request.consistency, request.session, None, writes)
+            )
         for response in self._remote():
             served.extend(response.served)
         return served
@@ -197,7 +209,12 @@ class _Part(ShardRead):
     """Makes one shard of a range ready. Its result is the part itself."""
 
     def __init__(
-        self, services: Services, context: RequestContext, request: RangeRequest, wanted: Interval, shard: Shard
+        self,
+        services: Services,
+        context: RequestContext,
+        request: RangeRequest,
+        wanted: Interval,
+        shard: Shard,
     ) -> None:
         read = Read(shard, [wanted], request.consistency, request.session, request.max_staleness_ms)
         super().__init__(services, context, read)
@@ -232,7 +249,12 @@ class _QueuedPart(Operation):
     """
 
     def __init__(
-        self, services: Services, context: RequestContext, request: RangeRequest, wanted: Interval, shard: Shard
+        self,
+        services: Services,
+        context: RequestContext,
+        request: RangeRequest,
+        wanted: Interval,
+        shard: Shard,
     ) -> None:
         super().__init__(services, context)
         self._request = request
@@ -260,7 +282,9 @@ class _QueuedPart(Operation):
         request = self._request
         self.services.local.check_hosted(replica)
         page = read_page(request, self._wanted.start, self._wanted.end, [replica], [])
-        self.finish(_encode(page, request, [self.services.responses.served(replica, STRONG, request.session)]))
+        self.finish(
+            _encode(page, request, [self.services.responses.served(replica, STRONG, request.session)])
+        )
 
     def on_end(self, error: BaseException | None) -> None:
         """Let the transactions behind this read proceed."""
@@ -284,5 +308,7 @@ def _for_shard(request: RangeRequest, shard: Shard) -> bytes:
 
 
 def _encode(page: Page, request: RangeRequest, served: list[Served]) -> bytes:
-    rest = RangeResponse(next_page_token=page.next_page_token, count=page.count, served=served, reverse=request.reverse)
+    rest = RangeResponse(
+        next_page_token=page.next_page_token, count=page.count, served=served, reverse=request.reverse
+    )
     return page.encoded_items + rest.encode()

@@ -66,7 +66,13 @@ class ReadIndexes:
             return
         shared = self._latest.get(shard)
         call = None if shared is None else shared.call
-        if shared is None or call is None or call.is_sent or shared.replica is not replica or shared.leader != leader:
+        if (
+            shared is None
+            or call is None
+            or call.is_sent
+            or shared.replica is not replica
+            or shared.leader != leader
+        ):
             shared = _SharedCall(self, replica, leader)
             request = ReadIndexRequest(shard=shard).encode()
             shared.call = self._relay.call(leader, "ReadIndex", request, deadline, shared.on_outcome)
@@ -111,7 +117,8 @@ class ReadIndexes:
                 outcome = error
         if not isinstance(outcome, ReadIndexResponse):
             raise NoLeader(
-                f"shard {shard}: cannot get a read index from the leader {shared.leader}: {outcome}", shard=shard
+                f"shard {shard}: cannot get a read index from the leader {shared.leader}: {outcome}",
+                shard=shard,
             )
         self._proposer.check_serving()
         if replica.raft.disk_full and outcome.index > replica.raft.log.stable:

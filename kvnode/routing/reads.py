@@ -48,7 +48,9 @@ class ShardRead(Operation):
         elif isinstance(plan, WaitForLeader):
             self.wait_for_leader(plan)
         elif isinstance(plan, WaitForWriter):
-            self.wait(partial(services.locks.until_readable, plan.replica, plan.keys, plan.index, self.context))
+            self.wait(
+                partial(services.locks.until_readable, plan.replica, plan.keys, plan.index, self.context)
+            )
         else:
             self._wait_for_session(plan.replica)
 

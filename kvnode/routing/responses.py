@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-
 from kvapi.v1 import kv_pb2
 from kvnode.codec.messages import GetResponse, KeyValue, Served
 from kvnode.protocol.raft.role import Role
@@ -17,7 +16,7 @@ from kvnode.shard.superseded import operation_id
 from kvnode.types import EVENTUAL, SESSION, STRONG, Hlc, Index, NodeName, Origin, Seconds
 
 LEADER: Final[int] = kv_pb2.ROLE_LEADER
-ROLES: Final[Mapping[Role, int]] = {
+ROLES: Final[Mapping[Role, kv_pb2.Role]] = {
     Role.FOLLOWER: kv_pb2.ROLE_FOLLOWER,
     Role.PRE_CANDIDATE: kv_pb2.ROLE_CANDIDATE,
     Role.CANDIDATE: kv_pb2.ROLE_CANDIDATE,

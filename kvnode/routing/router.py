@@ -7,45 +7,31 @@ same `Planner` and `Forwarder` as the operations in `routing.operation`.
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from kvapi.v1 import kv_pb2, replication_pb2
+from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.errors import (
-    DeadlineExpired,
     InvalidRequest,
     KvnodeError,
     NoLeader,
-    NotLeader,
-    OutcomeUnknown,
     SessionLost,
     Unavailable,
 )
-from kvnode.observability.child_span import ChildSpan
-from kvnode.observability.stages import ADMISSION, FORWARD, LEADER_WAIT, REPLY
-from kvnode.peer.transport import PeerUnreachable, Transport
-from kvnode.protocol.eventual.write import NO_TTL, Ttl
-from kvnode.protocol.two_phase_commit.locks import Interval, Locks
-from kvnode.routing import session
+from kvnode.observability.stages import ADMISSION, LEADER_WAIT
 from kvnode.routing.forwarder import Forwarder
-from kvnode.routing.planner import Planner
-from kvnode.runtime.waiters import resolve
-from kvnode.types import EVENTUAL
 from kvnode.routing.local_replicas import LocalReplicas
-from kvnode.routing.responses import write_result
+from kvnode.routing.planner import Planner
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.timeouts import wait_for_change
-from kvnode.shard.client_sessions import TxnResult, WriteResult
-from kvnode.shard.counters import number_of
-from kvnode.shard.evaluate import keeps_ttl
+from kvnode.runtime.waiters import resolve
 from kvnode.shard.replica import Replica
 from kvnode.shard.superseded import parse_operation_id
 from kvnode.shard.waiters import ShardWaiters
-from kvnode.types import Change, Index, NodeName, Origin, Seconds, Shard
+from kvnode.types import EVENTUAL, Index, NodeName, Origin, Seconds, Shard
 
 LEADER_WAIT_MAX: Seconds = 3.0
 """The longest time that a request waits for a leader. An election takes about one second."""
@@ -56,6 +42,7 @@ The rest ensures that the client learns before its deadline that nothing was wri
 """
 OPERATION_WAIT_MAX: Seconds = 0.5
 """The timeout for asking a peer about an eventual write. After it, the node returns its own status."""
+
 
 class Router:
     """The async interface for finding a shard's leader and forwarding requests to it."""
@@ -96,7 +83,7 @@ class Router:
         return replica.raft.leader if replica else ""
 
     async def leader(self, shard: Shard, context: RequestContext, for_write: bool) -> NodeName:
-        """Return the result of `Planner.leader`, after a bounded wait for an election or leadership transfer."""
+        """Return the result of `Planner.leader`, after a bounded wait for an election or a transfer."""
         if known := self._planner.leader(shard, for_write):
             return known
         replica = self.local.replica(shard)

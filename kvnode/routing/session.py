@@ -70,7 +70,9 @@ def _merge_positions(positions: list[SessionPosition]) -> SessionPosition:
         known = Origin(origin.node, origin.incarnation)
         needed[known] = max(needed.get(known, 0), origin.sequence)
     for known, sequence in needed.items():
-        merged.origins.append(OriginPosition(node=known.node, incarnation=known.incarnation, sequence=sequence))
+        merged.origins.append(
+            OriginPosition(node=known.node, incarnation=known.incarnation, sequence=sequence)
+        )
     return merged
 
 
@@ -157,7 +159,9 @@ def _encode(
             if replica.machine.sequenced[origin] >= sequence:
                 revision = max(revision, replica.applied)
             else:
-                origins.append(OriginPosition(node=origin.node, incarnation=origin.incarnation, sequence=sequence))
+                origins.append(
+                    OriginPosition(node=origin.node, incarnation=origin.incarnation, sequence=sequence)
+                )
     seen = SessionPosition(
         shard=replica.shard,
         revision=revision,

@@ -211,7 +211,10 @@ class EventualWrite(Operation):
     """
 
     def __init__(
-        self, services: Services, context: RequestContext, request: PutRequest | DeleteRequest | IncrementRequest
+        self,
+        services: Services,
+        context: RequestContext,
+        request: PutRequest | DeleteRequest | IncrementRequest,
     ) -> None:
         super().__init__(services, context)
         self._request = request
@@ -246,7 +249,9 @@ class EventualWrite(Operation):
         if acks <= 1:
             self._respond(replica, write, 1)
         else:
-            until_held = partial(self.services.local.wait_for_acks, replica, write.sequence, acks, self.context)
+            until_held = partial(
+                self.services.local.wait_for_acks, replica, write.sequence, acks, self.context
+            )
             self.wait(until_held, partial(self._respond, replica, write))
 
     def _respond(self, replica: Replica, write: Write, acks: int) -> None:

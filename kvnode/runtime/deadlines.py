@@ -41,7 +41,7 @@ class Deadlines:
         return len(self._items)
 
     def add(self, item: Expiring) -> None:
-        """Call `item.expire` at its deadline, unless it is removed first. Its deadline may still be extended."""
+        """Call `item.expire` at its deadline, unless it is removed first. The deadline may be extended."""
         self._items[item] = None
         if item.deadline < self._due:
             self._arm(item.deadline)

@@ -63,7 +63,8 @@ class RequestContext:
         self.deadline = deadline
         """The event loop time at which waits end.
 
-        For a client's request, this is `caller_deadline`, but at most `limits.REQUEST_WAIT_S_MAX` after arrival.
+        For a client's request, this is `caller_deadline`, but at most `limits.REQUEST_WAIT_S_MAX` after
+        arrival.
         """
         self.hops = hops
         self.timeline = timeline
@@ -73,11 +74,11 @@ class RequestContext:
         self.long_wait = long_wait
         """Enter this around a long wait, so that admission control counts the request as parked."""
         self.caller_deadline = caller_deadline
-        """The client's deadline minus the response margin, or 0. Work may last until then, but waits may not."""
+        """The client's deadline minus the response margin, or 0. Work, but no wait, may last until then."""
         self.user = user
         """Empty for an anonymous caller, and for a request that another node has forwarded."""
         self.is_renewal = is_renewal
-        """True for a lease renewal, which has a limit per caller instead of the shared ones (invariant 21)."""
+        """True for a lease renewal, which has a limit per caller and no shared ones (invariant 21)."""
 
     def untimed(self) -> RequestContext:
         """Return the context for a concurrent part of the request, whose stages are not recorded."""
@@ -88,7 +89,13 @@ class RequestContext:
     def with_timeline(self, timeline: Timeline) -> RequestContext:
         """Return the context of a part of the request that has its own timeline."""
         return RequestContext(
-            self.deadline, self.hops, timeline, self.long_wait, self.caller_deadline, self.user, self.is_renewal
+            self.deadline,
+            self.hops,
+            timeline,
+            self.long_wait,
+            self.caller_deadline,
+            self.user,
+            self.is_renewal,
         )
 
     def with_deadline(self, deadline: Seconds) -> RequestContext:

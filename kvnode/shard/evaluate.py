@@ -137,7 +137,7 @@ def locks_of(part: TransactionPart | None, sequence_suffix: bytes = b"") -> Lock
     if part is None:
         return Locks()
     operations = part.then + part.otherwise
-    writes: dict[bytes, None] = {key: None for key in written_keys(operations, sequence_suffix)}
+    writes: dict[bytes, None] = dict.fromkeys(written_keys(operations, sequence_suffix))
     reads: dict[bytes, None] = {compare.key: None for compare in part.compare}
     ranges: dict[Interval, None] = {}
     for operation in operations:
@@ -217,7 +217,9 @@ class ReadSet:
         size = 0
         for operation in operations:
             if (put := operation.put) is not None:
-                result = BatchResult(put=PutResponse(revision=revision, key=put.key if put.sequential else b""))
+                result = BatchResult(
+                    put=PutResponse(revision=revision, key=put.key if put.sequential else b"")
+                )
             elif operation.delete is not None:
                 version = self._version(operation.delete.key)
                 found = version is not None and version.value is not None
@@ -226,7 +228,9 @@ class ReadSet:
                 result = BatchResult(increment=self._increment(operation.increment, revision))
             else:
                 if operation.get is not None:
-                    result = BatchResult(get=get_response(self._version(operation.get.key), self._state.expiry))
+                    result = BatchResult(
+                        get=get_response(self._version(operation.get.key), self._state.expiry)
+                    )
                 else:
                     result = BatchResult(range=self._range(operation.range or RangeRequest()))
                 size += len(result.encode())

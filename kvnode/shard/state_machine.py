@@ -1,8 +1,8 @@
 """The replicated state machine of a shard, which applies committed log entries to the shard's rows.
 
-`StateMachine._execute` selects the handler of each command, and `row_layout` describes the rows. Applying is deterministic:
-the same entries produce the same rows, results and `state_hash` on every replica (invariant 13). The state
-machine reads no clock, because each entry carries its own time.
+`StateMachine._execute` selects the handler of each command, and `row_layout` describes the rows. Applying is
+deterministic: the same entries produce the same rows, results and `state_hash` on every replica (invariant
+13). The state machine reads no clock, because each entry carries its own time.
 """
 
 from __future__ import annotations
@@ -18,7 +18,20 @@ import xxhash
 from kvapi.v1 import kv_pb2
 from kvcommon.lease_ids import OWNER_MAX
 from kvnode import limits
-from kvnode.codec.messages import Command, DecideCommand, ExpireCommand, GrantCommand, PrepareCommand, PutCommand, RequestId, ResolveCommand, SessionPosition, TransactionId, TransactionPart, TxnResponse
+from kvnode.codec.messages import (
+    Command,
+    DecideCommand,
+    ExpireCommand,
+    GrantCommand,
+    PrepareCommand,
+    PutCommand,
+    RequestId,
+    ResolveCommand,
+    SessionPosition,
+    TransactionId,
+    TransactionPart,
+    TxnResponse,
+)
 from kvnode.errors import (
     CompareFailed,
     CorruptRow,
@@ -49,7 +62,7 @@ from kvnode.shard.evaluate import Operations, ReadSet, check_puts, effects_of, l
 from kvnode.shard.event_buffer import EventBuffer, Source
 from kvnode.shard.expiry import Due, Expiry
 from kvnode.shard.leases import lease_id
-from kvnode.shard.placement import MapChanged, PlacementState, Table
+from kvnode.shard.placement import PlacementState, Table
 from kvnode.shard.row_layout import (
     CLIENT,
     DATA,
@@ -435,7 +448,9 @@ class StateMachine:
             self._collect(command.collect.horizon)
         elif command.configure is not None:
             self._mix(self.placement.configure(command.configure))
-        elif command.term_start is None:  # That entry exists so that a new leader commits one of its own term.
+        elif (
+            command.term_start is None
+        ):  # That entry exists so that a new leader commits one of its own term.
             raise InvariantViolated(f"entry {index} has an unknown operation")
         return None
 
@@ -605,7 +620,9 @@ class StateMachine:
             self._mix(txn.id)
         return vote
 
-    def _on_decide(self, index: Index, now: Hlc, decide: DecideCommand, request: RequestId | None) -> Decision:
+    def _on_decide(
+        self, index: Index, now: Hlc, decide: DecideCommand, request: RequestId | None
+    ) -> Decision:
         """Record the anchor's decision unless there already is one.
 
         This executes the client's request at most once.

@@ -11,15 +11,19 @@ from collections.abc import Callable, Generator, Mapping
 from typing import Any, TypeVar
 
 from kvnode.codec.messages import (
-    Command, DecideCommand, PrepareCommand, ResolveCommand, TxnResponse,
+    Command,
+    DecideCommand,
     DecideRequest,
     DecideResponse,
+    PrepareCommand,
     PrepareRequest,
     PrepareResponse,
+    ResolveCommand,
     ResolveRequest,
     ResolveResponse,
     TransactionStatusRequest,
     TransactionStatusResponse,
+    TxnResponse,
 )
 from kvnode.errors import InvalidRequest, Overloaded
 from kvnode.invariant import invariant
@@ -144,7 +148,10 @@ def resolve(request: ResolveRequest, machine: StateMachine) -> Steps[ResolveResp
         end = _expect((yield Command(resolve=command)), Decision).outcome
         invariant(
             end.committed == request.commit,
-            "transaction %s has conflicting outcomes in shard %s; the first was %s", txn, request.shard, end,
+            "transaction %s has conflicting outcomes in shard %s; the first was %s",
+            txn,
+            request.shard,
+            end,
         )
     return ResolveResponse()
 

@@ -18,7 +18,14 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from kvnode import limits
-from kvnode.codec.messages import DecideCommand, EndedTransaction, PrepareCommand, PreparedTransaction, ResolveCommand, TransactionPart
+from kvnode.codec.messages import (
+    DecideCommand,
+    EndedTransaction,
+    PrepareCommand,
+    PreparedTransaction,
+    ResolveCommand,
+    TransactionPart,
+)
 from kvnode.protocol.two_phase_commit.locks import Locks, LockTable
 from kvnode.protocol.two_phase_commit.messages import id_of, txn_of
 from kvnode.protocol.two_phase_commit.participant import ANCHOR, PARTICIPANT, Event, State, next_state
@@ -163,9 +170,7 @@ class TransactionTable:
 
     # ---- transitions ---------------------------------------------------------------------------------------
 
-    def on_prepare(
-        self, command: PrepareCommand, index: Index, matched: bool, locks: Locks
-    ) -> None:
+    def on_prepare(self, command: PrepareCommand, index: Index, matched: bool, locks: Locks) -> None:
         """Record a yes vote and take its locks, which must be free."""
         txn = txn_of(command.transaction)
         next_state(PARTICIPANT, self.state_of(txn), Event.PREPARE, txn)
@@ -177,9 +182,7 @@ class TransactionTable:
         self.size_bytes += prepared.size_bytes
         self.locks.take(txn, locks)
 
-    def on_decide(
-        self, command: DecideCommand, now: Hlc
-    ) -> tuple[TxnOutcome, Prepared | None]:
+    def on_decide(self, command: DecideCommand, now: Hlc) -> tuple[TxnOutcome, Prepared | None]:
         """Record the anchor's decision unless there already is one.
 
         Returns:
@@ -234,7 +237,9 @@ class TransactionTable:
 
     def _remember(self, txn: Txn, outcome: TxnOutcome, unresolved: tuple[Shard, ...] = ()) -> TxnOutcome:
         self.ends += 1
-        outcome = TxnOutcome(outcome.committed, outcome.succeeded, outcome.committed_at, unresolved, self.ends)
+        outcome = TxnOutcome(
+            outcome.committed, outcome.succeeded, outcome.committed_at, unresolved, self.ends
+        )
         self._changed_ends[outcome.number] = txn
         if outcome.unresolved:
             self.unresolved_commits[txn] = outcome
@@ -263,9 +268,7 @@ class TransactionTable:
             if vote is None:
                 yield txn, None
             else:
-                row = PreparedTransaction(
-                    command=vote.command, index=vote.index, matched=vote.matched
-                )
+                row = PreparedTransaction(command=vote.command, index=vote.index, matched=vote.matched)
                 yield txn, row.encode()
 
     def ended_rows_due(self) -> Iterator[tuple[int, bytes | None]]:

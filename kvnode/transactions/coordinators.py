@@ -1,8 +1,8 @@
 """Coordinates transactions that span several shards.
 
 The pure state machine in `protocol/two_phase_commit/attempt` chooses the requests, and this module sends them
-and passes the responses back. Each attempt is a separate transaction that keeps the priority of the first. The
-second phase runs in the background after the client has its response.
+and passes the responses back. Each attempt is a separate transaction that keeps the priority of the first.
+The second phase runs in the background after the client has its response.
 
 The outcome is decided in the anchor shard's log, so a coordinator keeps no durable state. If it dies,
 `pushes` resolves its transactions.
@@ -19,7 +19,14 @@ from typing import Any
 from opentelemetry.trace import SpanContext
 
 from kvnode import limits
-from kvnode.codec.messages import CollectRequest, CollectResponse, ForgetCommand, RequestId, TxnRequest, TxnResponse
+from kvnode.codec.messages import (
+    CollectRequest,
+    CollectResponse,
+    ForgetCommand,
+    RequestId,
+    TxnRequest,
+    TxnResponse,
+)
 from kvnode.errors import Conflict, DeadlineExpired, KvnodeError, Overloaded, Unavailable
 from kvnode.observability.stages import BACKOFF, DECIDE, PREPARE, REPLY, SHARD_READS, Timeline
 from kvnode.observability.tracing import child_of
@@ -100,7 +107,9 @@ class _Request:
         self._parent = parent
         self._span = None if parent is None else child_of(parent)
         self._began = runner.timeline.now()
-        self.call: LeaderCall = runner.owner.leaders.call(ask.shard, ask.request, until, self._on_answer, self._span)
+        self.call: LeaderCall = runner.owner.leaders.call(
+            ask.shard, ask.request, until, self._on_answer, self._span
+        )
         runner.owner.requests[self] = None
 
     def cancel(self) -> None:
@@ -111,7 +120,9 @@ class _Request:
             self.call.cancel()
             if self._span is not None and self._parent is not None and self._name:
                 attributes = {"kvnode.shard": self.ask.shard}
-                self._runner.timeline.add_parallel_span(self._name, self._began, attributes, self._span, self._parent)
+                self._runner.timeline.add_parallel_span(
+                    self._name, self._began, attributes, self._span, self._parent
+                )
 
     def _on_answer(self, answer: Any) -> None:
         self.cancel()
@@ -119,10 +130,14 @@ class _Request:
 
 
 class _AttemptRunner:
-    """Sends the requests of one attempt. It outlives the client's request, so that no locks are left behind."""
+    """Sends the requests of one attempt. It outlives the client's request, so that no lock is left held."""
 
     def __init__(
-        self, owner: Coordinators, attempt: Attempt, context: RequestContext, on_outcome: Callable[[Outcome], None]
+        self,
+        owner: Coordinators,
+        attempt: Attempt,
+        context: RequestContext,
+        on_outcome: Callable[[Outcome], None],
     ) -> None:
         self.owner = owner
         self.timeline: Timeline = context.timeline
@@ -195,7 +210,12 @@ class Coordinate(Operation):
     """
 
     def __init__(
-        self, services: Services, context: RequestContext, owner: Coordinators, request: TxnRequest, parts: ShardedTxn
+        self,
+        services: Services,
+        context: RequestContext,
+        owner: Coordinators,
+        request: TxnRequest,
+        parts: ShardedTxn,
     ) -> None:
         """Count the transaction until it ends. Raise `Overloaded` if the node has too many."""
         super().__init__(services, context)
@@ -250,9 +270,13 @@ class Coordinate(Operation):
         now = self.services.driver.time()
         self._locked_at = now
         attempt = attempt_of(request, self._parts, txn)
-        self._runner = _AttemptRunner(self._owner, attempt, self.context, partial(self.resume, self._on_outcome))
+        self._runner = _AttemptRunner(
+            self._owner, attempt, self.context, partial(self.resume, self._on_outcome)
+        )
         # Reserve time for the decision. Otherwise a busy node would report a definite failure too late.
-        self._runner.start(min(self.deadline - self.services.locks.mean_hold_time, now + self._owner.vote_within))
+        self._runner.start(
+            min(self.deadline - self.services.locks.mean_hold_time, now + self._owner.vote_within)
+        )
 
     def _on_outcome(self, outcome: Outcome) -> None:
         now = self.services.driver.time()
@@ -262,7 +286,9 @@ class Coordinate(Operation):
             return
         self._owner.start_above = max(self._owner.start_above, outcome.horizon + 1)
         self._aborts += 1
-        backoff = min(BACKOFF_MAX, BACKOFF_MIN * (1 << min(self._aborts, 6))) * self._owner.rng.uniform(0.5, 1.0)
+        backoff = min(BACKOFF_MAX, BACKOFF_MIN * (1 << min(self._aborts, 6))) * self._owner.rng.uniform(
+            0.5, 1.0
+        )
         if now + backoff >= self.deadline:
             times = "once" if self._aborts == 1 else f"{self._aborts} times, most recently"
             raise Conflict(f"the transaction was aborted {times}: {outcome.reason}")
@@ -295,7 +321,12 @@ class CollectReads(Operation):
     """
 
     def __init__(
-        self, services: Services, context: RequestContext, leaders: LeaderClient, request: TxnRequest, parts: ShardedTxn
+        self,
+        services: Services,
+        context: RequestContext,
+        leaders: LeaderClient,
+        request: TxnRequest,
+        parts: ShardedTxn,
     ) -> None:
         super().__init__(services, context)
         self._leaders = leaders
@@ -313,7 +344,13 @@ class CollectReads(Operation):
         self._found = {}
         span = self.context.timeline.enter_with_span(SHARD_READS)
         self._calls = [
-            self._leaders.call(shard, CollectRequest(shard=shard, part=part), self.deadline, partial(self._on_answer, shard), span)
+            self._leaders.call(
+                shard,
+                CollectRequest(shard=shard, part=part),
+                self.deadline,
+                partial(self._on_answer, shard),
+                span,
+            )
             for shard, part in self._parts.parts.items()
         ]
 
@@ -331,9 +368,11 @@ class CollectReads(Operation):
         if len(found) < len(self._parts.parts):
             return
         before = self._before
-        if before and all([found[other].fingerprint == before[other].fingerprint for other in found]):
+        if before and all(found[other].fingerprint == before[other].fingerprint for other in found):
             replies = [found[other] for other in self._parts.parts]
-            response = merge_results(self._request, self._parts, all([reply.matched for reply in replies]), found)
+            response = merge_results(
+                self._request, self._parts, all(reply.matched for reply in replies), found
+            )
             response.served = [reply.served for reply in replies if reply.served is not None]
             self.finish(response)
         elif self._rounds < COLLECTIONS_MAX:

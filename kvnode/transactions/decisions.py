@@ -24,7 +24,7 @@ class Decisions:
         self._committing: dict[Txn, asyncio.Future[None] | None] = {}
         self._forgettable: dict[Shard, list[TransactionId]] = {}
         self._since: dict[Shard, Seconds] = {}
-        """For each shard with a running timer, the time at which its oldest forgettable decision was added."""
+        """For each shard with a running timer, when its oldest forgettable decision was added."""
         self.is_stopped = False
 
     def begin(self, txn: Txn) -> None:

@@ -99,7 +99,12 @@ class Participants:
         return _Step(self._services, context, self, request)
 
     def send(
-        self, node: NodeName, request: Any, deadline: Seconds, span: SpanContext | None, callback: Callable[[Any], None]
+        self,
+        node: NodeName,
+        request: Any,
+        deadline: Seconds,
+        span: SpanContext | None,
+        callback: Callable[[Any], None],
     ) -> Any:
         """Send a request to the participants of this node or of a peer. This is a `leader_client.Send`."""
         if node == self._me:
@@ -107,7 +112,9 @@ class Participants:
             operation.start(Callback(callback))
             return operation
         method = METHODS[type(request)]
-        return self._relay.call(node, method.name, request.encode(), deadline, partial(_parse, method, callback), span)
+        return self._relay.call(
+            node, method.name, request.encode(), deadline, partial(_parse, method, callback), span
+        )
 
 
 def _parse(method: Method, callback: Callable[[Any], None], outcome: Any) -> None:
@@ -150,7 +157,9 @@ class _Step(_ShardRequest):
     A prepare waits for older conflicting transactions and pushes younger ones.
     """
 
-    def __init__(self, services: Services, context: RequestContext, owner: Participants, request: StepRequest) -> None:
+    def __init__(
+        self, services: Services, context: RequestContext, owner: Participants, request: StepRequest
+    ) -> None:
         super().__init__(services, context, owner)
         self._request = request
         self._txn = txn_of(request.transaction)
@@ -260,7 +269,9 @@ class _Collect(_ShardRequest):
         if locks.lowest_prepare_index(replica, wanted) is None:
             self._read(replica, True)
         else:
-            until_unlocked = partial(locks.until_unlocked, replica, wanted, LOCK_WAIT_ROUNDS_MAX, self.context)
+            until_unlocked = partial(
+                locks.until_unlocked, replica, wanted, LOCK_WAIT_ROUNDS_MAX, self.context
+            )
             self.wait(until_unlocked, partial(self._read, replica))
 
     def _read(self, replica: Replica, is_unlocked: bool) -> None:
@@ -277,6 +288,10 @@ class _Collect(_ShardRequest):
         served = self.services.responses.served(replica, STRONG, b"")
         self.finish(
             CollectResponse(
-                matched=matched, then=then, otherwise=otherwise, fingerprint=read_set.fingerprint, served=served
+                matched=matched,
+                then=then,
+                otherwise=otherwise,
+                fingerprint=read_set.fingerprint,
+                served=served,
             )
         )

@@ -41,7 +41,9 @@ class ShardedTxn:
         if len(self.parts) > 1:
             self.parts = {shard: self.parts[shard] for shard in sorted(self.parts)}
         self.anchor = shard_map.shard_of(anchor_key(request))
-        if self.anchor not in self.parts:  # The anchor key is a range's prefix, whose own shard may not take part.
+        if (
+            self.anchor not in self.parts
+        ):  # The anchor key is a range's prefix, whose own shard may not take part.
             self.anchor = min(self.parts)
         self.reads_only = not written_keys(request.then) and not written_keys(request.otherwise)
 
@@ -52,7 +54,9 @@ class ShardedTxn:
             self.parts[shard] = part
         return part
 
-    def _assign(self, branch: list[BatchOperation], is_then: bool, shard_map: ShardMap) -> list[list[ResultSlot]]:
+    def _assign(
+        self, branch: list[BatchOperation], is_then: bool, shard_map: ShardMap
+    ) -> list[list[ResultSlot]]:
         found: list[list[ResultSlot]] = []
         for operation in branch:
             slots: list[ResultSlot] = []

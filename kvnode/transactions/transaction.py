@@ -53,9 +53,13 @@ class Transaction(Operation):
         if len(parts.parts) == 1 and not parts.reads_only:
             self.run(_Transact(services, context, request, anchor, parts.parts[anchor]), self._on_response)
         elif len(parts.parts) == 1 and self._is_lock_free:
-            self.run(_ReadOneShard(services, context, request, anchor, parts.parts[anchor]), self._on_response)
+            self.run(
+                _ReadOneShard(services, context, request, anchor, parts.parts[anchor]), self._on_response
+            )
         elif self._is_lock_free:
-            self.run(CollectReads(services, context, self._coordinators.leaders, request, parts), self._on_response)
+            self.run(
+                CollectReads(services, context, self._coordinators.leaders, request, parts), self._on_response
+            )
         else:
             self._coordinate()
 
@@ -68,7 +72,9 @@ class Transaction(Operation):
             for part in parts.parts.values():
                 part.traceparent = traceparent
                 part.writer = b"" if request.request is None else request.request.session
-            self.run(Coordinate(self.services, self.context, self._coordinators, request, parts), self._on_response)
+            self.run(
+                Coordinate(self.services, self.context, self._coordinators, request, parts), self._on_response
+            )
         elif isinstance(plan, Forward):
             self.forward(plan.to, "Txn", request.encode(), is_write=not parts.reads_only)
         else:
@@ -81,7 +87,9 @@ class Transaction(Operation):
             self._is_lock_free = False
             self.advance()
         else:
-            self.finish(response if isinstance(response, bytes) else _complete(self._request, response).encode())
+            self.finish(
+                response if isinstance(response, bytes) else _complete(self._request, response).encode()
+            )
 
     def on_end(self, error: BaseException | None) -> None:
         """Release the client's reservations on this node."""
@@ -109,7 +117,12 @@ class _Transact(StrongWrite):
     """Runs a transaction within one shard as a single log entry."""
 
     def __init__(
-        self, services: Services, context: RequestContext, request: TxnRequest, shard: Shard, part: TransactionPart
+        self,
+        services: Services,
+        context: RequestContext,
+        request: TxnRequest,
+        shard: Shard,
+        part: TransactionPart,
     ) -> None:
         super().__init__(services, context, "Txn", request, shard)
         self._txn = request
@@ -138,10 +151,15 @@ class _Transact(StrongWrite):
 
 
 class _ReadOneShard(ShardRead):
-    """Runs a read-only transaction within one shard with ReadIndex. The result is None if writers interfere."""
+    """Runs a read-only transaction in one shard with ReadIndex. The result is None if writers interfere."""
 
     def __init__(
-        self, services: Services, context: RequestContext, request: TxnRequest, shard: Shard, part: TransactionPart
+        self,
+        services: Services,
+        context: RequestContext,
+        request: TxnRequest,
+        shard: Shard,
+        part: TransactionPart,
     ) -> None:
         wanted = locks_of(part)
         targets: list[bytes | Interval] = [*wanted.reads, *wanted.ranges]

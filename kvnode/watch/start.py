@@ -11,12 +11,11 @@ from kvnode.errors import Compacted
 from kvnode.protocol.two_phase_commit.locks import Interval
 from kvnode.routing import session
 from kvnode.routing.router import Router
-from kvnode.types import SESSION, STRONG
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.replica import Replica
-from kvnode.types import Shard
+from kvnode.types import SESSION, STRONG, Shard
 from kvnode.watch.filter import Filter
 from kvnode.watch.watcher import Watcher, position_of, staleness_max
 from kvnode.watch.watcher_group import WatcherGroup

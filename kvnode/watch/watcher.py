@@ -124,7 +124,7 @@ class Watcher:
         """Continue after a resume token, whose position the replica must have applied."""
         if self._group.filter.tentative:
             self._tentative_read = {Origin(at.node, at.incarnation): at.sequence for at in token.origins}
-            if token.ByteSize() > TOKEN_TRUSTED_SIZE_BYTES_MAX:
+            if len(token.encode()) > TOKEN_TRUSTED_SIZE_BYTES_MAX:
                 known = self._replica.pending_writes.positions()
                 self._tentative_read = {
                     origin: sequence for origin, sequence in self._tentative_read.items() if origin in known

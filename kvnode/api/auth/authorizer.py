@@ -14,9 +14,9 @@ from kvapi.v1 import members_pb2
 from kvnode import limits
 from kvnode.api.auth import policy
 from kvnode.api.auth.policy import DENY_ALL, POLICIES
+from kvnode.api.methods import may_write
 from kvnode.api.validation.malformed import MalformedRequest
 from kvnode.codec.messages import BatchRequest
-from kvnode.api.methods import may_write
 from kvnode.errors import KvnodeError, OutcomeUnknown, PermissionDenied, Unauthenticated, Unavailable
 from kvnode.grpc_status import finish
 from kvnode.security.audit import CHANGE, REFUSED, WRITE
@@ -24,7 +24,7 @@ from kvnode.security.authenticator import Authenticator
 from kvnode.security.principal import ANONYMOUS, Principal
 
 InlineHandler = Callable[[kvwire.ServerCall, Any], bool]
-"""The inline handler of a stream, which receives the call and either a message's bytes or the parsed message."""
+"""The inline handler of a stream, which receives the call and a message, either as bytes or parsed."""
 
 AUDITED_SIZE_MAX: Final = 4_096
 """The maximum number of characters of a request in an audit entry."""

@@ -8,18 +8,13 @@ has lost the permission for it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
-from itertools import chain, islice
 from typing import Any
 
 import grpc
-from google.protobuf import text_format
 
-from kvapi.v1 import access_pb2, cluster_pb2, kv_pb2, members_pb2
-from kvcommon.addresses import redact_message
-from kvcommon.credentials import TOKEN_FORM
-from kvnode import limits
+from kvapi.v1 import kv_pb2, members_pb2
 from kvnode.api.auth import policy
 from kvnode.api.auth.authorizer import InlineHandler, MethodAuthorizer, check_headers
 from kvnode.api.auth.describe import describe
@@ -28,11 +23,10 @@ from kvnode.api.client_calls import AwaitedCall
 from kvnode.api.health import KV_SERVICE
 from kvnode.api.kv_service import KvService
 from kvnode.api.methods import METHODS
-from kvnode.api.validation import kv
 from kvnode.api.validation.malformed import Behavior, MalformedRequest, shape_of
 from kvnode.api.watch_handler import DeniedWatch
 from kvnode.errors import KvnodeError
-from kvnode.grpc_status import abort, to_operation_error
+from kvnode.grpc_status import abort
 from kvnode.security.authenticator import Authenticator
 from kvnode.security.principal import ANONYMOUS, CALLER, Principal
 
@@ -67,7 +61,7 @@ class AuthInterceptor:
         self._server.add_registered_method_handlers(service, handlers)
 
     def add_inline_handlers(self, service: str, handlers: Mapping[str, InlineHandler]) -> None:
-        """Register the inline handlers of a service's streams with the same checks, if the server has them."""
+        """Register inline handlers for streams with the same checks, if the server supports them."""
         guarded: dict[str, Any] = {}
         for name, inner in handlers.items():
             path = f"/{service}/{name}"

@@ -53,7 +53,9 @@ class KvGuard:
     def on_call(self, call: ClientCall, message: bytes) -> None:
         """Serve a call of any transport."""
         try:
-            self._serve(self._authorizer.authenticate(call.connection, call.metadata, call.peer), call, message)
+            self._serve(
+                self._authorizer.authenticate(call.connection, call.metadata, call.peer), call, message
+            )
         except KvnodeError as error:
             call.fail(self._authorizer.audit_denial(error, call.peer))
 
@@ -81,7 +83,7 @@ class _AuthorizedCall(Call):
         request: Any,
         is_audited: bool,
     ) -> None:
-        """Authorize the request, or raise the denial. The denied parts of a batch or a renewal are removed."""
+        """Authorize the request, or raise the denial. Denied parts of a batch or renewal are removed."""
         super().__init__(call.headers, call.peer, call.deadline)
         self.expires = caller.expires
         self._authenticator = authenticator

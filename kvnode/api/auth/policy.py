@@ -16,7 +16,17 @@ from kvapi.v1 import kv_pb2
 from kvcommon.lease_ids import OWNER_SHIFT
 from kvnode import limits
 from kvnode.api.validation import kv, txn
-from kvnode.codec.messages import BatchOperation, BatchRequest, Compare, DeleteRequest, GetRequest, IncrementRequest, PutRequest, RangeRequest, TxnRequest
+from kvnode.codec.messages import (
+    BatchOperation,
+    BatchRequest,
+    Compare,
+    DeleteRequest,
+    GetRequest,
+    IncrementRequest,
+    PutRequest,
+    RangeRequest,
+    TxnRequest,
+)
 from kvnode.errors import PermissionDenied, Unavailable
 from kvnode.peer.rpcs import PEER_RPCS
 from kvnode.protocol.placement.cluster_map import node_of

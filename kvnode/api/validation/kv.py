@@ -180,7 +180,9 @@ def check_watch(request: kv_pb2.WatchRequest, shards: int) -> None:
 def _check_lengths(prefix: bytes, start: bytes, end: bytes) -> None:
     for name, bound in (("prefix", prefix), ("start", start), ("end", end)):
         if len(bound) > limits.KEY_SIZE_BYTES_MAX + 1:
-            raise InvalidRequest(name, f"has {len(bound)} bytes, but a key has at most {limits.KEY_SIZE_BYTES_MAX}")
+            raise InvalidRequest(
+                name, f"has {len(bound)} bytes, but a key has at most {limits.KEY_SIZE_BYTES_MAX}"
+            )
 
 
 def _check_order(start: bytes, end: bytes) -> None:
@@ -239,7 +241,9 @@ def _consistency(consistency: int, allowed: tuple[int, ...]) -> int:
     """Return the consistency to use for the one that a request states."""
     if consistency and consistency not in allowed:
         names = ", ".join(kv_pb2.Consistency.Name(item) for item in allowed)
-        raise InvalidRequest("consistency", f"{consistency} is not valid for this operation; use one of {names}")
+        raise InvalidRequest(
+            "consistency", f"{consistency} is not valid for this operation; use one of {names}"
+        )
     return consistency or STRONG
 
 
@@ -272,7 +276,9 @@ def _check_write(request: Write) -> None:
     check_request_id(request.request)
     if request.consistency == EVENTUAL:
         if request.request is not None:
-            raise InvalidRequest("request", "only strong writes can have a request id; omit it from eventual writes")
+            raise InvalidRequest(
+                "request", "only strong writes can have a request id; omit it from eventual writes"
+            )
         if not isinstance(request, IncrementRequest) and request.if_revision is not None:
             raise InvalidRequest(
                 "if_revision",

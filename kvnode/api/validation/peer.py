@@ -15,7 +15,15 @@ from kvapi.v1 import election_pb2, failure_detection_pb2, members_pb2, replicati
 from kvcommon.addresses import InvalidAddress, host_and_port
 from kvnode import limits
 from kvnode.api.validation import kv, lease, txn
-from kvnode.codec.messages import CollectRequest, DecideRequest, PrepareRequest, ResolveRequest, TransactionId, TransactionPart, TransactionStatusRequest
+from kvnode.codec.messages import (
+    CollectRequest,
+    DecideRequest,
+    PrepareRequest,
+    ResolveRequest,
+    TransactionId,
+    TransactionPart,
+    TransactionStatusRequest,
+)
 from kvnode.errors import InvalidRequest, StaleShardMap
 from kvnode.protocol.placement.cluster_map import validate_map
 from kvnode.protocol.raft import validation

@@ -115,7 +115,9 @@ def _check_branch(name: str, branch: list[BatchOperation], shard_map: ShardMap, 
 
 def _check_shard(key: bytes, shard_map: ShardMap, shard: Shard | None) -> None:
     if shard is not None and shard_map.shard_of(key) != shard:
-        raise InvalidRequest("key", f"key {key!r} belongs to shard {shard_map.shard_of(key)}, not to shard {shard}")
+        raise InvalidRequest(
+            "key", f"key {key!r} belongs to shard {shard_map.shard_of(key)}, not to shard {shard}"
+        )
 
 
 def _check_compare(compare: Compare) -> None:

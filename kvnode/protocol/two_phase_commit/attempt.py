@@ -11,13 +11,13 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from kvnode.codec.messages import (
-    RequestId,
-    TxnResponse,
     DecideRequest,
     DecideResponse,
     PrepareRequest,
     PrepareResponse,
+    RequestId,
     TransactionPart,
+    TxnResponse,
 )
 from kvnode.errors import DeadlineExpired, InvalidRequest, KvnodeError, OutcomeUnknown, SessionExpired
 from kvnode.protocol.two_phase_commit.coordinator import Action, Coordinator, Decide, Forget, Prepare
