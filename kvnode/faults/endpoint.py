@@ -11,10 +11,11 @@ from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import Any
 
-from kvapi.v1 import failure_detection_pb2, replication_pb2
-from kvnode.codec.messages import RelayRequest
+from kvapi.v1 import replication_pb2
+from kvnode.codec.messages import HeartbeatRequest, RelayRequest
 from kvnode.errors import KvnodeError, Unavailable
 from kvnode.faults.links import IN, KEEPALIVE_TIMEOUT, ORDERED, Links, OrderedDelays
+from kvnode.peer.header import header_of
 from kvnode.peer.transport import OnRelayResponse, PeerEndpoint, RelayReceiver
 
 
@@ -28,7 +29,7 @@ class FaultyEndpoint:
 
     async def handle(self, request: Any) -> Any:
         """Handle a request after the injected delay, unless it is dropped."""
-        sender = request.message.from_node
+        sender = header_of(request).from_node
         delay = self._links.sample_delay(sender, IN)
         if delay is None:
             await self._drop(request)
@@ -61,7 +62,7 @@ class FaultyEndpoint:
     async def _parts(self, requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
         first = True
         async for request in requests:
-            sender = request.message.from_node
+            sender = header_of(request).from_node
             delay = self._links.sample_delay(sender, IN) if first else 0.0
             if delay is None or self._links.is_partitioned(sender, IN):
                 await self._drop(request)
@@ -76,8 +77,8 @@ class FaultyEndpoint:
         assert task is not None
         # Retrieve the exception here, because the task's stream may be closed before it is raised.
         task.add_done_callback(lambda done: done.cancelled() or done.exception())
-        sender = request.message.from_node
-        if isinstance(request, failure_detection_pb2.HeartbeatRequest):
+        sender = header_of(request).from_node
+        if isinstance(request, HeartbeatRequest):
             # The sender times out soon. An earlier error would give its failure detector information that a
             # silent network does not.
             await asyncio.sleep(KEEPALIVE_TIMEOUT)
@@ -94,7 +95,7 @@ class _FaultyRelayReceiver:
         self._links = links
 
     def on_request(self, request: RelayRequest) -> None:
-        sender = request.message.from_node if request.message else ""
+        sender = header_of(request).from_node
         self._links.carry(sender, IN, partial(self._receiver.on_request, request))
 
     def drain(self) -> None:

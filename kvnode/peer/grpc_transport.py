@@ -152,7 +152,7 @@ class _Stream:
         """The callback and deadline of each outstanding request. All have the same timeout."""
         self._watchdog: asyncio.TimerHandle | None = None
         self.broken = False
-        self._was_open = False
+        self.was_open = False
         self._duplex = _duplex(call, loop, self._on_response, self._on_end)
         self._duplex.start()
 
@@ -178,7 +178,7 @@ class _Stream:
                 self._watchdog = self._loop.call_at(due, self._check_deadline)
 
     def _on_response(self, response: Any) -> None:
-        self._was_open = True
+        self.was_open = True
         if self._waiting:
             self._waiting.popleft()[0](response)
 
@@ -186,7 +186,7 @@ class _Stream:
         if error is None:
             self.fail(PeerUnreachable(f"{self.peer} closed the stream", lost=True))
         elif isinstance(error, grpc.RpcError):
-            self.fail(translate(self.peer, error, was_open=self._was_open))
+            self.fail(translate(self.peer, error, was_open=self.was_open))
         else:
             self.fail(error)
 
@@ -228,7 +228,7 @@ class _Connection:
         self._loop = loop
         self.methods = {kind: rpc.on(channel) for kind, rpc in PEER_RPCS.items()}
         """The callable of each RPC, by request type."""
-        self._open: dict[type, _Stream] = {}
+        self.streams: dict[type, _Stream] = {}
         self.is_closing = False
 
     @property
@@ -238,10 +238,10 @@ class _Connection:
 
     def stream(self, kind: type, on_timeout: Callable[[], None]) -> _Stream:
         """Return the stream for a request type, and open it if necessary."""
-        stream = self._open.get(kind)
+        stream = self.streams.get(kind)
         if stream is None or stream.broken:
             stream = _Stream(self.peer, self.methods[kind](), self._loop, on_timeout)
-            self._open[kind] = stream
+            self.streams[kind] = stream
         return stream
 
     async def call(self, request: Any, timeout: Seconds) -> Any:
@@ -261,12 +261,12 @@ class _Connection:
 
     def fail(self, kind: type, error: Exception) -> None:
         """Fail the stream for a request type."""
-        self._open[kind].fail(error)
+        self.streams[kind].fail(error)
 
     async def close(self, reason: str, grace: Seconds | None = None) -> None:
         """Fail the streams and close the channel. Other calls get `grace` seconds to finish."""
         self.is_closing = True
-        for stream in self._open.values():
+        for stream in self.streams.values():
             stream.fail(PeerUnreachable(f"{self.peer}: {reason}"))
         await self.channel.close(grace)
 
@@ -407,6 +407,10 @@ class GrpcTransport:
             callback(_not_a_member(to))
             return
         connection = peer.connection(kind)
+        stream = connection.streams.get(kind)
+        if stream is not None and stream.was_open and not stream.broken:
+            stream.send(request, timeout, callback)
+            return
         if connection.is_backing_off:
             callback = _flag_repeated(callback)
         connection.stream(kind, partial(self._on_timeout, peer, connection, kind, timeout)).send(

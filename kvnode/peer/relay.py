@@ -19,13 +19,12 @@ from typing import Any, Final
 
 from opentelemetry.trace import SpanContext
 
-from kvapi.v1 import message_pb2
 from kvnode import limits
 from kvnode.codec.messages import RelayCall, RelayRequest, RelayResponse, RelayResult
 from kvnode.errors import KvnodeError
 from kvnode.grpc_status import from_operation_error
 from kvnode.observability.tracing import traceparent_of
-from kvnode.peer.header import PeerHeaders
+from kvnode.peer.header import PeerHeaders, header_of
 from kvnode.peer.transport import PeerUnreachable, RelayStream, Transport
 from kvnode.runtime.deadlines import Deadlines, Expiring
 from kvnode.runtime.tasks import BackgroundTasks, deliver
@@ -233,7 +232,6 @@ class _Lane:
     def _send(self, request: RelayRequest) -> None:
         if self._stream is not None and not self._has_ended:
             headers = self._relay.headers
-            request.message = message_pb2.Message()
             request.access_epoch = headers.map.access.epoch
             request.sent_bytes = self._sent_bytes
             self._stream.send(headers.add_header(self.peer, request))
@@ -242,8 +240,6 @@ class _Lane:
         if self._has_ended:
             return
         headers = self._relay.headers
-        header = response.message or message_pb2.Message()
-        response.message = header
         try:
             headers.check(response)
         except KvnodeError as error:
@@ -253,7 +249,7 @@ class _Lane:
             self._is_open = True
             self.schedule()
         self._received_bytes = max(self._received_bytes, response.received_bytes)
-        map_epoch: int = header.map_epoch
+        map_epoch: int = header_of(response).map_epoch
         has_newer_map = map_epoch > headers.map.epoch
         for result in response.results:
             call = self._sent.pop(result.id, None)

@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 
-from kvapi.v1 import message_pb2
 from kvnode import limits
 from kvnode.codec.messages import RelayCall, RelayRequest, RelayResponse, RelayResult
 from kvnode.errors import InvalidRequest, KvnodeError, Unavailable
 from kvnode.grpc_status import to_operation_error
 from kvnode.observability.rpc import Headers, Trailers
-from kvnode.peer.header import PeerHeaders
+from kvnode.peer.header import PeerHeaders, header_of
 from kvnode.runtime.call import Call
 from kvnode.types import NodeName, Seconds
 
@@ -103,15 +102,13 @@ class RelaySession:
         """Start and cancel the calls of one message. An invalid header ends the stream."""
         if self._is_closed:
             return
-        header = request.message or message_pb2.Message()
-        request.message = header
         try:
             self._headers.check(request)
         except KvnodeError as error:
             self.close()
             self._end(error)
             return
-        self.sender = header.from_node
+        self.sender = header_of(request).from_node
         for number in request.cancelled:
             cancelled = self._calls.pop(number, None)
             if cancelled is not None:
@@ -178,9 +175,7 @@ class RelaySession:
             self._end(None)
 
     def _send_results(self) -> None:
-        response = RelayResponse(
-            message=message_pb2.Message(), results=self._results, received_bytes=self._received_bytes
-        )
+        response = RelayResponse(results=self._results, received_bytes=self._received_bytes)
         self._results = []
         self._results_size_bytes = 0
         self._reported_bytes = self._received_bytes

@@ -6,7 +6,6 @@ handler in `peer.handler` and a validator in `api.validation.peer`.
 
 from __future__ import annotations
 
-import builtins
 from collections.abc import Callable, Iterable, Mapping
 from types import ModuleType
 from typing import Any, NamedTuple
@@ -45,25 +44,29 @@ TYPES: Mapping[str, message_pb2.MessageType] = {
 """The message type of each service, and of the methods whose type differs from their service's."""
 RELAYED = ("ReadIndex",)
 """The methods of these services that are called only through `Relay`, like those of `TwoPhaseCommit`."""
-GENERATED: tuple[type[protobuf.Message], ...] = (messages.RelayRequest, messages.RelayResponse)
-"""The generated classes that replace the library's classes of the same name."""
+GENERATED: tuple[type[protobuf.Message], ...] = (
+    messages.AppendRequest,
+    messages.AppendResponse,
+    messages.HeartbeatRequest,
+    messages.HeartbeatResponse,
+    messages.RelayRequest,
+    messages.RelayResponse,
+)
+"""The generated classes that nodes use instead of the library classes of the same names."""
 
 
 def serializer_of(cls: Any) -> Callable[[Any], bytes]:
-    """Return the function that serializes messages of a generated class or a library class."""
-    serialize: Callable[[Any], bytes] = cls.encode if cls in GENERATED else cls.SerializeToString
+    """Return the function that encodes messages of a generated class or a library class."""
+    serialize: Callable[[Any], bytes] = (
+        cls.encode if issubclass(cls, protobuf.Message) else cls.SerializeToString
+    )
     return serialize
 
 
 def deserializer_of(cls: Any) -> Callable[[bytes], Any]:
-    """Return the function that parses messages of a generated class or a library class."""
-    parse: Callable[[bytes], Any] = cls.decode if cls in GENERATED else cls.FromString
-    return parse
-
-
-def _class_of(descriptor: Any) -> type:
-    generated = [cls for cls in GENERATED if cls.__name__ == descriptor.name]
-    return generated[0] if generated else GetMessageClass(descriptor)
+    """Return the function that decodes messages of a generated class or a library class."""
+    deserialize: Callable[[bytes], Any] = cls.decode if issubclass(cls, protobuf.Message) else cls.FromString
+    return deserialize
 
 
 class Rpc(NamedTuple):
@@ -71,8 +74,8 @@ class Rpc(NamedTuple):
 
     service: str
     name: str
-    request: builtins.type
-    response: builtins.type
+    request: Any
+    response: Any
     shape: str
     """The kind of call in gRPC's terms, such as "unary_unary", "stream_unary" or "stream_stream"."""
     type: message_pb2.MessageType
@@ -92,6 +95,10 @@ class Rpc(NamedTuple):
             behavior, deserializer_of(self.request), serializer_of(self.response)
         )
         return handler
+
+
+def _class_of(descriptor: Any) -> type:
+    return next((cls for cls in GENERATED if cls.__name__ == descriptor.name), GetMessageClass(descriptor))
 
 
 def _build_table(files: Iterable[ModuleType]) -> dict[type, Rpc]:

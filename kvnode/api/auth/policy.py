@@ -28,6 +28,7 @@ from kvnode.codec.messages import (
     TxnRequest,
 )
 from kvnode.errors import PermissionDenied, Unavailable
+from kvnode.peer.header import header_of
 from kvnode.peer.rpcs import PEER_RPCS
 from kvnode.protocol.placement.cluster_map import node_of
 from kvnode.routing.ranges import range_bounds
@@ -174,7 +175,7 @@ def _read_all(caller: Principal, request: Any) -> None:
 
 
 def _sender(caller: Principal, request: Any) -> None:
-    sender = "" if request.message is None else request.message.from_node
+    sender = header_of(request).from_node
     if node_of(sender) != caller.name:
         raise PermissionDenied(f"{caller} may not send messages as node {sender[:64]!r}")
 
