@@ -111,7 +111,7 @@ class Client:
 
     async def _attempt(self, request: Any, timeout: float, copies: int) -> list[Any]:
         nodes = [self.home, *(self.move() for _ in range(copies - 1))]
-        calls = (self.endpoint.forward(node, request, timeout, 0) for node in nodes)
+        calls = (self.endpoint.ask(node, request, timeout) for node in nodes)
         answers = await asyncio.gather(*calls, return_exceptions=True)
         for answer in answers:
             if isinstance(answer, InvalidRequest):

@@ -47,7 +47,7 @@ async def require_progress(world: World, when: str, through: Sequence[str], boun
                     world.violate("progress", f"{when}: no {what} through {name}: {last}")
                     return
                 try:
-                    await endpoint.forward(name, request, 2.0, 0)
+                    await endpoint.ask(name, request, 2.0)
                     break
                 except (KvnodeError, PeerUnreachable) as error:
                     last = f"{type(error).__name__}: {error}"

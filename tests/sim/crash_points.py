@@ -319,7 +319,7 @@ class CrashRun:
         """Send the transaction to the coordinator's node, and retry on any node until there is a response."""
         if not self.point.retries_at_once:
             try:
-                await self._client.forward(coordinator, request, ATTEMPT_S, 0)
+                await self._client.ask(coordinator, request, ATTEMPT_S)
                 observed = "answered"
                 allowed = ("after",)
             except (KvnodeError, PeerUnreachable) as error:
@@ -348,7 +348,7 @@ class CrashRun:
         attempt = 0
         while True:
             try:
-                return await self._client.forward(nodes[attempt % len(nodes)], request, ATTEMPT_S, 0)
+                return await self._client.ask(nodes[attempt % len(nodes)], request, ATTEMPT_S)
             except (KvnodeError, PeerUnreachable) as error:
                 self.world.note("client", f"{nodes[attempt % len(nodes)]}: {error!r}")
                 if self.loop.time() > until or getattr(error, "reason", "") == "SESSION_EXPIRED":

@@ -8,12 +8,13 @@ numbers.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from kvnode import limits
 from kvnode.errors import KvnodeError
 from kvnode.leases.lessor import RenewalBatch
+from kvnode.routing.operation import Operation
 from kvnode.transactions import pushes
 from kvnode.types import NodeName, Seconds, Shard
 
@@ -93,7 +94,7 @@ def node_queues(node: Node) -> list[Queue]:
         ("bytes of proposals", size, limits.PROPOSED_SIZE_BYTES_MAX),
         ("forwards", router.forwards_in_flight, with_reserves(limits.FORWARDS_IN_FLIGHT_MAX)),
         ("requests waiting for a leader", router.leader_waits, with_reserves(limits.FORWARDS_IN_FLIGHT_MAX)),
-        ("coordinated transactions", coordinators._running, limits.TRANSACTIONS_COORDINATED_MAX),
+        ("coordinated transactions", coordinators.running, limits.TRANSACTIONS_COORDINATED_MAX),
         ("pushed transactions", len(node.serving.two_phase.pushes._tasks), pushed),
         *[
             (f"appends to {peer}", link.appends._in_flight, limits.APPENDS_IN_FLIGHT_MAX)
@@ -122,7 +123,7 @@ def nonempty_queues(node: Node) -> Iterator[str]:
             "claimed locks": lock_queue.claims.count if lock_queue else 0,
             "transactions in the contention queue": sum(
                 length
-                for queue_shard, _, length, _ in node.serving.local.contention.queues()
+                for queue_shard, _, length, _ in node.serving.contention.queues()
                 if queue_shard == shard
             ),
             "waits for acks": sum(
@@ -138,8 +139,33 @@ def nonempty_queues(node: Node) -> Iterator[str]:
         yield f"{node.serving.watches.count} watches"
     if node.core.replica_set.proposal_bytes.total:
         yield f"{node.core.replica_set.proposal_bytes.total} bytes of proposals in the node's total"
-    if node.serving.two_phase.coordinators._tasks:
-        yield f"{len(node.serving.two_phase.coordinators._tasks)} requests of coordinators"
+    yield from (f"{count} {what}" for what, count in request_state(node).items() if count)
+
+
+def request_state(node: Node) -> dict[str, int]:
+    """Return the size of everything that a node keeps for requests in progress."""
+    services = node.kv.services
+    admission = node.kv.admission
+    two_phase = node.serving.two_phase
+    decisions = two_phase.coordinators.decisions
+    lanes = node.peers.relay._lanes.values()
+    return {
+        "items with a deadline": len(services.deadlines),
+        "unsent relayed calls": sum(len(lane._unsent) for lane in lanes),
+        "relayed calls without a result": sum(len(lane._sent) for lane in lanes),
+        "windows of the forwarder": len(services.forwarder._windows),
+        "shared calls of ReadIndex": len(services.read_indexes._latest),
+        "queued requests": len(node.kv._queue),
+        "admitted requests": admission.in_flight,
+        "parked requests": admission.parked,
+        "parked operations": admission._waiting,
+        "bytes of parked requests": admission.parked_bytes.total,
+        "users with requests": len(admission._by_user) + len(admission._waiting_by_user),
+        "callers with renewals": len(admission._renewals_by_caller),
+        "requests of coordinators": len(two_phase.coordinators.requests),
+        "decisions being committed": len(decisions._committing),
+        "decisions to forget": len(decisions._forgettable),
+    }
 
 
 class LimitInvariants:
@@ -152,8 +178,8 @@ class LimitInvariants:
         """The deadline of the request that is being proposed in the current callback."""
 
     def watch_node(self, sim: SimNode, node: Node) -> None:
-        """Record the deadline of each request that the node proposes."""
-        propose: Callable[..., Awaitable[Any]] = node.serving.local.propose
+        """Record the deadline of each proposal that a coroutine makes. An operation has its own."""
+        propose = node.serving.local.propose
 
         async def propose_and_note(replica: Replica, command: Any, context: Any) -> Any:
             # No other task runs between here and the proposal.
@@ -164,7 +190,7 @@ class LimitInvariants:
                 self._deadline = None
                 raise
 
-        node.serving.local.propose = propose_and_note  # type: ignore[method-assign, assignment]
+        node.serving.local.propose = propose_and_note  # type: ignore[method-assign]
 
     def watch(self, sim: SimNode, node: Node, replica: Replica) -> None:
         """Check the replica's queues on each call of `ready`, and the deadline of each proposal."""
@@ -195,6 +221,9 @@ class LimitInvariants:
             self._deadline = None
             if deadline is not None:
                 self.check_deadline(sim, node.loop.time(), deadline)
+            for waiter, _ in proposals:
+                if isinstance(waiter, Operation):
+                    self.check_deadline(sim, node.loop.time(), waiter.context.deadline)
             propose(proposals)
 
         replica.ready = ready_and_check  # type: ignore[method-assign]
@@ -244,6 +273,9 @@ class LimitInvariants:
         """Describe the non-empty queues of the first node that has any. Return "" if all are empty."""
         for sim in self._world.live():
             assert sim.node is not None
-            if left := list(nonempty_queues(sim.node)):
+            left = list(nonempty_queues(sim.node))
+            if served := sum(stream.calls_served for stream in self._world.network.relays_to(sim.name)):
+                left.append(f"{served} calls of peers")
+            if left:
                 return f"{sim.name}: {', '.join(left)}"
         return ""

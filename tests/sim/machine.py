@@ -15,13 +15,13 @@ from kvapi.v1 import kv_pb2, members_pb2
 from kvnode.api.auth.interceptor import AuthInterceptor
 from kvnode.api.peer_service import PeerService
 from kvnode.environment import Environment
-from kvnode.errors import Corrupt, NotAMember, StaleDataDir, WrongCluster
+from kvnode.errors import Corrupt, KvnodeError, NotAMember, StaleDataDir, WrongCluster
 from kvnode.invariant import InvariantViolated
 from kvnode.membership.bootstrap import Bootstrapper, NoCluster
 from kvnode.membership.replica_manager import KEEP_NO_ROWS
 from kvnode.node import Node
+from kvnode.peer.transport import OnRelayResponse, RelayReceiver
 from kvnode.protocol.placement.cluster_map import ClusterMap
-from kvnode.runtime.request_context import RequestContext, time_to_serve
 from kvnode.security.audit import Audit
 from kvnode.security.authenticator import Authenticator
 from kvnode.server import CLOSE_MAX, add_services, build_metrics
@@ -31,10 +31,11 @@ from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.types import NodeName, Shard
 from tests.support.cluster_map import bootstrap_map
 from tests.support.memory_store import MemoryStore
-from tests.support.node_services import dispatch
+from tests.support.node_services import serve
 
 from .disk import SimulatedDisk
 from .durable import DurableNode
+from .forwarded_calls import CheckedReceiver
 from .loop import Group, SimulatedWorker
 from .named_crash_points import PowerCut
 from .rights import watch_call
@@ -225,7 +226,7 @@ class SimNode:
         self.has_joined = True
         world.checker.watch(self, node)
         node.start()
-        self.server = SimulatedServer(world.network, self._watch_request, partial(watch_call, self))
+        self.server = SimulatedServer(world.network, self.watch_request, partial(watch_call, self))
         authenticator = self._create_authenticator(node)
         add_services(
             AuthInterceptor(self.server, authenticator),
@@ -235,7 +236,12 @@ class SimNode:
             build_metrics(node),
         )
         world.network.register(
-            self.name, self._handle, node.peer_handler.install_snapshot, self._forward, self.server
+            self.name,
+            self._handle,
+            node.peer_handler.install_snapshot,
+            self._serve_client,
+            self.server,
+            self._open_relay,
         )
         world.note(self.name, f"started, process {self.life}")
 
@@ -300,23 +306,27 @@ class SimNode:
         self.world.checker.check_peer_response(self, request, response, at_arrival)
         return response
 
-    async def _forward(self, request: Any, timeout: float, hops: int) -> Any:
+    def _open_relay(
+        self, peer: str, send: OnRelayResponse, end: Callable[[KvnodeError | None], None]
+    ) -> RelayReceiver:
         assert self.node is not None
-        check = self._watch_request(request)
+        return CheckedReceiver(self, partial(self.node.peer_handler.open_relay, peer), send, end)
+
+    async def _serve_client(self, request: Any, timeout: float) -> Any:
+        assert self.node is not None
+        check = self.watch_request(request)
         loop = self.world.loop
         deadline = loop.time() + timeout
         life = self.life
         try:
-            response = await dispatch(
-                self.node.kv, request, RequestContext(loop.time() + time_to_serve(timeout), hops)
-            )
+            response = await serve(self.node.kv, request, timeout)
         finally:
             if self.life == life:
                 self.world.checker.bounds.check_response_time(self, loop.time(), deadline, timeout, request)
         check(response)
         return response
 
-    def _watch_request(self, request: Any) -> Callable[[Any], None]:
+    def watch_request(self, request: Any) -> Callable[[Any], None]:
         """Note the arrival of a client request, and return a function that checks the response."""
         node = self.node
         failed_before = self.failed
@@ -487,11 +497,17 @@ class SimNode:
         loop = self.world.loop
         until = loop.time() + STOP_S_MAX
         await node.drain()
-        self.world.network.unregister(self.name)
+        network = self.world.network
+        network.unregister(self.name)
+        grace_ends = loop.time() + STOP_GRACE_S
         if self.server is not None:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(STOP_GRACE_S + CLOSE_MAX):
                     await self.server.stop(STOP_GRACE_S)
+        while network.relays_to(self.name) and loop.time() < grace_ends:
+            await asyncio.sleep(0.005)
+        for stream in network.relays_to(self.name):
+            stream.abort()
         await node.stop(until - loop.time())
 
 

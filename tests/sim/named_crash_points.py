@@ -25,6 +25,7 @@ from kvnode.runtime.wal_replay import (
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, Record
 
 if TYPE_CHECKING:
+    from kvnode.codec.messages import RelayCall
     from kvnode.node import Node
     from kvnode.shard.replica import Replica
     from kvnode.types import Entry
@@ -293,12 +294,17 @@ def _kind_of(record: Record) -> str:
     return NODE_RECORDS.get(record.kind, "failure event")
 
 
-def name_of_message(request: Any, *, forwarded: bool) -> str:
+def name_of_message(request: Any) -> str:
     """Return the name of a request as it appears in crash points."""
     name = type(request).__name__.removesuffix("Request")
     if name == "Append" and any(append.entries for append in request.appends):
         return "Append of entries"
-    return f"forwarded {name}" if forwarded else name
+    return name
+
+
+def name_of_relayed(call: RelayCall) -> str:
+    """Return the name of a relayed call as it appears in crash points."""
+    return f"forwarded {call.method}" if call.hops else call.method
 
 
 def table(reached: Counter[str], crashes: Counter[str]) -> str:

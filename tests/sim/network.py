@@ -1,7 +1,7 @@
 """A simulated network that implements the peer transport and injects delays, loss, duplicates and partitions.
 
 Messages are serialized, so two nodes never share an object. They may be reordered, unless their link is
-`ordered` or their type is in `STREAMED`.
+`ordered` or their type is in `STREAMED`. `relay_streams` carries the calls that nodes make for clients.
 
 Invariants:
 - Every call ends by its timeout, with a response, the handler's error or `PeerUnreachable`.
@@ -29,10 +29,11 @@ from kvcommon.watch_client import OnEnd, OnResponse
 from kvcommon.watch_stream import AsyncWatchStream
 from kvnode.errors import KvnodeError
 from kvnode.peer.rpcs import deserializer_of, serializer_of
-from kvnode.peer.transport import PeerUnreachable, PostsByCall
+from kvnode.peer.transport import OnRelayEnd, OnRelayResponse, PeerUnreachable, PostsByCall
 
 from .loop import SimulatedLoop
 from .named_crash_points import ANSWERED, ARRIVED, HEARD, SENT, PowerCut, name_of_message
+from .relay_streams import KEEPALIVE_S, OpenRelay, SimulatedRelayStream
 from .trace import Trace
 
 if TYPE_CHECKING:
@@ -40,8 +41,8 @@ if TYPE_CHECKING:
 
 Handler = Callable[[Any], Awaitable[Any]]
 SnapshotHandler = Callable[[AsyncIterator[InstallSnapshotRequest]], Awaitable[InstallSnapshotResponse]]
-ForwardHandler = Callable[[Any, float, int], Awaitable[Any]]
-"""Takes a client request, its remaining timeout in seconds, and the number of times it was forwarded."""
+ClientHandler = Callable[[Any, float], Awaitable[Any]]
+"""Takes a client's request and its timeout in seconds."""
 
 STREAMED = ("AppendRequest", "HeartbeatRequest")
 """The requests that travel on long-lived streams.
@@ -49,10 +50,6 @@ STREAMED = ("AppendRequest", "HeartbeatRequest")
 Between two nodes, those of one type arrive in order unless they are lost. Their handlers are not cancelled
 when the caller stops waiting.
 """
-
-
-KEEPALIVE_S = 15.0
-"""The time after which a silent connection is closed, as `grpc_transport` configures it."""
 
 
 @dataclass(frozen=True)
@@ -109,7 +106,8 @@ class _Node:
     life: int = 0
     handler: Handler | None = None
     install_snapshot: SnapshotHandler | None = None
-    forward: ForwardHandler | None = None
+    serve_client: ClientHandler | None = None
+    open_relay: OpenRelay | None = None
     server: SimulatedServer | None = None
     context: contextvars.Context | None = None
     is_callable: bool = True
@@ -158,6 +156,7 @@ class Network:
         self._nodes: dict[str, _Node] = {}
         self._links: dict[tuple[str, str], _Link] = {}
         self._calls: dict[int, _Call] = {}
+        self.relays: dict[SimulatedRelayStream, None] = {}
         self._call_number = 0
         self._flap_number = 0
         self.addresses: dict[str, str] = {}
@@ -170,8 +169,9 @@ class Network:
         name: str,
         handler: Handler,
         install_snapshot: SnapshotHandler | None = None,
-        forward: ForwardHandler | None = None,
+        serve_client: ClientHandler | None = None,
         server: SimulatedServer | None = None,
+        open_relay: OpenRelay | None = None,
     ) -> None:
         """Start delivering messages to a node.
 
@@ -180,14 +180,21 @@ class Network:
         node = self._node(name)
         node.handler = handler
         node.install_snapshot = install_snapshot
-        node.forward = forward
+        node.serve_client = serve_client
+        node.open_relay = open_relay
         node.server = server
         node.context = contextvars.copy_context()
 
     def unregister(self, name: str) -> None:
         """Stop delivering messages to a node. Running handlers still finish and respond."""
         node = self._node(name)
-        node.handler = node.install_snapshot = node.forward = node.server = None
+        node.handler = node.install_snapshot = node.serve_client = node.open_relay = node.server = None
+        for stream in self.relays_to(name):
+            stream.drain()
+
+    def relays_to(self, name: str) -> list[SimulatedRelayStream]:
+        """Return the relay streams that a node is serving."""
+        return [stream for stream in self.relays if stream.target == name and stream.is_served]
 
     def endpoint(self, name: str) -> Endpoint:
         """Return a transport for the node's current process."""
@@ -204,8 +211,11 @@ class Network:
         """
         node = self._node(name)
         node.life += 1
-        node.handler = node.install_snapshot = node.forward = node.server = node.context = None
+        node.handler = node.install_snapshot = node.serve_client = node.open_relay = node.server = None
+        node.context = None
         self.faults["crash"] += 1
+        for stream in list(self.relays):
+            stream.on_crash(name)
         for call in list(self._calls.values()):
             if call.target == name:
                 back = self._link(name, call.source)
@@ -367,29 +377,39 @@ class Network:
         """Send a message, and call `deliver` when it arrives."""
         self.messages["sent"] += 1
         link = self._link(source, target)
+        if not self._is_dropped(link):
+            life = self._node(source).life
+            self._at(self._arrival(link, size, stream), self._arrive, source, life, link, deliver, args)
+
+    def _is_dropped(self, link: _Link) -> bool:
+        """Return True if a message that is sent now is lost."""
         if self._is_lost(link):
-            return
+            return True
         if self._rng.random() < link.quality.loss_probability:
             self.faults["loss"] += 1
-            return
-        life = self._node(source).life
-        self._at(self._arrival(link, size, stream), self._arrive, source, life, link, deliver, args)
+            return True
+        return False
 
     def _arrive(self, source: str, life: int, link: _Link, deliver: Callable[..., None], args: Any) -> None:
+        if self._has_arrived(source, life, link):
+            deliver(*args)
+
+    def _has_arrived(self, source: str, life: int, link: _Link) -> bool:
+        """Return False if a message that is due now was lost on its way."""
         if self._is_lost(link):
-            return
+            return False
         if self._node(source).life != life and self._rng.random() < 0.5:
             self.faults["lost with its sender"] += 1
-            return
+            return False
         self.messages["arrived"] += 1
-        deliver(*args)
+        return True
 
     # ---- Calls ----
 
     async def _call(self, endpoint: Endpoint, target: str, request: Message, timeout: float) -> Message:
         call = self._open(endpoint, target, timeout)
         data = serializer_of(type(request))(request)
-        call.name = name_of_message(request, forwarded=False)
+        call.name = name_of_message(request)
         self._leave(call)
         stream = type(request).__name__ if type(request).__name__ in STREAMED else ""
         self._send(call.source, target, len(data), self._deliver, call, type(request), data, stream=stream)
@@ -499,27 +519,23 @@ class Network:
 
     # ---- Client requests ----
 
-    async def _forward(
-        self, endpoint: Endpoint, target: str, request: Message, timeout: float, hops: int
-    ) -> Message:
+    async def _ask(self, endpoint: Endpoint, target: str, request: Message, timeout: float) -> Message:
         """Make a unary call that is never duplicated, so that a refusal proves that it was not handled."""
         call = self._open(endpoint, target, timeout)
         data = request.SerializeToString()
-        call.name = name_of_message(request, forwarded=hops > 0)
-        if hops:
-            self._leave(call)
+        call.name = name_of_message(request)
         self._send(
-            call.source, target, len(data), self._deliver_forward, call, type(request), data, timeout, hops
+            call.source, target, len(data), self._deliver_from_client, call, type(request), data, timeout
         )
         response: Message = await self._wait(call, endpoint)
         return response
 
-    def _deliver_forward(
-        self, call: _Call, request_type: type[Message], data: bytes, timeout: float, hops: int
+    def _deliver_from_client(
+        self, call: _Call, request_type: type[Message], data: bytes, timeout: float
     ) -> None:
         node = self._node(call.target)
-        forward = node.forward
-        if forward is None or node.context is None or not node.is_callable:
+        serve_client = node.serve_client
+        if serve_client is None or node.context is None or not node.is_callable:
             self._refuse(call)
             return
         if self.on_crash_point(call.target, f"{call.name} {ARRIVED}"):
@@ -527,7 +543,7 @@ class Network:
 
         async def serve(request: Message) -> Message:
             # As in gRPC, the server counts the timeout from the request's arrival.
-            return await forward(request, timeout, hops)
+            return await serve_client(request, timeout)
 
         coro = self._serve(call, node, node.life, serve, request_type.FromString(data))
         name = f"{call.target}:{request_type.__name__}#{call.number}"
@@ -631,10 +647,16 @@ class Endpoint(PostsByCall):
         self.calls: dict[int, _Call] = {}
         self._network = network
         self._addresses: Mapping[str, str] = {}
+        self._relays: dict[tuple[str, bool], SimulatedRelayStream] = {}
+        """The latest relay stream on each connection."""
 
     def set_peers(self, addresses: Mapping[str, str]) -> None:
-        """Call these peers by address from now on."""
-        self._addresses = addresses
+        """Call these peers by address from now on, and end the streams to those that have moved or left."""
+        for (to, is_control), stream in list(self._relays.items()):
+            if addresses.get(to) != self._addresses.get(to):
+                del self._relays[to, is_control]
+                stream.fail("the connection was closed")
+        self._addresses = dict(addresses)
 
     def _target(self, to: str) -> str:
         by_address = to in self._addresses and to in self._network.addresses
@@ -658,9 +680,21 @@ class Endpoint(PostsByCall):
         """Stream a snapshot. Raise PeerUnreachable if it does not complete within `timeout` seconds."""
         return await self._network._install_snapshot(self, self._target(to), requests, timeout)
 
-    async def forward(self, to: str, request: Any, timeout: float, hops: int) -> Any:
-        """Forward a client request. Raise PeerUnreachable, or the KvnodeError that the node returned."""
-        return await self._network._forward(self, self._target(to), request, timeout, hops)
+    async def ask(self, to: str, request: Any, timeout: float) -> Any:
+        """Send a `KV` request as a client. Raise PeerUnreachable or the KvnodeError of the node."""
+        return await self._network._ask(self, self._target(to), request, timeout)
+
+    def open_relay(
+        self, to: str, is_control: bool, on_response: OnRelayResponse, on_end: OnRelayEnd
+    ) -> SimulatedRelayStream:
+        """Open a relay stream. Raise PeerUnreachable if the transport is closed."""
+        if self.closed:
+            raise PeerUnreachable(f"{self.name} has closed its transport")
+        target = self._target(to)
+        context = contextvars.copy_context()
+        stream = SimulatedRelayStream(self._network, self, target, on_response, on_end, context)
+        self._relays[to, is_control] = stream
+        return stream
 
     def watch(self, to: str, on_response: OnResponse, on_end: OnEnd) -> AsyncWatchStream:
         """Open a `KV.Watch` call."""
@@ -674,3 +708,5 @@ class Endpoint(PostsByCall):
         self.closed = True
         for call in list(self.calls.values()):
             self._network._reset(call, "the transport was closed")
+        for stream in self._relays.values():
+            stream.fail("the transport was closed")

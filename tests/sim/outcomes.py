@@ -40,8 +40,8 @@ async def check_outcomes(world: World, workload: Workload) -> None:
         for attempt in range(ATTEMPTS_MAX):
             node = rng.choice(nodes)
             try:
-                answer = await endpoint.forward(
-                    node, kv_pb2.OperationRequest(operation_id=write.operation_id), 2.0, 0
+                answer = await endpoint.ask(
+                    node, kv_pb2.OperationRequest(operation_id=write.operation_id), 2.0
                 )
             except (KvnodeError, PeerUnreachable) as error:
                 if attempt + 1 == ATTEMPTS_MAX:

@@ -46,7 +46,7 @@ from .session_guarantees import check_read_your_writes, check_writes_follow_read
 from .successors import Legacy, Successor
 from .trace import Trace
 from .transactions import TransactionWorkload
-from .wire import FAST_PATH
+from .wire import INLINE_CALLS
 from .workload import WeakRead, Workload, kind_of
 from .workloads.backups import CHAIN, BackupWorkload
 from .workloads.bootstrap import BootstrapScenario
@@ -630,7 +630,7 @@ def _run_cluster(
         world = simulation.world
         result.violations += world.violations
         result.faults += world.faults + world.network.faults
-        result.counts.update({**world.counts, FAST_PATH: world.network.messages[FAST_PATH]})
+        result.counts.update({**world.counts, INLINE_CALLS: world.network.messages[INLINE_CALLS]})
         result.visits += world.crash_points.reached
         result.crashes += world.crash_points.crashes
         if unlisted_points := unlisted(result.visits):

@@ -76,7 +76,7 @@ class Writer:
             self._count += 1
             try:
                 value = b"%d" % self._count
-                await self.endpoint.forward(node, kv_pb2.PutRequest(key=self.key, value=value), 0.3, 0)
+                await self.endpoint.ask(node, kv_pb2.PutRequest(key=self.key, value=value), 0.3)
                 self._note()
                 self._last = self.world.loop.now
             except (KvnodeError, PeerUnreachable):

@@ -14,7 +14,7 @@ from kvnode.config.settings import Log
 from kvnode.observability.logging import configure_logging
 from tests.sim.run import command, hash_in_subprocess
 from tests.sim.simulation import Result, simulate
-from tests.sim.wire import FAST_PATH
+from tests.sim.wire import INLINE_CALLS
 
 ROOT = Path(__file__).parents[2]
 FIRST_TIER = {("members", "x108"), ("backup", "fa8335.1"), ("transactions", "68")}
@@ -27,7 +27,7 @@ PURPOSES = {
         "watch events of tenants",
         "answers checked against the access rules",
     ),
-    ("dates", "6"): (FAST_PATH,),
+    ("dates", "6"): (INLINE_CALLS,),
     ("restore", "2"): (
         "restored keys read",
         "watches of a lost cluster resumed",

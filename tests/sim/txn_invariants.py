@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from kvapi.v1 import kv_pb2, two_phase_commit_pb2
+from kvnode.codec.messages import RequestId, TransactionId, TransactionPart
 from kvnode.types import Index, Shard, Txn
+from tests.support.messages import to_library
 
 from .history import Violation
 
@@ -29,10 +30,10 @@ REPEATABLE_VALUE = b"x"
 class Footprint:
     """The keys that a transaction reads, compares or writes in one shard, in any branch."""
 
-    def __init__(self, part: two_phase_commit_pb2.TransactionPart) -> None:
+    def __init__(self, part: TransactionPart) -> None:
         self._keys: dict[bytes, None] = dict.fromkeys(compare.key for compare in part.compare)
         self._prefixes: list[bytes] = []
-        for operation in (*part.then, *part.otherwise):
+        for operation in map(to_library, (*part.then, *part.otherwise)):
             which = operation.WhichOneof("operation")
             if which == "range":
                 self._prefixes.append(operation.range.prefix)
@@ -76,7 +77,7 @@ class TxnInvariants:
         def end_and_check(
             index: Index,
             now: int,
-            name: two_phase_commit_pb2.TransactionId,
+            name: TransactionId,
             end: TxnOutcome,
             prepared: Prepared | None,
         ) -> None:
@@ -86,7 +87,7 @@ class TxnInvariants:
                 )
             resolve(index, now, name, end, prepared)
 
-        def record_and_check(index: Index, request: kv_pb2.RequestId, result: Any) -> None:
+        def record_and_check(index: Index, request: RequestId, result: Any) -> None:
             first = self._executed.setdefault((shard, request.session, request.sequence), index)
             if first != index:
                 which = f"request {request.sequence} of {request.session.hex()[:8]}"
@@ -114,7 +115,9 @@ class TxnInvariants:
         for txn, prepared in replica.machine.transactions.prepared.items():
             footprint = self._footprints.get((replica.shard, txn))
             if footprint is None:
-                footprint = self._footprints[replica.shard, txn] = Footprint(prepared.command.part)
+                footprint = self._footprints[replica.shard, txn] = Footprint(
+                    prepared.command.part or TransactionPart()
+                )
             if footprint.has(key):
                 message = f"{sim.name}, shard {replica.shard}: {key!r} was written while locked by {txn}"
                 self._world.violate("a prepared transaction's keys do not change", message)

@@ -30,8 +30,8 @@ import grpc.aio
 from kvapi.v1.kv_pb2 import WatchResponse
 from kvnode.errors import Overloaded
 from kvnode.grpc_status import DETAILS_KEY, to_status
-from kvnode.peer.rpcs import FORWARDED_RPCS
 from kvnode.peer.transport import PeerUnreachable
+from tests.support.messages import parse_kv_request, parse_kv_response
 
 from .named_crash_points import ANSWERED, ARRIVED
 from .network import Endpoint, Network
@@ -51,7 +51,9 @@ Watch = Callable[[Any], Callable[[Any], None]]
 """Takes a request, and returns the function that checks its response."""
 WatchRights = Callable[[Pairs, Any], Callable[[Any], None] | None]
 """Takes a call's metadata and its request, or None for a stream. Returns the response's check, if any."""
-FAST_PATH = "calls answered by the fast path"
+INLINE_CALLS = "calls answered by inline handlers"
+AWAITED_EVERY = 4
+"""Every fourth call of a channel bypasses the inline handlers, as all calls do on grpcio."""
 
 
 class Status(NamedTuple):
@@ -183,10 +185,9 @@ class InlineCall:
         self.task = None
         self.connection = SimpleNamespace(received_at=network._loop.now)
         self.deadline = None if call.timeout == math.inf else network._loop.time() + call.timeout
-        """On the node's clock. The fast path declines a deadline that has passed or is implausibly far away.
-        """
-        self.status: asyncio.Future[Status | None] = network._loop.create_future()
-        """Resolves to the call's status, or to None if the call falls back to the async handler."""
+        """The deadline on the node's clock."""
+        self.status: asyncio.Future[Status] = network._loop.create_future()
+        self._response = b""
         self.on_respond: Callable[[bytes], None] = lambda data: None
 
     @property
@@ -200,20 +201,23 @@ class InlineCall:
             self.on_respond(data)
         self._end(Status(Code.OK, response=data))
 
+    def post(self, data: bytes) -> None:
+        """Set the response of a call that `finish` will end."""
+        if not self.done:
+            self.on_respond(data)
+        self._response = data
+
     def finish(self, code: int, details: str = "", metadata: Pairs | bytes = ()) -> None:
         """End the call with an error status. Only admission control passes pre-encoded trailers."""
         if isinstance(metadata, bytes):
             metadata = ((DETAILS_KEY, to_status(Overloaded(details)).SerializeToString()),)
-        self._end(Status(next(known for known in Code if known.value[0] == code), details, checked(metadata)))
+        known = next(known for known in Code if known.value[0] == code)
+        self._end(Status(known, details, checked(metadata), self._response))
 
     def shed_connection(self, ending: bytes, is_wanted: Callable[[float], bool]) -> None:
         """Do nothing. The simulator makes an admission decision for each call."""
 
-    def serve(self) -> None:
-        """Fall back to the async handler."""
-        self._end(None)
-
-    def _end(self, status: Status | None) -> None:
+    def _end(self, status: Status) -> None:
         if not self.status.done():
             self.status.set_result(status)
 
@@ -310,26 +314,30 @@ class SimulatedServer:
         if call.pipes is not None:
             await self._serve_stream(call, handler, *call.pipes)
             return
-        request = handler.request_deserializer(data)
-        watched = self._watch(request) if self._watch is not None else None
+        # The handlers of `KV` take and return bytes.
+        is_raw = handler.request_deserializer is None
+        method = call.path.rsplit("/", 1)[1]
+        request = parse_kv_request(method, data) if is_raw else handler.request_deserializer(data)
+        checks = (self._watch and self._watch(request), self._watch_rights(call.metadata, request))
+
+        def check(response: Any) -> None:
+            parsed = parse_kv_response(method, response) if is_raw else response
+            for each in checks:
+                if each is not None:
+                    each(parsed)
+
         peer = call.connection.peer
-        inline_call = InlineCall(self._network, call, peer)
-        check_rights = self._watch_rights(call.metadata, request)
-        if check_rights is not None:
-            inline_call.on_respond = lambda answer: check_rights(
-                FORWARDED_RPCS[type(request)].response.FromString(answer)
-            )
-        if call.path in self._inline_handlers and self._inline_handlers[call.path](inline_call, data):
+        if call.path in self._inline_handlers and call.number % AWAITED_EVERY:
+            inline_call = InlineCall(self._network, call, peer)
+            inline_call.on_respond = check
+            self._inline_handlers[call.path](inline_call, data)
             status = await inline_call.status
-            if status is not None:
-                if watched is not None and status.code is Code.OK:
-                    watched(FORWARDED_RPCS[type(request)].response.FromString(status.response))
-                self._network.messages[FAST_PATH] += 1
-                call.answer(status)
-                return
+            self._network.messages[INLINE_CALLS] += 1
+            call.answer(status)
+            return
         context = ServerContext(self._network, call.metadata, call.timeout, call.answer, peer)
         try:
-            response = await handler.unary_unary(request, context)
+            response = await handler.unary_unary(data if is_raw else request, context)
         except Exception as error:
             if error is not context.aborted:
                 code = Code.UNKNOWN if context.code() is Code.OK else context.code()
@@ -338,11 +346,8 @@ class SimulatedServer:
             return
         if context.aborted is not None:
             raise RuntimeError(f"{call.path}: the handler went on after it had aborted the call")
-        if watched is not None:
-            watched(response)
-        if check_rights is not None:
-            check_rights(response)
-        call.answer(context.status_of(handler.response_serializer(response)))
+        check(response)
+        call.answer(context.status_of(response if is_raw else handler.response_serializer(response)))
 
     async def _serve_stream(self, call: _ServerCall, handler: Any, requests: Pipe, responses: Pipe) -> None:
         responses.on_dead = call.cancel

@@ -8,18 +8,18 @@ from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from kvapi.v1 import kv_pb2
+from kvnode.codec.messages import RelayRequest, RelayResponse
 from kvnode.config.settings import Cluster, Config, Replication
 from kvnode.config.settings import Node as NodeConfig
 from kvnode.environment import Environment
 from kvnode.node import Node
 from kvnode.peer.rpcs import deserializer_of, serializer_of
-from kvnode.peer.transport import PeerUnreachable, PostsByCall
-from kvnode.runtime.request_context import RequestContext
+from kvnode.peer.transport import OnRelayEnd, OnRelayResponse, PeerUnreachable, PostsByCall
 from tests.sim.disk import SimulatedDisk
 from tests.sim.loop import SimulatedLoop, run
 from tests.support.cluster_map import bootstrap_map
 from tests.support.memory_store import MemoryStore
-from tests.support.node_services import dispatch
+from tests.support.node_services import serve
 
 EPOCH_MS = 1_700_000_000_000
 SHARDS = 4
@@ -51,14 +51,62 @@ class InMemoryTransport(PostsByCall):
 
         return await self._node(to).peer_handler.install_snapshot(chunks())
 
-    async def forward(self, to: str, request: Any, timeout: float, hops: int) -> Any:
-        node = self._node(to)
-        return copied(
-            await dispatch(node.kv, copied(request), RequestContext(node.loop.time() + timeout, hops))
-        )
+    def open_relay(
+        self, to: str, is_control: bool, on_response: OnRelayResponse, on_end: OnRelayEnd
+    ) -> InMemoryRelayStream:
+        return InMemoryRelayStream(functools.partial(self._node, to), on_response, on_end)
 
     async def close(self) -> None:
         """Do nothing, because there are no connections."""
+
+
+class InMemoryRelayStream:
+    """A relay stream that delivers each message in the next loop iteration, and breaks at a cut."""
+
+    def __init__(self, reach: Callable[[], Node], on_response: OnRelayResponse, on_end: OnRelayEnd) -> None:
+        """Open the stream. `reach` returns the peer, or raises `PeerUnreachable`."""
+        node = reach()
+        self._loop = node.loop
+        self._reach = reach
+        self._on_response = on_response
+        self._on_end = on_end
+        self._is_closed = False
+        self._receiver = node.peer_handler.open_relay("ipv4:127.0.0.1:1", self._respond, self._finish)
+
+    @property
+    def is_retired(self) -> bool:
+        """True during a cut, so that a new call fails as it would on a new connection."""
+        try:
+            self._reach()
+        except PeerUnreachable:
+            return True
+        return False
+
+    def send(self, request: RelayRequest) -> None:
+        self._loop.call_soon(self._deliver, self._receiver.on_request, copied(request))
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._loop.call_soon(self._receiver.close)
+
+    def _respond(self, response: RelayResponse) -> None:
+        self._loop.call_soon(self._deliver, self._on_response, copied(response))
+
+    def _finish(self, error: Exception | None) -> None:
+        self._loop.call_soon(self._end, error)
+
+    def _deliver(self, receive: Callable[[Any], None], message: Any) -> None:
+        try:
+            self._reach()
+        except PeerUnreachable as error:
+            self._end(error)
+        if not self._is_closed:
+            receive(message)
+
+    def _end(self, error: Exception | None) -> None:
+        if not self._is_closed:
+            self.close()
+            self._on_end(error)
 
 
 class InMemoryCluster:
@@ -113,9 +161,9 @@ class InMemoryCluster:
 
     async def put(self, key: bytes, value: bytes = b"v", at: str = "n1", **fields: Any) -> kv_pb2.PutResponse:
         """Put a key through node `at`. The write is strong unless `fields` sets `consistency`."""
-        node = self.nodes[at]
         request = kv_pb2.PutRequest(key=key, value=value, **fields)
-        return await node.kv.put(request, RequestContext(self.loop.time() + 5.0))
+        response: kv_pb2.PutResponse = await serve(self.nodes[at].kv, request)
+        return response
 
     async def stop(self) -> None:
         """Stop all nodes."""

@@ -2,16 +2,28 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Awaitable, Mapping
+from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
-from kvapi.v1 import kv_pb2
+from kvnode.api.client_calls import AwaitedCall
 from kvnode.api.cluster_service import ClusterService
 from kvnode.api.kv_service import KvService
+from kvnode.api.methods import METHODS, Method
+from kvnode.errors import KvnodeError
 from kvnode.node import Node
+from kvnode.routing.operation import Callback, Operation
 from kvnode.runtime.request_context import RequestContext
+from kvnode.runtime.waiters import resolve
 from kvnode.security.audit import Audit
 from kvnode.security.authenticator import Authenticator
 from kvnode.server import build_cluster_service, build_metrics
+from tests.support.messages import method_name, parse_kv_response, to_generated, to_library
+
+KV_METHODS: Mapping[str, Method] = {method.name: method for method in METHODS}
+PEER = "ipv4:127.0.0.1:1"
 
 
 def cluster_service(node: Node) -> ClusterService:
@@ -20,20 +32,54 @@ def cluster_service(node: Node) -> ClusterService:
     return build_cluster_service(node, authenticator, build_metrics(node))
 
 
+async def serve(
+    kv: KvService,
+    request: Any,
+    timeout: float | None = 5.0,
+    *,
+    hops: int = 0,
+    user: str = "",
+    metadata: tuple[tuple[str, str], ...] = (),
+) -> Any:
+    """Serve an authorized `KV` request as a transport would: admit it, parse it, and record its latency.
+
+    Return the response as a library message, or raise the `KvnodeError`. Cancellation cancels the call.
+    """
+    method = KV_METHODS[method_name(request)]
+    data = to_library(request).SerializeToString()
+    context = SimpleNamespace(
+        time_remaining=lambda: timeout,
+        auth_context=dict,
+        invocation_metadata=lambda: metadata,
+        peer=lambda: PEER,
+    )
+    call = AwaitedCall(context, asyncio.get_running_loop())
+    call.hops = hops
+    try:
+        if kv.admit(method, call, user):
+            kv.serve(method, call, method.parse(data), len(data), user)
+        outcome, _ = await call.outcome
+    finally:
+        call.cancel()
+    if isinstance(outcome, KvnodeError):
+        raise outcome
+    return parse_kv_response(method.name, outcome)
+
+
 async def dispatch(kv: KvService, request: Any, context: RequestContext) -> Any:
-    """Serve a `KV` request on the slow path, as if another node had forwarded it."""
-    handlers: dict[type, Any] = {
-        kv_pb2.PutRequest: kv.put,
-        kv_pb2.GetRequest: kv.get,
-        kv_pb2.DeleteRequest: kv.delete,
-        kv_pb2.IncrementRequest: kv.increment,
-        kv_pb2.RangeRequest: kv.range,
-        kv_pb2.BatchRequest: kv.batch,
-        kv_pb2.TxnRequest: kv.txn,
-        kv_pb2.GrantRequest: kv.grant,
-        kv_pb2.RenewRequest: kv.renew,
-        kv_pb2.RevokeRequest: kv.revoke,
-        kv_pb2.LeasesRequest: kv.leases,
-        kv_pb2.OperationRequest: kv.router.operation,
-    }
-    return await handlers[type(request)](request, context)
+    """Validate a `KV` request and run its operation with exactly this context, without admission control.
+
+    Return the response as a library message, or raise the `KvnodeError`.
+    """
+    response = await run_operation(kv.operation_for(to_generated(request), context))
+    return parse_kv_response(method_name(request), response)
+
+
+async def run_operation(operation: Operation) -> Any:
+    """Start an operation, and return its result or raise its error. Cancellation cancels the operation."""
+    future: Awaitable[Any] = asyncio.get_running_loop().create_future()
+    operation.start(Callback(partial(resolve, future)))
+    try:
+        return await future
+    finally:
+        operation.cancel()

@@ -1,4 +1,4 @@
-"""A harness that runs one node's router on a real driver, with a fake WAL and scripted peers."""
+"""A harness that runs one node's request path on a real driver, with a fake WAL and scripted peers."""
 
 from __future__ import annotations
 
@@ -8,24 +8,56 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
-from kvapi.v1 import election_pb2, replication_pb2
-from kvnode.codec.messages import ShardAck, ShardAppendResult
+from kvapi.v1 import election_pb2
+from kvnode import cluster_version
+from kvnode.api.admission import AdmissionController
+from kvnode.api.kv_service import KvService
+from kvnode.codec.messages import (
+    ReadIndexResponse,
+    RelayCall,
+    RelayRequest,
+    RelayResponse,
+    RelayResult,
+    ShardAck,
+    ShardAppendResult,
+)
+from kvnode.concurrency.contention_queue import ContentionQueue
+from kvnode.concurrency.lock_wait_queue import LockWaitQueue
+from kvnode.errors import KvnodeError
+from kvnode.grpc_status import to_operation_error
+from kvnode.observability.rpc import RpcInstrumentation
+from kvnode.observability.telemetry import Telemetry
 from kvnode.observability.wal_timings import WalTimings
+from kvnode.peer.header import PeerHeaders
+from kvnode.peer.relay import Relay
+from kvnode.peer.transport import OnRelayEnd, OnRelayResponse, PeerUnreachable
+from kvnode.protocol.placement.cluster_map import InitialMember, initial_map
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.core import RaftSettings
 from kvnode.protocol.raft.log import RaftLog
+from kvnode.routing.forwarder import Forwarder
 from kvnode.routing.local_replicas import LocalReplicas
+from kvnode.routing.operation import Services
+from kvnode.routing.planner import Planner
 from kvnode.routing.proposer import Proposer
-from kvnode.routing.range_router import RangeRouter
+from kvnode.routing.read_index import ReadIndexes
+from kvnode.routing.responses import Responses
 from kvnode.routing.router import Router
 from kvnode.routing.shard_map import ShardMap
+from kvnode.runtime.deadlines import Deadlines
 from kvnode.runtime.driver import Driver, Outbox
+from kvnode.runtime.incarnations import Incarnation, IncarnationTracker
+from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
 from kvnode.storage.memtable import Table
+from kvnode.transactions.two_phase_commit import TwoPhaseCommit
 from kvnode.types import HardState, Origin, Txn
 from tests.support.memory_store import MemoryStore
+from tests.support.messages import to_library
+from tests.support.node_services import dispatch
 
+PUSH_AFTER = 1.0
 VOTERS = ("1", "2", "3")
 
 
@@ -77,6 +109,58 @@ def make_driver(
     )
 
 
+def make_headers(me: str) -> PeerHeaders:
+    """Return the headers of one of the `VOTERS`, which knows the incarnations of the others."""
+    members = {name: InitialMember(f"h:{name}", f"disk{name}") for name in VOTERS}
+    known = {member.uid: Incarnation(1, 1) for member in members.values()}
+    return PeerHeaders(
+        me=me,
+        cluster_id="unit",
+        uid=f"disk{me}",
+        incarnation=1,
+        cluster_map=initial_map(members, 1, 3, 1, cluster_version.MAX_SUPPORTED),
+        clock=lambda: 1,
+        observe=lambda hlc: True,
+        incarnations=IncarnationTracker(known, lambda: None),
+        check_incarnation=lambda peer, boot_id, address: None,
+    )
+
+
+class ScriptedStream:
+    """A relay stream whose peer responds to each message in the next loop iteration."""
+
+    is_retired = False
+
+    def __init__(
+        self, harness: RouterHarness, to: str, on_response: OnRelayResponse, on_end: OnRelayEnd
+    ) -> None:
+        self._harness = harness
+        self._to = to
+        self._headers = make_headers(to)
+        self._on_response = on_response
+        self._on_end = on_end
+
+    def send(self, request: RelayRequest) -> None:
+        self._harness.loop.call_soon(self._serve, request)
+
+    def close(self) -> None:
+        """Do nothing, because the relay ignores a stream that it has closed."""
+
+    def _serve(self, request: RelayRequest) -> None:
+        response = RelayResponse(received_bytes=request.sent_bytes)
+        for call in request.calls:
+            answer = self._harness.on_call(self._to, call)
+            if isinstance(answer, PeerUnreachable):
+                self._on_end(None if answer.refused else answer)
+                return
+            if isinstance(answer, KvnodeError):
+                response.results.append(RelayResult(id=call.id, error=to_operation_error(answer)))
+            elif answer is not None:
+                data = to_library(answer).SerializeToString()
+                response.results.append(RelayResult(id=call.id, response=data))
+        self._on_response(self._headers.add_header("1", response))
+
+
 class RouterHarness:
     """Node "1" of three, which starts as the leader of every shard.
 
@@ -84,7 +168,10 @@ class RouterHarness:
 
     Attributes:
         replica: The replica of shard 0.
-        answer: The response to forwarded requests, or an exception to raise instead.
+        forwarded: The peer and the hop count of each forwarded request.
+        calls: The peer and the message of every relayed call.
+        answer: The response to forwarded requests, a `KvnodeError`, a `PeerUnreachable`, or None for silence.
+        unhealthy: The peers that the failure detector reports as not routable.
         index: The index that a remote leader returns for a ReadIndex request.
         answers_rounds: If true, a follower acknowledges each heartbeat round immediately.
     """
@@ -92,6 +179,8 @@ class RouterHarness:
     def __init__(self, loop: asyncio.AbstractEventLoop, shards: int = 1) -> None:
         self.loop = loop
         self.forwarded: list[tuple[str, int]] = []
+        self.calls: list[tuple[str, RelayCall]] = []
+        self.unhealthy: set[str] = set()
         self.answer: Any = None
         self.index = 0
         self.answers_rounds = True
@@ -103,25 +192,70 @@ class RouterHarness:
         worker: Any = InlineWorker(loop)
         log: Any = InstantLog()
         self.driver = make_driver(self.replicas, log, worker, loop, self._fatal, self)
-        transport: Any = self
         self.map = ShardMap(1, dict.fromkeys(VOTERS, "h:1"), (VOTERS,) * shards)
         space: Any = SimpleNamespace(is_restricted=False, is_full=False, headroom_bytes=1 << 60)
         proposer = Proposer("1", self.driver, self._clock, self.map, space, proposal_bytes, lambda: False, {})
-        self.local = LocalReplicas(
-            "1",
-            self.driver,
-            self.replicas,
-            transport,
-            self._clock,
-            self.map,
-            proposer,
-            lambda peer: True,
-            self._push,
+        self.deadlines = Deadlines(loop)
+        transport: Any = self
+        self.relay = Relay(transport, make_headers("1"), self.deadlines, loop, self._fetch_map)
+        self.services = self._services(proposer)
+        self.local = self.services.local
+        self.router = self.services.router
+        self.contention = self.services.contention
+        self.telemetry = Telemetry()
+        recorder = self.telemetry.recorder
+        self.two_phase = TwoPhaseCommit(
+            "1", self.services, self.relay, self._clock, PUSH_AFTER, random.Random(0), recorder
         )
-        self.router = Router("1", self.map, self.local, transport, lambda node: True)
-        self.ranges = RangeRouter(self.router, self.local)
+        leases: Any = None
+        self.kv = KvService(
+            self.services,
+            self.two_phase.coordinators,
+            leases,
+            RpcInstrumentation(recorder, self.telemetry.tracing),
+            AdmissionController("1", lambda: 1 << 20),
+        )
         for replica in self.replicas.values():
             self._lead(replica)
+
+    def _services(self, proposer: Proposer) -> Services:
+        driver = self.driver
+        locks = LockWaitQueue(self.loop, self._clock, proposer.check_serving, self._push)
+        responses = Responses("1", self.map, self._clock, driver.time)
+        read_indexes = ReadIndexes("1", self.replicas, driver, self.relay, proposer)
+        planner = Planner("1", self.map, self.replicas, locks, self._is_healthy, driver.time)
+        forwarder = Forwarder("1", self.map, self.relay, self.deadlines, driver.time)
+        local = LocalReplicas(
+            "1", driver, self.replicas, proposer, read_indexes, responses, locks, lambda peer: True
+        )
+        return Services(
+            driver=driver,
+            deadlines=self.deadlines,
+            shard_map=self.map,
+            planner=planner,
+            proposer=proposer,
+            read_indexes=read_indexes,
+            forwarder=forwarder,
+            responses=responses,
+            locks=locks,
+            contention=ContentionQueue(self.loop, proposer.check_serving),
+            local=local,
+            router=Router("1", self.map, local, planner, forwarder, self._is_healthy),
+        )
+
+    def context(self, seconds: float = 5.0, hops: int = 0) -> RequestContext:
+        """Return a request context whose deadline is `seconds` from now."""
+        return RequestContext(self.loop.time() + seconds, hops)
+
+    async def serve(self, request: Any, context: RequestContext | None = None) -> Any:
+        """Serve a `KV` request, and return its response as a library message. Leases are not supported."""
+        return await dispatch(self.kv, request, context or self.context())
+
+    def _is_healthy(self, peer: str) -> bool:
+        return peer not in self.unhealthy
+
+    async def _fetch_map(self, peer: str, epoch: int) -> None:
+        raise AssertionError("the scripted peers have no newer map")
 
     def _replica(self, shard: int, proposal_bytes: ProposalBytes) -> Replica:
         return Replica(
@@ -142,7 +276,7 @@ class RouterHarness:
         )
 
     def _push(self, shard: int, txn: Txn) -> None:
-        """Do nothing, because this harness has no two-phase commit."""
+        """Do nothing, so that no transaction is pushed."""
 
     def _clock(self) -> int:
         self._stamp += 1
@@ -217,13 +351,17 @@ class RouterHarness:
 
     # ---- transport ----
 
-    async def call(self, to: str, request: Any, timeout: float) -> Any:
-        """Respond to a ReadIndex request with `index`."""
-        return replication_pb2.ReadIndexResponse(index=self.index)
+    def open_relay(
+        self, to: str, is_control: bool, on_response: OnRelayResponse, on_end: OnRelayEnd
+    ) -> ScriptedStream:
+        """Open a stream whose calls are answered by `on_call`."""
+        return ScriptedStream(self, to, on_response, on_end)
 
-    async def forward(self, to: str, request: Any, timeout: float, hops: int) -> Any:
-        """Record the forwarded request, then return or raise `answer`."""
-        self.forwarded.append((to, hops))
-        if isinstance(self.answer, Exception):
-            raise self.answer
+    def on_call(self, to: str, call: RelayCall) -> Any:
+        """Record a relayed call. Return `index` for ReadIndex, and otherwise `answer`."""
+        self.calls.append((to, call))
+        if call.method == "ReadIndex":
+            return ReadIndexResponse(index=self.index)
+        if call.hops:
+            self.forwarded.append((to, call.hops))
         return self.answer

@@ -5,21 +5,19 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-import random
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 from kvapi.v1 import kv_pb2, replication_pb2
-from kvnode.observability.telemetry import Telemetry
 from kvnode.protocol.two_phase_commit.participant import State
-from kvnode.runtime.request_context import RequestContext
-from kvnode.transactions.two_phase_commit import TwoPhaseCommit
 from kvnode.types import Txn
 from tests.sim.loop import SimulatedLoop, run
+from tests.support import router_harness
+from tests.support.messages import to_generated, to_library
 from tests.support.router_harness import RouterHarness
 from tests.support.state_machine import Part, part, txn_to_proto
 
-PUSH_AFTER = 1.0
+PUSH_AFTER = router_harness.PUSH_AFTER
 TICK_INTERVAL = 0.05
 
 
@@ -32,17 +30,6 @@ class TwoPhaseHarness(RouterHarness):
     def __init__(self, loop: asyncio.AbstractEventLoop, shards: int = 2) -> None:
         super().__init__(loop, shards)
         self.recovers = False
-        transport: Any = self
-        self.telemetry = Telemetry()
-        self.two_phase = TwoPhaseCommit(
-            self.router,
-            self.local,
-            transport,
-            self._clock,
-            PUSH_AFTER,
-            random.Random(0),
-            self.telemetry.recorder,
-        )
         self.pushed: list[Txn] = []
         self._tick()
 
@@ -59,10 +46,6 @@ class TwoPhaseHarness(RouterHarness):
         """Record pushes in `pushed` instead of performing them."""
         self.local.locks.push = lambda shard, txn: self.pushed.append(txn)
 
-    def context(self, seconds: float = 5.0) -> RequestContext:
-        """Return a request context whose deadline is `seconds` from now."""
-        return RequestContext(self.loop.time() + seconds)
-
     def key(self, shard: int, name: bytes = b"") -> bytes:
         """Return a key that ends in `name` and belongs to `shard`."""
         return next(key for n in range(99) if self.map.shard_of(key := b"{%d}%b" % (n, name)) == shard)
@@ -75,9 +58,9 @@ class TwoPhaseHarness(RouterHarness):
 
     async def propose(self, shard: int = 0, **operation: Any) -> Any:
         """Propose a command directly to the shard's log and return its result."""
-        return await self.local.propose(
-            self.replicas[shard], replication_pb2.Command(**operation), self.context()
-        )
+        fields = {name: to_library(value) for name, value in operation.items()}
+        command = to_generated(replication_pb2.Command(**fields))
+        return await self.local.propose(self.replicas[shard], command, self.context())
 
     async def prepare(
         self, txn: Txn, work: Part, shard: int = 0, anchor: int = 0, participants: tuple[int, ...] = (0, 1)

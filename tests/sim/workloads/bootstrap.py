@@ -143,7 +143,7 @@ class BootstrapScenario:
         request = write_to(shard, self.world.config.cluster.shards)
         for name in self.world.nodes:
             try:
-                answer = await endpoint.forward(name, request, MINORITY_WRITE_TIMEOUT_S, 0)
+                answer = await endpoint.ask(name, request, MINORITY_WRITE_TIMEOUT_S)
             except (KvnodeError, PeerUnreachable):
                 continue
             # A node that should have stayed down may already have been scheduled to start.

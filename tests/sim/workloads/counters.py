@@ -142,7 +142,7 @@ class SumWorkload:
         last: Exception | None = None
         for _ in range(20):
             try:
-                response = await endpoint.forward(self._rng.choice(nodes), kv_pb2.GetRequest(key=key), 2.0, 0)
+                response = await endpoint.ask(self._rng.choice(nodes), kv_pb2.GetRequest(key=key), 2.0)
                 return int(response.value or 0)
             except (KvnodeError, PeerUnreachable) as error:
                 last = error

@@ -75,7 +75,7 @@ class FullStoreScenario:
 
     async def _send(self, request: Any) -> Exception | None:
         try:
-            await self._endpoint.forward(self.rng.choice(list(self.world.nodes)), request, 2.0, 0)
+            await self._endpoint.ask(self.rng.choice(list(self.world.nodes)), request, 2.0)
         except (KvnodeError, PeerUnreachable) as error:
             await self.world.sleep(0.05)
             return error

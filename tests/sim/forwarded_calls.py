@@ -1,0 +1,81 @@
+"""Applies the checks of clients' requests to the requests that a node receives from its peers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from kvnode.codec.messages import RelayRequest, RelayResponse
+from kvnode.errors import KvnodeError
+from kvnode.peer.transport import OnRelayResponse, RelayReceiver
+from tests.support.messages import method_name, parse_kv_request, parse_kv_response
+
+if TYPE_CHECKING:
+    from .machine import SimNode
+
+End = Callable[[KvnodeError | None], None]
+
+
+class _Forwarded(NamedTuple):
+    """A forwarded request that has no result yet."""
+
+    request: Any
+    timeout: float
+    deadline: float
+    check: Callable[[Any], None]
+
+
+class CheckedReceiver:
+    """A `RelayReceiver` that checks the response to each forwarded request, and when it is sent."""
+
+    def __init__(
+        self,
+        sim: SimNode,
+        open_relay: Callable[[OnRelayResponse, End], RelayReceiver],
+        send: OnRelayResponse,
+        end: End,
+    ) -> None:
+        self._sim = sim
+        self._life = sim.life
+        self._send = send
+        self._calls: dict[int, _Forwarded] = {}
+        self._receiver = open_relay(self._check_and_send, end)
+
+    def on_request(self, request: RelayRequest) -> None:
+        """Note the arrival of the forwarded requests, and pass the message on."""
+        for number in request.cancelled:
+            self._end_call(number)
+        for call in request.calls:
+            if call.hops:
+                forwarded = parse_kv_request(call.method, call.request)
+                timeout = call.timeout_us / 1e6
+                deadline = self._sim.world.loop.time() + timeout
+                check = self._sim.watch_request(forwarded)
+                self._calls[call.id] = _Forwarded(forwarded, timeout, deadline, check)
+        self._receiver.on_request(request)
+
+    def drain(self) -> None:
+        """Drain the stream."""
+        self._receiver.drain()
+
+    def close(self) -> None:
+        """Cancel the running calls, none of which may be overdue."""
+        for number in list(self._calls):
+            self._end_call(number)
+        self._receiver.close()
+
+    def _check_and_send(self, response: RelayResponse) -> None:
+        for result in response.results:
+            call = self._end_call(result.id)
+            if call is not None and result.error is None:
+                call.check(parse_kv_response(method_name(call.request), result.response or b""))
+        self._send(response)
+
+    def _end_call(self, number: int) -> _Forwarded | None:
+        sim = self._sim
+        call = self._calls.pop(number, None)
+        if call is None or sim.life != self._life or not sim.up:
+            return None
+        now = sim.world.loop.time()
+        sim.world.checker.bounds.check_response_time(sim, now, call.deadline, call.timeout, call.request)
+        return call
