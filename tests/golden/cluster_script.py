@@ -13,6 +13,7 @@ from kvnode.shard.ready import Ready, Reply
 from kvnode.shard.replica import QUORUM_AGE_UNKNOWN
 from kvnode.types import Origin
 from tests.golden.notation import format_write, select_messages
+from tests.support.messages import to_generated
 from tests.support.pure_cluster import Message, PureCluster, PureNode
 
 
@@ -283,7 +284,7 @@ def describe(message: Message) -> str:
             f" term {ack.term} {'accepted' if ack.accepted else 'rejected'}" if ack else ""
         )
     elif kind == "eventual?":
-        writes = ", ".join(format_write(write_of(write)) for write in body.writes)
+        writes = ", ".join(format_write(write_of(to_generated(write))) for write in body.writes)
         text = f"origin {body.node}.{body.incarnation}, sequenced up to {body.sequenced}: [{writes}]"
     elif kind == "eventual!":
         text = f"origin {body.node}.{body.incarnation}: stored up to {body.held}"
@@ -304,7 +305,9 @@ def command(data: bytes) -> str:
         return f"delete {parsed.delete.key.decode()}"
     if operation == "sequence":
         return (
-            "sequence [" + ", ".join(format_write(write_of(write)) for write in parsed.sequence.writes) + "]"
+            "sequence ["
+            + ", ".join(format_write(write_of(to_generated(write))) for write in parsed.sequence.writes)
+            + "]"
         )
     if operation == "collect":
         return f"gc up to {parsed.collect.horizon}"

@@ -15,8 +15,9 @@ from types import SimpleNamespace
 from typing import Any
 
 from kvapi.v1 import kv_pb2, replication_pb2
-from kvapi.v1.two_phase_commit_pb2 import (
+from kvnode.codec.messages import (
     DecideRequest,
+    ForgetCommand,
     PrepareRequest,
     ResolveRequest,
     TransactionStatusRequest,
@@ -31,8 +32,9 @@ from kvnode.shard.transaction_requests import STEPS
 from kvnode.shard.transaction_table import Locked, TransactionTable
 from kvnode.storage.memtable import Table
 from kvnode.types import Entry, Hlc, Shard, Txn
-from tests.golden.txn_drivers import ForgetCommand, PureAttempt, PurePush, Requester
+from tests.golden.txn_drivers import PureAttempt, PurePush, Requester
 from tests.support.memory_store import MemoryStore
+from tests.support.messages import to_library
 
 WALL_MS = 1_000_000
 Command = replication_pb2.Command
@@ -137,7 +139,7 @@ def comparable(result: object) -> object:
     if isinstance(result, Locked):
         return sorted(result.holders)
     if isinstance(result, Decision):
-        return result._replace(refused=None), comparable(result.refused)
+        return result.outcome, result.executed, result.forgotten, comparable(result.refused)
     return result
 
 
@@ -249,7 +251,7 @@ class PureShards:
     def _serve(self, shard: PureShard, message: Message) -> None:
         request = message.request
         if isinstance(request, ForgetCommand):
-            self.apply(shard, Command(forget=request))
+            self.apply(shard, Command(forget=to_library(request)))
             return
         txn = txn_of(request.transaction)
         known = shard.machine.transactions
@@ -269,7 +271,7 @@ class PureShards:
                         return
                     continue
                 if step is not None:
-                    result = self.apply(shard, step)
+                    result = self.apply(shard, to_library(step))
                     if isinstance(result, KvnodeError):
                         raise result
                 seen.transactions = known

@@ -40,6 +40,7 @@ from tests.golden.pure_shards import Command, Message, PureShard, PureShards, co
 from tests.golden.two_phase_script import describe
 from tests.golden.txn_drivers import PureAttempt
 from tests.golden.txn_notation import format_apply_result, format_command, format_outcome, name_of, request
+from tests.support.messages import to_generated
 
 DEPOSIT = 100
 IDLE_MS = limits.CLIENT_SESSION_IDLE_MS_MAX + 1
@@ -102,7 +103,7 @@ class Schedule(PureShards):
         if not isinstance(result, Decision) or ended == self._ends_seen[shard.number]:
             return
         decided = command.decide if command.HasField("decide") else command.resolve
-        txn = txn_of(decided.transaction)
+        txn = txn_of(to_generated(decided.transaction))
         committed = result.outcome.committed
         assert self.ends.setdefault(txn, committed) is committed, f"{name_of(txn)} has two outcomes"
         if committed and command.HasField("request"):
@@ -118,7 +119,7 @@ class Schedule(PureShards):
             first = self.executed.get(attempt.request.request.SerializeToString())
             assert outcome.transaction_id == str(first), f"{attempt.name} reports a result that never ran"
             if not attempt.request.compare:
-                found = sum(int(result.get.value) for result in outcome.results if result.HasField("get"))
+                found = sum(int(result.get.value) for result in outcome.results if result.get is not None)
                 assert found == DEPOSIT * len(self.accounts), f"{attempt.name} read a total of {found}"
         for client in self.clients.values():
             if attempt in client.attempts and not isinstance(outcome, Aborted):

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from kvapi.v1 import kv_pb2, replication_pb2
-from kvapi.v1.two_phase_commit_pb2 import DecideRequest, PrepareRequest, ResolveRequest
+from kvnode.codec.messages import DecideRequest, ForgetCommand, PrepareRequest, ResolveRequest
 from kvnode.errors import KvnodeError
 from kvnode.protocol.two_phase_commit.attempt import Outcome
 from kvnode.protocol.two_phase_commit.locks import wounded_by
 from kvnode.protocol.two_phase_commit.messages import txn_of
 from kvnode.shard.apply_result import ApplyResult
 from kvnode.shard.transaction_table import TransactionTable
-from kvnode.transactions.split import split
+from kvnode.transactions.split import ShardedTxn
 from kvnode.types import Txn
 from tests.golden.notation import select_messages
 from tests.golden.pure_shards import Command, Message, PureShard, PureShards
-from tests.golden.txn_drivers import ForgetCommand, PureAttempt
+from tests.golden.txn_drivers import PureAttempt
 from tests.golden.txn_notation import (
     STATES,
     format_apply_result,
@@ -26,6 +26,7 @@ from tests.golden.txn_notation import (
     name_of,
     request,
 )
+from tests.support.messages import to_generated, to_library
 
 
 class ScriptShards(PureShards):
@@ -99,11 +100,11 @@ class ScriptShards(PureShards):
         body = request(words)
         if client is not None:
             body.request.CopyFrom(client)
-        parts = split(body, self.map)
+        parts = ShardedTxn(to_generated(body), self.map)
         if len(parts.parts) > 1:
             self.coordinate(name, body)
         else:
-            transact = replication_pb2.TransactCommand(part=parts.parts[parts.anchor])
+            transact = replication_pb2.TransactCommand(part=to_library(parts.parts[parts.anchor]))
             self.apply(self.shards[parts.anchor], Command(transact=transact, request=client))
 
     def do_retry(self, old: str, new: str) -> None:
@@ -273,7 +274,7 @@ def format_time(hlc: int) -> str:
 def describe(message: Message) -> str:
     """Format a message as one line of output."""
     body = message.request
-    answer = message.answer
+    answer = to_library(message.answer)
     text = f"{message.source}->{message.to} {message.kind}"
     name = name_of(txn_of(body.transactions[0] if isinstance(body, ForgetCommand) else body.transaction))
     # Omit the transaction's name if its coordinator is the sender or the receiver.
@@ -282,8 +283,12 @@ def describe(message: Message) -> str:
         return text
     if answer is None:
         if isinstance(body, PrepareRequest):
-            return f"{text} {format_part(body.part)}"
-        decision = format_decision(body) if isinstance(body, DecideRequest | ResolveRequest) else "or abort"
+            return f"{text} {format_part(to_library(body.part))}"
+        decision = (
+            format_decision(to_library(body))
+            if isinstance(body, DecideRequest | ResolveRequest)
+            else "or abort"
+        )
         return f"{text} {decision}"
     if isinstance(answer, KvnodeError):
         return f"{text} {answer.reason}"

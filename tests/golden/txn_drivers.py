@@ -9,20 +9,20 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Protocol
 
-from kvapi.v1 import kv_pb2, replication_pb2
+from kvapi.v1 import kv_pb2
+from kvnode.codec.messages import ForgetCommand
 from kvnode.errors import KvnodeError
 from kvnode.protocol.two_phase_commit.attempt import Aborted
 from kvnode.protocol.two_phase_commit.messages import InDoubt, NotSent, ShardRequest
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.protocol.two_phase_commit.push import Steps, push, resend_commit
 from kvnode.routing.leader_client import RETRYABLE
-from kvnode.transactions.split import attempt_of, split
+from kvnode.transactions.split import ShardedTxn, attempt_of
 from kvnode.types import Hlc, Shard, Txn
+from tests.support.messages import to_generated
 
 if TYPE_CHECKING:
     from tests.golden.pure_shards import PureShards
-
-ForgetCommand = replication_pb2.ForgetCommand
 
 
 class Requester(Protocol):
@@ -42,7 +42,8 @@ class PureAttempt:
         self.name = name
         self.request = request
         self.txn = Txn(start, name.encode().ljust(16, b"\0"))
-        self._attempt = attempt_of(request, split(request, world.map), self.txn)
+        parsed = to_generated(request)
+        self._attempt = attempt_of(parsed, ShardedTxn(parsed, world.map), self.txn)
         self.machine = self._attempt.machine
         self.alive = True
         self.unanswered: list[ShardRequest] = []

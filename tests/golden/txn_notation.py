@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
+from kvnode.codec.messages import TxnResponse
 from kvnode.errors import KvnodeError
 from kvnode.protocol.eventual.write import write_of
 from kvnode.protocol.two_phase_commit.attempt import Aborted, Outcome
@@ -19,6 +20,7 @@ from kvnode.shard.client_sessions import TxnResult, WriteResult
 from kvnode.shard.transaction_table import AlreadyResolved, Locked, TxnOutcome, Vote
 from kvnode.types import Txn
 from tests.golden.notation import format_write
+from tests.support.messages import to_generated, to_library
 
 Operation = kv_pb2.BatchOperation
 Compare = kv_pb2.Compare
@@ -126,7 +128,7 @@ def format_outcome(outcome: Outcome) -> str:
         return "aborted, retryable"
     if isinstance(outcome, KvnodeError):
         return outcome.reason
-    return f"done{' (else)' * (not outcome.succeeded)}: {format_results(outcome.results)}"
+    return f"done{' (else)' * (not outcome.succeeded)}: {format_results(to_library(outcome).results)}"
 
 
 def format_txn_outcome(end: TxnOutcome) -> str:
@@ -143,16 +145,20 @@ def format_command(command: replication_pb2.Command) -> str:
         else ""
     )
     if which == "forget":
-        return "forget " + " ".join(name_of(txn_of(message)) for message in command.forget.transactions)
+        return "forget " + " ".join(
+            name_of(txn_of(to_generated(message))) for message in command.forget.transactions
+        )
     if which == "sequence":
-        return "sequence " + ", ".join(map(format_write, map(write_of, command.sequence.writes)))
+        return "sequence " + ", ".join(
+            map(format_write, map(write_of, to_generated(command.sequence).writes))
+        )
     if which == "transact":
         return f"transact {format_part(command.transact.part)}{client}"
     if which == "put":
         expected = f" if revision {command.put.if_revision}" if command.put.HasField("if_revision") else ""
         return f"put {command.put.key.decode()}={command.put.value.decode()}{expected}{client}"
     body = getattr(command, which or "")
-    name = name_of(txn_of(body.transaction))
+    name = name_of(txn_of(to_generated(body.transaction)))
     if which == "prepare":
         return f"prepare {name} {format_part(body.part)}"
     return f"{which} {name} {format_decision(body)}{client}"
@@ -185,5 +191,5 @@ def format_apply_result(result: ApplyResult) -> str:
     if isinstance(result, KvnodeError):
         return result.reason
     if isinstance(result, TxnResult):
-        return format_outcome(kv_pb2.TxnResponse.FromString(result.response))
+        return format_outcome(TxnResponse.decode(result.response))
     return "done"

@@ -87,7 +87,7 @@ def disagreement(world: World) -> str:
                     f"committed {raft.commit} of {raft.log.last_index}"
                 )
             if replica.proposals:
-                return f"shard {shard}: {name} has proposals waiting at {list(replica.proposals)}"
+                return f"shard {shard}: {name} has proposals waiting at {list(replica.proposals.by_index)}"
             states[name] = (replica.applied, replica.machine.state_hash)
         if len(set(states.values())) > 1:
             return f"shard {shard}: {states}"

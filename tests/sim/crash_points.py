@@ -11,7 +11,7 @@ This module runs and checks one crash point. `test_transaction_crash_points` enu
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -47,7 +47,7 @@ KILLED = LinkQuality(spike_probability=0.0, reset_probability=1.0)
 """The network after a process is killed: its kernel refuses and resets connections."""
 SILENT = LinkQuality(spike_probability=0.0, reset_probability=0.0)
 """The network after a power loss: packets are dropped without a reset."""
-REQUESTS = ("TxnRequest", "PrepareRequest", "DecideRequest", "ResolveRequest", "TransactionStatusRequest")
+METHODS = ("Txn", "Prepare", "Decide", "Resolve", "TransactionStatus")
 ROLES = ("coordinator", "participant", "third")
 """The names for the leaders of the transaction's first, second and third shard at the time of the crash."""
 
@@ -156,12 +156,26 @@ class WatchedNetwork(Network):
         self, source: str, target: str, size: int, deliver: Callable[..., None], *args: Any, stream: str = ""
     ) -> None:
         what = self._event_name(deliver, args)
-        number = self.events.begin(source, f"{what} {source} -> {target}") if what else -1
-        if self.events.is_lost(number):
-            return
-        if number >= 0:
-            deliver = partial(self._deliver_event, number, deliver)
-        super()._send(source, target, size, deliver, *args, stream=stream)
+        watched = self._as_events(source, target, [what] if what else [], deliver)
+        if watched is not None:
+            super()._send(source, target, size, watched, *args, stream=stream)
+
+    def _watch(
+        self, source: str, target: str, names: Sequence[str], deliver: Callable[..., None]
+    ) -> Callable[..., None] | None:
+        return self._as_events(source, target, [name for name in names if name.startswith(METHODS)], deliver)
+
+    def _as_events(
+        self, source: str, target: str, names: Sequence[str], deliver: Callable[..., None]
+    ) -> Callable[..., None] | None:
+        """Begin an event for each name. Return the message's delivery, or None if it is lost."""
+        for name in names:
+            number = self.events.begin(source, f"{name} {source} -> {target}")
+            if self.events.is_lost(number):
+                return None
+            if number >= 0:
+                deliver = partial(self._deliver_event, number, deliver)
+        return deliver
 
     def _deliver_event(self, number: int, deliver: Callable[..., None], *args: Any) -> None:
         deliver(*args)
@@ -171,9 +185,9 @@ class WatchedNetwork(Network):
     def _event_name(self, deliver: Callable[..., None], args: tuple[Any, ...]) -> str:
         """Return the name of a message that belongs to a transaction or carries entries, and otherwise ""."""
         call, kind, *rest = args if len(args) > 1 else (None, None)
-        if deliver in (self._deliver, self._deliver_forward):
+        if deliver in (self._deliver, self._deliver_from_client):
             name: str = kind.__name__
-            if name in REQUESTS or (
+            if name.startswith(METHODS) or (
                 name == "AppendRequest" and any(a.entries for a in kind.decode(rest[0]).appends)
             ):
                 self._watched_calls[call.number] = name.replace("Request", "")

@@ -18,7 +18,7 @@ import asyncio
 import contextvars
 import random
 from collections import Counter
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
@@ -380,6 +380,12 @@ class Network:
         if not self._is_dropped(link):
             life = self._node(source).life
             self._at(self._arrival(link, size, stream), self._arrive, source, life, link, deliver, args)
+
+    def _watch(
+        self, source: str, target: str, names: Sequence[str], deliver: Callable[..., None]
+    ) -> Callable[..., None] | None:
+        """Let a subclass observe the calls or results in a relay message. A result of None drops it."""
+        return deliver
 
     def _is_dropped(self, link: _Link) -> bool:
         """Return True if a message that is sent now is lost."""

@@ -13,10 +13,10 @@ from __future__ import annotations
 
 import contextvars
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from kvnode.codec.messages import RelayCall, RelayRequest, RelayResponse, RelayResult
+from kvnode.codec.messages import RelayCall, RelayRequest, RelayResponse
 from kvnode.errors import KvnodeError
 from kvnode.grpc_status import from_operation_error, to_operation_error
 from kvnode.peer.transport import OnRelayEnd, OnRelayResponse, PeerUnreachable, RelayReceiver
@@ -59,6 +59,7 @@ class _Direction:
     def __init__(self, network: Network, source: str, target: str, on_loss: Callable[[], None]) -> None:
         self._network = network
         self._source = source
+        self._target = target
         self._link = network._link(source, target)
         self._on_loss = on_loss
         self._in_flight: deque[tuple[int, Callable[..., None], tuple[Any, ...]]] = deque()
@@ -66,15 +67,21 @@ class _Direction:
         self.is_broken = False
         self.has_gap = False
 
-    def send(self, size: int, deliver: Callable[..., None], *args: Any) -> None:
+    def send(self, size: int, deliver: Callable[..., None], *args: Any, carries: Sequence[str] = ()) -> None:
+        """Send a message. `carries` names its requests or results, such as "PrepareRequest"."""
         network = self._network
         network.messages["sent"] += 1
         if self.is_broken:
             return
+        life = network._node(self._source).life
+        watched = network._watch(self._source, self._target, carries, deliver)
+        if watched is None:
+            self.has_gap = True
+            return
         if network._is_dropped(self._link):
             self._lose()
             return
-        self._in_flight.append((network._node(self._source).life, deliver, args))
+        self._in_flight.append((life, watched, args))
         self._last_arrival = max(self._last_arrival, network._arrival(self._link, size))
         network._at(self._last_arrival, self._arrive)
 
@@ -158,7 +165,9 @@ class SimulatedRelayStream:
 
     def _transmit(self, request: RelayRequest) -> None:
         data = request.encode()
-        self._requests.send(len(data), self._deliver, data)
+        self._requests.send(
+            len(data), self._deliver, data, carries=[f"{c.method}Request" for c in request.calls]
+        )
 
     def _duplicate(self, request: RelayRequest, call: RelayCall) -> None:
         """Send a call again on a stream of its own. Only the first result counts."""
@@ -272,15 +281,24 @@ class SimulatedRelayStream:
         self._receiver.on_request(request)
 
     def _respond(self, response: RelayResponse) -> None:
-        if self.is_served and not any(self._crashes_at(result) for result in response.results):
-            data = response.encode()
-            self._responses.send(len(data), self._caller.put, self._receive, RelayResponse.decode(data))
-
-    def _crashes_at(self, result: RelayResult) -> bool:
-        name = self._served.pop(result.id, "")
-        if not name or result.error is not None:
-            return False
-        return self._network.on_crash_point(self.target, f"{name} {ANSWERED}")
+        if not self.is_served:
+            return
+        carries = []
+        for result in response.results:
+            name = self._served.pop(result.id, "")
+            if (
+                name
+                and result.error is None
+                and self._network.on_crash_point(self.target, f"{name} {ANSWERED}")
+            ):
+                return
+            carries.append(
+                name.removeprefix("forwarded ") + ("Response" if result.error is None else "Error")
+            )
+        data = response.encode()
+        self._responses.send(
+            len(data), self._caller.put, self._receive, RelayResponse.decode(data), carries=carries
+        )
 
     def _finish(self, error: KvnodeError | None) -> None:
         if self.is_served:

@@ -39,8 +39,8 @@ from .history import (
 from .linearizability import check_linearizability
 from .loop import SimulatedLoop, SimulationError, run
 from .named_crash_points import unlisted
-from .network import KEEPALIVE_S
 from .outcomes import check_outcomes, check_statuses
+from .relay_streams import KEEPALIVE_S
 from .sdk_client import SdkClient, simulated_sdk
 from .session_guarantees import check_read_your_writes, check_writes_follow_reads
 from .successors import Legacy, Successor

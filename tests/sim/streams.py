@@ -11,7 +11,8 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
-from .network import KEEPALIVE_S, Network
+from .network import Network
+from .relay_streams import KEEPALIVE_S
 
 WINDOW = 8
 RESEND_S = 0.2

@@ -9,9 +9,16 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import kv_pb2
-from kvnode.codec.messages import AppendRequest, LogEntry, ShardAppend
+from kvnode.codec.messages import AppendRequest, LogEntry, RelayCall, ShardAppend
 from tests.sim.loop import SimulatedLoop, run
-from tests.sim.named_crash_points import CRASH_POINTS, CrashPoints, PowerCut, name_of_message, unlisted
+from tests.sim.named_crash_points import (
+    CRASH_POINTS,
+    CrashPoints,
+    PowerCut,
+    name_of_message,
+    name_of_relayed,
+    unlisted,
+)
 
 
 def _sim(up: bool = True) -> Any:
@@ -66,10 +73,12 @@ def test_unlisted_crash_point_is_reported() -> None:
 
 def test_message_names_distinguish_entries_and_forwarding() -> None:
     append = AppendRequest()
-    assert name_of_message(append, forwarded=False) == "Append"
+    assert name_of_message(append) == "Append"
     append.appends.append(ShardAppend(entries=[LogEntry(term=1)]))
-    assert name_of_message(append, forwarded=False) == "Append of entries"
-    assert name_of_message(kv_pb2.PutRequest(), forwarded=True) == "forwarded Put"
+    assert name_of_message(append) == "Append of entries"
+    assert name_of_message(kv_pb2.PutRequest()) == "Put"
+    assert name_of_relayed(RelayCall(method="Put", hops=1)) == "forwarded Put"
+    assert name_of_relayed(RelayCall(method="Prepare")) == "Prepare"
 
 
 def test_group_clock_runs_at_its_own_rate_and_timers_follow_it() -> None:

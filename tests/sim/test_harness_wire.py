@@ -16,7 +16,7 @@ from kvcommon.status import never_connected
 from kvnode.api.validation.malformed import DecodingServer
 from kvnode.errors import Conflict
 from kvnode.grpc_status import abort, from_rpc_error
-from kvnode.observability.rpc import HOPS
+from kvnode.observability.rpc import TIMING
 from tests.sim.loop import Group, SimulatedLoop, run
 from tests.sim.network import LinkQuality, Network
 from tests.sim.wire import SimulatedChannel, SimulatedServer
@@ -48,9 +48,9 @@ class Servicer(kv_pb2_grpc.KVServicer):
             context.set_trailing_metadata((("one", "1"),))
         elif request.key == b"error":
             raise ValueError("a bug")
-        elif request.key == b"hops":
-            hops = [value for key, value in context.invocation_metadata() if key == HOPS]
-            return kv_pb2.GetResponse(found=True, value=repr(hops).encode())
+        elif request.key == b"timing":
+            timing = [value for key, value in context.invocation_metadata() if key == TIMING]
+            return kv_pb2.GetResponse(found=True, value=repr(timing).encode())
         elif request.key == b"slow":
             try:
                 await asyncio.sleep(10.0)
@@ -78,7 +78,7 @@ ENDINGS: dict[str, Callable[[Any], Awaitable[Any]]] = {
     "aborted with metadata": lambda stub: outcome(stub, b"abort"),
     "a code is set": lambda stub: outcome(stub, b"code"),
     "a bug": lambda stub: outcome(stub, b"error"),
-    "metadata arrives": lambda stub: outcome(stub, b"hops", metadata=((HOPS, "2"),)),
+    "metadata arrives": lambda stub: outcome(stub, b"timing", metadata=((TIMING, "2"),)),
     "too late": lambda stub: outcome(stub, b"slow", timeout=0.02),
     "too late at once": lambda stub: outcome(stub, b"any", timeout=-1.0),
     "a method without an implementation": lambda stub: outcome(stub, b"any", method="Delete"),

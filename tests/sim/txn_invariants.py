@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from kvnode.codec.messages import RequestId, TransactionId, TransactionPart
+from kvapi.v1 import two_phase_commit_pb2
+from kvnode.codec.messages import RequestId, TransactionId
 from kvnode.types import Index, Shard, Txn
 from tests.support.messages import to_library
 
@@ -30,10 +31,10 @@ REPEATABLE_VALUE = b"x"
 class Footprint:
     """The keys that a transaction reads, compares or writes in one shard, in any branch."""
 
-    def __init__(self, part: TransactionPart) -> None:
+    def __init__(self, part: two_phase_commit_pb2.TransactionPart) -> None:
         self._keys: dict[bytes, None] = dict.fromkeys(compare.key for compare in part.compare)
         self._prefixes: list[bytes] = []
-        for operation in map(to_library, (*part.then, *part.otherwise)):
+        for operation in (*part.then, *part.otherwise):
             which = operation.WhichOneof("operation")
             if which == "range":
                 self._prefixes.append(operation.range.prefix)
@@ -116,7 +117,7 @@ class TxnInvariants:
             footprint = self._footprints.get((replica.shard, txn))
             if footprint is None:
                 footprint = self._footprints[replica.shard, txn] = Footprint(
-                    prepared.command.part or TransactionPart()
+                    to_library(prepared.command.part)
                 )
             if footprint.has(key):
                 message = f"{sim.name}, shard {replica.shard}: {key!r} was written while locked by {txn}"

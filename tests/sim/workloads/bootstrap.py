@@ -19,7 +19,7 @@ from tests.sim.faults import Faults
 from tests.sim.history import Violation, check_acknowledged_applied, check_revision_order
 from tests.sim.linearizability import check_linearizability
 from tests.sim.loop import SimulatedLoop
-from tests.sim.network import KEEPALIVE_S
+from tests.sim.relay_streams import KEEPALIVE_S
 from tests.sim.trace import Trace
 from tests.sim.workload import Workload
 from tests.sim.world import World, log_to

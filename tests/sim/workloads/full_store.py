@@ -12,7 +12,7 @@ from kvnode.peer.transport import PeerUnreachable
 from tests.sim.convergence import disagreement, require_progress
 from tests.sim.faults import Faults
 from tests.sim.loop import SimulatedLoop
-from tests.sim.network import KEEPALIVE_S
+from tests.sim.relay_streams import KEEPALIVE_S
 from tests.sim.trace import Trace
 from tests.sim.workload import Workload
 from tests.sim.world import KIB, World, log_to
