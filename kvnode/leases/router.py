@@ -53,9 +53,12 @@ class LeaseRouter:
     async def _at_leaders(
         self, requests: Mapping[Shard, Any], serve: Serve[T], context: RequestContext
     ) -> list[T]:
-        if len(requests) > 1:
-            context.timeline.enter(SHARD_READS)
-            context = context.untimed()
+        if len(requests) == 1:
+            # Another task would delay a renewal by a loop iteration, in which its lease could expire.
+            [(only, part)] = requests.items()
+            return [await self._at_leader(only, serve, part, context)]
+        context.timeline.enter(SHARD_READS)
+        context = context.untimed()
         parts = [self._at_leader(shard, serve, request, context) for shard, request in requests.items()]
         # Wait for all parts even if one fails, because the request counts against its caller's limit only
         # until it returns.
