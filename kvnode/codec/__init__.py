@@ -1,1 +1,1 @@
-"""Hand-written protobuf codecs for the messages that every request uses."""
+"""Generated classes with fast protobuf codecs, for the messages that a node handles most often."""

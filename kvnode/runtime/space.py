@@ -104,7 +104,7 @@ class Space(Subsystem):
         self.headroom_bytes = 0
         """The bytes that writes may add before the next tick. The proposer subtracts what it admits."""
         self.is_restricted = False
-        """False if `admit` would accept any write within the headroom, so the fast path can skip it."""
+        """False if `admit` would accept any write within the headroom, so the proposer can skip it."""
         self.disk_usage = self._disk.usage()
         self.capacity = capacity_of(self.disk_usage, self.storage)
         self._last_capacity = self.capacity
