@@ -4,12 +4,24 @@ from __future__ import annotations
 
 from .mutant import Change, Mutant
 
+KV_GUARD = "kvnode.api.auth.kv_guard"
+
 MUTANTS = (
     Mutant(
         "authorized-only-on-entry",
         "A waiting read is not reauthorized when its token is revoked.",
         ("access",),
-        (Change("kvnode.api.auth.interceptor", "if self._authorizer.runs_to_completion:", "if True:"),),
+        (
+            Change("kvnode.api.auth.interceptor", "if self._authorizer.runs_to_completion:", "if True:"),
+            Change(
+                KV_GUARD,
+                "        self._caller = self._authorizer.reauthorize(\n",
+                "        from kvnode.api.methods import may_write\n"
+                "        if not may_write(self._request):\n"
+                "            return\n"
+                "        self._caller = self._authorizer.reauthorize(\n",
+            ),
+        ),
     ),
     Mutant(
         "rules-only-from-the-leader",
@@ -19,11 +31,29 @@ MUTANTS = (
         (Change("kvnode.peer.header", "header.map_epoch = self.map.epoch", "pass"),),
     ),
     Mutant(
-        "fast-calls-not-authorized-again",
-        "A call that waits on the fast path gets its response although its user has lost permission in the "
-        "meantime.",
+        "writes-not-authorized-again",
+        "A waiting write gets its response although its user has lost permission in the meantime.",
         ("access",),
-        (Change("kvnode.api.auth.authorizer", "self._authenticator.active_calls.add(active)", "pass"),),
+        (
+            Change(
+                KV_GUARD,
+                "        self._caller = self._authorizer.reauthorize(\n",
+                "        from kvnode.api.methods import may_write\n"
+                "        if may_write(self._request):\n"
+                "            return\n"
+                "        self._caller = self._authorizer.reauthorize(\n",
+            ),
+        ),
+    ),
+    Mutant(
+        "forwarded-access-epoch-not-checked",
+        "A node serves a forwarded request that the entry node has authorized by outdated access rules.",
+        ("access",),
+        (
+            Change(
+                "kvnode.peer.relay_server", "if self._access_epoch < self._session.access_epoch:", "if False:"
+            ),
+        ),
     ),
     Mutant(
         "callers-cached-across-changes",
@@ -38,14 +68,14 @@ MUTANTS = (
         ),
     ),
     Mutant(
-        "fast-put-needs-only-read",
-        "The fast path authorizes a put against the prefixes that the user may read.",
+        "put-needs-only-read",
+        "A put is authorized against the prefixes that the user may read.",
         ("access",),
         (
             Change(
-                "kvnode.api.auth.authorizer",
-                "caller.permissions.write",
-                "caller.permissions.read",
+                "kvnode.api.auth.policy",
+                "request: PutRequest) -> None:\n    _write(",
+                "request: PutRequest) -> None:\n    _read(",
             ),
         ),
     ),
@@ -56,8 +86,8 @@ MUTANTS = (
         (
             Change(
                 "kvnode.api.auth.policy",
-                "    for item in (*request.then, *request.otherwise):\n        authorize_operation(",
-                "    for item in request.then:\n        authorize_operation(",
+                "for item in request.then + request.otherwise:",
+                "for item in request.then:",
             ),
         ),
     ),
@@ -77,7 +107,7 @@ MUTANTS = (
         "interrupted-write-called-refused",
         "A write is reported as a definite failure if its user loses permission while it is in the log.",
         ("access",),
-        (Change("kvnode.api.auth.authorizer", "if policy.may_write(request):", "if False:"),),
+        (Change("kvnode.api.auth.authorizer", "if may_write(request):", "if False:"),),
     ),
     Mutant(
         "expired-tokens-accepted",

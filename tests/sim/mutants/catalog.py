@@ -10,9 +10,9 @@ from . import (
     elections,
     eventual,
     expiry,
-    fast_path,
     members,
     replication,
+    request_path,
     requests,
     restores,
     space,
@@ -33,7 +33,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *backups.MUTANTS,
     *restores.MUTANTS,
     *access.MUTANTS,
-    *fast_path.MUTANTS,
+    *request_path.MUTANTS,
     *space.MUTANTS,
 )
 

@@ -21,8 +21,9 @@ MUTANTS = (
         (
             Change(
                 TRANSACTIONS,
-                "return self._remember(txn, outcome), prepared",
-                "return (outcome if prepared is None else self._remember(txn, outcome)), prepared",
+                "            return self._remember(txn, TxnOutcome(committed=False)), prepared\n",
+                "            outcome = TxnOutcome(committed=False)\n"
+                "            return (self._remember(txn, outcome) if prepared else outcome), prepared\n",
             ),
         ),
     ),
@@ -47,8 +48,8 @@ MUTANTS = (
         (
             Change(
                 "kvnode.routing.leader_client",
-                "raise (InDoubt if in_doubt else NotSent)(",
-                "raise NotSent(",
+                "InDoubt(reason) if self._is_in_doubt else NotSent(reason)",
+                "NotSent(reason)",
             ),
         ),
     ),
@@ -60,8 +61,8 @@ MUTANTS = (
         (
             Change(
                 TRANSACTIONS,
-                "return self._remember(txn, outcome), prepared",
-                "return (outcome if outcome.committed else self._remember(txn, outcome)), prepared",
+                "self._remember(txn, TxnOutcome(True, command.succeeded, now), tuple(others))",
+                "TxnOutcome(True, command.succeeded, now, tuple(others))",
             ),
         ),
     ),
@@ -70,13 +71,7 @@ MUTANTS = (
         "A transaction does not lock the keys that it reads, which allows write skew (CockroachDB issue "
         "7899).",
         ("transactions", "calm"),
-        (
-            Change(
-                EVALUATE,
-                "tuple(key for key in reads if key not in writes)",
-                "()",
-            ),
-        ),
+        (Change(EVALUATE, "tuple([key for key in reads if key not in writes])", "()"),),
     ),
     Mutant(
         "compared-keys-not-locked",
@@ -95,13 +90,7 @@ MUTANTS = (
         "range-locks-not-taken",
         "A transaction does not lock the ranges that it reads, which allows phantoms (SurrealKV issue 28).",
         ("transactions", "calm"),
-        (
-            Change(
-                EVALUATE,
-                "if key not in writes), tuple(ranges))",
-                "if key not in writes), ())",
-            ),
-        ),
+        (Change(EVALUATE, "if key not in writes]), tuple(ranges))", "if key not in writes]), ())"),),
     ),
     Mutant(
         "torn-reads-over-shards",
@@ -111,8 +100,8 @@ MUTANTS = (
         (
             Change(
                 COORDINATORS,
-                "if before and all(found[shard].fingerprint == before[shard].fingerprint "
-                "for shard in found):",
+                "if before and all(found[other].fingerprint == before[other].fingerprint "
+                "for other in found):",
                 "if True:",
             ),
         ),
@@ -140,9 +129,9 @@ MUTANTS = (
                 "(locked := self._locked(Locks()))",
             ),
             Change(
-                "kvnode.routing.router",
-                "write_command(request, value), wanted, context)",
-                "write_command(request, value), Locks(), context)",
+                "kvnode.routing.writes",
+                "plan_write(self._shard, self.locks_in)",
+                "plan_write(self._shard, None if isinstance(self, (Put, Delete)) else self.locks_in)",
             ),
         ),
     ),
@@ -154,15 +143,16 @@ MUTANTS = (
         (
             Change(
                 COORDINATORS,
-                '        with context.timeline.parallel_span("decide",',
-                "        from kvnode.protocol.two_phase_commit.messages import resolve\n"
-                "        succeeded = decide.request.succeeded\n"
-                "        for shard in attempt.machine.participants:\n"
-                "            if shard != decide.shard:\n"
-                "                early = resolve(attempt.machine.txn, shard, True, succeeded, "
-                "self.clock())\n"
-                '                self._tasks.start(self._resolve(attempt, early, 5.0), "early")\n'
-                '        with context.timeline.parallel_span("decide",',
+                "            self.owner.decisions.begin(attempt.machine.txn)\n",
+                "            self.owner.decisions.begin(attempt.machine.txn)\n"
+                "            from kvnode.protocol.two_phase_commit.messages import resolve\n"
+                "            succeeded = requests[0].request.succeeded\n"
+                "            until = self.owner.driver.time() + RESOLVE_WITHIN\n"
+                "            for shard in attempt.machine.participants:\n"
+                "                if shard != requests[0].shard:\n"
+                "                    now = self.owner.clock()\n"
+                "                    early = resolve(attempt.machine.txn, shard, True, succeeded, now)\n"
+                "                    self.owner.leaders.call(shard, early.request, until, lambda _: None)\n",
             ),
         ),
     ),
@@ -174,13 +164,16 @@ MUTANTS = (
         (
             Change(
                 COORDINATORS,
-                "            reply = await self._send(decide, context.deadline)\n",
-                '            self._tasks.start(self._send(decide, context.deadline), "decide later")\n'
-                "            committed = two_phase_commit_pb2.TRANSACTION_STATE_COMMITTED\n"
-                "            reply = two_phase_commit_pb2.DecideResponse(state=committed)\n"
-                "            reply.succeeded = decide.request.succeeded\n"
-                "            reply.committed_at = self.clock()\n"
-                "            reply.served.CopyFrom(attempt._votes[decide.shard].served)\n",
+                '_Request(self, requests[0], self._deadline, "decide", '
+                "self.timeline.enter_with_span(DECIDE))",
+                "shard, decide = requests[0]\n"
+                "            self.owner.leaders.call(shard, decide, self._deadline, lambda _: None)\n"
+                "            from kvnode.codec.messages import DecideResponse\n"
+                "            from kvnode.protocol.two_phase_commit.messages import COMMITTED\n"
+                "            reply = DecideResponse(state=COMMITTED, succeeded=decide.succeeded)\n"
+                "            reply.committed_at = self.owner.clock()\n"
+                "            reply.served = attempt._votes[shard].served\n"
+                "            self.on_answer(requests[0], reply)",
             ),
         ),
     ),
@@ -194,7 +187,7 @@ MUTANTS = (
                 "    end = yield ShardRequest(\n"
                 "        anchor, TransactionStatusRequest(transaction=id_of(txn), anchor=anchor, push=True)\n"
                 "    )\n",
-                "    from kvapi.v1.two_phase_commit_pb2 import TransactionStatusResponse\n"
+                "    from kvnode.codec.messages import TransactionStatusResponse\n"
                 "    end = TransactionStatusResponse()\n",
             ),
         ),
@@ -247,13 +240,7 @@ MUTANTS = (
         "locks-released-by-restart",
         "A restart does not reacquire the locks of prepared transactions.",
         ("transactions", "mixed"),
-        (
-            Change(
-                TRANSACTIONS,
-                "held, locks_of(vote.command.part))",
-                "held, Locks())",
-            ),
-        ),
+        (Change(TRANSACTIONS, "held, locks_of(held.part))", "held, Locks())"),),
     ),
     Mutant(
         "revision-of-the-decision",

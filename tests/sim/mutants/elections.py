@@ -205,9 +205,9 @@ MUTANTS = (
         ("calm", "partitions", "mixed"),
         (
             Change(
-                "kvnode.routing.local_replicas",
-                "            replica.waiters.for_applied(index, future)\n",
-                "            future.set_result(index)\n",
+                "kvnode.routing.read_index",
+                "if index > replica.applied or self._replicas",
+                "if self._replicas",
             ),
         ),
     ),

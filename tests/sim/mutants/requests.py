@@ -27,10 +27,11 @@ MUTANTS = (
         ("partitions", "mixed", "crashes"),
         (
             Change(
-                "kvnode.routing.router",
-                "        is_sequential = value",
-                "        if context.hops:\n"
-                '            request.ClearField("request")\n        is_sequential = value',
+                "kvnode.api.kv_service",
+                "        call.on_cancel = served.cancel\n",
+                "        if call.hops and isinstance(request, (PutRequest, DeleteRequest)):\n"
+                "            request.request = None\n"
+                "        call.on_cancel = served.cancel\n",
             ),
         ),
     ),
@@ -94,13 +95,7 @@ MUTANTS = (
         "lost-forward-called-failure",
         "A forwarded write is reported as a definite failure when the connection is lost.",
         ("crashes", "partitions", "mixed"),
-        (
-            Change(
-                "kvnode.routing.router",
-                "            if is_write and not error.refused:\n",
-                "            if False:\n",
-            ),
-        ),
+        (Change("kvnode.routing.forwarder", "if self.is_write and not error.refused:", "if False:"),),
     ),
     Mutant(
         "forwarded-write-sent-again",
@@ -108,17 +103,14 @@ MUTANTS = (
         ("failover", "partitions", "crashes", "mixed"),
         (
             Change(
-                "kvnode.routing.router",
-                "            if is_write and not error.refused:\n",
-                "            again = self.leader_of(self.map.shard_of(getattr(request, 'key', b''))) or to\n"
-                "            if again != self.me and context.deadline > self._loop.time():\n"
-                "                left = context.deadline - self._loop.time()\n"
-                "                try:\n"
-                "                    return await self._transport.forward(again, request, left, "
-                "context.hops + 1)\n"
-                "                except PeerUnreachable as second:\n"
-                "                    error = second\n"
-                "            if is_write and not error.refused:\n",
+                "kvnode.routing.operation",
+                "        self.resume(self.on_forwarded, outcome)\n",
+                '        is_lost = isinstance(outcome, KvnodeError) and "then lost" in outcome.message\n'
+                "        if is_lost and not self._index and self.services.driver.time() < self.deadline:\n"
+                "            self._index = 1\n"
+                "            self.resume(None, None)\n"
+                "            return\n"
+                "        self.resume(self.on_forwarded, outcome)\n",
             ),
         ),
     ),

@@ -47,11 +47,11 @@ MUTANTS = (
         ("restore", "import"),
         (
             Change(
-                "kvnode.routing.local_replicas",
-                "if token and session.is_of_other_generation(session.decode(token), self.map):",
-                "if any(\n"
-                "            seen.shard in self.replicas\n"
-                "            and seen.generation not in (0, self.map.generation)\n"
+                "kvnode.routing.proposer",
+                "session.is_of_other_generation(session.decode(token), self._map):",
+                "any(\n"
+                "            seen.shard in self.driver.replicas\n"
+                "            and seen.generation not in (0, self._map.generation)\n"
                 "            for seen in session.decode(token).positions\n"
                 "        ):",
             ),

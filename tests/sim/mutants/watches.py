@@ -85,7 +85,7 @@ MUTANTS = (
         "resume-forgets-snapshot",
         "A watch that was interrupted during its snapshot resumes with events and skips the remaining rows.",
         WATCHER,
-        'if token.HasField("synced"):',
+        "if token.synced is not None:",
         "if False:",
     ),
     _mutant(

@@ -196,14 +196,14 @@ def test_user_reserves_are_capped_at_twice_the_limit() -> None:
     shared.acquire("another", 16)
 
 
-SLOW_PATH_TIMEOUT_S = 2 * limits.DEADLINE_S_MAX
-"""A timeout in seconds that is too long for the fast path."""
+EXCESSIVE_TIMEOUT_S = 2 * limits.DEADLINE_S_MAX
+"""A timeout in seconds that the node replaces with its default."""
 LARGE = kv_pb2.GetRequest(key=PREFIX + b"large", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
 
 
 @pytest.mark.parametrize(
     ("timeout", "consistency"),
-    [(20, LARGE.consistency), (20, SESSION), (SLOW_PATH_TIMEOUT_S, LARGE.consistency)],
+    [(20, LARGE.consistency), (20, SESSION), (EXCESSIVE_TIMEOUT_S, LARGE.consistency)],
 )
 @on_simulated_cluster()
 async def test_waiting_batch_buffers_no_more_than_the_response_size_limit(
@@ -228,7 +228,7 @@ async def test_waiting_batch_buffers_no_more_than_the_response_size_limit(
     await cluster.until(lambda: cluster.node("n1").kv.admission.parked_bytes.total == 0)
 
 
-@pytest.mark.parametrize("timeout", [20, SLOW_PATH_TIMEOUT_S])
+@pytest.mark.parametrize("timeout", [20, EXCESSIVE_TIMEOUT_S])
 @on_simulated_cluster()
 async def test_waiting_requests_hold_a_limited_number_of_bytes(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch, timeout: float

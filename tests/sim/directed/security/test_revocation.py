@@ -127,7 +127,7 @@ async def test_revoked_writes_waiting_for_a_lock_are_never_proposed(
 
 
 @on_simulated_cluster()
-async def test_fast_path_withholds_responses_after_token_expiry_and_reports_a_proposed_write_as_unknown(
+async def test_node_withholds_responses_after_token_expiry_and_reports_a_proposed_write_as_unknown(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     """The write is in the leader's log when the token expires, and it takes effect."""

@@ -92,7 +92,7 @@ async def test_full_store_is_emptied_by_deletes(
 async def test_full_store_rejects_every_write_that_adds_data(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The fast path, the slow path, transactions and leases fail with the same error, which has the sizes."""
+    """Single writes, transactions and leases fail with the same error, which has the sizes."""
     await limit(cluster, SMALL)
     keys = await fill(kv)
 

@@ -1,0 +1,188 @@
+"""Tests the messages and log entries that requests cost, and the requests that wait for locks on a leader."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+import pytest
+
+from kvapi.v1 import kv_pb2, replication_pb2
+from kvnode.codec.messages import RelayRequest
+from kvnode.node import Node
+from kvnode.protocol.two_phase_commit.locks import Locks
+from kvnode.transactions.decisions import FORGET_AFTER
+from tests.support.in_memory_cluster import (
+    SHARDS,
+    InMemoryCluster,
+    InMemoryRelayStream,
+    on_in_memory_cluster,
+)
+from tests.support.node_services import serve
+from tests.support.state_machine import put
+
+
+class Sent(NamedTuple):
+    """A relay message, with the method of each of its calls."""
+
+    to: str
+    methods: list[str]
+
+
+@contextmanager
+def relay_messages() -> Iterator[list[Sent]]:
+    """Record the relay messages that carry calls."""
+    sent: list[Sent] = []
+    send = InMemoryRelayStream.send
+
+    def record(stream: InMemoryRelayStream, request: RelayRequest) -> None:
+        if request.calls:
+            sent.append(Sent(name_of(stream._reach()), [call.method for call in request.calls]))
+        send(stream, request)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(InMemoryRelayStream, "send", record)
+        yield sent
+
+
+def name_of(node: Node) -> str:
+    return node.config.node.name
+
+
+def key_in(nodes: InMemoryCluster, shard: int) -> bytes:
+    """Return a key of the shard."""
+    keys = (b"key-%d" % number for number in itertools.count())
+    return next(key for key in keys if nodes.nodes["n1"].core.shard_map.shard_of(key) == shard)
+
+
+def least_busy(nodes: InMemoryCluster) -> Node:
+    """Return the node that leads the fewest shards."""
+    return min(nodes.nodes.values(), key=lambda node: sum(r.is_leader for r in node.replicas.values()))
+
+
+def remote_leaders(nodes: InMemoryCluster, node: Node) -> Counter[str]:
+    """Count the shards that each other node leads. Both lead one, and one of them leads several."""
+    leaders = Counter(name_of(nodes.leader(shard)) for shard in range(SHARDS))
+    del leaders[name_of(node)]
+    assert len(leaders) == 2 < leaders.total()
+    return leaders
+
+
+def other_leaders_shard(nodes: InMemoryCluster) -> int:
+    """Return a shard whose leader does not lead shard 0."""
+    return next(shard for shard in range(SHARDS) if nodes.leader(shard) is not nodes.leader(0))
+
+
+def commands_after(nodes: InMemoryCluster, shard: int, index: int) -> list[replication_pb2.Command]:
+    """Return the commands that follow `index` in the shard's log."""
+    entries = nodes.leader(shard).replicas[shard].raft.log.slice(index + 1, 1 << 20)
+    return [replication_pb2.Command.FromString(entry.data) for entry in entries]
+
+
+def kinds(commands: list[replication_pb2.Command]) -> list[str | None]:
+    return [command.WhichOneof("operation") for command in commands]
+
+
+@on_in_memory_cluster
+async def test_batch_is_forwarded_in_one_message_per_peer(nodes: InMemoryCluster) -> None:
+    """The first batch opens the streams, and the second finds them open."""
+    node = least_busy(nodes)
+    expected = [Sent(name, 25 * count * ["Put"]) for name, count in remote_leaders(nodes, node).items()]
+    batch = kv_pb2.BatchRequest(operations=25 * [put(key_in(nodes, shard)) for shard in range(SHARDS)])
+    for _ in range(2):
+        with relay_messages() as sent:
+            response = await serve(node.kv, batch)
+        assert {result.WhichOneof("result") for result in response.results} == {"put"}
+        assert sorted(sent) == sorted(expected)
+
+
+@on_in_memory_cluster
+async def test_strong_range_gets_its_read_indexes_in_one_message_per_leader(nodes: InMemoryCluster) -> None:
+    """The node then reads its own replicas, so no rows cross the network."""
+    node = least_busy(nodes)
+    expected = [Sent(name, count * ["ReadIndex"]) for name, count in remote_leaders(nodes, node).items()]
+    keys = sorted(key_in(nodes, shard) for shard in range(SHARDS))
+    for key in keys:
+        await nodes.put(key)
+    for _ in range(2):
+        with relay_messages() as sent:
+            response = await serve(node.kv, kv_pb2.RangeRequest(prefix=b"key-"))
+        assert [item.key for item in response.items] == keys
+        assert sorted(sent) == sorted(expected)
+
+
+@on_in_memory_cluster
+async def test_uncontended_transaction_costs_four_entries_and_two_relayed_calls(
+    nodes: InMemoryCluster,
+) -> None:
+    """The next decision carries the forget. It gets its own entry only if no decision follows in time."""
+    other = other_leaders_shard(nodes)
+    anchor = nodes.leader(0)
+    participant = nodes.leader(other)
+    anchor_index = anchor.replicas[0].raft.log.last_index
+    participant_index = participant.replicas[other].raft.log.last_index
+    request = kv_pb2.TxnRequest(then=[put(key_in(nodes, 0)), put(key_in(nodes, other))])
+    with relay_messages() as sent:
+        for _ in range(2):
+            assert (await serve(anchor.kv, request)).succeeded
+            await asyncio.sleep(FORGET_AFTER / 4)
+        await asyncio.sleep(2 * FORGET_AFTER)
+    assert sent == 2 * [Sent(name_of(participant), ["Prepare"]), Sent(name_of(participant), ["Resolve"])]
+    assert kinds(commands_after(nodes, other, participant_index)) == 2 * ["prepare", "resolve"]
+    commands = commands_after(nodes, 0, anchor_index)
+    assert kinds(commands) == [*2 * ["prepare", "decide"], "forget"]
+    _, first, _, second, forget = commands
+    assert list(first.decide.forget) == []
+    assert list(second.decide.forget) == [first.decide.transaction]
+    assert list(forget.forget.transactions) == [second.decide.transaction]
+    assert not anchor.replicas[0].machine.transactions.unresolved_commits
+
+
+@on_in_memory_cluster
+async def test_put_that_waits_for_a_lock_is_not_starved_by_transactions(nodes: InMemoryCluster) -> None:
+    """A transaction is always waiting for the key, but only those older than the put go before it."""
+    clients = 4
+    node = nodes.leader(0)
+    key = key_in(nodes, 0)
+    request = kv_pb2.TxnRequest(then=[put(key), put(key_in(nodes, other_leaders_shard(nodes)))])
+    began = node.replicas[0].raft.log.last_index
+
+    async def transact() -> None:
+        for _ in range(10):
+            assert (await serve(node.kv, request)).succeeded
+
+    series = asyncio.gather(*(transact() for _ in range(clients)))
+    while node.serving.local.locks.waiting(0) < clients - 1:
+        await asyncio.sleep(0)
+    await serve(node.kv, kv_pb2.PutRequest(key=key, value=b"put"))
+    assert not series.done()
+    await series
+    entries = kinds(commands_after(nodes, 0, began))
+    assert entries.count("put") == 1
+    assert entries[: entries.index("put")].count("prepare") == clients
+
+
+@on_in_memory_cluster
+async def test_cancelled_forwarded_put_frees_its_place_in_the_lock_queue(nodes: InMemoryCluster) -> None:
+    """The leader drops the put long before its deadline, and does not propose it when the lock is free."""
+    leader = nodes.leader(0)
+    entry = nodes.leader(other_leaders_shard(nodes))
+    key = key_in(nodes, 0)
+    locks = leader.serving.local.locks
+    holder = locks.new_priority()
+    assert locks.try_claim(leader.replicas[0], Locks(writes=(key,)), holder)
+    call = asyncio.ensure_future(serve(entry.kv, kv_pb2.PutRequest(key=key), 20))
+    await nodes.until(lambda: locks.waiting(0) == 1)
+    assert (locks.waited_for(0), leader.kv.in_flight, leader.kv.admission.parked) == ({key: 1}, 1, 1)
+    call.cancel()
+    async with asyncio.timeout(0.1):
+        await nodes.until(lambda: locks.waiting(0) == 0)
+    assert (locks.waited_for(0), leader.kv.in_flight, leader.kv.admission.parked) == ({}, 0, 0)
+    assert entry.kv.in_flight == entry.kv.services.forwarder.in_flight == 0
+    locks.release(leader.replicas[0], holder)
+    await asyncio.sleep(0.1)
+    assert not (await serve(leader.kv, kv_pb2.GetRequest(key=key))).found
