@@ -228,6 +228,9 @@ class _Lane:
             self._send(request)
         for unsent in rejected:
             unsent.finish(PeerUnreachable(f"{self.peer} has not read earlier requests yet", refused=True))
+        if rejected and not self._sent:
+            # No call waits for the backlog. If it was dropped, the peer will never report it as read.
+            self._end(PeerUnreachable(f"{self.peer} has not read earlier requests yet"))
 
     def _send(self, request: RelayRequest) -> None:
         if self._stream is not None and not self._has_ended:
