@@ -11,6 +11,7 @@ from contextlib import contextmanager
 
 from kvclient._async import subscription
 from kvnode import limits
+from kvnode.api import kv_service
 from kvnode.shard import client_sessions
 from kvnode.watch import scan, watcher
 
@@ -33,6 +34,9 @@ SMALL: tuple[tuple[object, str, tuple[int, ...]], ...] = (
     (watcher, "EXAMINED_PER_BATCH_MAX", (1, 8)),
     (scan, "EXAMINED_PER_BATCH_MAX", (2, 8)),
     (limits, "EXPIRE_MAX", (2, 4)),
+    (limits, "FORWARDS_PER_PEER_MAX", (1, 4)),
+    (limits, "RELAY_MESSAGE_SIZE_BYTES", (1, 512)),
+    (kv_service, "STARTS_PER_ITERATION", (1, 2)),
 )
 
 

@@ -14,7 +14,7 @@ from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.protocol.raft.progress import Mode
 from kvnode.protocol.raft.role import Role
-from kvnode.routing import local_replicas
+from kvnode.runtime.deadlines import Deadlines
 from kvnode.shard.proposals import ProposalBytes, Proposals
 from kvnode.shard.replica import Replica
 from kvnode.transactions.pushes import Pushes
@@ -148,7 +148,7 @@ def test_every_node_queue_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
         serving=SimpleNamespace(
             router=SimpleNamespace(forwards_in_flight=1, leader_waits=1),
             two_phase=SimpleNamespace(
-                coordinators=SimpleNamespace(_running=1), pushes=SimpleNamespace(_tasks=range(33))
+                coordinators=SimpleNamespace(running=1), pushes=SimpleNamespace(_tasks=range(33))
             ),
         ),
         peers=SimpleNamespace(
@@ -249,11 +249,7 @@ def test_simulation_detects_stale_bounded_reads(monkeypatch: pytest.MonkeyPatch)
 
 def test_simulation_detects_missed_deadlines(monkeypatch: pytest.MonkeyPatch) -> None:
     """A canary: requests that wait for their outcome without a timeout get their response too late."""
-
-    async def wait(future: Any, until: float, late: object) -> Any:
-        return await future
-
-    monkeypatch.setattr(local_replicas, "wait_for_outcome", wait)
+    monkeypatch.setattr(Deadlines, "add", lambda self, item: None)
     violations = simulate(LATE_SEED, "partitions").violations
     assert any(violation.rule == "requests are answered by their deadline" for violation in violations)
 

@@ -267,7 +267,7 @@ class SdkRecordedClient(SdkClient, RecordedClient):
             await invariant.step(self)
 
     async def _read_back(self, record: Transaction, token: bytes) -> None:
-        """Read back a key of the transaction. Half of the reads are strong and use the fast path."""
+        """Read back a key of the transaction. Half of the reads are strong."""
         if self.rng.random() < 0.5:
             await self.get(self.rng.choice(list(record.writes)))
         else:
