@@ -270,7 +270,7 @@ def test_failed_probe_does_not_trigger_a_snapshot(how: str) -> None:
     if how == "broken":
         leader.on_append_failed(raft.core, "c", 100.0)
     else:
-        raft.result("c", 0, success=False, out_of_space=1)
+        raft.result("c", 0, success=False, out_of_space=True)
     assert next_append(raft, "c", 101.0) is not None
     assert (raft.progress["c"].mode, raft.out_snapshot_to) == (Mode.PROBE, [])
 
