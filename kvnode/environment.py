@@ -46,6 +46,8 @@ class Environment:
     """The exporter of spans, or None to export nothing."""
     stage_clock: Clock = lambda: 0.0
     """Returns the seconds with which request stages and disk writes are timed."""
+    precise_clock: Clock | None = None
+    """Returns the seconds with which round trips are timed, if the event loop's clock is too coarse."""
     call_later: Later | None = None
     """Schedules the deferred work of the telemetry. The simulator schedules none."""
     watch_replay: Callable[[Iterator[Record]], Iterator[Record]] = iter

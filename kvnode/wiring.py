@@ -274,6 +274,7 @@ def build_peers(
         core.identity.marks,
         on_space_report=storage.space.on_report,
         on_response=lambda peer, response: membership().controller.on_heartbeat_response(peer, response),
+        precise_clock=env.precise_clock or driver.time,
     )
     snapshots = Snapshots(
         driver,

@@ -19,12 +19,22 @@ from typing import Any, NamedTuple
 
 from google.protobuf.descriptor import FieldDescriptor
 
-from kvapi.v1 import kv_pb2, members_pb2, message_pb2, relay_pb2, replication_pb2, two_phase_commit_pb2
+from kvapi.v1 import (
+    failure_detection_pb2,
+    kv_pb2,
+    members_pb2,
+    message_pb2,
+    relay_pb2,
+    replication_pb2,
+    two_phase_commit_pb2,
+)
 
 ROOT = Path(__file__).resolve().parent.parent
 TARGET = ROOT / "kvnode/codec/messages.py"
 
 ROOTS: tuple[Any, ...] = (
+    failure_detection_pb2.HeartbeatRequest,
+    failure_detection_pb2.HeartbeatResponse,
     kv_pb2.BatchRequest,
     kv_pb2.BatchResponse,
     kv_pb2.SessionToken,
@@ -32,6 +42,8 @@ ROOTS: tuple[Any, ...] = (
     kv_pb2.TxnResponse,
     relay_pb2.RelayRequest,
     relay_pb2.RelayResponse,
+    replication_pb2.AppendRequest,
+    replication_pb2.AppendResponse,
     replication_pb2.Command,
     replication_pb2.EndedTransaction,
     replication_pb2.PreparedTransaction,
@@ -50,8 +62,10 @@ ROOTS: tuple[Any, ...] = (
 )
 """The messages that requests use often."""
 LIBRARY: tuple[Any, ...] = (
+    failure_detection_pb2.Progress,
     kv_pb2.OperationError,
     members_pb2.ClusterCommand,
+    members_pb2.ClusterMap,
     message_pb2.Message,
     replication_pb2.ConfigureCommand,
 )
@@ -128,10 +142,11 @@ class Field:
         if self.message is not None:
             prefix = f"{module_of(self.message)}." if is_library(self.message) else ""
             self.scalar = Scalar(prefix + self.message.name, "None", SIZED, "")
-        elif descriptor.type in SCALARS and not (self.is_repeated and SCALARS[descriptor.type].wire_type):
+        elif descriptor.type in SCALARS:
             self.scalar = SCALARS[descriptor.type]
         else:
             sys.exit(f"codec: the type of {descriptor.full_name} is not supported; add it to tools/codec.py")
+        self.is_packed = self.is_repeated and self.scalar.wire_type != SIZED
 
     @property
     def parameter(self) -> str:
@@ -152,8 +167,9 @@ class Field:
 
     def write(self, value: str) -> Iterator[str]:
         """Yield the statements that write the expression `value` to `out`."""
-        if self.message is None and self.is_repeated:
-            yield f"protobuf.write_packed(out, {self.number}, {value})"
+        if self.is_packed:
+            suffix = "_fixed64" if self.scalar.wire_type == FIXED64 else ""
+            yield f"protobuf.write_packed{suffix}(out, {self.number}, {value})"
             return
         if self.is_repeated:
             yield f"for {self.name}_item in {value}:"
@@ -178,9 +194,14 @@ class Field:
         yield f"{condition}:"
         if self.oneof:
             yield f"    has_{self.oneof} = True"
-        if self.message is None and self.is_repeated:
+        if self.is_packed and self.scalar.wire_type == FIXED64:
+            yield f"    reader.packed_fixed64({target})"
+            return
+        if self.is_packed:
             yield f"    reader.packed({target}, protobuf.{self.scalar.name.upper()}_MAX)"
             return
+        if self.message is None and self.is_repeated:
+            yield "    reader.count_part()"
         if self.message is None:
             value = f"reader.{self.scalar.name}()"
         elif is_library(self.message):

@@ -91,7 +91,6 @@ SERVER = (
     "kvnode/protocol/raft/candidate.py",
     "kvnode/protocol/raft/configuration.py",
     "kvnode/protocol/raft/core.py",
-    "kvnode/protocol/raft/encoding.py",
     "kvnode/protocol/raft/follower.py",
     "kvnode/protocol/raft/leader.py",
     "kvnode/protocol/raft/leader_history.py",

@@ -14,7 +14,7 @@ from kvnode.api.peer_streams import PeerStreams
 from kvnode.errors import KvnodeError
 from kvnode.grpc_status import abort, await_or_abort
 from kvnode.peer.handler import PeerHandler
-from kvnode.peer.rpcs import HEARTBEAT, PEER_RPCS
+from kvnode.peer.rpcs import HEARTBEAT, PEER_RPCS, deserializer_of
 from kvnode.peer.transport import PeerEndpoint
 
 
@@ -49,7 +49,7 @@ class PeerService:
         for rpc in PEER_RPCS.values():
             if rpc.shape == "stream_stream":
                 found.setdefault(rpc.service, {})[rpc.name] = partial(
-                    self._inline.handle, rpc.request.FromString
+                    self._inline.handle, deserializer_of(rpc.request)
                 )
         return found
 

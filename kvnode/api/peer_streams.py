@@ -67,4 +67,4 @@ class _ResponseSlot:
             if isinstance(first, KvnodeError):
                 finish(self._call, first)
             else:
-                self._call.post(first.SerializeToString())
+                self._call.post(first.encode())

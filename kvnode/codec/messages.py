@@ -13,9 +13,353 @@ from typing import Final
 
 from librt.strings import BytesWriter
 
-from kvapi.v1 import kv_pb2, members_pb2, message_pb2, relay_pb2, replication_pb2, two_phase_commit_pb2
+from kvapi.v1 import (
+    failure_detection_pb2,
+    kv_pb2,
+    members_pb2,
+    message_pb2,
+    relay_pb2,
+    replication_pb2,
+    two_phase_commit_pb2,
+)
 from kvnode.codec import protobuf
 from kvnode.codec.protobuf import Message, Reader, UnusualEncoding
+
+
+class ShardHeartbeat(Message):
+    """The message `kvapi.v1.ShardHeartbeat`."""
+
+    __slots__ = ("commit", "match", "quorum_age_ms", "shard", "term", "without_lease")
+
+    def __init__(
+        self,
+        *,
+        shard: int = 0,
+        term: int = 0,
+        commit: int = 0,
+        match: int = 0,
+        quorum_age_ms: int = 0,
+        without_lease: bool = False,
+    ) -> None:
+        self.shard = shard
+        self.term = term
+        self.commit = commit
+        self.match = match
+        self.quorum_age_ms = quorum_age_ms
+        self.without_lease = without_lease
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.shard:
+            protobuf.write_uint32(out, 1, self.shard)
+        if self.term:
+            protobuf.write_uint64(out, 2, self.term)
+        if self.commit:
+            protobuf.write_uint64(out, 3, self.commit)
+        if self.match:
+            protobuf.write_uint64(out, 4, self.match)
+        if self.quorum_age_ms:
+            protobuf.write_uint64(out, 5, self.quorum_age_ms)
+        if self.without_lease:
+            protobuf.write_boolean(out, 6, self.without_lease)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> ShardHeartbeat:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return ShardHeartbeat.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(failure_detection_pb2.ShardHeartbeat, data)
+        return ShardHeartbeat.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> ShardHeartbeat:
+        """Read the message that extends to the offset `end`."""
+        decoded = ShardHeartbeat()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.shard = reader.uint32()
+            elif tag == 16:
+                decoded.term = reader.uint64()
+            elif tag == 24:
+                decoded.commit = reader.uint64()
+            elif tag == 32:
+                decoded.match = reader.uint64()
+            elif tag == 40:
+                decoded.quorum_age_ms = reader.uint64()
+            elif tag == 48:
+                decoded.without_lease = reader.boolean()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class HeartbeatRequest(Message):
+    """The message `kvapi.v1.HeartbeatRequest`."""
+
+    __slots__ = (
+        "address",
+        "avoids_leading",
+        "called_address",
+        "echo",
+        "leads",
+        "lives",
+        "message",
+        "progress",
+        "round",
+        "state",
+    )
+    MESSAGE_FIELD: Final = 1
+    LEADS_FIELD: Final = 3
+    PROGRESS_FIELD: Final = 5
+
+    def __init__(
+        self,
+        *,
+        message: message_pb2.Message | None = None,
+        round: int = 0,
+        leads: list[ShardHeartbeat] | None = None,
+        echo: int = 0,
+        progress: failure_detection_pb2.Progress | None = None,
+        state: int = 0,
+        lives: list[int] | None = None,
+        address: str = "",
+        called_address: str = "",
+        avoids_leading: bool = False,
+    ) -> None:
+        self.message = message
+        self.round = round
+        self.leads: list[ShardHeartbeat] = [] if leads is None else leads
+        self.echo = echo
+        self.progress = progress
+        self.state = state
+        self.lives: list[int] = [] if lives is None else lives
+        self.address = address
+        self.called_address = called_address
+        self.avoids_leading = avoids_leading
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.message is not None:
+            protobuf.write_blob(out, 1, self.message.SerializeToString())
+        if self.round:
+            protobuf.write_uint64(out, 2, self.round)
+        for leads_item in self.leads:
+            protobuf.write_blob(out, 3, leads_item.encode())
+        if self.echo:
+            protobuf.write_uint64(out, 4, self.echo)
+        if self.progress is not None:
+            protobuf.write_blob(out, 5, self.progress.SerializeToString())
+        if self.state:
+            protobuf.write_int32(out, 6, self.state)
+        protobuf.write_packed_fixed64(out, 7, self.lives)
+        if self.address:
+            protobuf.write_text(out, 12, self.address)
+        if self.called_address:
+            protobuf.write_text(out, 13, self.called_address)
+        if self.avoids_leading:
+            protobuf.write_boolean(out, 14, self.avoids_leading)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> HeartbeatRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return HeartbeatRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(failure_detection_pb2.HeartbeatRequest, data)
+        return HeartbeatRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> HeartbeatRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = HeartbeatRequest()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.message is None:
+                decoded.message = message_pb2.Message.FromString(reader.blob())
+            elif tag == 16:
+                decoded.round = reader.uint64()
+            elif tag == 26:
+                decoded.leads.append(ShardHeartbeat.read(reader, reader.enter()))
+            elif tag == 32:
+                decoded.echo = reader.uint64()
+            elif tag == 42 and decoded.progress is None:
+                decoded.progress = failure_detection_pb2.Progress.FromString(reader.blob())
+            elif tag == 48:
+                decoded.state = reader.int32()
+            elif tag == 58:
+                reader.packed_fixed64(decoded.lives)
+            elif tag == 98:
+                decoded.address = reader.text()
+            elif tag == 106:
+                decoded.called_address = reader.text()
+            elif tag == 112:
+                decoded.avoids_leading = reader.boolean()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class ShardAck(Message):
+    """The message `kvapi.v1.ShardAck`."""
+
+    __slots__ = ("accepted", "shard", "term")
+
+    def __init__(self, *, shard: int = 0, term: int = 0, accepted: bool = False) -> None:
+        self.shard = shard
+        self.term = term
+        self.accepted = accepted
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.shard:
+            protobuf.write_uint32(out, 1, self.shard)
+        if self.term:
+            protobuf.write_uint64(out, 2, self.term)
+        if self.accepted:
+            protobuf.write_boolean(out, 3, self.accepted)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> ShardAck:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return ShardAck.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(failure_detection_pb2.ShardAck, data)
+        return ShardAck.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> ShardAck:
+        """Read the message that extends to the offset `end`."""
+        decoded = ShardAck()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.shard = reader.uint32()
+            elif tag == 16:
+                decoded.term = reader.uint64()
+            elif tag == 24:
+                decoded.accepted = reader.boolean()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class HeartbeatResponse(Message):
+    """The message `kvapi.v1.HeartbeatResponse`."""
+
+    __slots__ = (
+        "acks",
+        "address",
+        "callable_instead",
+        "lives",
+        "map",
+        "message",
+        "progress",
+        "round",
+        "stamp",
+        "state",
+    )
+    MESSAGE_FIELD: Final = 1
+    ACKS_FIELD: Final = 3
+    PROGRESS_FIELD: Final = 5
+    MAP_FIELD: Final = 30
+
+    def __init__(
+        self,
+        *,
+        message: message_pb2.Message | None = None,
+        round: int = 0,
+        acks: list[ShardAck] | None = None,
+        stamp: int = 0,
+        progress: failure_detection_pb2.Progress | None = None,
+        state: int = 0,
+        lives: list[int] | None = None,
+        address: str = "",
+        callable_instead: list[str] | None = None,
+        map: members_pb2.ClusterMap | None = None,
+    ) -> None:
+        self.message = message
+        self.round = round
+        self.acks: list[ShardAck] = [] if acks is None else acks
+        self.stamp = stamp
+        self.progress = progress
+        self.state = state
+        self.lives: list[int] = [] if lives is None else lives
+        self.address = address
+        self.callable_instead: list[str] = [] if callable_instead is None else callable_instead
+        self.map = map
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.message is not None:
+            protobuf.write_blob(out, 1, self.message.SerializeToString())
+        if self.round:
+            protobuf.write_uint64(out, 2, self.round)
+        for acks_item in self.acks:
+            protobuf.write_blob(out, 3, acks_item.encode())
+        if self.stamp:
+            protobuf.write_uint64(out, 4, self.stamp)
+        if self.progress is not None:
+            protobuf.write_blob(out, 5, self.progress.SerializeToString())
+        if self.state:
+            protobuf.write_int32(out, 6, self.state)
+        protobuf.write_packed_fixed64(out, 7, self.lives)
+        if self.address:
+            protobuf.write_text(out, 12, self.address)
+        for callable_instead_item in self.callable_instead:
+            protobuf.write_text(out, 13, callable_instead_item)
+        if self.map is not None:
+            protobuf.write_blob(out, 30, self.map.SerializeToString())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> HeartbeatResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return HeartbeatResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(failure_detection_pb2.HeartbeatResponse, data)
+        return HeartbeatResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> HeartbeatResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = HeartbeatResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.message is None:
+                decoded.message = message_pb2.Message.FromString(reader.blob())
+            elif tag == 16:
+                decoded.round = reader.uint64()
+            elif tag == 26:
+                decoded.acks.append(ShardAck.read(reader, reader.enter()))
+            elif tag == 32:
+                decoded.stamp = reader.uint64()
+            elif tag == 42 and decoded.progress is None:
+                decoded.progress = failure_detection_pb2.Progress.FromString(reader.blob())
+            elif tag == 48:
+                decoded.state = reader.int32()
+            elif tag == 58:
+                reader.packed_fixed64(decoded.lives)
+            elif tag == 98:
+                decoded.address = reader.text()
+            elif tag == 106:
+                reader.count_part()
+                decoded.callable_instead.append(reader.text())
+            elif tag == 242 and decoded.map is None:
+                decoded.map = members_pb2.ClusterMap.FromString(reader.blob())
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
 
 
 class RequestId(Message):
@@ -2246,6 +2590,401 @@ class RelayResponse(Message):
                 decoded.results.append(RelayResult.read(reader, reader.enter()))
             elif tag == 24:
                 decoded.received_bytes = reader.uint64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class LogEntry(Message):
+    """The message `kvapi.v1.LogEntry`."""
+
+    __slots__ = ("data", "kind", "term")
+
+    def __init__(self, *, term: int = 0, kind: int = 0, data: bytes = b"") -> None:
+        self.term = term
+        self.kind = kind
+        self.data = data
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.term:
+            protobuf.write_uint64(out, 1, self.term)
+        if self.kind:
+            protobuf.write_int32(out, 2, self.kind)
+        if len(self.data):
+            protobuf.write_blob(out, 3, self.data)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> LogEntry:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return LogEntry.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.LogEntry, data)
+        return LogEntry.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> LogEntry:
+        """Read the message that extends to the offset `end`."""
+        decoded = LogEntry()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.term = reader.uint64()
+            elif tag == 16:
+                decoded.kind = reader.int32()
+            elif tag == 26:
+                decoded.data = reader.blob()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class ShardAppend(Message):
+    """The message `kvapi.v1.ShardAppend`."""
+
+    __slots__ = ("commit", "entries", "previous_index", "previous_term", "shard", "term")
+    ENTRIES_FIELD: Final = 6
+
+    def __init__(
+        self,
+        *,
+        shard: int = 0,
+        term: int = 0,
+        previous_index: int = 0,
+        previous_term: int = 0,
+        commit: int = 0,
+        entries: list[LogEntry] | None = None,
+    ) -> None:
+        self.shard = shard
+        self.term = term
+        self.previous_index = previous_index
+        self.previous_term = previous_term
+        self.commit = commit
+        self.entries: list[LogEntry] = [] if entries is None else entries
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.shard:
+            protobuf.write_uint32(out, 1, self.shard)
+        if self.term:
+            protobuf.write_uint64(out, 2, self.term)
+        if self.previous_index:
+            protobuf.write_uint64(out, 3, self.previous_index)
+        if self.previous_term:
+            protobuf.write_uint64(out, 4, self.previous_term)
+        if self.commit:
+            protobuf.write_uint64(out, 5, self.commit)
+        for entries_item in self.entries:
+            protobuf.write_blob(out, 6, entries_item.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> ShardAppend:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return ShardAppend.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.ShardAppend, data)
+        return ShardAppend.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> ShardAppend:
+        """Read the message that extends to the offset `end`."""
+        decoded = ShardAppend()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.shard = reader.uint32()
+            elif tag == 16:
+                decoded.term = reader.uint64()
+            elif tag == 24:
+                decoded.previous_index = reader.uint64()
+            elif tag == 32:
+                decoded.previous_term = reader.uint64()
+            elif tag == 40:
+                decoded.commit = reader.uint64()
+            elif tag == 50:
+                decoded.entries.append(LogEntry.read(reader, reader.enter()))
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class AppendRequest(Message):
+    """The message `kvapi.v1.AppendRequest`."""
+
+    __slots__ = ("appends", "message")
+    MESSAGE_FIELD: Final = 1
+    APPENDS_FIELD: Final = 2
+
+    def __init__(
+        self, *, message: message_pb2.Message | None = None, appends: list[ShardAppend] | None = None
+    ) -> None:
+        self.message = message
+        self.appends: list[ShardAppend] = [] if appends is None else appends
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.message is not None:
+            protobuf.write_blob(out, 1, self.message.SerializeToString())
+        for appends_item in self.appends:
+            protobuf.write_blob(out, 2, appends_item.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> AppendRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return AppendRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.AppendRequest, data)
+        return AppendRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> AppendRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = AppendRequest()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.message is None:
+                decoded.message = message_pb2.Message.FromString(reader.blob())
+            elif tag == 18:
+                decoded.appends.append(ShardAppend.read(reader, reader.enter()))
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class ShardAppendResult(Message):
+    """The message `kvapi.v1.ShardAppendResult`."""
+
+    __slots__ = (
+        "applied",
+        "eventual_floor",
+        "hint_index",
+        "hint_term",
+        "index",
+        "out_of_space",
+        "shard",
+        "success",
+        "term",
+        "unplaced_life",
+        "wants_snapshot",
+        "watched",
+    )
+
+    def __init__(
+        self,
+        *,
+        shard: int = 0,
+        term: int = 0,
+        success: bool = False,
+        index: int = 0,
+        hint_index: int = 0,
+        hint_term: int = 0,
+        applied: int = 0,
+        eventual_floor: int = 0,
+        out_of_space: bool = False,
+        unplaced_life: int = 0,
+        watched: bool = False,
+        wants_snapshot: bool = False,
+    ) -> None:
+        self.shard = shard
+        self.term = term
+        self.success = success
+        self.index = index
+        self.hint_index = hint_index
+        self.hint_term = hint_term
+        self.applied = applied
+        self.eventual_floor = eventual_floor
+        self.out_of_space = out_of_space
+        self.unplaced_life = unplaced_life
+        self.watched = watched
+        self.wants_snapshot = wants_snapshot
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.shard:
+            protobuf.write_uint32(out, 1, self.shard)
+        if self.term:
+            protobuf.write_uint64(out, 2, self.term)
+        if self.success:
+            protobuf.write_boolean(out, 3, self.success)
+        if self.index:
+            protobuf.write_uint64(out, 4, self.index)
+        if self.hint_index:
+            protobuf.write_uint64(out, 5, self.hint_index)
+        if self.hint_term:
+            protobuf.write_uint64(out, 6, self.hint_term)
+        if self.applied:
+            protobuf.write_uint64(out, 7, self.applied)
+        if self.eventual_floor:
+            protobuf.write_uint64(out, 8, self.eventual_floor)
+        if self.out_of_space:
+            protobuf.write_boolean(out, 9, self.out_of_space)
+        if self.unplaced_life:
+            protobuf.write_uint64(out, 10, self.unplaced_life)
+        if self.watched:
+            protobuf.write_boolean(out, 11, self.watched)
+        if self.wants_snapshot:
+            protobuf.write_boolean(out, 12, self.wants_snapshot)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> ShardAppendResult:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return ShardAppendResult.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.ShardAppendResult, data)
+        return ShardAppendResult.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> ShardAppendResult:
+        """Read the message that extends to the offset `end`."""
+        decoded = ShardAppendResult()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.shard = reader.uint32()
+            elif tag == 16:
+                decoded.term = reader.uint64()
+            elif tag == 24:
+                decoded.success = reader.boolean()
+            elif tag == 32:
+                decoded.index = reader.uint64()
+            elif tag == 40:
+                decoded.hint_index = reader.uint64()
+            elif tag == 48:
+                decoded.hint_term = reader.uint64()
+            elif tag == 56:
+                decoded.applied = reader.uint64()
+            elif tag == 64:
+                decoded.eventual_floor = reader.uint64()
+            elif tag == 72:
+                decoded.out_of_space = reader.boolean()
+            elif tag == 80:
+                decoded.unplaced_life = reader.uint64()
+            elif tag == 88:
+                decoded.watched = reader.boolean()
+            elif tag == 96:
+                decoded.wants_snapshot = reader.boolean()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class AppendTiming(Message):
+    """The message `kvapi.v1.AppendTiming`."""
+
+    __slots__ = ("fsync_us", "total_us", "wal_queue_us", "wal_write_us")
+
+    def __init__(
+        self, *, total_us: int = 0, wal_queue_us: int = 0, wal_write_us: int = 0, fsync_us: int = 0
+    ) -> None:
+        self.total_us = total_us
+        self.wal_queue_us = wal_queue_us
+        self.wal_write_us = wal_write_us
+        self.fsync_us = fsync_us
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.total_us:
+            protobuf.write_uint32(out, 1, self.total_us)
+        if self.wal_queue_us:
+            protobuf.write_uint32(out, 2, self.wal_queue_us)
+        if self.wal_write_us:
+            protobuf.write_uint32(out, 3, self.wal_write_us)
+        if self.fsync_us:
+            protobuf.write_uint32(out, 4, self.fsync_us)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> AppendTiming:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return AppendTiming.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.AppendTiming, data)
+        return AppendTiming.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> AppendTiming:
+        """Read the message that extends to the offset `end`."""
+        decoded = AppendTiming()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.total_us = reader.uint32()
+            elif tag == 16:
+                decoded.wal_queue_us = reader.uint32()
+            elif tag == 24:
+                decoded.wal_write_us = reader.uint32()
+            elif tag == 32:
+                decoded.fsync_us = reader.uint32()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class AppendResponse(Message):
+    """The message `kvapi.v1.AppendResponse`."""
+
+    __slots__ = ("message", "results", "timing")
+    MESSAGE_FIELD: Final = 1
+    RESULTS_FIELD: Final = 2
+    TIMING_FIELD: Final = 3
+
+    def __init__(
+        self,
+        *,
+        message: message_pb2.Message | None = None,
+        results: list[ShardAppendResult] | None = None,
+        timing: AppendTiming | None = None,
+    ) -> None:
+        self.message = message
+        self.results: list[ShardAppendResult] = [] if results is None else results
+        self.timing = timing
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.message is not None:
+            protobuf.write_blob(out, 1, self.message.SerializeToString())
+        for results_item in self.results:
+            protobuf.write_blob(out, 2, results_item.encode())
+        if self.timing is not None:
+            protobuf.write_blob(out, 3, self.timing.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> AppendResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return AppendResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.AppendResponse, data)
+        return AppendResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> AppendResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = AppendResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.message is None:
+                decoded.message = message_pb2.Message.FromString(reader.blob())
+            elif tag == 18:
+                decoded.results.append(ShardAppendResult.read(reader, reader.enter()))
+            elif tag == 26 and decoded.timing is None:
+                decoded.timing = AppendTiming.read(reader, reader.enter())
             else:
                 raise UnusualEncoding
         reader.leave(end)

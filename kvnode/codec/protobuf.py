@@ -132,6 +132,15 @@ def write_packed(out: BytesWriter, field: int, values: list[int]) -> None:
         write_blob(out, field, packed.getvalue())
 
 
+def write_packed_fixed64(out: BytesWriter, field: int, values: list[int]) -> None:
+    """Write a repeated fixed64 field, unless it is empty."""
+    if values:
+        varint(out, field << 3 | SIZED)
+        varint(out, 8 * len(values))
+        for value in values:
+            write_i64_le(out, signed(value))
+
+
 # ---- reading -----------------------------------------------------------------------------------------------
 
 
@@ -220,16 +229,24 @@ class Reader:
         """Read packed unsigned integers, and append them to `values`."""
         end = self._end()
         while self.at < end:
-            self._count_part()
+            self.count_part()
             value = self.uint64()
             if value > value_max:
                 raise UnusualEncoding
             values.append(value)
         self.leave(end)
 
+    def packed_fixed64(self, values: list[int]) -> None:
+        """Read packed fixed64 values, and append them to `values`."""
+        end = self._end()
+        while self.at < end:
+            self.count_part()
+            values.append(self.fixed64())
+        self.leave(end)
+
     def enter(self) -> int:
         """Read the length of a nested message, and return the offset of its end."""
-        self._count_part()
+        self.count_part()
         return self._end()
 
     def leave(self, end: int) -> None:
@@ -243,7 +260,8 @@ class Reader:
             raise UnusualEncoding
         return self.at + size
 
-    def _count_part(self) -> None:
+    def count_part(self) -> None:
+        """Count a nested message or a list item towards `parts_max`."""
         self._parts_left -= 1
         if self._parts_left < 0:
             raise TooManyParts

@@ -10,9 +10,11 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 
-from kvapi.v1 import failure_detection_pb2, replication_pb2
+from kvapi.v1 import replication_pb2
+from kvnode.codec.messages import HeartbeatRequest
 from kvnode.errors import Unavailable
 from kvnode.faults.links import IN, KEEPALIVE_TIMEOUT, ORDERED, Links, OrderedDelays
+from kvnode.peer.header import header_of
 from kvnode.peer.transport import PeerEndpoint
 
 
@@ -26,7 +28,7 @@ class FaultyEndpoint:
 
     async def handle(self, request: Any) -> Any:
         """Handle a request after the injected delay, unless it is dropped."""
-        sender = request.message.from_node
+        sender = header_of(request).from_node
         delay = self._links.sample_delay(sender, IN)
         if delay is None:
             await self._drop(request)
@@ -53,7 +55,7 @@ class FaultyEndpoint:
     async def _parts(self, requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
         first = True
         async for request in requests:
-            sender = request.message.from_node
+            sender = header_of(request).from_node
             delay = self._links.sample_delay(sender, IN) if first else 0.0
             if delay is None or self._links.is_partitioned(sender, IN):
                 await self._drop(request)
@@ -68,8 +70,8 @@ class FaultyEndpoint:
         assert task is not None
         # Retrieve the exception here, because the task's stream may be closed before it is raised.
         task.add_done_callback(lambda done: done.cancelled() or done.exception())
-        sender = request.message.from_node
-        if isinstance(request, failure_detection_pb2.HeartbeatRequest):
+        sender = header_of(request).from_node
+        if isinstance(request, HeartbeatRequest):
             # The sender times out soon. An earlier error would give its failure detector information that a
             # silent network does not.
             await asyncio.sleep(KEEPALIVE_TIMEOUT)

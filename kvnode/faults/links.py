@@ -10,7 +10,8 @@ import asyncio
 import random
 from collections.abc import Hashable, Mapping
 
-from kvapi.v1 import failure_detection_pb2, fault_pb2, replication_pb2
+from kvapi.v1 import fault_pb2
+from kvnode.codec.messages import AppendRequest, HeartbeatRequest
 from kvnode.runtime.timeouts import Timer
 from kvnode.runtime.waiters import resolve
 from kvnode.types import NodeName, Seconds
@@ -19,7 +20,7 @@ Direction = fault_pb2.LinkDirection
 IN = fault_pb2.LINK_DIRECTION_IN
 OUT = fault_pb2.LINK_DIRECTION_OUT
 BOTH_WAYS = (fault_pb2.LINK_DIRECTION_UNSPECIFIED, fault_pb2.LINK_DIRECTION_BOTH)
-ORDERED = (failure_detection_pb2.HeartbeatRequest, replication_pb2.AppendRequest)
+ORDERED = (HeartbeatRequest, AppendRequest)
 """The request types that must arrive in the order in which they were sent (see `peer.transport`)."""
 KEEPALIVE_TIMEOUT: Seconds = 15.0
 """The time after which gRPC's keepalive closes a silent connection (see `peer.grpc_transport`)."""

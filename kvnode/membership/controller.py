@@ -22,10 +22,11 @@ from typing import Any
 
 import structlog
 
-from kvapi.v1 import access_pb2, cluster_pb2, failure_detection_pb2, members_pb2, message_pb2, replication_pb2
+from kvapi.v1 import access_pb2, cluster_pb2, members_pb2, message_pb2, replication_pb2
 from kvnode import cluster_version
+from kvnode.codec.messages import HeartbeatResponse
 from kvnode.errors import ChangeRefused, KvnodeError, NoLeader, NotLeader, Unavailable
-from kvnode.peer.header import PeerHeaders
+from kvnode.peer.header import PeerHeaders, header_of
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.placement import changes
@@ -215,13 +216,11 @@ class ClusterMapController(Subsystem):
             self._sending[name] = None
             self._tasks.start(self._send_in_background(name), f"send the map to {name}")
 
-    def on_heartbeat_response(
-        self, peer: NodeName, response: failure_detection_pb2.HeartbeatResponse
-    ) -> None:
+    def on_heartbeat_response(self, peer: NodeName, response: HeartbeatResponse) -> None:
         """Adopt the peer's map if it is newer. If it is older, push ours: the peer may be unable to call."""
-        if response.HasField("map") and response.map.history == self.map.history:
+        if response.map is not None and response.map.history == self.map.history:
             self.adopt(response.map)
-        elif 0 < response.message.map_epoch < self.map.epoch:
+        elif 0 < header_of(response).map_epoch < self.map.epoch:
             self._maybe_send(peer)
 
     async def fetch(self, peer: NodeName, epoch: int) -> None:

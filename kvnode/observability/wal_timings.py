@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
-from kvapi.v1 import replication_pb2
 from kvcommon.histogram import Histogram
+from kvnode.codec.messages import AppendTiming
 from kvnode.observability.stages import Clock
 from kvnode.types import Index, NodeName, Shard
 
@@ -48,10 +48,9 @@ class IndexTimestamp:
 class FollowerAppend:
     """The timings of an append with which a follower acknowledged all entries up to an index."""
 
-    def __init__(self, sent: float, answered: float, timing: replication_pb2.AppendTiming) -> None:
+    def __init__(self, sent: float, answered: float, timing: AppendTiming) -> None:
         self.sent = sent
         self.answered = answered
-        # The fields are copied, because a protobuf submessage keeps the whole response in memory.
         self.total_us = timing.total_us
         self.wal_queue_us = timing.wal_queue_us
         self.wal_write_us = timing.wal_write_us
@@ -152,7 +151,7 @@ class WalTimings:
         _ring_for(self._applies, shard).add(index, IndexTimestamp(self.clock()))
 
     def on_append(
-        self, shard: Shard, peer: NodeName, index: Index, sent: float, timing: replication_pb2.AppendTiming
+        self, shard: Shard, peer: NodeName, index: Index, sent: float, timing: AppendTiming
     ) -> None:
         """Record that a follower has acknowledged all entries up to `index`."""
         ring = self._appends.get((shard, peer))

@@ -10,11 +10,8 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Final
 
-from librt.strings import BytesWriter
-
-from kvapi.v1 import replication_pb2
 from kvnode import limits
-from kvnode.codec import legacy as protobuf
+from kvnode.codec.messages import AppendRequest, AppendResponse, AppendTiming, ShardAppend
 from kvnode.observability.wal_timings import WalTimings
 from kvnode.peer.transport import Transport
 from kvnode.protocol.raft import leader
@@ -25,7 +22,8 @@ from kvnode.types import NodeName, Seconds, Shard
 APPEND_TIMEOUT: Final[Seconds] = 5.0
 """The timeout for one append. The failure detector notices a frozen peer much earlier."""
 RETRY_BACKOFF: Final[Seconds] = 0.1
-_parse: Final = replication_pb2.AppendRequest.FromString
+OVERHEAD_BYTES: Final = 16
+"""The approximate encoded size of an entry without its data."""
 
 
 class AppendPipeline:
@@ -66,7 +64,7 @@ class AppendPipeline:
             and not self._paused
             and not self._stopped
         ):
-            request = self._next_request(self._loop.time())
+            request = self._next_request(self._driver.time())
             if request is None:
                 return
             self._in_flight += 1
@@ -75,8 +73,9 @@ class AppendPipeline:
                 self.peer, request, APPEND_TIMEOUT, partial(self._on_response, request, sent_at)
             )
 
-    def _next_request(self, now: Seconds) -> replication_pb2.AppendRequest | None:
-        request = BytesWriter()
+    def _next_request(self, now: Seconds) -> AppendRequest | None:
+        appends: list[ShardAppend] = []
+        size_bytes = 0
         wanted = self._wanted
         self._wanted = {}
         # Piggyback the commit indexes that would soon need a message of their own.
@@ -89,7 +88,7 @@ class AppendPipeline:
             ):
                 wanted[other.shard] = None
         for shard in wanted:
-            if len(request) > limits.APPEND_SIZE_BYTES_MAX:
+            if size_bytes > limits.APPEND_SIZE_BYTES_MAX:
                 self._wanted[shard] = None
                 continue
             replica = self._replicas.get(shard)
@@ -99,10 +98,12 @@ class AppendPipeline:
             if append is None or replica.raft.append_wanted or not replica.raft.replicates(self.peer):
                 self._driver.wake(shard)
             if append is not None:
-                protobuf.write_message(request, 2, append.SerializeToString())
-        return _parse(request.getvalue()) if len(request) else None
+                appends.append(append)
+                for entry in append.entries:
+                    size_bytes += OVERHEAD_BYTES + len(entry.data)
+        return AppendRequest(appends=appends) if appends else None
 
-    def _on_response(self, request: replication_pb2.AppendRequest, sent_at: float, response: Any) -> None:
+    def _on_response(self, request: AppendRequest, sent_at: float, response: Any) -> None:
         self._in_flight -= 1
         if not self._stopped:
             if isinstance(response, Exception):
@@ -110,10 +111,10 @@ class AppendPipeline:
             else:
                 self._driver.run(self._on_appended, response, sent_at)
 
-    def _on_appended(self, response: replication_pb2.AppendResponse, sent_at: float) -> None:
-        now = self._loop.time()
-        timing = response.timing
-        for result in response.results[:]:
+    def _on_appended(self, response: AppendResponse, sent_at: float) -> None:
+        now = self._driver.time()
+        timing = response.timing or AppendTiming()
+        for result in response.results:
             shard = result.shard
             if shard not in self._replicas:  # The replica was removed while the append was in flight.
                 continue
@@ -124,9 +125,9 @@ class AppendPipeline:
                 self._times.on_commit(shard, replica.raft.commit, self.peer)
             self._driver.wake(shard)
 
-    def _on_append_failed(self, request: replication_pb2.AppendRequest) -> None:
-        now = self._loop.time()
-        for append in request.appends[:]:
+    def _on_append_failed(self, request: AppendRequest) -> None:
+        now = self._driver.time()
+        for append in request.appends:
             replica = self._replicas.get(append.shard)
             if replica is not None and replica.is_leader and replica.raft.term == append.term:
                 leader.on_append_failed(replica.raft, self.peer, now)

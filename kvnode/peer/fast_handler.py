@@ -6,14 +6,19 @@ from collections.abc import Callable, Collection
 from typing import Any, Final
 
 import structlog
-from librt.strings import BytesWriter
 
-from kvapi.v1 import failure_detection_pb2, replication_pb2
-from kvnode.codec import legacy as protobuf
+from kvnode.codec.messages import (
+    AppendRequest,
+    AppendResponse,
+    AppendTiming,
+    HeartbeatRequest,
+    ShardAppend,
+    ShardAppendResult,
+)
 from kvnode.errors import InvalidRequest
 from kvnode.invariant import InvariantViolated
 from kvnode.observability.wal_timings import WalTimings
-from kvnode.peer.header import PeerHeaders
+from kvnode.peer.header import PeerHeaders, header_of
 from kvnode.peer.heartbeats import Heartbeats
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.waiters import Collector
@@ -26,7 +31,6 @@ REJECTION_LOG_INTERVAL: Final[Seconds] = 1.0
 """The minimum interval between log lines about one peer, which usually repeats an invalid message."""
 
 _UINT32_MAX: Final = 2**32 - 1
-_parse_response: Final = replication_pb2.AppendResponse.FromString
 
 
 class FastPeerHandler:
@@ -59,9 +63,9 @@ class FastPeerHandler:
         """Validate and handle a heartbeat or an append, and pass the response to `respond`."""
         self._headers.check(request)
         self.validate(request)
-        sender = request.message.from_node
+        sender = header_of(request).from_node
         try:
-            if type(request) is failure_detection_pb2.HeartbeatRequest:
+            if isinstance(request, HeartbeatRequest):
                 respond(self._headers.add_header(sender, self._heartbeats.on_heartbeat(request)))
             else:
                 self.handle_append(request, lambda answer: respond(self._headers.add_header(sender, answer)))
@@ -77,8 +81,8 @@ class FastPeerHandler:
         try:
             self._check(request)
         except InvalidRequest as error:
-            sender = request.message.from_node
-            now = self._driver.loop.time()
+            sender = header_of(request).from_node
+            now = self._driver.time()
             if now - self._rejection_logged_at.get(sender, -REJECTION_LOG_INTERVAL) >= REJECTION_LOG_INTERVAL:
                 self._rejection_logged_at[sender] = now
                 logger.error(
@@ -91,50 +95,43 @@ class FastPeerHandler:
 
     def handle_append(
         self,
-        request: replication_pb2.AppendRequest,
-        respond: Callable[[replication_pb2.AppendResponse], None],
+        request: AppendRequest,
+        respond: Callable[[AppendResponse], None],
     ) -> None:
         """Handle a validated append. `respond` receives the response without its header."""
-        appends: list[replication_pb2.ShardAppend] = request.appends[:]
-        now = self._driver.loop.time()
-        sender = request.message.from_node
+        appends = request.appends
+        now = self._driver.time()
+        sender = header_of(request).from_node
         arrived_at = self._times.clock()
 
-        def answer(results: list[replication_pb2.ShardAppendResult]) -> None:
-            out = BytesWriter()
-            for result in results:
-                protobuf.write_message(out, 2, result.SerializeToString())
-            protobuf.write_message(out, 3, self._timing(appends, arrived_at))
-            respond(_parse_response(out.getvalue()))
+        def answer(results: list[ShardAppendResult]) -> None:
+            respond(AppendResponse(results=results, timing=self._timing(appends, arrived_at)))
 
-        collector: Collector[replication_pb2.ShardAppendResult] = Collector(len(appends), answer)
+        collector: Collector[ShardAppendResult] = Collector(len(appends), answer)
         for append in appends:
             replica = self._replicas.get(append.shard)
             if replica is None:
                 # The replica has not been created yet or was removed. Reject only this shard's append, so
                 # that the other shards proceed.
-                rejection = replication_pb2.ShardAppendResult(
-                    shard=append.shard, term=append.term, out_of_space=True
-                )
+                rejection = ShardAppendResult(shard=append.shard, term=append.term, out_of_space=True)
                 collector.set_result(rejection)
                 continue
             replica.on_append(sender, append, collector, now)
             self._driver.wake(replica.shard)
 
-    def _timing(self, appends: list[replication_pb2.ShardAppend], arrived_at: float) -> bytes:
-        """Return a serialized `AppendTiming`, which the leader attributes to the requests that waited."""
-        timing = BytesWriter()
-        protobuf.write_varint(timing, 1, _us(self._times.clock() - arrived_at))
+    def _timing(self, appends: list[ShardAppend], arrived_at: float) -> AppendTiming:
+        """Return the durations that the leader attributes to the requests that waited for this append."""
+        timing = AppendTiming(total_us=_us(self._times.clock() - arrived_at))
         for append in appends:
             if count := len(append.entries):
                 write = self._times.write_of(append.shard, append.previous_index + count)
                 # A resent append may find its entries on disk already. That earlier write does not count.
                 if write is not None and write.done > arrived_at:
-                    protobuf.write_varint(timing, 2, _us(write.began - arrived_at))
-                    protobuf.write_varint(timing, 3, _us(write.write_s))
-                    protobuf.write_varint(timing, 4, _us(write.fsync_s))
+                    timing.wal_queue_us = _us(write.began - arrived_at)
+                    timing.wal_write_us = _us(write.write_s)
+                    timing.fsync_us = _us(write.fsync_s)
                     break
-        return timing.getvalue()
+        return timing
 
 
 def _us(duration: Seconds) -> int:

@@ -76,7 +76,7 @@ class _Stream:
         """The callback and deadline of each outstanding request. All have the same timeout."""
         self._watchdog: asyncio.TimerHandle | None = None
         self.broken = False
-        self._was_open = False
+        self.was_open = False
         self._start()
 
     def _start(self) -> None:
@@ -124,7 +124,7 @@ class _Stream:
         self._on_end(error)
 
     def _on_response(self, response: Any) -> None:
-        self._was_open = True
+        self.was_open = True
         if self._waiting:
             self._waiting.popleft()[0](response)
 
@@ -132,7 +132,7 @@ class _Stream:
         if error is None:
             self.fail(PeerUnreachable(f"{self.peer} closed the stream", lost=True))
         else:
-            self.fail(translate(self.peer, error, was_open=self._was_open))
+            self.fail(translate(self.peer, error, was_open=self.was_open))
 
     def fail(self, error: Exception) -> None:
         """Close the stream, and fail its outstanding requests with `error`."""
@@ -192,7 +192,7 @@ class _Connection:
         self._loop = loop
         self.methods = {kind: rpc.on(channel) for kind, rpc in (PEER_RPCS | FORWARDED_RPCS).items()}
         """The callable of each RPC, by request type."""
-        self._open: dict[type, _Stream] = {}
+        self.streams: dict[type, _Stream] = {}
         self.calls = 0
         """The number of unary calls in flight."""
 
@@ -203,12 +203,12 @@ class _Connection:
 
     def stream(self, kind: type, on_timeout: Callable[[], None]) -> _Stream:
         """Return the stream for a request type, and open it if necessary."""
-        stream = self._open.get(kind)
+        stream = self.streams.get(kind)
         if stream is None or stream.broken:
             call = self.methods[kind]()
             make = _CallbackStream if isinstance(call, kvwire.StreamStreamCall) else _Stream
             stream = make(self.peer, call, self._loop, on_timeout)
-            self._open[kind] = stream
+            self.streams[kind] = stream
         return stream
 
     async def call(
@@ -233,11 +233,11 @@ class _Connection:
 
     def fail(self, kind: type, error: Exception) -> None:
         """Fail the stream for a request type."""
-        self._open[kind].fail(error)
+        self.streams[kind].fail(error)
 
     async def close(self, reason: str, grace: Seconds | None = None) -> None:
         """Fail the streams and close the channel. Unary calls get `grace` seconds to finish."""
-        for stream in self._open.values():
+        for stream in self.streams.values():
             stream.fail(PeerUnreachable(f"{self.peer}: {reason}"))
         await self.channel.close(grace)
 
@@ -358,6 +358,10 @@ class GrpcTransport:
             callback(_not_a_member(to))
             return
         connection = peer.connection(kind)
+        stream = connection.streams.get(kind)
+        if stream is not None and stream.was_open and not stream.broken:
+            stream.send(request, timeout, callback)
+            return
         if connection.is_backing_off:
             callback = _flag_repeated(callback)
         connection.stream(kind, partial(self._on_timeout, peer, connection, kind, timeout)).send(

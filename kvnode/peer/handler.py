@@ -13,12 +13,13 @@ from opentelemetry.context import attach
 
 from kvapi.v1 import election_pb2, failure_detection_pb2, gossip_pb2, members_pb2, replication_pb2
 from kvnode import limits
+from kvnode.codec.messages import AppendRequest, AppendResponse, HeartbeatRequest, HeartbeatResponse
 from kvnode.errors import NotLeader, StaleShardMap, Unavailable
 from kvnode.invariant import InvariantViolated, invariant
 from kvnode.observability.tracing import context_of, span_context_of
 from kvnode.observability.wal_timings import WalTimings
 from kvnode.peer.fast_handler import FastPeerHandler
-from kvnode.peer.header import PeerHeaders
+from kvnode.peer.header import PeerHeaders, header_of
 from kvnode.peer.heartbeats import Heartbeats
 from kvnode.peer.liveness import Liveness
 from kvnode.peer.snapshots import Snapshots
@@ -59,12 +60,12 @@ class PeerHandler(Subsystem):
         self._snapshots = snapshots
         self.fast_handler = FastPeerHandler(driver, replicas, headers, heartbeats, times, check)
         self._handlers: dict[type, Callable[[Any], Awaitable[Any]]] = {
-            failure_detection_pb2.HeartbeatRequest: self._heartbeat,
+            HeartbeatRequest: self._heartbeat,
             failure_detection_pb2.ProbeRequest: liveness.on_probe,
             gossip_pb2.ExchangeRequest: self._gossip,
             election_pb2.RequestVoteRequest: self._request_vote,
             election_pb2.TimeoutNowRequest: self._timeout_now,
-            replication_pb2.AppendRequest: self._append,
+            AppendRequest: self._append,
             replication_pb2.ReadIndexRequest: self._read_index,
             replication_pb2.ReplicateEventualRequest: self._replicate_eventual,
             **others,
@@ -86,7 +87,7 @@ class PeerHandler(Subsystem):
         else:
             self._headers.check(request)
         self.fast_handler.validate(request)
-        traceparent = request.message.trace.traceparent
+        traceparent = header_of(request).trace.traceparent
         if traceparent and (span := span_context_of(traceparent)) is not None:
             attach(context_of(span))  # The context ends with the task, so it needs no detach.
         handler: Any = self._handlers.get(type(request))
@@ -96,7 +97,7 @@ class PeerHandler(Subsystem):
         except InvariantViolated as violated:
             self._driver.fatal(violated)
             raise
-        return self._headers.add_header(request.message.from_node, answer)
+        return self._headers.add_header(header_of(request).from_node, answer)
 
     async def install_snapshot(
         self, requests: AsyncIterator[replication_pb2.InstallSnapshotRequest]
@@ -132,9 +133,7 @@ class PeerHandler(Subsystem):
             return logged
         return Configuration(tuple(self._headers.map.shards[replica.shard].now.voters))
 
-    async def _heartbeat(
-        self, request: failure_detection_pb2.HeartbeatRequest
-    ) -> failure_detection_pb2.HeartbeatResponse:
+    async def _heartbeat(self, request: HeartbeatRequest) -> HeartbeatResponse:
         return self._heartbeats.on_heartbeat(request)
 
     async def _gossip(self, request: gossip_pb2.ExchangeRequest) -> gossip_pb2.ExchangeResponse:
@@ -160,8 +159,8 @@ class PeerHandler(Subsystem):
         self._driver.wake(request.shard)
         return election_pb2.TimeoutNowResponse(refused=not campaigns)
 
-    async def _append(self, request: replication_pb2.AppendRequest) -> replication_pb2.AppendResponse:
-        future: asyncio.Future[replication_pb2.AppendResponse] = self._driver.loop.create_future()
+    async def _append(self, request: AppendRequest) -> AppendResponse:
+        future: asyncio.Future[AppendResponse] = self._driver.loop.create_future()
         self.fast_handler.handle_append(request, lambda answer: resolve(future, answer))
         return await future
 

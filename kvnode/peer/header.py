@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from librt.strings import BytesWriter
-
-from kvapi.v1 import failure_detection_pb2, members_pb2, message_pb2
+from kvapi.v1 import members_pb2, message_pb2
 from kvnode import cluster_version
-from kvnode.codec import legacy as protobuf
+from kvnode.codec.messages import HeartbeatRequest, HeartbeatResponse
 from kvnode.errors import InvalidRequest, Unavailable, WrongCluster
 from kvnode.peer.rpcs import PEER_RPCS
 from kvnode.protocol.placement.cluster_map import ClusterMap
@@ -23,8 +21,13 @@ OTHER_GENERATION: Final = "other_history"
 
 TYPES: Final = {message: rpc.type for rpc in PEER_RPCS.values() for message in (rpc.request, rpc.response)}
 """The `MessageType` of each request and response class."""
-HEARTBEATS: Final = (failure_detection_pb2.HeartbeatRequest, failure_detection_pb2.HeartbeatResponse)
-"""The messages that carry the boot ids with which a node introduces a new incarnation."""
+_parse_header: Final = message_pb2.Message.FromString
+
+
+def header_of(message: Any) -> message_pb2.Message:
+    """Return the header of a generated or library message, or an empty header if it has none."""
+    header: message_pb2.Message | None = message.message
+    return message_pb2.Message() if header is None else header
 
 
 class PeerHeaders:
@@ -72,11 +75,14 @@ class PeerHeaders:
             prefix = self._encode_constant_fields(to, TYPES[type(message)])
             if to in self.uids:
                 self._constant_fields[to, type(message)] = prefix
-        out = BytesWriter()
-        out.write(prefix)
-        protobuf.write_varint(out, 1, self._next_id)
-        protobuf.write_fixed64(out, 5, self.clock())
-        message.message.MergeFromString(out.getvalue())
+        header = message.message
+        if header is None:
+            header = _parse_header(prefix)
+            message.message = header
+        else:
+            header.MergeFromString(prefix)
+        header.id = self._next_id
+        header.sent_at = self.clock()
         return message
 
     def _encode_constant_fields(self, to: NodeName, kind: message_pb2.MessageType) -> bytes:
@@ -95,7 +101,7 @@ class PeerHeaders:
             WrongCluster: The cluster id or generation differs, or the cluster version is unsupported.
             InvalidRequest: The id of the sender's data directory is missing or too long.
         """
-        header: message_pb2.Message = message.message
+        header = header_of(message)
         sender = header.from_node
         if header.cluster_id != self.cluster_id:
             raise WrongCluster(
@@ -130,7 +136,7 @@ class PeerHeaders:
             StaleDataDir: The sender runs on an outdated copy of its data directory.
             Unavailable: The sender's incarnation has not been introduced yet.
         """
-        header: message_pb2.Message = message.message
+        header = header_of(message)
         sender = header.from_node
         known_uid = self.uids.get(sender)
         # Fast path: one condition covers everything except the incarnation.
@@ -144,7 +150,8 @@ class PeerHeaders:
             or header.cluster_id != self.cluster_id
         ):
             self._diagnose_mismatch(message, known_uid)
-        boot_ids = message.lives if type(message) in HEARTBEATS else ()
+        # A node introduces a new incarnation with the boot ids in its heartbeats.
+        boot_ids = message.lives if isinstance(message, (HeartbeatRequest, HeartbeatResponse)) else ()
         if (
             boot_ids
             and message.address
@@ -162,7 +169,7 @@ class PeerHeaders:
     def _diagnose_mismatch(self, message: Any, known_uid: str | None) -> None:
         """Raise the error that explains a header mismatch. Another supported cluster version is allowed."""
         self.check_cluster(message)
-        header = message.message
+        header = header_of(message)
         sender = header.from_node
         if header.to_node != self.me:
             raise WrongCluster(

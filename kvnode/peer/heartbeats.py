@@ -4,8 +4,13 @@ Heartbeats feed the failure detector, carry commit indexes, and serve ReadIndex 
 
 At most one heartbeat per peer is in flight. ReadIndex rounds are numbered: every heartbeat that is sent after
 a round has started carries that number or a higher one, and a strong read is released when a majority has
-acknowledged its round. If a round is requested while every peer has a heartbeat in flight, it starts with the
-next heartbeat that can be sent. Reads therefore share rounds under load.
+acknowledged its round. A peer that has a heartbeat in flight gets the latest round as soon as it has
+responded. Reads therefore share rounds under load.
+
+Every peer gets a full heartbeat once per interval. Between these, a round for reads uses brief heartbeats,
+which name only the shards with waiting reads and carry nothing for the failure detector. They go to the
+fastest peers that form a majority, and to the others only if that takes too long. The choice of peers affects
+only latency, because Raft counts the acknowledgements itself (invariant 3).
 """
 
 from __future__ import annotations
@@ -18,12 +23,15 @@ from typing import Any, Final
 import structlog
 
 from kvapi.v1 import failure_detection_pb2, message_pb2
+from kvnode.codec.messages import HeartbeatRequest, HeartbeatResponse, ShardAck
 from kvnode.errors import NotAMember, StaleDataDir
-from kvnode.peer.header import PeerHeaders
+from kvnode.peer.header import PeerHeaders, header_of
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.configuration import Configuration
+from kvnode.protocol.raft.core import Raft
+from kvnode.protocol.raft.quorum import majority
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.timeouts import wait_for_event
 from kvnode.shard.replica import Replica
@@ -33,6 +41,10 @@ logger = structlog.get_logger(__name__)
 
 HEARTBEAT_TIMEOUT: Final[Seconds] = 1.0
 """The time after which a heartbeat's connection is replaced. It is below the check-quorum timeout."""
+HEDGE_DELAY: Final[Seconds] = 0.003
+"""The interval at which unconfirmed rounds are extended to all peers. It bounds the cost of a slow peer."""
+ROUND_TRIP_RISE: Final = 0.125
+"""The weight of a longer round trip in a peer's estimate. A shorter one replaces the estimate at once."""
 REJECTION_LOG_DELAY: Final[Seconds] = 1.0
 ANNOUNCE_WAIT_MAX: Seconds = 0.5
 """The longest wait for peers to acknowledge that this node has started or is stopping."""
@@ -43,6 +55,43 @@ The high bits hold the incarnation modulo `INCARNATION_MODULUS`. The monotonic c
 while a peer may still echo a stamp of the previous incarnation.
 """
 INCARNATION_MODULUS: Final = 1 << 20
+
+
+class _Schedule:
+    """The heartbeat in flight to one peer, and the heartbeats that are due next."""
+
+    def __init__(self, peer: NodeName) -> None:
+        self.peer = peer
+        self.timer: asyncio.TimerHandle | None = None
+        """The timer for the next full heartbeat."""
+        self.is_full_due = False
+        self.round_due = 0
+        """The latest round in which the peer takes part."""
+        self.is_in_flight = False
+        self.sent_round = 0
+        self.sent_at: Seconds = 0.0
+        self.timed_from: Seconds = 0.0
+        """The send time on the precise clock. The event loop's clock may count whole milliseconds."""
+        self.sent_state: int | None = None
+        """The node state that the last heartbeat reported, or None if it was brief."""
+        self.is_reached = False
+        """True if the peer responded to the last heartbeat. Otherwise it gets only one per interval."""
+        self.round_trip: Seconds = HEARTBEAT_TIMEOUT
+        self.echo = 0
+        """The stamp of the peer's last response, which the next heartbeat echoes."""
+
+    def expected_delay(self, now: Seconds) -> Seconds:
+        """Return the value by which peers are ranked for a round. `now` is on the precise clock."""
+        if not self.is_in_flight:
+            return self.round_trip
+        age = now - self.timed_from
+        # Favour a busy peer over an equally fast one, because the reads that wait for it share a heartbeat.
+        return age if age > self.round_trip + HEDGE_DELAY else self.round_trip / 2
+
+    def cancel_timer(self) -> None:
+        if self.timer is not None:
+            self.timer.cancel()
+            self.timer = None
 
 
 class Heartbeats:
@@ -62,7 +111,8 @@ class Heartbeats:
         on_liveness_change: Callable[[], None],
         boot_ids: Sequence[int],
         on_space_report: Callable[[NodeName, failure_detection_pb2.SpaceReport], None],
-        on_response: Callable[[NodeName, failure_detection_pb2.HeartbeatResponse], None],
+        on_response: Callable[[NodeName, HeartbeatResponse], None],
+        precise_clock: Callable[[], Seconds],
     ) -> None:
         """Create the sender. `boot_ids` identify this node's latest starts (see `runtime.incarnations`)."""
         self._driver = driver
@@ -75,6 +125,7 @@ class Heartbeats:
         self._own_state = own_state
         self._on_liveness_change = on_liveness_change
         self._loop = driver.loop
+        self._precise_clock = precise_clock
         self._boot_ids = boot_ids
         self._introduced: dict[NodeName, None] = {}
         """The peers that have accepted this incarnation, and have not rejected a heartbeat since."""
@@ -85,11 +136,8 @@ class Heartbeats:
         self._on_space_report = on_space_report
         self._round = 0
         self._round_wanted = False
-        self._due: dict[NodeName, asyncio.TimerHandle | None] = dict.fromkeys(peers)
-        """The timer for each peer's next heartbeat, or None while one is in flight."""
-        self._sent_round = dict.fromkeys(peers, 0)
-        self._echoes: dict[NodeName, int] = {}
-        """The stamp of each peer's last response, which the next heartbeat echoes."""
+        self._schedules = {peer: _Schedule(peer) for peer in peers}
+        self._is_hedge_scheduled = False
         self._disconnected: dict[NodeName, None] = {}
         """The peers that have refused or closed a connection since their last response."""
         self._seen_alive: dict[NodeName, None] = {}
@@ -97,38 +145,27 @@ class Heartbeats:
         self._rejections: dict[NodeName, tuple[str, Seconds]] = {}
         """The error with which either side rejects a peer's heartbeats, and when it first occurred."""
         self._logged_rejections: dict[NodeName, str] = {}
-        self._reached: dict[NodeName, None] = {}
-        """The peers that responded to the last heartbeat. The others get only one per interval."""
         self._leaving = False
         self._unannounced: dict[NodeName, None] = {}
         """The peers that have not yet acknowledged that this node has started or is stopping."""
         self._all_announced = asyncio.Event()
         self._stopped = False
         self._on_response = on_response
-        """Receives each response before it confirms a read, so that newer access rules apply to the read."""
+        """Receives full responses and those with a cluster map before they confirm a read (invariant 27)."""
 
     def start(self) -> None:
         """Send the first heartbeat to every peer."""
-        self._announce_to(self._due)
-        for peer in self._due:
-            self._send_heartbeat(peer)
+        self._announce_to(self._schedules)
+        for schedule in list(self._schedules.values()):
+            self._on_due(schedule)
 
     def set_peers(self, peers: Iterable[NodeName]) -> None:
         """Start to send heartbeats to new members, and forget removed ones."""
         members = dict.fromkeys(peers)
-        for peer in [peer for peer in self._due if peer not in members]:
-            timer = self._due.pop(peer)
-            if timer is not None:
-                timer.cancel()
+        for peer in [peer for peer in self._schedules if peer not in members]:
+            self._schedules.pop(peer).cancel_timer()
             self._mark_announced(peer)
-            for table in (
-                self._sent_round,
-                self._echoes,
-                self._disconnected,
-                self._seen_alive,
-                self._rejections,
-                self._reached,
-            ):
+            for table in (self._disconnected, self._seen_alive, self._rejections):
                 table.pop(peer, None)
             for records in (
                 self._introduced,
@@ -137,11 +174,9 @@ class Heartbeats:
                 self._logged_rejections,
             ):
                 records.pop(peer, None)
-        for peer in [peer for peer in members if peer not in self._due]:
-            self._due[peer] = None
-            self._sent_round[peer] = 0
-            if not self._stopped:
-                self._send_heartbeat(peer)
+        for peer in [peer for peer in members if peer not in self._schedules]:
+            self._schedules[peer] = _Schedule(peer)
+            self._on_due(self._schedules[peer])
 
     def is_introduced_to(self, voters: Configuration) -> bool:
         """Return True if a majority of `voters`, counting this node, has accepted this incarnation.
@@ -155,9 +190,8 @@ class Heartbeats:
     def stop(self) -> None:
         """Stop sending heartbeats."""
         self._stopped = True
-        for timer in self._due.values():
-            if timer is not None:
-                timer.cancel()
+        for schedule in self._schedules.values():
+            schedule.cancel_timer()
 
     @property
     def rejecting_peers(self) -> Collection[NodeName]:
@@ -170,17 +204,15 @@ class Heartbeats:
         The node has then probably lost its disk or is configured for another cluster. A write that it
         accepted could never be replicated.
         """
-        return bool(self._rejections) and not self._reached
+        return bool(self._rejections) and not any(each.is_reached for each in self._schedules.values())
 
     def want_round(self) -> None:
-        """Request a ReadIndex round. It starts at the next `pump`, or as soon as a heartbeat can be sent."""
+        """Request a round, which starts at the next `pump`."""
         self._round_wanted = True
 
     def pump(self) -> None:
-        """Start the requested round if a reachable peer has no heartbeat in flight."""
-        if self._round_wanted and any(
-            timer is not None and peer in self._reached for peer, timer in self._due.items()
-        ):
+        """Start the requested round."""
+        if self._round_wanted:
             self._start_round()
 
     def announce_shutdown(self) -> None:
@@ -189,10 +221,9 @@ class Heartbeats:
         self._on_liveness_change()
         self._leaving = True
         serving = (message_pb2.NODE_STATE_ACTIVE, message_pb2.NODE_STATE_RECOVERING)
-        self._announce_to([peer for peer in self._due if self._detector.state(peer) in serving])
+        self._announce_to([peer for peer in self._schedules if self._detector.state(peer) in serving])
         if self._unannounced:
-            self.want_round()
-            self.pump()
+            self._send_full_to_all()
 
     def wait_announced(self, until: Seconds) -> Coroutine[Any, Any, None]:
         """Wait briefly until the reachable peers have acknowledged this node's start or shutdown.
@@ -212,71 +243,143 @@ class Heartbeats:
             self._all_announced.set()
 
     def _start_round(self) -> None:
-        """Start a round. A peer with a heartbeat in flight is included as soon as it has responded."""
         self._round_wanted = False
         self._round += 1
+        now = self._precise_clock()
+        has_new_leader = False
         for replica in self._replicas.values():
-            if replica.is_leader:
-                leader.on_round_started(replica.raft, self._round)
-        for peer, timer in self._due.items():
-            if timer is not None and peer in self._reached:
-                self._send_heartbeat(peer)
+            raft = replica.raft
+            if replica.is_leader and raft.round_wanted:
+                leader.on_round_started(raft, self._round)
+                if raft.reads:
+                    self._choose_peers(raft, now)
+                else:
+                    has_new_leader = True
+        if has_new_leader:
+            self._send_full_to_all()
+        for schedule in self._schedules.values():
+            self._maybe_send(schedule)
+        self._schedule_hedge()
 
-    def _send_heartbeat(self, peer: NodeName) -> None:
-        """Send a heartbeat to the peer. The next one is scheduled when this one completes."""
-        timer = self._due[peer]
-        self._due[peer] = None
-        if timer is not None:
-            timer.cancel()
-        now = self._loop.time()
-        leads = [
-            replica.make_heartbeat(peer, now)
-            for replica in self._replicas.values()
-            if replica.is_leader and peer in replica.raft.progress
-        ]
-        self._sent_round[peer] = self._round
-        request = failure_detection_pb2.HeartbeatRequest(
-            round=self._round,
-            leads=leads,
-            echo=self._echoes.get(peer, 0),
-            progress=self._progress(),
-            state=self._own_state(),
-        )
+    def _choose_peers(self, raft: Raft, now: Seconds) -> None:
+        """Include a majority of the shard in the current round, and the followers that lack its commit index.
+
+        Such a follower may have asked for this round, and cannot serve its read without the commit index.
+        """
+        for peer, progress in raft.progress.items():
+            if progress.lacks_commit(raft.commit) and peer in self._schedules:
+                self._schedules[peer].round_due = self._round
+        for side in raft.sides:
+            missing = majority(len(side))
+            for name in side:
+                schedule = self._schedules.get(name)
+                if name == raft.me or (
+                    schedule is not None and schedule.is_reached and schedule.round_due == self._round
+                ):
+                    missing -= 1
+            for _ in range(missing):
+                self._choose_fastest(side, now)
+
+    def _choose_fastest(self, voters: tuple[NodeName, ...], now: Seconds) -> None:
+        """Include the fastest reachable voter that is not yet part of the current round."""
+        fastest: _Schedule | None = None
+        for name in voters:
+            schedule = self._schedules.get(name)
+            if schedule is None or not schedule.is_reached or schedule.round_due == self._round:
+                continue
+            if fastest is None or schedule.expected_delay(now) < fastest.expected_delay(now):
+                fastest = schedule
+        if fastest is not None:
+            fastest.round_due = self._round
+
+    def _schedule_hedge(self) -> None:
+        if not self._is_hedge_scheduled:
+            self._is_hedge_scheduled = True
+            self._loop.call_later(HEDGE_DELAY, self._driver.run, self._hedge, self._round)
+
+    def _hedge(self, round_: int) -> None:
+        """Extend the rounds up to `round_` to all followers of the shards that still wait for one of them."""
+        self._is_hedge_scheduled = False
+        for replica in self._replicas.values():
+            waiting = replica.raft.reads[0].round if replica.raft.reads else None
+            if waiting is not None and waiting <= round_:
+                for peer in replica.raft.progress:
+                    if peer in self._schedules:
+                        self._schedules[peer].round_due = max(self._schedules[peer].round_due, round_)
+        for schedule in self._schedules.values():
+            self._maybe_send(schedule)
+        if self._round > round_:
+            self._schedule_hedge()
+
+    def _send_full_to_all(self) -> None:
+        """Send a full heartbeat to every reachable peer, without waiting for the interval."""
+        for schedule in self._schedules.values():
+            if schedule.is_reached or schedule.is_in_flight:
+                self._on_due(schedule)
+
+    def _on_due(self, schedule: _Schedule) -> None:
+        schedule.is_full_due = True
+        self._maybe_send(schedule)
+
+    def _maybe_send(self, schedule: _Schedule) -> None:
+        """Send the heartbeat that is due, unless one is in flight."""
+        if schedule.is_in_flight or self._stopped:
+            return
+        is_full = schedule.is_full_due
+        if not is_full and not (schedule.is_reached and schedule.sent_round < schedule.round_due):
+            return
+        peer = schedule.peer
+        now = self._driver.time()
+        request = HeartbeatRequest(round=self._round, echo=schedule.echo)
+        for replica in self._replicas.values():
+            if (is_full or replica.raft.reads) and replica.is_leader and peer in replica.raft.progress:
+                request.leads.append(replica.make_heartbeat(peer, now))
+        schedule.sent_round = self._round
+        if is_full:
+            self._add_node_status(peer, request)
+            schedule.is_full_due = False
+            schedule.cancel_timer()
+            schedule.timer = self._loop.call_at(
+                now + self._interval, self._driver.run, self._on_due, schedule
+            )
+        elif not request.leads:
+            return
+        schedule.is_in_flight = True
+        schedule.sent_at = now
+        schedule.timed_from = self._precise_clock()
+        schedule.sent_state = request.state if is_full else None
+        callback = partial(self._driver.run, self._on_outcome, schedule)
+        self._transport.post(peer, request, HEARTBEAT_TIMEOUT, callback)
+
+    def _add_node_status(self, peer: NodeName, request: HeartbeatRequest) -> None:
+        """Add the fields that only a full heartbeat has."""
+        request.progress = self._progress()
+        request.state = self._own_state()
         self._detector.reachability.fill_request(peer, request)
         if peer not in self._introduced:
             request.lives.extend(self._boot_ids)
-        callback = partial(self._driver.run, self._on_outcome, peer, request.state, now)
-        self._transport.post(peer, request, HEARTBEAT_TIMEOUT, callback)
 
-    def _on_outcome(
-        self, peer: NodeName, sent_state: message_pb2.NodeState, sent_at: Seconds, outcome: Any
-    ) -> None:
-        """Handle a heartbeat's response or error. `sent_state` is the state that the heartbeat reported."""
-        if not self._stopped and not isinstance(outcome, Exception):
+    def _on_outcome(self, schedule: _Schedule, outcome: Any) -> None:
+        """Handle the response to the heartbeat in flight, or its error."""
+        peer = schedule.peer
+        is_response = isinstance(outcome, HeartbeatResponse)
+        if is_response and not self._stopped and (outcome.progress is not None or outcome.map is not None):
             self._on_response(peer, outcome)
-        if self._stopped or peer not in self._due:
+        if self._stopped or self._schedules.get(peer) is not schedule:
             return
-        if isinstance(outcome, Exception):
-            self._detector.reachability.on_failure(peer, sent_at)
-            self._on_failure(peer, outcome)
+        schedule.is_reached = is_response
+        if is_response:
+            self._on_success(schedule, outcome)
         else:
-            self._detector.reachability.on_response(peer, outcome, sent_at)
-            self._on_success(peer, sent_state, sent_at, outcome)
-        self._due[peer] = self._loop.call_at(sent_at + self._interval, self._driver.run, self._on_due, peer)
-        if peer in self._reached:
-            if self._round_wanted:
-                self._start_round()
-            elif self._sent_round[peer] < self._round:
-                self._send_heartbeat(peer)
-
-    def _on_due(self, peer: NodeName) -> None:
-        if self._round_wanted:
-            self._start_round()
-        if self._due[peer] is not None:
-            self._send_heartbeat(peer)
+            self._detector.reachability.on_failure(peer, schedule.sent_at)
+            self._on_failure(peer, outcome)
+        schedule.is_in_flight = False
+        if is_response:
+            self._maybe_send(schedule)
+        else:  # The transport first has to replace a connection that has timed out.
+            self._loop.call_soon(self._driver.run, self._maybe_send, schedule)
 
     def _on_failure(self, peer: NodeName, error: Exception) -> None:
-        self._reached.pop(peer, None)
         self._mark_announced(peer)
         if isinstance(error, NotAMember):
             return  # The peer has an empty data directory, which does not mean that it rejects this node.
@@ -287,30 +390,32 @@ class Heartbeats:
             self._detector.on_connection_lost(peer, self._loop.time(), refused=error.refused)
             self._on_liveness_change()
 
-    def _on_success(
-        self,
-        peer: NodeName,
-        sent_state: message_pb2.NodeState,
-        sent_at: Seconds,
-        response: failure_detection_pb2.HeartbeatResponse,
-    ) -> None:
-        self._reached[peer] = None
+    def _on_success(self, schedule: _Schedule, response: HeartbeatResponse) -> None:
+        now = self._driver.time()
+        took = self._precise_clock() - schedule.timed_from
+        schedule.round_trip = min(took, schedule.round_trip + (took - schedule.round_trip) * ROUND_TRIP_RISE)
+        schedule.echo = response.stamp
+        if schedule.sent_state is not None:
+            self._on_full_response(schedule, response, now)
+        for ack in response.acks:
+            replica = self._replicas.get(ack.shard)
+            if replica is not None:
+                replica.raft.on_heartbeat_ack(schedule.peer, ack, response.round, schedule.sent_at, now)
+                self._driver.wake(ack.shard)
+
+    def _on_full_response(self, schedule: _Schedule, response: HeartbeatResponse, now: Seconds) -> None:
+        peer = schedule.peer
+        incarnation = header_of(response).from_incarnation
+        self._detector.reachability.on_response(peer, incarnation, response, schedule.sent_at)
         self._introduced[peer] = None
         self._ever_introduced[peer] = None
-        if not self._leaving or sent_state == message_pb2.NODE_STATE_INACTIVE:
+        if not self._leaving or schedule.sent_state == message_pb2.NODE_STATE_INACTIVE:
             self._mark_announced(peer)
         for table in (self._rejections, self._logged_rejections, self._disconnected, self._seen_alive):
             table.pop(peer, None)
-        heard_at = self._loop.time()
-        self._echoes[peer] = response.stamp
-        self._detector.on_heard(
-            peer, heard_at, response.message.from_incarnation, response.state, response.progress
-        )
-        for ack in response.acks[:]:
-            replica = self._replicas.get(ack.shard)
-            if replica is not None:
-                replica.raft.on_heartbeat_ack(peer, ack, response.round, sent_at, heard_at)
-                self._driver.wake(ack.shard)
+        if response.progress is not None:
+            state: Any = response.state
+            self._detector.on_heard(peer, now, incarnation, state, response.progress)
 
     def _on_rejected(self, peer: NodeName, error: Exception) -> None:
         """Record that a heartbeat was rejected by either side, and log the error if it persists.
@@ -332,42 +437,57 @@ class Heartbeats:
             self._logged_rejections[peer] = reason
             logger.error("heartbeat rejected", peer=peer, error=reason)
 
-    def on_heartbeat(
-        self, request: failure_detection_pb2.HeartbeatRequest
-    ) -> failure_detection_pb2.HeartbeatResponse:
+    def on_heartbeat(self, request: HeartbeatRequest) -> HeartbeatResponse:
         """Pass a peer's heartbeat to the local followers of its shards, and return their responses."""
-        now = self._loop.time()
-        sender = request.message.from_node
-        self._detector.on_heard(
-            sender, now, request.message.from_incarnation, request.state, request.progress
-        )
-        if request.progress.HasField("space"):
-            self._on_space_report(sender, request.progress.space)
-        if sender in self._disconnected:
-            self._seen_alive[sender] = None
-        response = failure_detection_pb2.HeartbeatResponse(
-            round=request.round, stamp=self._stamp(now), progress=self._progress(), state=self._own_state()
-        )
-        self._detector.reachability.on_request(request, response, now)
+        now = self._driver.time()
+        header = header_of(request)
+        sender: NodeName = header.from_node
+        response = HeartbeatResponse(round=request.round, stamp=self._stamp(now))
+        if request.progress is not None:
+            self._on_full_heartbeat(request, request.progress, response, now)
         if sender not in self._introduced:
             response.lives.extend(self._boot_ids)
+            response.address = self._detector.reachability.address
             # A peer echoes only a response that it has accepted. Without this rule, a node could never vote
             # for a peer that it cannot call.
             if request.echo == self._introduction_stamps.get(sender):
                 self._ever_introduced[sender] = None
             self._introduction_stamps[sender] = response.stamp
-        if 0 < request.message.map_epoch < self._headers.map.epoch:
-            response.map.CopyFrom(self._headers.map)
+        if 0 < header.map_epoch < self._headers.map.epoch:
+            response.map = self._headers.map
         heard_after = self._time_of(request.echo)
         if heard_after is not None and heard_after > now:
             heard_after = None  # This node cannot have issued a stamp from the future.
-        for lead in request.leads[:]:
+        for lead in request.leads:
             replica = self._replicas.get(lead.shard)
             if replica is not None:
+                raft = replica.raft
+                has_news = lead.term != raft.term or sender != raft.leader or lead.commit > raft.commit
                 accepted = replica.on_heartbeat(sender, lead, heard_after, now)
-                response.acks.add(shard=lead.shard, term=replica.raft.term, accepted=accepted)
-                self._driver.wake(lead.shard)
+                response.acks.append(ShardAck(shard=lead.shard, term=raft.term, accepted=accepted))
+                if has_news or request.progress is not None:
+                    self._driver.wake(lead.shard)
         return response
+
+    def _on_full_heartbeat(
+        self,
+        request: HeartbeatRequest,
+        progress: failure_detection_pb2.Progress,
+        response: HeartbeatResponse,
+        now: Seconds,
+    ) -> None:
+        """Record the sender's status, and add this node's status to `response`."""
+        header = header_of(request)
+        sender = header.from_node
+        state: Any = request.state
+        self._detector.on_heard(sender, now, header.from_incarnation, state, progress)
+        if progress.HasField("space"):
+            self._on_space_report(sender, progress.space)
+        if sender in self._disconnected:
+            self._seen_alive[sender] = None
+        response.progress = self._progress()
+        response.state = self._own_state()
+        self._detector.reachability.on_request(header, request, response, now)
 
     def _stamp(self, now: Seconds) -> int:
         milliseconds = int(now * 1000) % (1 << STAMP_BITS)

@@ -6,12 +6,11 @@ handler in `peer.handler` and a validator in `api.validation.peer`.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from types import ModuleType
 from typing import Any, NamedTuple
 
 import grpc
-from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from kvapi.v1 import (
@@ -25,6 +24,7 @@ from kvapi.v1 import (
     replication_pb2,
     two_phase_commit_pb2,
 )
+from kvnode.codec import messages, protobuf
 
 HEARTBEAT = message_pb2.MESSAGE_TYPE_HEARTBEAT
 DATA = message_pb2.MESSAGE_TYPE_DATA
@@ -44,6 +44,27 @@ TYPES: Mapping[str, message_pb2.MessageType] = {
     **dict.fromkeys(("Probe", "ReadIndex", "TransactionStatus"), CONTROL),
 }
 """The message type of each service, and of the methods whose type differs from their service's."""
+GENERATED: tuple[type[protobuf.Message], ...] = (
+    messages.AppendRequest,
+    messages.AppendResponse,
+    messages.HeartbeatRequest,
+    messages.HeartbeatResponse,
+)
+"""The generated classes that nodes use instead of the library classes of the same names."""
+
+
+def serializer_of(cls: Any) -> Callable[[Any], bytes]:
+    """Return the function that encodes messages of a generated class or a library class."""
+    serialize: Callable[[Any], bytes] = (
+        cls.encode if issubclass(cls, protobuf.Message) else cls.SerializeToString
+    )
+    return serialize
+
+
+def deserializer_of(cls: Any) -> Callable[[bytes], Any]:
+    """Return the function that decodes messages of a generated class or a library class."""
+    deserialize: Callable[[bytes], Any] = cls.decode if issubclass(cls, protobuf.Message) else cls.FromString
+    return deserialize
 
 
 class Rpc(NamedTuple):
@@ -51,8 +72,8 @@ class Rpc(NamedTuple):
 
     service: str
     name: str
-    request: type[Message]
-    response: type[Message]
+    request: Any
+    response: Any
     shape: str
     """The kind of call in gRPC's terms, such as "unary_unary", "stream_unary" or "stream_stream"."""
     type: message_pb2.MessageType
@@ -61,17 +82,21 @@ class Rpc(NamedTuple):
         """Return the callable for this RPC on a channel that has the interface of `grpc.aio`."""
         return getattr(channel, self.shape)(
             f"/{self.service}/{self.name}",
-            request_serializer=self.request.SerializeToString,
-            response_deserializer=self.response.FromString,
+            request_serializer=serializer_of(self.request),
+            response_deserializer=deserializer_of(self.response),
         )
 
     def handler(self, behavior: Any) -> grpc.RpcMethodHandler[Any, Any]:
         """Return a method handler that serves this RPC with a coroutine function or an async generator."""
         make = getattr(grpc, f"{self.shape}_rpc_method_handler")
         handler: grpc.RpcMethodHandler[Any, Any] = make(
-            behavior, self.request.FromString, self.response.SerializeToString
+            behavior, deserializer_of(self.request), serializer_of(self.response)
         )
         return handler
+
+
+def _class_of(descriptor: Any) -> type:
+    return next((cls for cls in GENERATED if cls.__name__ == descriptor.name), GetMessageClass(descriptor))
 
 
 def _build_table(files: Iterable[ModuleType]) -> dict[type, Rpc]:
@@ -80,8 +105,8 @@ def _build_table(files: Iterable[ModuleType]) -> dict[type, Rpc]:
         for method in service.methods:
             sends = "stream" if method.client_streaming else "unary"
             receives = "stream" if method.server_streaming else "unary"
-            request = GetMessageClass(method.input_type)
-            response = GetMessageClass(method.output_type)
+            request = _class_of(method.input_type)
+            response = _class_of(method.output_type)
             kind = TYPES.get(method.name, TYPES[service.name])
             table[request] = Rpc(
                 service.full_name, method.name, request, response, f"{sends}_{receives}", kind

@@ -320,6 +320,7 @@ class Process:
             on_removed=self._on_removed,
             tracing=tracing,
             stage_clock=time.perf_counter,
+            precise_clock=time.perf_counter,
             call_later=loop.call_later,
             watch_replay=partial(report_replay_progress, notifier=self._notifier),
             monotonic=time.monotonic,

@@ -227,6 +227,7 @@ class Driver:
         outbox = self._outbox()
         dirty = self._dirty
         self._dirty = {}
+        earliest = math.inf
         for shard in dirty:
             replica = self.replicas.get(shard)
             if replica is None:  # The replica has been removed.
@@ -237,6 +238,7 @@ class Driver:
             if events.is_watched:
                 self._on_watched(shard)
             self._deadlines[shard] = ready.deadline
+            earliest = min(earliest, ready.deadline)
             if ready.replies:
                 self.times.on_apply(shard, replica.applied)
             if ready.settled:
@@ -246,7 +248,7 @@ class Driver:
                 self.wake(shard)
         self._start_write()
         outbox.pump()
-        if self._deadlines and (dirty or self._timer is None):
+        if self._deadlines and (self._timer is None or earliest < self._timer_due):
             self._arm(now)
 
     def _collect(self, shard: Shard, replica: Replica, ready: Ready, outbox: Outbox) -> None:
@@ -283,7 +285,7 @@ class Driver:
         raft = replica.raft
         # Pre-votes do not count as a change, because a partitioned node repeats them indefinitely.
         role = (raft.role is Role.LEADER, raft.term, raft.leader)
-        if role != self._roles.get(shard):
+        if shard not in self._roles or role != self._roles[shard]:
             self._roles[shard] = role
             logger.info("role", shard=shard, term=raft.term, role=raft.role.value, leader=raft.leader)
 
@@ -317,6 +319,8 @@ class Driver:
         if self._writing is not None:
             return
         batch = self._next
+        if batch.is_empty and not self._idle_waiters:
+            return
         self._next = WalBatch()
         if self._blocked is not None:
             batch = batch.set_aside(self._blocked)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 import structlog
 
 from kvapi.v1.failure_detection_pb2 import SpaceReport
-from kvapi.v1.replication_pb2 import LogEntry
+from kvnode.codec.messages import LogEntry
 from kvnode.errors import CorruptRow, NoSpace, Overloaded, Unavailable
 from kvnode.protocol.eventual.pending import UNLIMITED
 from kvnode.protocol.failure_detection import FailureDetector

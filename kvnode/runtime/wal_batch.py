@@ -29,6 +29,11 @@ class WalBatch:
         self.waiters: list[tuple[Record, Any]] = []
         """The waiters for individual records."""
 
+    @property
+    def is_empty(self) -> bool:
+        """True if the batch has nothing to write and nothing to deliver."""
+        return not (self.records or self.positions or self.answers or self.accepted)
+
     def ends(self) -> list[tuple[Shard, Index, int]]:
         """Return each shard with its last entry index and this node's last eventual sequence number.
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from librt.strings import BytesWriter, read_f64_le, write_f64_le
 
-from kvnode.codec import legacy as protobuf
+from kvnode.codec.protobuf import UNLIMITED, Reader, varint
 from kvnode.protocol.eventual.conflict import Superseded
 from kvnode.shard.version import Version, decode_version, row_of
 from kvnode.types import Index
@@ -154,14 +154,13 @@ class EventBuffer:
     def event(self, at: int) -> Event:
         """Decode the event at the given offset in the buffer."""
         packed = self._packed[at]
-        reader = protobuf.Reader(packed[:-8])
-        now = read_f64_le(packed, len(packed) - 8)
-        row = reader.blob(1)
-        old = reader.nested(2)
-        source = Source(reader.number(3), reader.blob(4).decode(), reader.blob(5).decode(), reader.blob(6))
-        reason: Any = reader.number(7)
-        lost = Superseded(reason, reader.fixed(8)) if reason else None
-        previous = None if old is None else decode_version(old)
+        reader = Reader(packed, UNLIMITED)
+        row = reader.blob()
+        previous = decode_version(reader.blob()) if reader.boolean() else None
+        source = Source(reader.uint64(), reader.text(), reader.text(), reader.blob())
+        reason: Any = reader.uint64()
+        lost = Superseded(reason, reader.uint64()) if reason else None
+        now = read_f64_le(packed, reader.at)
         return Event(self.positions[at], self.keys[at], row, previous, source, lost, now)
 
     def reaches(self, position: Position) -> bool:
@@ -196,17 +195,27 @@ class EventBuffer:
 def _pack(
     row: bytes, old: Version | None, source: Source, lost: Superseded | None, applied_at: float
 ) -> bytes:
+    """Encode an event's values without tags, in the order in which `EventBuffer.event` reads them."""
     out = BytesWriter()
-    protobuf.write_message(out, 1, row)
+    _write_sized(out, row)
+    varint(out, 0 if old is None else 1)
     if old is not None:
-        protobuf.write_message(out, 2, row_of(old))
-    protobuf.write_varint(out, 3, source.cause)
-    if source.name or source.traceparent:
-        protobuf.write_bytes(out, 4, source.name.encode())
-        protobuf.write_bytes(out, 5, source.traceparent.encode())
-    protobuf.write_bytes(out, 6, source.writer)
+        _write_sized(out, row_of(old))
+    varint(out, source.cause)
+    _write_text(out, source.name)
+    _write_text(out, source.traceparent)
+    _write_sized(out, source.writer)
+    varint(out, 0 if lost is None else lost.reason)
     if lost is not None:
-        protobuf.write_varint(out, 7, lost.reason)
-        protobuf.write_fixed64(out, 8, lost.by)
+        varint(out, lost.by)
     write_f64_le(out, applied_at)
     return out.getvalue()
+
+
+def _write_sized(out: BytesWriter, value: bytes) -> None:
+    varint(out, len(value))
+    out.write(value)
+
+
+def _write_text(out: BytesWriter, value: str) -> None:
+    _write_sized(out, value.encode() if value else b"")

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
-from kvapi.v1 import failure_detection_pb2, replication_pb2
+from kvapi.v1 import replication_pb2
 from kvnode import limits
+from kvnode.codec.messages import ShardAppend, ShardAppendResult, ShardHeartbeat
 from kvnode.errors import CorruptRow, KvnodeError, NoLeader, OutcomeUnknown
 from kvnode.invariant import invariant
 from kvnode.protocol.eventual.pending import UNLIMITED, PendingWrites
@@ -47,6 +48,7 @@ QUORUM_AGE_UNKNOWN: Final = (1 << 64) - 1
 
 Such a leader's commit index may be behind its predecessor's, so it gives no bound on staleness.
 """
+_NOTHING: Final[tuple[Any, ...]] = ()
 
 
 class Replica:
@@ -260,17 +262,13 @@ class Replica:
 
     # ---- from peers ----------------------------------------------------------------------------------------
 
-    def on_append(
-        self, sender: NodeName, append: replication_pb2.ShardAppend, token: object, now: Seconds
-    ) -> None:
+    def on_append(self, sender: NodeName, append: ShardAppend, token: object, now: Seconds) -> None:
         """Handle a leader's append.
 
         Reject it during a snapshot installation, or if it has entries and the disk is full.
         """
         if self.installing or (self.raft.disk_full and append.entries and append.term >= self.raft.term):
-            result = replication_pb2.ShardAppendResult(
-                shard=self.shard, term=self.raft.term, out_of_space=True
-            )
+            result = ShardAppendResult(shard=self.shard, term=self.raft.term, out_of_space=True)
             self.raft.out_answers.append(OutgoingResponse(token, result))
             return
         is_shortened = self._shorten(append)
@@ -280,7 +278,7 @@ class Replica:
             result.out_of_space = result.success
             result.wants_snapshot = result.success and self.raft.disk_full
 
-    def _shorten(self, append: replication_pb2.ShardAppend) -> bool:
+    def _shorten(self, append: ShardAppend) -> bool:
         """Remove the new entries for which the node has no space. Return True if there were any."""
         last_index = self.raft.log.last_index
         known = last_index - append.previous_index
@@ -294,9 +292,7 @@ class Replica:
         del append.entries[count:]
         return True
 
-    def on_append_result(
-        self, sender: NodeName, result: replication_pb2.ShardAppendResult, now: Seconds
-    ) -> None:
+    def on_append_result(self, sender: NodeName, result: ShardAppendResult, now: Seconds) -> None:
         """Handle a follower's response to an append, including the fields that `_complete` added to it."""
         progress = self.raft.progress.get(sender)
         if progress is not None and result.term == self.raft.term:
@@ -330,18 +326,20 @@ class Replica:
         )
         self.raft.out_answers.append(OutgoingResponse(token, answer))
 
-    def make_heartbeat(self, peer: NodeName, now: Seconds) -> failure_detection_pb2.ShardHeartbeat:
+    def make_heartbeat(self, peer: NodeName, now: Seconds) -> ShardHeartbeat:
         """Return this leader's heartbeat for a follower."""
         raft = self.raft
         # Until it commits an entry of its term, a leader's commit index may be lower than what its
         # predecessor acknowledged.
         known = leader.has_committed_in_term(raft)
         quorum_age = now - leader.quorum_heard_at(raft, now)
-        return failure_detection_pb2.ShardHeartbeat(
+        progress = raft.progress[peer]
+        progress.heartbeat_commit = min(raft.commit, progress.match)
+        return ShardHeartbeat(
             shard=self.shard,
             term=raft.term,
             commit=raft.commit,
-            match=raft.progress[peer].match,
+            match=progress.match,
             quorum_age_ms=max(0, int(quorum_age * 1000) + 1) if known else QUORUM_AGE_UNKNOWN,
             without_lease=not raft.settings.leader_lease,
         )
@@ -349,7 +347,7 @@ class Replica:
     def on_heartbeat(
         self,
         sender: NodeName,
-        lead: failure_detection_pb2.ShardHeartbeat,
+        lead: ShardHeartbeat,
         heard_after: Seconds | None,
         now: Seconds,
     ) -> bool:
@@ -469,36 +467,26 @@ class Replica:
             self._all_applied = (raft.term, now)
         while self.takes_proposals and (writes := self._sequencer.next(now, self.room)):
             leader.propose(raft, [Sequencing(self.clock(), writes, self.lease_time_ms()).encode()])
-        for read in raft.out_reads:
-            if read.index is None:
-                self._replies.append(Reply(read.token, self._no_leader()))
-            else:
-                self.waiters.for_applied(read.index, read.token)
-        raft.out_reads.clear()
+        if raft.out_reads:
+            self._on_reads_released()
         releases = self.machine.transactions.releases
-        self._replies.extend(self.waiters.released_by_state(self.applied, self._has_new_pending, releases))
+        if released := self.waiters.released_by_state(self.applied, self._has_new_pending, releases):
+            self._replies.extend(released)
         self._has_new_pending = False
         ready = Ready(raft.deadline)
         if self._deposed_at is not None:
             ready.deadline = min(ready.deadline, self._deposed_at + UNKNOWN_AFTER)
         if self._sequencer.due is not None and self.takes_proposals:
             ready.deadline = min(ready.deadline, self._sequencer.due)
-        hard_state = raft.hard_state_due()
-        entries = raft.entries_due()
-        eventual = _drained(self._eventual_due)
-        if hard_state or entries or eventual:
-            ready.hard_state, ready.entries = hard_state, tuple(entries)
-            ready.eventual = tuple(w.encode() for w in eventual)
-            last = {w.origin: w.sequence for w in eventual}
-            ready.durable = DurablePosition(
-                entries[-1].index if entries else 0,
-                entries[-1].term if entries else 0,
-                hard_state.term if hard_state else 0,
-                tuple((node, incarnation, sequence) for (node, incarnation), sequence in last.items()),
-            )
-        ready.answers = tuple(self._complete(answer) for answer in _drained(raft.out_answers))
-        ready.send, ready.snapshot_to = _drained(raft.out_send), _drained(raft.out_snapshot_to)
-        ready.accepted, ready.replies = _drained(self._accepted), _drained(self._replies)
+        self._add_writes(ready)
+        for answer in raft.out_answers:
+            if isinstance(answer.message, ShardAppendResult):
+                self._complete(answer.message)
+        ready.answers = _drained(raft.out_answers)
+        ready.send = _drained(raft.out_send)
+        ready.snapshot_to = _drained(raft.out_snapshot_to)
+        ready.accepted = _drained(self._accepted)
+        ready.replies = _drained(self._replies)
         ready.settled = _drained(self.machine.settled)
         ready.round_wanted = raft.round_wanted
         ready.more = more
@@ -507,17 +495,47 @@ class Replica:
             raft.append_wanted.clear()
         return ready
 
-    def _complete(self, answer: OutgoingResponse) -> OutgoingResponse:
-        if isinstance(answer.message, replication_pb2.ShardAppendResult):
-            answer.message.applied = self.applied
-            answer.message.watched = self.machine.events.is_watched
-            answer.message.eventual_floor = self.pending_writes.own_floor(self.applied)
-            answer.message.unplaced_life = self.pending_writes.oldest_pending_incarnation()
-        return answer
+    def _on_reads_released(self) -> None:
+        for read in self.raft.out_reads:
+            if read.index is None:
+                self._replies.append(Reply(read.token, self._no_leader()))
+            elif read.index <= self.applied:
+                self._replies.append(Reply(read.token, read.index))
+            else:
+                self.waiters.for_applied(read.index, read.token)
+        self.raft.out_reads.clear()
+
+    def _add_writes(self, ready: Ready) -> None:
+        """Add the hard state, the entries and the eventual writes that are due for the WAL."""
+        hard_state = self.raft.hard_state_due()
+        entries = self.raft.entries_due()
+        if hard_state is None and not entries and not self._eventual_due:
+            return
+        ready.hard_state = hard_state
+        ready.entries = tuple(entries)
+        origins: tuple[tuple[str, int, int], ...] = _NOTHING
+        if eventual := _drained(self._eventual_due):
+            ready.eventual = tuple(w.encode() for w in eventual)
+            last = {w.origin: w.sequence for w in eventual}
+            origins = tuple((node, incarnation, sequence) for (node, incarnation), sequence in last.items())
+        ready.durable = DurablePosition(
+            entries[-1].index if entries else 0,
+            entries[-1].term if entries else 0,
+            0 if hard_state is None else hard_state.term,
+            origins,
+        )
+
+    def _complete(self, result: ShardAppendResult) -> None:
+        """Add the fields of an append response that Raft does not know."""
+        result.applied = self.applied
+        result.watched = self.machine.events.is_watched
+        result.eventual_floor = self.pending_writes.own_floor(self.applied)
+        result.unplaced_life = self.pending_writes.oldest_pending_incarnation()
 
     def _on_role_change(self, now: Seconds) -> None:
         view = (self.raft.leader, self.raft.term, self.raft.transfer is not None)
-        self._replies.extend(self.waiters.released_by_leader(view))
+        if released := self.waiters.released_by_leader(view):
+            self._replies.extend(released)
         led_term = self.raft.term if self.is_leader else 0
         if led_term != self._led_term:
             self._led_term = led_term
@@ -582,6 +600,8 @@ class Replica:
 
 
 def _drained(queue: list[T]) -> tuple[T, ...]:
+    if not queue:
+        return _NOTHING
     taken = tuple(queue)
     queue.clear()
     return taken

@@ -5,16 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from kvapi.v1 import replication_pb2
+from kvnode.codec.messages import LogEntry
 from kvnode.types import Shard
 
 
 class Room(Protocol):
     """Limits what a node takes from its peers and puts into the log. `runtime.space` implements it."""
 
-    def entries_to_take(
-        self, shard: Shard, entries: Sequence[replication_pb2.LogEntry], committed: int
-    ) -> int: ...
+    def entries_to_take(self, shard: Shard, entries: Sequence[LogEntry], committed: int) -> int: ...
     def bytes_to_hold(self, shard: Shard) -> int: ...
     def on_held(self, size_bytes: int) -> None: ...
     def bytes_to_sequence(self, shard: Shard) -> int: ...

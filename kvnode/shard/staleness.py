@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Final
 
 from kvnode.types import Index, Seconds
 
 CANDIDATES_MAX: Final = 100
 
 
-class _Commit(NamedTuple):
+class _Commit:
     """A leader's commit index, and a local time at which no later entry was committed yet."""
 
-    index: Index  # type: ignore[assignment]
-    at: Seconds
+    def __init__(self, index: Index, at: Seconds) -> None:
+        self.index = index
+        self.at = at
 
 
 class StalenessTracker:
@@ -35,7 +36,10 @@ class StalenessTracker:
     def on_applied(self, applied: Index) -> None:
         """Advance `at` to the latest report whose commit index has been applied."""
         if self._commits:
-            reached = [commit.at for commit in self._commits if commit.index <= applied]
-            if reached:
-                self.at = max(reached if self.at is None else [self.at, *reached])
-            self._commits = [commit for commit in self._commits if commit.index > applied][-CANDIDATES_MAX:]
+            waiting: list[_Commit] = []
+            for commit in self._commits:
+                if commit.index > applied:
+                    waiting.append(commit)
+                elif self.at is None or commit.at > self.at:
+                    self.at = commit.at
+            self._commits = waiting if len(waiting) <= CANDIDATES_MAX else waiting[-CANDIDATES_MAX:]

@@ -15,6 +15,7 @@ from kvapi.v1 import kv_pb2, message_pb2
 from kvcommon.hashing import shard_of
 from kvnode.errors import KvnodeError
 from kvnode.node import Node
+from kvnode.peer.rpcs import PEER_RPCS, deserializer_of, serializer_of
 from kvnode.peer.transport import PeerUnreachable
 from kvnode.runtime.request_context import RequestContext
 from tests.sim.loop import SimulatedLoop, run
@@ -77,7 +78,9 @@ class Cluster:
     # ---- sending -------------------------------------------------------------------------------------------
 
     def to_peer(self, to: str, request: Any) -> None:
-        """Deliver a peer request to a node."""
+        """Deliver a peer request, given as a library message, in the class to which the node decodes it."""
+        kind = next(kind for kind in PEER_RPCS if kind.__name__ == type(request).__name__)
+        request = deserializer_of(kind)(request.SerializeToString())
         self._spawn(to, request, self.node(to).peer_handler.handle)
 
     def to_kv(self, to: str, request: Any, hops: int = 0) -> None:
@@ -109,7 +112,7 @@ class Cluster:
             return
         self.outcomes[f"{name}: answered"] += 1
         if response is not None:
-            assert len(response.SerializeToString()) < RESPONSE_SIZE_BYTES_MAX
+            assert len(serializer_of(type(response))(response)) < RESPONSE_SIZE_BYTES_MAX
 
     async def wait_for_responses(self) -> None:
         """Wait until every request has a response or a documented error, and raise any other exception."""

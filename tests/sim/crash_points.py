@@ -174,7 +174,7 @@ class WatchedNetwork(Network):
         if deliver in (self._deliver, self._deliver_forward):
             name: str = kind.__name__
             if name in REQUESTS or (
-                name == "AppendRequest" and any(a.entries for a in kind.FromString(rest[0]).appends)
+                name == "AppendRequest" and any(a.entries for a in kind.decode(rest[0]).appends)
             ):
                 self._watched_calls[call.number] = name.replace("Request", "")
                 return name

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvapi.v1 import election_pb2, kv_pb2, replication_pb2
 from kvcommon.hashing import shard_of
+from kvnode.codec.messages import AppendResponse, ShardAppend
 from kvnode.limits import CLOCK_SKEW_MS_MAX
 from kvnode.protocol.eventual.write import Write
 from kvnode.protocol.raft.role import Role
@@ -450,7 +451,7 @@ class InvariantChecker:
                         "a vote is durable before it is sent",
                         f"{sim.name} -> {vote}: {response}, durable {model.term}",
                     )
-        elif isinstance(response, replication_pb2.AppendResponse):
+        elif isinstance(response, AppendResponse):
             appends = {append.shard: append for append in request.appends}
             for result in response.results:
                 if not result.success:
@@ -484,7 +485,7 @@ class InvariantChecker:
                     )
 
 
-def _last_term(append: replication_pb2.ShardAppend | None, index: Index) -> Term | None:
+def _last_term(append: ShardAppend | None, index: Index) -> Term | None:
     """Return the term of the append's last entry if that is at `index`, and otherwise None."""
     if append is None or not append.entries or append.previous_index + len(append.entries) != index:
         return None

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from kvapi.v1 import backup_peer_pb2, election_pb2, failure_detection_pb2
+from kvapi.v1 import backup_peer_pb2, election_pb2
+from kvnode.codec.messages import ShardHeartbeat
 from kvnode.protocol.raft import leader, validation
 from kvnode.types import NodeName, Seconds, Shard, Term
 
@@ -40,9 +41,7 @@ class LeaderInvariants:
         on_heartbeat = raft.on_heartbeat
         ready = replica.ready
 
-        def on_heartbeat_and_note(
-            sender: NodeName, lead: failure_detection_pb2.ShardHeartbeat, now: Seconds
-        ) -> Any:
+        def on_heartbeat_and_note(sender: NodeName, lead: ShardHeartbeat, now: Seconds) -> Any:
             self._heard_at[replica.shard, lead.term, sim.name] = self._world.loop.now
             return on_heartbeat(sender, lead, now)
 

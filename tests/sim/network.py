@@ -28,6 +28,7 @@ from kvapi.v1.replication_pb2 import InstallSnapshotRequest, InstallSnapshotResp
 from kvcommon.watch_client import OnEnd, OnResponse
 from kvcommon.watch_stream import AsyncWatchStream
 from kvnode.errors import KvnodeError
+from kvnode.peer.rpcs import deserializer_of, serializer_of
 from kvnode.peer.transport import PeerUnreachable, PostsByCall
 
 from .loop import SimulatedLoop
@@ -387,7 +388,7 @@ class Network:
 
     async def _call(self, endpoint: Endpoint, target: str, request: Message, timeout: float) -> Message:
         call = self._open(endpoint, target, timeout)
-        data = request.SerializeToString()
+        data = serializer_of(type(request))(request)
         call.name = name_of_message(request, forwarded=False)
         self._leave(call)
         stream = type(request).__name__ if type(request).__name__ in STREAMED else ""
@@ -453,7 +454,7 @@ class Network:
             return
         if self.on_crash_point(call.target, f"{call.name} {ARRIVED}"):
             return
-        coro = self._serve(call, node, node.life, node.handler, request_type.FromString(data))
+        coro = self._serve(call, node, node.life, node.handler, deserializer_of(request_type)(data))
         name = f"{call.target}:{request_type.__name__}#{call.number}"
         call.handlers.append(self._loop.create_task(coro, name=name, context=node.context.copy()))
 
@@ -471,7 +472,7 @@ class Network:
         except KvnodeError as error:
             self._context.run(self._answer_error, call, node, life, error)
             return
-        data = response.SerializeToString()
+        data = serializer_of(type(response))(response)
         if node.life == life and not self.on_crash_point(call.target, f"{call.name} {ANSWERED}"):
             self._context.run(
                 self._send, call.target, call.source, len(data), self._finish, call, type(response), data
@@ -488,7 +489,7 @@ class Network:
         ):
             return
         if call.future is not None and not call.future.done():
-            call.future.set_result(response_type.FromString(data))
+            call.future.set_result(deserializer_of(response_type)(data))
 
     def _finish_error(self, call: _Call, error: KvnodeError) -> None:
         if call.future is not None and not call.future.done():

@@ -9,7 +9,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any
 
-from kvapi.v1 import election_pb2, failure_detection_pb2
+from kvapi.v1 import election_pb2
+from kvnode.codec.messages import ShardHeartbeat
 from kvnode.errors import NoLeader
 from kvnode.types import Entry, Index, NodeName, Seconds, Shard, Term
 
@@ -49,9 +50,7 @@ class ReplicaInvariants:
         on_request_vote = raft.on_request_vote
         promised_until = -math.inf
 
-        def on_heartbeat_and_note(
-            sender: NodeName, lead: failure_detection_pb2.ShardHeartbeat, now: Seconds
-        ) -> Any:
+        def on_heartbeat_and_note(sender: NodeName, lead: ShardHeartbeat, now: Seconds) -> Any:
             nonlocal promised_until
             follows = on_heartbeat(sender, lead, now)
             if follows and not lead.without_lease:

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from kvapi.v1 import kv_pb2, replication_pb2
+from kvapi.v1 import kv_pb2
+from kvnode.codec.messages import AppendRequest, LogEntry, ShardAppend
 from tests.sim.loop import SimulatedLoop, run
 from tests.sim.named_crash_points import CRASH_POINTS, CrashPoints, PowerCut, name_of_message, unlisted
 
@@ -64,9 +65,9 @@ def test_unlisted_crash_point_is_reported() -> None:
 
 
 def test_message_names_distinguish_entries_and_forwarding() -> None:
-    append = replication_pb2.AppendRequest()
+    append = AppendRequest()
     assert name_of_message(append, forwarded=False) == "Append"
-    append.appends.add().entries.add(term=1)
+    append.appends.append(ShardAppend(entries=[LogEntry(term=1)]))
     assert name_of_message(append, forwarded=False) == "Append of entries"
     assert name_of_message(kv_pb2.PutRequest(), forwarded=True) == "forwarded Put"
 

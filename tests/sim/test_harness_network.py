@@ -7,11 +7,10 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from google.protobuf.message import Message
 
 from kvapi.v1.election_pb2 import TimeoutNowRequest, TimeoutNowResponse
-from kvapi.v1.failure_detection_pb2 import HeartbeatRequest, HeartbeatResponse
 from kvapi.v1.replication_pb2 import InstallSnapshotRequest, InstallSnapshotResponse
+from kvnode.codec.messages import HeartbeatRequest, HeartbeatResponse
 from kvnode.errors import OutcomeUnknown
 from kvnode.peer.transport import PeerUnreachable
 from tests.sim.loop import Group, SimulatedLoop, run
@@ -30,7 +29,7 @@ class Peer:
         self.group.run(network.register, name, self.handle, self.install)
         self.endpoint: Endpoint = network.endpoint(name)
 
-    async def handle(self, request: Any) -> Message:
+    async def handle(self, request: Any) -> Any:
         self.requests.append(request)
         try:
             await asyncio.sleep(self.work_s)

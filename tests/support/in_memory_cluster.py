@@ -12,6 +12,7 @@ from kvnode.config.settings import Cluster, Config, Replication
 from kvnode.config.settings import Node as NodeConfig
 from kvnode.environment import Environment
 from kvnode.node import Node
+from kvnode.peer.rpcs import deserializer_of, serializer_of
 from kvnode.peer.transport import PeerUnreachable, PostsByCall
 from kvnode.runtime.request_context import RequestContext
 from tests.sim.disk import SimulatedDisk
@@ -123,7 +124,7 @@ class InMemoryCluster:
 
 def copied(message: Any) -> Any:
     """Return a copy of `message` made by serializing and parsing it."""
-    return type(message).FromString(message.SerializeToString())
+    return deserializer_of(type(message))(serializer_of(type(message))(message))
 
 
 def _fail(error: BaseException) -> None:

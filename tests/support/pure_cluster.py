@@ -14,7 +14,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from kvapi.v1 import failure_detection_pb2, replication_pb2
+from kvapi.v1 import replication_pb2
+from kvnode.codec.messages import ShardAck
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.core import RaftSettings
 from kvnode.protocol.raft.messages import OutgoingResponse
@@ -456,7 +457,7 @@ class PureCluster:
         ack = None
         if lead is not None:
             accepted = node.replica.on_heartbeat(source, lead, echo, now)
-            ack = failure_detection_pb2.ShardAck(shard=SHARD, term=node.replica.raft.term, accepted=accepted)
+            ack = ShardAck(shard=SHARD, term=node.replica.raft.term, accepted=accepted)
         self._send(node.name, source, "heartbeat!", (ack, round_, now, sent_at), request.incarnation)
 
     def _on_heartbeat_answer(

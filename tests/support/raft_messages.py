@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 
 from kvapi.v1 import replication_pb2
+from kvnode.codec.messages import LogEntry, ShardAppend
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.protocol.raft.core import Raft, RaftSettings
 from kvnode.protocol.raft.log import RaftLog
@@ -26,9 +27,7 @@ def follower(commit: int = 2, leader: str = "") -> Raft:
 
 def append(
     previous: tuple[int, int], *terms: int, term: int = 3, kind: int = 1, data: bytes = DATA
-) -> replication_pb2.ShardAppend:
+) -> ShardAppend:
     """Return an append of entries with these terms after `previous`, an (index, term) pair."""
-    entries = [replication_pb2.LogEntry(term=entry_term, kind=kind, data=data) for entry_term in terms]
-    return replication_pb2.ShardAppend(
-        term=term, previous_index=previous[0], previous_term=previous[1], entries=entries
-    )
+    entries = [LogEntry(term=entry_term, kind=kind, data=data) for entry_term in terms]
+    return ShardAppend(term=term, previous_index=previous[0], previous_term=previous[1], entries=entries)

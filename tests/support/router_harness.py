@@ -8,7 +8,8 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
-from kvapi.v1 import election_pb2, failure_detection_pb2, replication_pb2
+from kvapi.v1 import election_pb2, replication_pb2
+from kvnode.codec.messages import ShardAck, ShardAppendResult
 from kvnode.observability.wal_timings import WalTimings
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.core import RaftSettings
@@ -188,7 +189,7 @@ class RouterHarness:
         append = leader.next_append(raft, to, self.loop.time())
         if append is not None:
             last = append.previous_index + len(append.entries)
-            result = replication_pb2.ShardAppendResult(term=append.term, success=True, index=last)
+            result = ShardAppendResult(term=append.term, success=True, index=last)
             self.replicas[shard].on_append_result(to, result, self.loop.time())
             self.driver.wake(shard)
 
@@ -209,7 +210,7 @@ class RouterHarness:
             if not replica.is_leader:
                 continue
             leader.on_round_started(replica.raft, self._round)
-            ack = failure_detection_pb2.ShardAck(term=replica.raft.term, accepted=True)
+            ack = ShardAck(term=replica.raft.term, accepted=True)
             if self.answers_rounds:
                 replica.raft.on_heartbeat_ack("2", ack, self._round, now, now)
                 self.driver.wake(shard)

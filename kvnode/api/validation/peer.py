@@ -11,11 +11,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from kvapi.v1 import election_pb2, failure_detection_pb2, members_pb2, replication_pb2, two_phase_commit_pb2
+from kvapi.v1 import election_pb2, members_pb2, replication_pb2, two_phase_commit_pb2
 from kvcommon.addresses import InvalidAddress, host_and_port
 from kvnode import limits
 from kvnode.api.validation import kv, lease, txn
+from kvnode.codec.messages import AppendRequest, AppendResponse, HeartbeatRequest, HeartbeatResponse
 from kvnode.errors import InvalidRequest, StaleShardMap
+from kvnode.peer.header import header_of
 from kvnode.protocol.placement.cluster_map import validate_map
 from kvnode.protocol.raft import validation
 from kvnode.protocol.raft.validation import NUMBER_MAX
@@ -35,9 +37,9 @@ class PeerValidator:
         self._map = shard_map
         self._replicas = replicas
         self._requests: dict[type, Callable[[Any], None]] = {
-            failure_detection_pb2.HeartbeatRequest: self._heartbeat,
+            HeartbeatRequest: self._heartbeat,
             election_pb2.RequestVoteRequest: self._vote,
-            replication_pb2.AppendRequest: self._append,
+            AppendRequest: self._append,
             replication_pb2.InstallSnapshotRequest: self._snapshot,
             replication_pb2.ReplicateEventualRequest: self._eventual,
             two_phase_commit_pb2.PrepareRequest: self._prepare,
@@ -49,11 +51,11 @@ class PeerValidator:
             members_pb2.ChangeRequest: self._change,
         }
         self._responses: dict[type, Callable[[Any], None]] = {
-            failure_detection_pb2.HeartbeatResponse: self._heartbeat_response,
+            HeartbeatResponse: self._heartbeat_response,
             election_pb2.RequestVoteResponse: lambda response: self._check_term(
                 "term", response.shard, response.term
             ),
-            replication_pb2.AppendResponse: self._append_response,
+            AppendResponse: self._append_response,
             replication_pb2.ReplicateEventualResponse: self._eventual_response,
             members_pb2.JoinResponse: self._introduction,
         }
@@ -89,20 +91,20 @@ class PeerValidator:
                 "range",
             )
 
-    def _heartbeat(self, request: failure_detection_pb2.HeartbeatRequest) -> None:
-        sender = request.message.from_node
+    def _heartbeat(self, request: HeartbeatRequest) -> None:
+        sender = header_of(request).from_node
         if request.lives and request.address:
             _check_address("address", request.address)
-        for number, lead in enumerate(request.leads[:]):
+        for number, lead in enumerate(request.leads):
             replica = self._replicas.get(lead.shard)
             if replica is not None and (
                 problem := validation.validate_leader(replica.raft, sender, lead.term)
             ):
                 raise InvalidRequest(f"leads[{number}].term", problem)
 
-    def _append(self, request: replication_pb2.AppendRequest) -> None:
-        sender = request.message.from_node
-        for number, append in enumerate(request.appends[:]):
+    def _append(self, request: AppendRequest) -> None:
+        sender = header_of(request).from_node
+        for number, append in enumerate(request.appends):
             replica = self._replicas.get(append.shard)
             if replica is None:
                 self._check_shard(append.shard)
@@ -125,18 +127,18 @@ class PeerValidator:
                 f"term {request.last_term}",
             )
 
-    def _heartbeat_response(self, response: failure_detection_pb2.HeartbeatResponse) -> None:
+    def _heartbeat_response(self, response: HeartbeatResponse) -> None:
         if response.lives and response.address:
             _check_address("address", response.address)
-        for number, ack in enumerate(response.acks[:]):
+        for number, ack in enumerate(response.acks):
             replica = self._replicas.get(ack.shard)
             if replica is not None and (problem := validation.validate_term(replica.raft, ack.term)):
                 raise InvalidRequest(f"acks[{number}].term", problem)
-        if response.HasField("map") and (problem := validate_map(response.map, self._map.shards)):
+        if response.map is not None and (problem := validate_map(response.map, self._map.shards)):
             raise InvalidRequest("map", problem)
 
-    def _append_response(self, response: replication_pb2.AppendResponse) -> None:
-        for number, result in enumerate(response.results[:]):
+    def _append_response(self, response: AppendResponse) -> None:
+        for number, result in enumerate(response.results):
             replica = self._replicas.get(result.shard)
             if replica is None:
                 self._check_response_shard(f"results[{number}]", result.shard)

@@ -15,7 +15,8 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from kvapi.v1.failure_detection_pb2 import HeartbeatRequest, HeartbeatResponse
+from kvapi.v1.message_pb2 import Message
+from kvnode.codec.messages import HeartbeatRequest, HeartbeatResponse
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.types import NodeName, Seconds
 
@@ -73,13 +74,15 @@ class Reachability:
         request.called_address = self.links[peer].other_address
         request.avoids_leading = self.avoids_leading
 
-    def on_request(self, request: HeartbeatRequest, response: HeartbeatResponse, now: Seconds) -> None:
+    def on_request(
+        self, header: Message, request: HeartbeatRequest, response: HeartbeatResponse, now: Seconds
+    ) -> None:
         """Record a peer's heartbeat, and report in `response` if this node cannot call the peer."""
-        peer = request.message.from_node
+        peer = header.from_node
         link = self.links.get(peer)
         if link is None:
             return
-        self._on_heard(link, request.message.from_incarnation, request.address)
+        self._on_heard(link, header.from_incarnation, request.address)
         if link.is_failing and (link.one_way_since == inf or now - link.called_at > self.patience):
             link.one_way_since = now
         link.called_at = now
@@ -93,10 +96,12 @@ class Reachability:
                 name for name, other in self.links.items() if not other.is_failing
             )
 
-    def on_response(self, peer: NodeName, response: HeartbeatResponse, sent_at: Seconds) -> None:
+    def on_response(
+        self, peer: NodeName, incarnation: int, response: HeartbeatResponse, sent_at: Seconds
+    ) -> None:
         """Record the answer to the heartbeat that was sent at `sent_at`."""
         link = self.links[peer]
-        self._on_heard(link, response.message.from_incarnation, response.address)
+        self._on_heard(link, incarnation, response.address)
         link.answered_at = sent_at
         link.is_failing = False
         link.one_way_since = inf

@@ -21,7 +21,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from kvapi.v1 import election_pb2, failure_detection_pb2, replication_pb2
+from kvapi.v1 import election_pb2
+from kvnode.codec.messages import ShardAck, ShardAppend, ShardAppendResult, ShardHeartbeat
 from kvnode.invariant import InvariantViolated, invariant
 from kvnode.protocol.raft import candidate, follower, leader, leader_history
 from kvnode.protocol.raft.configuration import Configuration, Configurations
@@ -102,6 +103,8 @@ class Raft:
         """The configuration in effect, which is the last one in the log."""
         self.voters = self.configuration.electorate
         """All voters, including the outgoing ones of a joint configuration."""
+        self.sides = self.configuration.sides
+        """The groups of voters that each need their own majority."""
         self.settings = settings
         self.rng = rng
         self.term_start = term_start
@@ -350,32 +353,26 @@ class Raft:
             candidate.become_candidate(self, now, transfer=True)
         return campaigns
 
-    def on_append(
-        self, sender: NodeName, append: replication_pb2.ShardAppend, token: object, now: Seconds
-    ) -> None:
+    def on_append(self, sender: NodeName, append: ShardAppend, token: object, now: Seconds) -> None:
         """Handle an AppendEntries request."""
         if append.term < self.term:
             # Omit the index, because this rejection says nothing about the logs. By the time it arrives, its
             # receiver may be leader again in the very term that it carries.
             self.out_answers.append(
-                OutgoingResponse(token, replication_pb2.ShardAppendResult(shard=self.shard, term=self.term))
+                OutgoingResponse(token, ShardAppendResult(shard=self.shard, term=self.term))
             )
             return
         self._follow(sender, append.term, now)
         follower.on_append(self, append, token)
 
-    def on_append_result(
-        self, sender: NodeName, result: replication_pb2.ShardAppendResult, now: Seconds
-    ) -> None:
+    def on_append_result(self, sender: NodeName, result: ShardAppendResult, now: Seconds) -> None:
         """Handle an AppendEntries response."""
         if result.term > self.term:
             self.become_follower(result.term, "", now)
         elif self.role is Role.LEADER and result.term == self.term and sender in self.progress:
             leader.on_append_result(self, sender, result, now)
 
-    def on_heartbeat(
-        self, sender: NodeName, lead: failure_detection_pb2.ShardHeartbeat, now: Seconds
-    ) -> bool:
+    def on_heartbeat(self, sender: NodeName, lead: ShardHeartbeat, now: Seconds) -> bool:
         """Handle a leader's heartbeat.
 
         Return True if this replica follows that leader and the term is durable.
@@ -390,7 +387,7 @@ class Raft:
     def on_heartbeat_ack(
         self,
         sender: NodeName,
-        ack: failure_detection_pb2.ShardAck,
+        ack: ShardAck,
         round_: int,
         sent_at: Seconds,
         now: Seconds,
@@ -442,6 +439,7 @@ class Raft:
     def _on_configured(self) -> None:
         self.configuration = self.configurations.last
         self.voters = self.configuration.electorate
+        self.sides = self.configuration.sides
 
     def _follow(self, sender: NodeName, term: Term, now: Seconds) -> None:
         if term == self.term and (self.role is Role.LEADER or self.leader not in ("", sender)):

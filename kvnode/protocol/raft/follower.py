@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvapi.v1 import replication_pb2
+from kvnode.codec.messages import ShardAppend, ShardAppendResult
 from kvnode.protocol.raft.messages import OutgoingResponse
 from kvnode.types import Entry, Index, NodeName, Seconds
 
@@ -12,16 +12,14 @@ if TYPE_CHECKING:
     from kvnode.protocol.raft.core import Raft
 
 
-def on_append(r: Raft, append: replication_pb2.ShardAppend, token: object) -> None:
+def on_append(r: Raft, append: ShardAppend, token: object) -> None:
     """Handle AppendEntries by receiver rules 2 to 5 of figure 3.1.
 
     The response is sent once the entries are durable.
     """
     previous = append.previous_index
     log = r.log
-    result = replication_pb2.ShardAppendResult()
-    result.shard = r.shard
-    result.term = r.term
+    result = ShardAppendResult(shard=r.shard, term=r.term)
     # Entries up to the offset are committed, so they match the log of any leader (Leader Completeness,
     # section 3.6.3).
     skip = max(0, log.offset - previous)
@@ -42,7 +40,7 @@ def on_append(r: Raft, append: replication_pb2.ShardAppend, token: object) -> No
     r.out_answers.append(OutgoingResponse(token, result))
 
 
-def _adopt(r: Raft, previous: Index, append: replication_pb2.ShardAppend, skip: int) -> None:
+def _adopt(r: Raft, previous: Index, append: ShardAppend, skip: int) -> None:
     """Apply rules 3 and 4.
 
     Only a conflicting entry truncates the log, so a delayed, shorter append is harmless.
@@ -55,7 +53,7 @@ def _adopt(r: Raft, previous: Index, append: replication_pb2.ShardAppend, skip: 
             if log.term(index) == incoming[position].term:
                 continue
             r.truncate(index)
-        rest: list[replication_pb2.LogEntry] = incoming[position:]
+        rest = incoming[position:]
         r.append([Entry(index + i, e.term, e.kind, e.data) for i, e in enumerate(rest)])
         return
 

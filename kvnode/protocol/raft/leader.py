@@ -10,11 +10,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from kvapi.v1 import election_pb2, replication_pb2
+from kvapi.v1 import election_pb2
+from kvnode.codec.messages import LogEntry, ShardAppend, ShardAppendResult
 from kvnode.invariant import invariant
 from kvnode.protocol.raft import leader_history
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION
-from kvnode.protocol.raft.encoding import shard_append
 from kvnode.protocol.raft.messages import OutgoingRequest
 from kvnode.protocol.raft.progress import Mode, Progress
 from kvnode.protocol.raft.quorum import reached_by_majority
@@ -43,16 +43,17 @@ class ReadReady:
         self.index = index
 
 
-@dataclass(slots=True)
 class PendingRead:
     """A strong read that waits for a heartbeat round that starts after its arrival."""
 
-    token: Any
-    index: Index | None
-    """The commit index on arrival, or None if no entry of this term was committed yet (section 6.4, step 1).
-    """
-    round: int | None = None
-    """The first heartbeat round that started after the read arrived, or None if none has started."""
+    __slots__ = ("index", "round", "token")
+
+    def __init__(self, token: Any, index: Index | None) -> None:
+        self.token = token
+        self.index = index
+        """The commit index on arrival, or None if this term had no committed entry (section 6.4, step 1)."""
+        self.round: int | None = None
+        """The first heartbeat round that started after the read arrived, or None if none has started."""
 
 
 @dataclass(slots=True)
@@ -151,13 +152,15 @@ def quorum_value(r: Raft, own: T, by: Callable[[Progress], T]) -> T:
     Learners do not count.
     """
     progress = r.progress
-    return min(
-        reached_by_majority([own if name == r.me else by(progress[name]) for name in side])
-        for side in r.configuration.sides
-    )
+    lowest: T | None = None
+    for side in r.sides:
+        reached = reached_by_majority([own if name == r.me else by(progress[name]) for name in side])
+        if lowest is None or reached < lowest:
+            lowest = reached
+    return own if lowest is None else lowest
 
 
-def next_append(r: Raft, peer: NodeName, now: Seconds) -> replication_pb2.ShardAppend | None:
+def next_append(r: Raft, peer: NodeName, now: Seconds) -> ShardAppend | None:
     """Return the next append for a peer whose pipeline has capacity, or None if there is nothing to send."""
     progress = r.progress.get(peer)
     if progress is None or progress.mode is Mode.SNAPSHOT:
@@ -185,7 +188,14 @@ def next_append(r: Raft, peer: NodeName, now: Seconds) -> replication_pb2.ShardA
     ):
         return None
     previous = progress.next - 1
-    append = shard_append(r.shard, r.term, previous, r.log.term(previous) or 0, r.commit, entries)
+    append = ShardAppend(
+        shard=r.shard,
+        term=r.term,
+        previous_index=previous,
+        previous_term=r.log.term(previous) or 0,
+        commit=r.commit,
+        entries=[LogEntry(term=entry.term, kind=entry.kind, data=entry.data) for entry in entries],
+    )
     progress.commit_sent = r.commit
     if r.commit_broadcast_at is not None and all(
         other.commit_sent == r.commit for other in r.progress.values()
@@ -217,9 +227,7 @@ def _probe_later(r: Raft, progress: Progress, retry_at: Seconds) -> None:
     r.deadline = min(r.deadline, retry_at)
 
 
-def on_append_result(
-    r: Raft, peer: NodeName, result: replication_pb2.ShardAppendResult, now: Seconds
-) -> None:
+def on_append_result(r: Raft, peer: NodeName, result: ShardAppendResult, now: Seconds) -> None:
     """Handle an AppendEntries response by the leader's rules of figure 3.1."""
     progress = r.progress[peer]
     progress.applied = max(progress.applied, result.applied)
@@ -326,9 +334,14 @@ def on_read(r: Raft, token: object, now: Seconds) -> None:
         r.out_reads.append(ReadReady(token, r.commit))
         return
     r.reads.append(PendingRead(token, r.commit if has_committed_in_term(r) else None))
-    r.round_wanted = True
-    if r.voters == (r.me,):
+    if _is_only_voter(r):
         release_reads(r)
+    else:
+        r.round_wanted = True
+
+
+def _is_only_voter(r: Raft) -> bool:
+    return len(r.voters) == 1 and r.voters[0] == r.me
 
 
 def on_round_started(r: Raft, round_: int) -> None:
@@ -357,7 +370,7 @@ def release_reads(r: Raft) -> None:
     """Release, in order of arrival, the reads whose heartbeat round a majority has acknowledged."""
     if not r.reads or not has_committed_in_term(r):
         return
-    is_alone = r.voters == (r.me,)
+    is_alone = _is_only_voter(r)
     confirmed = quorum_value(r, 1 << 62, lambda progress: progress.acked_round)
     released = 0
     for read in r.reads:

@@ -1,4 +1,4 @@
-"""Envelopes that pair an outgoing Raft message with its destination. The messages are protobufs."""
+"""Envelopes that pair an outgoing Raft message with its destination."""
 
 from __future__ import annotations
 

@@ -36,6 +36,8 @@ class Progress:
     """In SNAPSHOT mode, the last index of the snapshot in flight. The log keeps the entries after it."""
     commit_sent: Index = 0
     """The commit index that the last append carried."""
+    heartbeat_commit: Index = 0
+    """The commit index up to which the last heartbeat let the follower commit."""
     acked_round: int = 0
     """The latest heartbeat round that the follower acknowledged in this term."""
     acked_at: Seconds = float("-inf")
@@ -46,6 +48,10 @@ class Progress:
     """If set, a new commit index is sent to this follower at once instead of waiting for the next append."""
     context: Any = None
     """Data that the layer above keeps about this follower. Raft never reads it."""
+
+    def lacks_commit(self, commit: Index) -> bool:
+        """Return True if a heartbeat would let the follower commit more than any message sent so far."""
+        return max(self.commit_sent, self.heartbeat_commit) < min(commit, self.match)
 
     def probe(self, next_index: Index) -> None:
         """Switch to PROBE mode, starting at `next_index`."""

@@ -13,6 +13,7 @@ from google.protobuf.message import DecodeError
 
 from kvapi.v1 import replication_pb2
 from kvnode.codec import kv
+from kvnode.codec.messages import ShardAppend
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION
 from kvnode.protocol.raft.core import Raft
 from kvnode.protocol.raft.role import ENTRY_COMMAND, Role
@@ -43,14 +44,12 @@ def validate_leader(r: Raft, sender: NodeName, term: Term) -> str | None:
     return validate_term(r, term)
 
 
-def validate_append(r: Raft, append: replication_pb2.ShardAppend) -> str | None:
+def validate_append(r: Raft, append: ShardAppend) -> str | None:
     """Return the reason why no correct leader can send this append, or None if it is valid."""
-    # Read each field only once, because this runs for every entry on every follower.
     term = append.term
     before = append.previous_term
     previous = append.previous_index
-    # Copy to a list, because iterating over a repeated field ends with an exception, which is slow.
-    entries: list[replication_pb2.LogEntry] = append.entries[:]
+    entries = append.entries
     if max(previous + len(entries), append.commit) > NUMBER_MAX or before > term or (previous and not before):
         return (
             f"impossible append in term {term}: previous_index={previous}, previous_term={before}, "
@@ -58,7 +57,7 @@ def validate_append(r: Raft, append: replication_pb2.ShardAppend) -> str | None:
         )
     terms: list[Term] = []
     for entry in entries:
-        entry_term: Term = entry.term
+        entry_term = entry.term
         if not before <= entry_term <= term or not entry_term:
             at = previous + len(terms) + 1
             return (

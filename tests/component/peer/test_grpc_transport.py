@@ -19,6 +19,7 @@ from kvapi.v1 import failure_detection_pb2_grpc as fd_grpc
 from kvapi.v1 import kv_pb2, kv_pb2_grpc, members_pb2, replication_pb2, replication_pb2_grpc
 from kvclient.errors import KvError, Unavailable
 from kvcommon.transport import TRANSPORTS
+from kvnode.codec.messages import HeartbeatRequest
 from kvnode.errors import NotLeader
 from kvnode.grpc_status import abort
 from kvnode.observability.rpc import HOPS
@@ -125,7 +126,7 @@ async def test_unary_stream_snapshot_and_forward_calls_reach_the_peer(pair: tupl
     async with running_peer(pair) as (remote, transport):
         assert (await transport.call("n2", fd.ProbeRequest(target="n3"), 60)).incarnation == 7
         rounds = await asyncio.gather(
-            *(transport.call("n2", fd.HeartbeatRequest(round=n), 60) for n in range(50))
+            *(transport.call("n2", HeartbeatRequest(round=n), 60) for n in range(50))
         )
         assert [answer.round for answer in rounds] == list(range(50))
         parts = Pacer(float, int, 1).on_loop(
@@ -154,7 +155,7 @@ async def test_blocked_calls_do_not_delay_other_calls() -> None:
 
 async def test_peer_error_is_raised_with_its_type_and_metadata(pair: tuple[str, str]) -> None:
     async with running_peer(pair) as (_, transport):
-        for request in (fd.ProbeRequest(), fd.HeartbeatRequest(address="refused")):
+        for request in (fd.ProbeRequest(), HeartbeatRequest(address="refused")):
             with pytest.raises(NotLeader) as caught:
                 await transport.call("n2", request, 60)
             assert caught.value.metadata["leader"] == "n3"
@@ -164,7 +165,7 @@ async def test_closed_port_is_reported_as_refused(pair: tuple[str, str]) -> None
     """The caller then knows that the request was never delivered."""
     async with running_peer(pair) as (remote, transport):
         await remote.server.stop(None)
-        for request in (fd.ProbeRequest(target="n3"), fd.HeartbeatRequest(round=1)):
+        for request in (fd.ProbeRequest(target="n3"), HeartbeatRequest(round=1)):
             with pytest.raises(PeerUnreachable) as caught:
                 await transport.call("n2", request, 5)
             assert (caught.value.refused, caught.value.lost) == (True, False)
@@ -191,7 +192,7 @@ async def test_requests_to_a_dead_peer_leave_no_cyclic_garbage() -> None:
         try:
             for number in range(3):
                 Posts().post(
-                    "n2", fd.HeartbeatRequest(round=number), 5, lambda error: errors.put_nowait(type(error))
+                    "n2", HeartbeatRequest(round=number), 5, lambda error: errors.put_nowait(type(error))
                 )
                 assert await errors.get() is PeerUnreachable
             without_collection = count()
@@ -204,10 +205,10 @@ async def test_requests_to_a_dead_peer_leave_no_cyclic_garbage() -> None:
 
 async def test_call_is_lost_when_peer_dies_and_transport_reconnects(pair: tuple[str, str]) -> None:
     async with running_peer(pair) as (remote, transport):
-        await transport.call("n2", fd.HeartbeatRequest(round=1), 60)
+        await transport.call("n2", HeartbeatRequest(round=1), 60)
         remote.peer.is_silent = True
         remote.peer.called.clear()
-        unanswered = asyncio.ensure_future(transport.call("n2", fd.HeartbeatRequest(round=2), 60))
+        unanswered = asyncio.ensure_future(transport.call("n2", HeartbeatRequest(round=2), 60))
         await remote.peer.called.wait()
         await remote.server.stop(None)
         with pytest.raises(PeerUnreachable) as caught:
@@ -218,7 +219,7 @@ async def test_call_is_lost_when_peer_dies_and_transport_reconnects(pair: tuple[
         async with asyncio.timeout(60):
             while True:
                 try:
-                    assert (await transport.call("n2", fd.HeartbeatRequest(round=3), 60)).round == 3
+                    assert (await transport.call("n2", HeartbeatRequest(round=3), 60)).round == 3
                     break
                 except PeerUnreachable:
                     await asyncio.sleep(0.01)
@@ -256,13 +257,13 @@ async def test_stream_timeout_closes_the_connection(pair: tuple[str, str]) -> No
         in_flight = asyncio.ensure_future(transport.call("n2", fd.ProbeRequest(target="n3"), 30))
         await remote.peer.called.wait()
         with pytest.raises(PeerUnreachable) as caught:
-            await transport.call("n2", fd.HeartbeatRequest(round=1), 0.1)
+            await transport.call("n2", HeartbeatRequest(round=1), 0.1)
         assert not caught.value.refused
         with pytest.raises(PeerUnreachable) as caught:
             await in_flight
         assert (caught.value.refused, caught.value.lost) == (False, True)
         remote.peer.is_silent = False
-        assert (await transport.call("n2", fd.HeartbeatRequest(round=2), 60)).round == 2
+        assert (await transport.call("n2", HeartbeatRequest(round=2), 60)).round == 2
 
 
 async def test_cancelled_call_leaves_the_connection_usable(pair: tuple[str, str]) -> None:
@@ -289,7 +290,7 @@ async def test_timed_out_call_is_neither_refused_nor_lost(pair: tuple[str, str])
 async def test_peer_without_an_address_is_unreachable(pair: tuple[str, str]) -> None:
     """Gossip may name nodes whose address this node does not know."""
     async with running_peer(pair) as (_, transport):
-        for request in (fd.ProbeRequest(), fd.HeartbeatRequest()):
+        for request in (fd.ProbeRequest(), HeartbeatRequest()):
             with pytest.raises(PeerUnreachable, match="n9"):
                 await transport.call("n9", request, 1)
         with pytest.raises(Unavailable, match="n9"):

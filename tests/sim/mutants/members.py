@@ -54,10 +54,10 @@ MUTANTS = (
         (
             Change(
                 LEADER,
-                "    progress = r.progress\n    return min(\n",
+                "    progress = r.progress\n    lowest: T | None = None\n",
                 "    progress = r.progress\n"
                 "    return reached_by_majority([own, *(by(peer) for peer in progress.values())])\n"
-                "    return min(\n",
+                "    lowest: T | None = None\n",
             ),
         ),
     ),

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from kvapi.v1 import election_pb2, failure_detection_pb2, fault_pb2, replication_pb2
+from kvapi.v1 import election_pb2, fault_pb2, message_pb2, replication_pb2
+from kvnode.codec.messages import AppendRequest, HeartbeatRequest
 from kvnode.errors import Unavailable
 from kvnode.faults.endpoint import FaultyEndpoint
 from kvnode.faults.links import KEEPALIVE_TIMEOUT, Links
@@ -47,6 +48,8 @@ def make_endpoint(
 
 def sent_by(sender: str, request: Any, number: int = 0) -> Any:
     """Set the sender and message id in the request's header and return the request."""
+    if request.message is None:
+        request.message = message_pb2.Message()
     request.message.from_node = sender
     request.message.id = number
     return request
@@ -57,15 +60,15 @@ def test_dropped_request_hangs_until_the_fault_ends() -> None:
 
     async def main(loop: SimulatedLoop) -> None:
         endpoint, handler, links = make_endpoint(loop, fault_pb2.LinkFault(peer="n2", direction=IN, loss=1))
-        lost = loop.create_task(endpoint.handle(sent_by("n2", replication_pb2.AppendRequest())))
-        assert await endpoint.handle(sent_by("n3", replication_pb2.AppendRequest())) == "answer"
+        lost = loop.create_task(endpoint.handle(sent_by("n2", AppendRequest())))
+        assert await endpoint.handle(sent_by("n3", AppendRequest())) == "answer"
         await asyncio.sleep(5)
         assert not lost.done()
         links.set({})
         with pytest.raises(Unavailable, match="n2"):
             await lost
         assert [request.message.from_node for request in handler.handled] == ["n3"]
-        assert await endpoint.handle(sent_by("n2", replication_pb2.AppendRequest())) == "answer"
+        assert await endpoint.handle(sent_by("n2", AppendRequest())) == "answer"
 
     run(main, 1)
 
@@ -75,7 +78,7 @@ def test_dropped_heartbeat_gets_no_error_when_the_fault_ends() -> None:
 
     async def main(loop: SimulatedLoop) -> None:
         endpoint, _, links = make_endpoint(loop, fault_pb2.LinkFault(direction=IN, loss=1))
-        lost = loop.create_task(endpoint.handle(sent_by("n2", failure_detection_pb2.HeartbeatRequest())))
+        lost = loop.create_task(endpoint.handle(sent_by("n2", HeartbeatRequest())))
         await asyncio.sleep(1)
         links.set({})
         await asyncio.sleep(KEEPALIVE_TIMEOUT - 2)
@@ -89,7 +92,7 @@ def test_abandoned_dropped_request_logs_no_unretrieved_exception() -> None:
 
     async def main(loop: SimulatedLoop) -> None:
         endpoint, _, _ = make_endpoint(loop, fault_pb2.LinkFault(loss=1))
-        task = loop.create_task(endpoint.handle(sent_by("n2", replication_pb2.AppendRequest())))
+        task = loop.create_task(endpoint.handle(sent_by("n2", AppendRequest())))
         await asyncio.sleep(KEEPALIVE_TIMEOUT + 1)
         assert task.done()
         del task
@@ -104,7 +107,7 @@ def test_outbound_fault_does_not_affect_incoming_requests() -> None:
 
     async def main(loop: SimulatedLoop) -> None:
         endpoint, _, _ = make_endpoint(loop, fault_pb2.LinkFault(direction=OUT, loss=1))
-        assert await endpoint.handle(sent_by("n2", replication_pb2.AppendRequest())) == "answer"
+        assert await endpoint.handle(sent_by("n2", AppendRequest())) == "answer"
 
     run(main, 1)
 
@@ -118,22 +121,14 @@ def test_delayed_requests_of_one_stream_keep_their_order() -> None:
         )
         tasks = []
         for number in range(100):
-            for request in (replication_pb2.AppendRequest(), election_pb2.RequestVoteRequest()):
+            for request in (AppendRequest(), election_pb2.RequestVoteRequest()):
                 tasks.append(loop.create_task(endpoint.handle(sent_by("n2", request, number))))
             await asyncio.sleep(0.001)
         links.set({})
-        tasks.append(loop.create_task(endpoint.handle(sent_by("n2", replication_pb2.AppendRequest(), 100))))
+        tasks.append(loop.create_task(endpoint.handle(sent_by("n2", AppendRequest(), 100))))
         await asyncio.gather(*tasks)
-        appends = [
-            request.message.id
-            for request in handler.handled
-            if isinstance(request, replication_pb2.AppendRequest)
-        ]
-        votes = [
-            request.message.id
-            for request in handler.handled
-            if not isinstance(request, replication_pb2.AppendRequest)
-        ]
+        appends = [request.message.id for request in handler.handled if isinstance(request, AppendRequest)]
+        votes = [request.message.id for request in handler.handled if not isinstance(request, AppendRequest)]
         assert appends == list(range(101))
         assert votes != sorted(votes)
 

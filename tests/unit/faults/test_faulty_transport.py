@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from kvapi.v1 import election_pb2, failure_detection_pb2, fault_pb2, kv_pb2, replication_pb2
+from kvapi.v1 import election_pb2, fault_pb2, kv_pb2, message_pb2, replication_pb2
+from kvnode.codec.messages import AppendRequest, HeartbeatRequest
 from kvnode.errors import Conflict
 from kvnode.faults.links import KEEPALIVE_TIMEOUT, Links, OrderedDelays
 from kvnode.faults.transport import FaultyTransport
@@ -71,8 +72,8 @@ def make_transport(
     return FaultyTransport(peers, links), peers, links
 
 
-def heartbeat(number: int = 0) -> failure_detection_pb2.HeartbeatRequest:
-    return failure_detection_pb2.HeartbeatRequest(round=number)
+def heartbeat(number: int = 0) -> HeartbeatRequest:
+    return HeartbeatRequest(round=number)
 
 
 CALLS: list[Any] = [
@@ -163,7 +164,7 @@ def test_delayed_call_is_sent_with_its_remaining_timeout() -> None:
     run(main, 1)
 
 
-@pytest.mark.parametrize("kind", [failure_detection_pb2.HeartbeatRequest, replication_pb2.AppendRequest])
+@pytest.mark.parametrize("kind", [HeartbeatRequest, AppendRequest])
 def test_jitter_keeps_the_order_of_a_stream(kind: Any) -> None:
     """Heartbeats and appends stay ordered. Vote requests are unary calls and may be reordered."""
 
@@ -174,8 +175,8 @@ def test_jitter_keeps_the_order_of_a_stream(kind: Any) -> None:
         tasks = []
         sent = []
         for number in range(200):
-            for request in (kind(), election_pb2.RequestVoteRequest()):
-                request.message.id = number
+            header = message_pb2.Message(id=number)
+            for request in (kind(message=header), election_pb2.RequestVoteRequest(message=header)):
                 sent.append(request)
                 tasks.append(loop.create_task(transport.call("n2", request, 5.0)))
             await asyncio.sleep(0.001)

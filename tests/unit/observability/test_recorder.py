@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 from opentelemetry.context import Context, attach, detach
 
-from kvapi.v1 import kv_pb2, replication_pb2
+from kvapi.v1 import kv_pb2
+from kvnode.codec.messages import AppendTiming
 from kvnode.config.settings import Tracing as Settings
 from kvnode.observability.child_span import ChildSpan
 from kvnode.observability.recorder import SPANS_AFTER_S, SPANS_AT_ONCE, WINDOW
@@ -177,9 +178,7 @@ def test_write_has_spans_for_its_stages_followers_and_wal_batch() -> None:
     times.on_written(write)
     for peer in ("n2", "n3"):
         harness.now += 1
-        timing = replication_pb2.AppendTiming(
-            total_us=600_000, wal_queue_us=1, wal_write_us=500_000, fsync_us=400_000
-        )
+        timing = AppendTiming(total_us=600_000, wal_queue_us=1, wal_write_us=500_000, fsync_us=400_000)
         times.on_append(shard, peer, index, harness.now - 1, timing)
         times.on_commit(shard, index, peer)
     times.on_apply(shard, index)

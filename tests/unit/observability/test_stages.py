@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvapi.v1 import replication_pb2
+from kvnode.codec.messages import AppendTiming
 from kvnode.observability.stages import (
     APPLY,
     QUORUM,
@@ -205,7 +205,7 @@ def test_first_commit_of_an_index_is_kept(clock: ManualClock) -> None:
 
 
 def test_appends_of_returns_the_followers_that_acknowledged_the_index(clock: ManualClock) -> None:
-    timing = replication_pb2.AppendTiming(total_us=900, fsync_us=700)
+    timing = AppendTiming(total_us=900, fsync_us=700)
     clock.at(2).on_append(SHARD, "n2", 8, 1.0, timing)
     clock.at(3).on_append(SHARD, "n3", 6, 1.0, timing)
     (found,) = clock.times.appends_of(SHARD, INDEX).items()

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from kvapi.v1 import failure_detection_pb2, message_pb2, replication_pb2
+from kvapi.v1 import message_pb2, replication_pb2
+from kvnode.codec.messages import AppendRequest, HeartbeatRequest, LogEntry, ShardAppend, ShardAppendResult
 from kvnode.errors import InvalidRequest
 from kvnode.observability.wal_timings import WalTimings
 from kvnode.peer.fast_handler import REJECTION_LOG_INTERVAL
@@ -24,15 +25,13 @@ def _reject(_: Any) -> None:
 async def test_rejections_are_logged_at_most_once_per_interval_per_peer() -> None:
     """A faulty peer keeps resending the same invalid message."""
     clock = SimpleNamespace(now=0.0)
-    driver: Any = SimpleNamespace(loop=SimpleNamespace(time=lambda: clock.now))
+    driver: Any = SimpleNamespace(time=lambda: clock.now)
     stub: Any = SimpleNamespace(check=lambda _: None, on_heartbeat=None, on_probe=None)
     handler = PeerHandler(driver, {}, stub, stub, stub, stub, stub, {}, _reject)
 
     async def send(sender: str) -> None:
         with pytest.raises(InvalidRequest):
-            await handler.handle(
-                failure_detection_pb2.HeartbeatRequest(message=message_pb2.Message(from_node=sender))
-            )
+            await handler.handle(HeartbeatRequest(message=message_pb2.Message(from_node=sender)))
 
     with capture_logs() as logs:
         for sender in ("n3", "n3", "n4"):
@@ -59,17 +58,18 @@ async def timing_of_append(
 
     def on_append(sender: str, append: Any, collector: Any, now: float) -> None:
         clock.now = answered
-        collector.set_result(replication_pb2.ShardAppendResult(success=True))
+        collector.set_result(ShardAppendResult(success=True))
 
-    driver: Any = SimpleNamespace(loop=asyncio.get_running_loop(), wake=lambda shard: None)
+    driver: Any = SimpleNamespace(loop=asyncio.get_running_loop(), time=lambda: 0.0, wake=lambda shard: None)
     stub: Any = SimpleNamespace(
         check=lambda _: None, add_header=lambda _, it: it, on_heartbeat=None, on_probe=None
     )
     replicas: Any = {0: SimpleNamespace(on_append=on_append, shard=0)}
     handler = PeerHandler(driver, replicas, stub, stub, stub, stub, times, {}, lambda request: None)
-    append = replication_pb2.ShardAppend(shard=0, previous_index=4, entries=[replication_pb2.LogEntry()])
-    response = await handler.handle(replication_pb2.AppendRequest(appends=[append]))
-    return {field.name: value for field, value in response.timing.ListFields()}
+    append = ShardAppend(shard=0, previous_index=4, entries=[LogEntry()])
+    response = await handler.handle(AppendRequest(appends=[append]))
+    timing = replication_pb2.AppendTiming.FromString(response.timing.encode())
+    return {field.name: value for field, value in timing.ListFields()}
 
 
 @pytest.mark.interpreted

@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
-from kvapi.v1 import election_pb2, failure_detection_pb2, members_pb2, message_pb2, replication_pb2
+from kvapi.v1 import election_pb2, members_pb2, message_pb2, replication_pb2
 from kvnode import cluster_version
+from kvnode.codec.messages import AppendRequest, HeartbeatRequest, HeartbeatResponse
 from kvnode.errors import InvalidRequest, StaleDataDir, Unavailable, WrongCluster
 from kvnode.peer.header import PeerHeaders
 from kvnode.protocol.placement.cluster_map import ClusterMap, InitialMember, initial_map, successor
@@ -44,7 +45,7 @@ def make_headers(me: str = "a", cluster_map: ClusterMap = MAP, **fields: Any) ->
 
 def message_from_b(request: Any = None, **changes: Any) -> Any:
     """Return a message from b to a, with `changes` applied to its header."""
-    message = make_headers("b").add_header("a", request or replication_pb2.AppendRequest())
+    message = make_headers("b").add_header("a", request or AppendRequest())
     for name, value in changes.items():
         setattr(message.message, name, value)
     return message
@@ -78,7 +79,7 @@ def test_message_from_a_member_is_accepted() -> None:
 @pytest.mark.parametrize(
     ("message", "kind"),
     [
-        (failure_detection_pb2.HeartbeatRequest(), message_pb2.MESSAGE_TYPE_HEARTBEAT),
+        (HeartbeatRequest(), message_pb2.MESSAGE_TYPE_HEARTBEAT),
         (election_pb2.RequestVoteRequest(), message_pb2.MESSAGE_TYPE_ELECTION),
         (replication_pb2.ReadIndexRequest(), message_pb2.MESSAGE_TYPE_CONTROL),
         (replication_pb2.ReplicateEventualRequest(), message_pb2.MESSAGE_TYPE_DATA),
@@ -109,6 +110,11 @@ def test_message_with_a_foreign_header_is_rejected_with_the_reason(
         make_headers().check(message_from_b(**changes))
 
 
+def test_generated_message_without_a_header_is_rejected() -> None:
+    with pytest.raises(WrongCluster, match="an unnamed node"):
+        make_headers().check(AppendRequest())
+
+
 def test_member_with_a_new_data_directory_is_rejected() -> None:
     """The member may have voted before it lost its disk, so the new directory counts as another node."""
     with pytest.raises(WrongCluster, match="lost its disk"):
@@ -129,7 +135,7 @@ def test_rejected_message_updates_neither_clock_nor_incarnations() -> None:
     saved: list[bool] = []
     receiver = make_headers(incarnations=IncarnationTracker({}, lambda: saved.append(True)))
     receiver.observe = lambda stamp: bool(seen.append(stamp)) or True
-    heartbeat = failure_detection_pb2.HeartbeatRequest(lives=[BOOT_ID])
+    heartbeat = HeartbeatRequest(lives=[BOOT_ID])
     with pytest.raises(WrongCluster):
         receiver.check(message_from_b(heartbeat, cluster_id="other"))
     assert (seen, saved) == ([], [])
@@ -144,9 +150,7 @@ def test_message_with_an_invalid_uid_is_rejected(uid: str) -> None:
         make_headers().check(message_from_b(from_uid=uid))
 
 
-@pytest.mark.parametrize(
-    "kind", [failure_detection_pb2.HeartbeatRequest, failure_detection_pb2.HeartbeatResponse]
-)
+@pytest.mark.parametrize("kind", [HeartbeatRequest, HeartbeatResponse])
 def test_new_incarnation_is_accepted_only_after_a_heartbeat(kind: Any) -> None:
     """Without its boot ids, the sender could be a stale copy that has forgotten a vote."""
     receiver = make_headers()
@@ -174,7 +178,7 @@ def test_accepted_senders_follow_the_latest_cluster_map() -> None:
     """An invited member has no uid yet and is rejected until it has joined."""
     receiver = make_headers()
     sender = make_headers("d")
-    heartbeat = sender.add_header("a", failure_detection_pb2.HeartbeatRequest(lives=[1]))
+    heartbeat = sender.add_header("a", HeartbeatRequest(lives=[1]))
     for known in (MAP, invited("d")):
         receiver.apply_cluster_map(known)
         with pytest.raises(WrongCluster):

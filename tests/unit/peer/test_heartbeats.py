@@ -11,7 +11,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from kvapi.v1 import failure_detection_pb2
-from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE, NODE_STATE_FAILED, NODE_STATE_INACTIVE
+from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE, NODE_STATE_FAILED, NODE_STATE_INACTIVE, Message
+from kvnode.codec.messages import HeartbeatRequest, HeartbeatResponse, ShardAck
 from kvnode.errors import KvnodeError, NotAMember, StaleDataDir, WrongCluster
 from kvnode.peer import heartbeats
 from kvnode.peer.heartbeats import INCARNATION_MODULUS, STAMP_BITS, Heartbeats
@@ -71,7 +72,7 @@ class Peers(PostsByCall):
         self.unreachable: dict[str, None] = {}
         self.refusing: dict[str, KvnodeError] = {}
         driver: Any = SimpleNamespace(
-            loop=loop, wake=lambda shard: None, run=lambda step, *arguments: step(*arguments)
+            loop=loop, time=loop.time, wake=lambda shard: None, run=lambda step, *arguments: step(*arguments)
         )
         headers: Any = SimpleNamespace(incarnation=1, me="n1")
         transport: Any = self
@@ -89,13 +90,14 @@ class Peers(PostsByCall):
             BOOT_IDS,
             on_space_report=lambda peer, report: None,
             on_response=lambda peer, response: None,
+            precise_clock=loop.time,
         )
 
     def _on_news(self) -> None:
         self.news += 1
         self.detector.step(asyncio.get_running_loop().time())
 
-    async def call(self, peer: str, request: failure_detection_pb2.HeartbeatRequest, timeout_s: float) -> Any:
+    async def call(self, peer: str, request: HeartbeatRequest, timeout_s: float) -> Any:
         """Record the heartbeat, wait for the peer's event, and then respond or fail as scripted."""
         self.received.append((peer, request.state))
         self.boot_ids.append((peer, tuple(request.lives)))
@@ -104,9 +106,11 @@ class Peers(PostsByCall):
             raise PeerUnreachable(peer)
         if peer in self.refusing:
             raise self.refusing[peer]
-        answer = failure_detection_pb2.HeartbeatResponse(state=NODE_STATE_ACTIVE)
-        answer.message.from_incarnation = 1
-        return answer
+        return HeartbeatResponse(
+            message=Message(from_incarnation=1),
+            state=NODE_STATE_ACTIVE,
+            progress=failure_detection_pb2.Progress(),
+        )
 
     async def start_and_wait_active(self) -> None:
         """Start heartbeats, wait until every peer is active, and block further responses."""
@@ -196,10 +200,12 @@ async def test_response_confirms_only_the_round_and_send_time_of_its_request() -
     replica: Any = SimpleNamespace(raft=raft, is_leader=False)
     peers.heartbeats._replicas = {0: replica}
     peers.heartbeats._round = 5
-    answer = failure_detection_pb2.HeartbeatResponse(round=4, state=NODE_STATE_ACTIVE)
-    answer.acks.add(shard=0, accepted=True)
+    answer = HeartbeatResponse(round=4, state=NODE_STATE_ACTIVE)
+    answer.acks.append(ShardAck(shard=0, accepted=True))
     sent_at = asyncio.get_running_loop().time() - 1.0
-    peers.heartbeats._on_outcome("n2", NODE_STATE_ACTIVE, sent_at, answer)
+    schedule = peers.heartbeats._schedules["n2"]
+    schedule.sent_at = sent_at
+    peers.heartbeats._on_outcome(schedule, answer)
     assert confirmed == [(4, sent_at)]
     peers.heartbeats.stop()
 

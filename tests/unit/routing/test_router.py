@@ -12,8 +12,9 @@ from typing import Any
 
 import pytest
 
-from kvapi.v1 import failure_detection_pb2, kv_pb2, replication_pb2
+from kvapi.v1 import kv_pb2, replication_pb2
 from kvcommon.hashing import shard_of, shards_of_prefix
+from kvnode.codec.messages import ShardAck
 from kvnode.errors import (
     DeadlineExpired,
     InvalidRequest,
@@ -260,7 +261,7 @@ async def test_bounded_range_with_a_bound_below_the_round_trip_time_terminates(
 
     def answered(number: int, sent: float) -> None:
         for shard, replica in harness.replicas.items():
-            ack = failure_detection_pb2.ShardAck(term=replica.raft.term, accepted=True)
+            ack = ShardAck(term=replica.raft.term, accepted=True)
             replica.raft.on_heartbeat_ack("2", ack, number, sent, harness.loop.time())
             harness.driver.wake(shard)
 

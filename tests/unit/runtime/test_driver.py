@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from kvapi.v1 import election_pb2, replication_pb2
+from kvapi.v1 import election_pb2
+from kvnode.codec.messages import ShardAppendResult
 from kvnode.invariant import InvariantViolated
 from kvnode.protocol.raft.messages import OutgoingRequest, OutgoingResponse
 from kvnode.protocol.raft.role import Role
@@ -239,9 +240,9 @@ async def test_full_disk_defers_entries_but_persists_votes(harness: Harness) -> 
             hard_state=HardState(4, "b", 0),
             durable=DurablePosition(1, 1, 4, ()),
             answers=(
-                OutgoingResponse(append, replication_pb2.ShardAppendResult(shard=0)),
+                OutgoingResponse(append, ShardAppendResult(shard=0)),
                 OutgoingResponse(vote, election_pb2.RequestVoteResponse(shard=0)),
-                OutgoingResponse(other, replication_pb2.ShardAppendResult(shard=5)),
+                OutgoingResponse(other, ShardAppendResult(shard=5)),
             ),
         )
     )
@@ -252,7 +253,7 @@ async def test_full_disk_defers_entries_but_persists_votes(harness: Harness) -> 
     await harness.written()
     assert (append.done(), vote.done(), other.done()) == (False, True, True)
     assert harness.replica.durable == [DurablePosition(0, 0, 4, ())]
-    await harness.turn(ready(answers=(OutgoingResponse(later, replication_pb2.ShardAppendResult(shard=0)),)))
+    await harness.turn(ready(answers=(OutgoingResponse(later, ShardAppendResult(shard=0)),)))
     assert not later.done()
     harness.driver._retry()
     await harness.written()

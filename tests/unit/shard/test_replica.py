@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvapi.v1 import failure_detection_pb2, replication_pb2
+from kvapi.v1 import replication_pb2
+from kvnode.codec.messages import ShardHeartbeat
 from kvnode.errors import NoLeader, OutcomeUnknown
 from kvnode.shard.client_sessions import WriteResult
 from kvnode.shard.pending_rows import LOCAL
@@ -316,7 +317,7 @@ def test_no_staleness_bound_until_leader_commits_in_its_term() -> None:
     assert replica.staleness(cluster.now("1")) is None
     assert not replica.caught_up
     follower = cluster.nodes["2"].replica
-    lead = failure_detection_pb2.ShardHeartbeat(term=1, quorum_age_ms=QUORUM_AGE_UNKNOWN)
+    lead = ShardHeartbeat(term=1, quorum_age_ms=QUORUM_AGE_UNKNOWN)
     assert follower.on_heartbeat("1", lead, 9.9, 10.0)
     assert follower.staleness(10.0) is None
 
@@ -328,12 +329,12 @@ def test_follower_staleness_counts_from_leaders_last_quorum() -> None:
     """
     cluster = cluster_with_leader()
     replica = cluster.nodes["2"].replica
-    lead = failure_detection_pb2.ShardHeartbeat(term=1, commit=1, match=1, quorum_age_ms=50)
+    lead = ShardHeartbeat(term=1, commit=1, match=1, quorum_age_ms=50)
     assert replica.on_heartbeat("1", lead, 19.9, 20.0)
     staleness = replica.staleness(20.0)
     assert staleness is not None
     assert abs(staleness - 0.15) < 1e-9
-    later = failure_detection_pb2.ShardHeartbeat(term=1, commit=9, match=1, quorum_age_ms=0)
+    later = ShardHeartbeat(term=1, commit=9, match=1, quorum_age_ms=0)
     assert replica.on_heartbeat("1", later, 20.5, 20.6)
     later_staleness = replica.staleness(20.6)
     assert later_staleness is not None

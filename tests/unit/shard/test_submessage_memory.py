@@ -13,7 +13,6 @@ import pytest
 
 from kvapi.v1 import cluster_pb2, gossip_pb2, replication_pb2
 from kvnode import limits
-from kvnode.observability.wal_timings import WalTimings
 from kvnode.protocol.eventual.pending import PendingWrites
 from kvnode.protocol.eventual.write import write_of
 from kvnode.protocol.gossip.gossip import Gossip
@@ -88,23 +87,8 @@ def members() -> Callable[[int], None]:
     return receive
 
 
-def append_timings() -> Callable[[int], None]:
-    """Return a receiver that keeps only the timing of each large append response."""
-    times = WalTimings(lambda: 0.0)
-    response = replication_pb2.AppendResponse(timing=replication_pb2.AppendTiming(total_us=1))
-    for _ in range(SIZE_BYTES // 64):
-        response.results.add(index=1)
-    data = response.SerializeToString()
-
-    def receive(number: int) -> None:
-        times.on_append(0, "n2", number, 0.0, replication_pb2.AppendResponse.FromString(data).timing)
-        assert times.appends_of(0, number)
-
-    return receive
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("make_receiver", [pending_writes, blocked_writes, members, append_timings])
+@pytest.mark.parametrize("make_receiver", [pending_writes, blocked_writes, members])
 def test_retained_submessage_does_not_pin_parent_message(
     make_receiver: Callable[[], Callable[[int], None]],
 ) -> None:

@@ -8,10 +8,12 @@ import copy
 import pytest
 from structlog.testing import capture_logs
 
-from kvapi.v1 import cluster_pb2, failure_detection_pb2, kv_pb2, members_pb2
+from kvapi.v1 import cluster_pb2, kv_pb2, members_pb2
 from kvclient import AsyncClient
 from kvctl.commands.health import evaluate_health
+from kvnode.codec.messages import HeartbeatRequest
 from kvnode.errors import InvalidRequest, StaleDataDir, Unavailable
+from kvnode.peer.header import header_of
 from kvnode.peer.transport import PeerUnreachable
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.workloads.membership import unfinished_change
@@ -139,16 +141,12 @@ async def test_unreachable_advertised_address_stays_out_of_the_cluster_map(
     assert problems[0].startswith(f"n2 advertises {NEW['n2']}, but the cluster map has {OLD['n2']}")
 
 
-def clone_heartbeat(
-    cluster: SimulatedCluster, name: str, address: str
-) -> failure_detection_pb2.HeartbeatRequest:
+def clone_heartbeat(cluster: SimulatedCluster, name: str, address: str) -> HeartbeatRequest:
     """Return the first heartbeat to n1 from a clone of the node `name` that starts at `address`."""
     node = cluster.node(name)
-    request = failure_detection_pb2.HeartbeatRequest(
-        address=address, lives=[*node.core.identity.marks, 12345]
-    )
+    request = HeartbeatRequest(address=address, lives=[*node.core.identity.marks, 12345])
     node.peers.headers.add_header("n1", request)
-    request.message.from_incarnation += 1
+    header_of(request).from_incarnation += 1
     return request
 
 

@@ -11,7 +11,6 @@ import pytest
 
 from kvapi.v1 import (
     election_pb2,
-    failure_detection_pb2,
     kv_pb2,
     members_pb2,
     message_pb2,
@@ -19,6 +18,15 @@ from kvapi.v1 import (
     two_phase_commit_pb2,
 )
 from kvnode.api.validation.peer import PeerValidator
+from kvnode.codec.messages import (
+    AppendRequest,
+    AppendResponse,
+    HeartbeatRequest,
+    HeartbeatResponse,
+    ShardAck,
+    ShardAppendResult,
+    ShardHeartbeat,
+)
 from kvnode.errors import InvalidRequest
 from kvnode.routing.shard_map import make_shard_map
 from kvnode.shard.proposals import ProposalBytes
@@ -77,7 +85,9 @@ def prepare(key: bytes = KEY, **fields: Any) -> two_phase_commit_pb2.PrepareRequ
 
 def sent_by(sender: str, request: Any) -> Any:
     """Set the sender in the request's header and return the request."""
-    request.message.CopyFrom(message_pb2.Message(from_node=sender))
+    if request.message is None:
+        request.message = message_pb2.Message()
+    request.message.from_node = sender
     return request
 
 
@@ -123,11 +133,10 @@ MALFORMED = {
         two_phase_commit_pb2.DecideRequest(request=kv_pb2.RequestId(session=b"s" * 600, sequence=1))
     ],
     "leads[0].term": [
-        sent_by("n2", failure_detection_pb2.HeartbeatRequest(leads=[{"shard": 0, "term": term}]))
-        for term in (3, U64)
+        sent_by("n2", HeartbeatRequest(leads=[ShardHeartbeat(term=term)])) for term in (3, U64)
     ],
-    "appends[0].term": [sent_by("n2", replication_pb2.AppendRequest(appends=[append((3, 2))]))],
-    "appends[0].entries": [sent_by("n3", replication_pb2.AppendRequest(appends=[append((1, 1), 3)]))],
+    "appends[0].term": [sent_by("n2", AppendRequest(appends=[append((3, 2))]))],
+    "appends[0].entries": [sent_by("n3", AppendRequest(appends=[append((1, 1), 3)]))],
     "last_index": [
         sent_by("n3", replication_pb2.InstallSnapshotRequest(term=3, last_index=U64, last_term=1))
     ],
@@ -150,7 +159,7 @@ def test_malformed_peer_request_is_rejected_with_its_field(field: str, request_:
         eventual(),
         prepare(),
         introduction(),
-        sent_by("n3", replication_pb2.AppendRequest(appends=[append((3, 2), 3)])),
+        sent_by("n3", AppendRequest(appends=[append((3, 2), 3)])),
     ],
 )
 def test_well_formed_peer_request_is_accepted(message: Any) -> None:
@@ -160,12 +169,12 @@ def test_well_formed_peer_request_is_accepted(message: Any) -> None:
 @pytest.mark.parametrize(
     "answer",
     [
-        replication_pb2.AppendResponse(results=[{"shard": 7}]),
-        replication_pb2.AppendResponse(results=[{"shard": 0, "term": U64}]),
-        replication_pb2.AppendResponse(results=[{"shard": 0, "term": 3, "index": U64}]),
-        failure_detection_pb2.HeartbeatResponse(map=introduction(epoch=0).map),
+        AppendResponse(results=[ShardAppendResult(shard=7)]),
+        AppendResponse(results=[ShardAppendResult(term=U64)]),
+        AppendResponse(results=[ShardAppendResult(term=3, index=U64)]),
+        HeartbeatResponse(map=introduction(epoch=0).map),
         replication_pb2.ReplicateEventualResponse(held=[{"shard": 7}]),
-        failure_detection_pb2.HeartbeatResponse(acks=[{"shard": 0, "term": U64}]),
+        HeartbeatResponse(acks=[ShardAck(term=U64)]),
     ],
 )
 def test_malformed_peer_response_is_rejected(answer: Any) -> None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from kvapi.v1 import election_pb2, failure_detection_pb2, replication_pb2
+from kvapi.v1 import election_pb2
+from kvnode.codec.messages import LogEntry, ShardAck, ShardAppend, ShardAppendResult, ShardHeartbeat
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.protocol.raft.core import Raft, RaftSettings
@@ -121,27 +122,23 @@ class DrivenRaft:
         terms: tuple[int, ...] = (),
         commit: int = 0,
         now: float = 100.0,
-    ) -> replication_pb2.ShardAppendResult:
+    ) -> ShardAppendResult:
         """Deliver an append from a leader, and return the response."""
-        request = replication_pb2.ShardAppend(
-            term=term, previous_index=previous[0], previous_term=previous[1], commit=commit
-        )
+        request = ShardAppend(term=term, previous_index=previous[0], previous_term=previous[1], commit=commit)
         for entry_term in terms:
-            request.entries.add(term=entry_term, kind=COMMAND)  # type: ignore[arg-type]
+            request.entries.append(LogEntry(term=entry_term, kind=COMMAND))
         self.on_append(sender, request, None, now)
-        answer: replication_pb2.ShardAppendResult = self.answers()[-1]
+        answer: ShardAppendResult = self.answers()[-1]
         return answer
 
-    def result(self, peer: str, index: int, success: bool = True, now: float = 100.0, **fields: int) -> None:
+    def result(self, peer: str, index: int, success: bool = True, now: float = 100.0, **fields: Any) -> None:
         """Deliver a follower's response to an append of the current term."""
-        answer = replication_pb2.ShardAppendResult(term=self.term, success=success, index=index, **fields)
+        answer = ShardAppendResult(term=self.term, success=success, index=index, **fields)
         self.on_append_result(peer, answer, now)
 
     def heartbeat(self, sender: str, term: int, commit: int = 0, match: int = 0, now: float = 100.0) -> bool:
         """Deliver a leader's heartbeat, and return whether it was accepted."""
-        return self.on_heartbeat(
-            sender, failure_detection_pb2.ShardHeartbeat(term=term, commit=commit, match=match), now
-        )
+        return self.on_heartbeat(sender, ShardHeartbeat(term=term, commit=commit, match=match), now)
 
     def ack(
         self,
@@ -153,7 +150,7 @@ class DrivenRaft:
         term: int | None = None,
     ) -> None:
         """Deliver a follower's response to a heartbeat."""
-        ack = failure_detection_pb2.ShardAck(term=self.term if term is None else term, accepted=accepted)
+        ack = ShardAck(term=self.term if term is None else term, accepted=accepted)
         self.on_heartbeat_ack(peer, ack, round_, sent_at, now)
 
     def log_terms(self) -> list[int]:
@@ -185,6 +182,6 @@ def committed_in_term(now: float = 100.0, **options: Any) -> DrivenRaft:
     return raft
 
 
-def next_append(raft: DrivenRaft, peer: str, now: float = 100.0) -> replication_pb2.ShardAppend | None:
+def next_append(raft: DrivenRaft, peer: str, now: float = 100.0) -> ShardAppend | None:
     """Return the leader's next append for `peer`, if there is one."""
     return leader.next_append(raft.core, peer, now)

@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvapi.v1 import replication_pb2
+from kvnode.codec.messages import LogEntry, ShardAppend
 from kvnode.invariant import InvariantViolated
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuration, Configurations
@@ -126,8 +127,8 @@ def test_configurations_follow_the_log_through_appends_and_truncations(
 def test_follower_uses_the_latest_configuration_in_its_log() -> None:
     """The configuration applies before it is committed, and is reverted when another leader overwrites it."""
     follower = DrivenRaft((1,), term=1)
-    request = replication_pb2.ShardAppend(term=1, previous_index=1, previous_term=1)
-    request.entries.add(term=1, kind=ENTRY_CONFIGURATION, data=command(JOINT))
+    request = ShardAppend(term=1, previous_index=1, previous_term=1)
+    request.entries.append(LogEntry(term=1, kind=ENTRY_CONFIGURATION, data=command(JOINT)))
     follower.on_append("b", request, None, 100.0)
     assert follower.configuration == JOINT
     assert follower.append("c", 2, (1, 1), (2,)).success

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvapi.v1 import election_pb2
-from kvapi.v1.failure_detection_pb2 import ShardHeartbeat
+from kvnode.codec.messages import ShardHeartbeat
 from kvnode.protocol.raft.role import Role
 from tests.unit.protocol.raft.raft_driver import DrivenRaft, new_leader
 

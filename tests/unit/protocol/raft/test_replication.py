@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvapi.v1 import replication_pb2
+from kvnode.codec.messages import ShardAppendResult
 from kvnode.invariant import InvariantViolated
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.configuration import Configuration
@@ -194,7 +194,7 @@ def test_commit_with_five_voters_needs_three_replicas(acked: tuple[int, ...]) ->
 def test_leader_ignores_append_results_from_older_terms_and_non_members() -> None:
     raft = new_leader(term=3)
     raft.write()
-    raft.on_append_result("b", replication_pb2.ShardAppendResult(term=3, success=True, index=1), 100.0)
+    raft.on_append_result("b", ShardAppendResult(term=3, success=True, index=1), 100.0)
     raft.result("z", 1)
     assert raft.commit == 0
 
@@ -202,7 +202,7 @@ def test_leader_ignores_append_results_from_older_terms_and_non_members() -> Non
 def test_append_result_with_a_higher_term_deposes_the_leader() -> None:
     """This is the rule for all servers in figure 3.1."""
     raft = new_leader()
-    raft.on_append_result("b", replication_pb2.ShardAppendResult(term=9), 100.0)
+    raft.on_append_result("b", ShardAppendResult(term=9), 100.0)
     assert (raft.role, raft.term, raft.progress) == (Role.FOLLOWER, 9, {})
 
 
@@ -270,7 +270,7 @@ def test_failed_probe_does_not_trigger_a_snapshot(how: str) -> None:
     if how == "broken":
         leader.on_append_failed(raft.core, "c", 100.0)
     else:
-        raft.result("c", 0, success=False, out_of_space=1)
+        raft.result("c", 0, success=False, out_of_space=True)
     assert next_append(raft, "c", 101.0) is not None
     assert (raft.progress["c"].mode, raft.out_snapshot_to) == (Mode.PROBE, [])
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvapi.v1 import replication_pb2
+from kvnode.codec.messages import ShardAppend
 from kvnode.protocol.raft import validation
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuration
 from tests.support.raft_messages import DATA, append, follower
@@ -25,7 +26,7 @@ NO_VOTERS = replication_pb2.Command(configure=Configuration(()).to_command()).Se
         append((3, 2), 3, kind=ENTRY_CONFIGURATION, data=CONFIGURE),
     ],
 )
-def test_valid_append_is_accepted(message: replication_pb2.ShardAppend) -> None:
+def test_valid_append_is_accepted(message: ShardAppend) -> None:
     """An append is valid even if it starts beyond the log's end or conflicts with uncommitted entries."""
     raft = follower(commit=0 if message.term == 9 else 2)
     assert validation.validate_append(raft, message) is None
@@ -48,7 +49,7 @@ def test_valid_append_is_accepted(message: replication_pb2.ShardAppend) -> None:
         (append((3, 2), 3, data=b""), "not a command"),
     ],
 )
-def test_invalid_append_is_rejected_with_a_reason(message: replication_pb2.ShardAppend, reason: str) -> None:
+def test_invalid_append_is_rejected_with_a_reason(message: ShardAppend, reason: str) -> None:
     """These appends would truncate committed entries, describe an impossible log, or fail to apply."""
     assert reason in (validation.validate_append(follower(), message) or "")
 
