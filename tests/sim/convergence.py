@@ -47,7 +47,7 @@ async def require_progress(world: World, when: str, through: Sequence[str], boun
                     world.violate("progress", f"{when}: no {what} through {name}: {last}")
                     return
                 try:
-                    await endpoint.forward(name, request, 2.0, 0)
+                    await endpoint.ask(name, request, 2.0)
                     break
                 except (KvnodeError, PeerUnreachable) as error:
                     last = f"{type(error).__name__}: {error}"
@@ -87,7 +87,7 @@ def disagreement(world: World) -> str:
                     f"committed {raft.commit} of {raft.log.last_index}"
                 )
             if replica.proposals:
-                return f"shard {shard}: {name} has proposals waiting at {list(replica.proposals)}"
+                return f"shard {shard}: {name} has proposals waiting at {list(replica.proposals.by_index)}"
             states[name] = (replica.applied, replica.machine.state_hash)
         if len(set(states.values())) > 1:
             return f"shard {shard}: {states}"

@@ -12,7 +12,7 @@ from kvnode.peer.transport import PeerUnreachable
 from tests.sim.convergence import disagreement, require_progress
 from tests.sim.faults import Faults
 from tests.sim.loop import SimulatedLoop
-from tests.sim.network import KEEPALIVE_S
+from tests.sim.relay_streams import KEEPALIVE_S
 from tests.sim.trace import Trace
 from tests.sim.workload import Workload
 from tests.sim.world import KIB, World, log_to
@@ -75,7 +75,7 @@ class FullStoreScenario:
 
     async def _send(self, request: Any) -> Exception | None:
         try:
-            await self._endpoint.forward(self.rng.choice(list(self.world.nodes)), request, 2.0, 0)
+            await self._endpoint.ask(self.rng.choice(list(self.world.nodes)), request, 2.0)
         except (KvnodeError, PeerUnreachable) as error:
             await self.world.sleep(0.05)
             return error
