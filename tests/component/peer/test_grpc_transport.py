@@ -22,7 +22,6 @@ from kvcommon.transport import TRANSPORTS
 from kvnode.codec.messages import HeartbeatRequest
 from kvnode.errors import NotLeader
 from kvnode.grpc_status import abort
-from kvnode.observability.rpc import HOPS
 from kvnode.peer.grpc_transport import GrpcTransport
 from kvnode.peer.transport import PeerUnreachable, PostsByCall
 from kvnode.runtime.pacer import Pacer
@@ -40,7 +39,6 @@ class Peer(
     def __init__(self) -> None:
         self.is_silent = False
         self.called: asyncio.Event = asyncio.Event()
-        self.metadata: dict[str, Any] = {}
 
     async def Probe(self, request: fd.ProbeRequest, context: Any) -> fd.ProbeResponse:
         self.called.set()
@@ -66,12 +64,6 @@ class Peer(
         return replication_pb2.InstallSnapshotResponse(
             success=[each.shard async for each in requests] == [0, 1, 2]
         )
-
-    async def Get(self, request: kv_pb2.GetRequest, context: Any) -> kv_pb2.GetResponse:
-        self.metadata = dict(context.invocation_metadata())
-        if request.turn.wait:
-            await asyncio.Event().wait()
-        return kv_pb2.GetResponse(value=request.key)
 
     async def Watch(
         self, requests: AsyncIterator[kv_pb2.WatchRequest], context: Any
@@ -122,8 +114,8 @@ def pair(request: pytest.FixtureRequest) -> Any:
     return request.param
 
 
-async def test_unary_stream_snapshot_and_forward_calls_reach_the_peer(pair: tuple[str, str]) -> None:
-    async with running_peer(pair) as (remote, transport):
+async def test_unary_stream_and_snapshot_calls_reach_the_peer(pair: tuple[str, str]) -> None:
+    async with running_peer(pair) as (_, transport):
         assert (await transport.call("n2", fd.ProbeRequest(target="n3"), 60)).incarnation == 7
         rounds = await asyncio.gather(
             *(transport.call("n2", HeartbeatRequest(round=n), 60) for n in range(50))
@@ -133,24 +125,6 @@ async def test_unary_stream_snapshot_and_forward_calls_reach_the_peer(pair: tupl
             replication_pb2.InstallSnapshotRequest(shard=n) for n in range(3)
         )
         assert (await transport.install_snapshot("n2", parts, 5)).success
-        assert (await transport.forward("n2", kv_pb2.GetRequest(key=b"k"), 5, hops=1)).value == b"k"
-        assert remote.peer.metadata[HOPS] == "1"
-
-
-async def test_blocked_calls_do_not_delay_other_calls() -> None:
-    """More calls are blocked than one connection has streams (invariant 21)."""
-    async with running_peer(("kvwire", "kvwire")) as (_, transport):
-        read = kv_pb2.GetRequest(key=b"k")
-        await transport.forward("n2", read, 20, hops=1)
-        slow = kv_pb2.GetRequest(turn=kv_pb2.Turn(wait=True))
-        waiting = [asyncio.create_task(transport.forward("n2", slow, 60, hops=1)) for _ in range(1_100)]
-        await asyncio.sleep(0)
-        try:
-            assert (await transport.forward("n2", read, 20, hops=1)).value == b"k"
-        finally:
-            for task in waiting:
-                task.cancel()
-            await asyncio.gather(*waiting, return_exceptions=True)
 
 
 async def test_peer_error_is_raised_with_its_type_and_metadata(pair: tuple[str, str]) -> None:

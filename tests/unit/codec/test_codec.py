@@ -1,173 +1,196 @@
-"""Compares the hand-written protobuf codec with the protobuf library."""
+"""Compares every generated message class with the protobuf library.
+
+If they disagreed, a node could read another request than the client has sent, or replicas could diverge.
+"""
 
 from __future__ import annotations
 
-import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from google.protobuf import descriptor_pool, message_factory
+from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError
 from hypothesis import given
 from hypothesis import strategies as st
-from librt.strings import BytesWriter
 
-from kvapi.v1.kv_pb2 import GetRequest, PutRequest, RequestId, Served
-from kvapi.v1.replication_pb2 import Command, EventualWrite
-from kvnode.codec import kv, protobuf
-from kvnode.protocol.eventual.write import Sequencing, Write, decode_sequencing, decode_write, write_of
-from kvnode.shard.version import Version, decode_version, row_of
-from kvnode.storage import records
-from kvnode.types import Origin
+from kvapi.v1 import kv_pb2
+from kvnode.codec import messages as generated
+from kvnode.codec.protobuf import Message, TooManyParts
 from tests.support.hypothesis_profile import fuzz
+from tests.support.protobuf_strategies import messages
 
-REQUEST_ID = RequestId(session=bytes(16), sequence=300, acknowledged=2, started=(1 << 64) - 2)
+CLASSES = {
+    name: kind
+    for name, kind in vars(generated).items()
+    if isinstance(kind, type) and issubclass(kind, Message) and kind is not Message
+}
 EDGES = [0, *((1 << bits) + off for bits in range(1, 64) for off in (-1, 0)), (1 << 64) - 1]
-SAMPLES: list[tuple[Callable[[bytes], Any], Any]] = [
-    (
-        kv.decode_put,
-        PutRequest(
-            key=b"k", value=b"value", consistency="CONSISTENCY_EVENTUAL", session=b"s", request=REQUEST_ID
-        ),
-    ),
-    (kv.decode_get, GetRequest(key=b"key", consistency="CONSISTENCY_STRONG", session=b"s")),
-    (
-        kv.decode_command,
-        Command(hlc=1 << 63, put={"key": b"k", "value": b"v"}, request=REQUEST_ID, age_ms=70_000),
-    ),
-]
+VALUES: dict[int, list[Any]] = {
+    FieldDescriptor.TYPE_BOOL: [False, True],
+    FieldDescriptor.TYPE_BYTES: [b"", bytes(127), bytes(128), b"\xff"],
+    FieldDescriptor.TYPE_ENUM: [0, 1, 77, 2**31 - 1, -(2**31), -1],
+    FieldDescriptor.TYPE_FIXED64: EDGES,
+    FieldDescriptor.TYPE_SINT64: [sign * number for number in EDGES[:-2] for sign in (1, -1)] + [-(2**63)],
+    FieldDescriptor.TYPE_STRING: ["", "\0", "\ufeff", "\U0010ffff" * 32, "é"],
+    FieldDescriptor.TYPE_UINT32: [number for number in EDGES if number < 2**32],
+    FieldDescriptor.TYPE_UINT64: EDGES,
+}
+"""The edge cases of each scalar type. The last one also serves as a sample."""
+UNKNOWN_FIELD = b"\xf8\x7f\x01"
+
+every_class = pytest.mark.parametrize("name", CLASSES)
 
 
-def agree(read: Callable[[bytes], Any], kind: Any, data: bytes) -> bool:
-    """Return True if `read` accepts `data`, after asserting that the library decodes the same message."""
-    if (ours := read(data)) is None:
+def library_class(name: str) -> Any:
+    """Return the library's class for a generated one."""
+    descriptor = descriptor_pool.Default().FindMessageTypeByName(f"kvapi.v1.{name}")  # type: ignore[no-untyped-call]
+    return message_factory.GetMessageClass(descriptor)
+
+
+def fields_of(message: Any, descriptor: Any) -> dict[str, Any]:
+    """Return the fields of a generated or library message as plain values. An absent field is None."""
+
+    def plain(field: Any, value: Any) -> Any:
+        return (type(value), value) if field.message_type is None else fields_of(value, field.message_type)
+
+    found: dict[str, Any] = {}
+    for field in descriptor.fields:
+        value = getattr(message, field.name)
+        if field.is_repeated:
+            found[field.name] = [plain(field, item) for item in value]
+        elif isinstance(message, Message):
+            found[field.name] = None if value is None else plain(field, value)
+        else:
+            is_absent = field.has_presence and not message.HasField(field.name)
+            found[field.name] = None if is_absent else plain(field, value)
+    return found
+
+
+def check_decoding(name: str, data: bytes) -> bool:
+    """Assert that both decoders give the same fields or both fail. Return True if they accept the input."""
+    ours: Any = CLASSES[name]
+    try:
+        expected = library_class(name).FromString(data)
+    except DecodeError:
+        with pytest.raises(DecodeError):
+            ours.decode(data)
         return False
-    name = ours.request and {
-        field.name: getattr(ours.request, field.name) for field in RequestId.DESCRIPTOR.fields
-    }
-    theirs = kind.FromString(data)
-    if kind is Command:
-        assert theirs == Command(
-            hlc=ours.hlc, put={"key": ours.key, "value": ours.value}, request=name, age_ms=ours.age_ms
-        )
-    else:
-        theirs.consistency = theirs.consistency or kv.STRONG
-        more = {"value": ours.value, "request": name} if kind is PutRequest else {}
-        assert theirs == kind(key=ours.key, consistency=ours.consistency, session=ours.session, **more)
+    assert fields_of(ours.decode(data), expected.DESCRIPTOR) == fields_of(expected, expected.DESCRIPTOR), data
     return True
 
 
+def check_round_trip(name: str, message: Any) -> None:
+    """Assert that the generated class decodes the fields of a library message, and encodes the same bytes."""
+    data = message.SerializeToString()
+    assert check_decoding(name, data)
+    ours: Any = CLASSES[name]
+    encoded = ours.decode(data).encode()
+    assert type(message).FromString(encoded) == message
+    assert len(encoded) == len(data)
+
+
+def with_one_field(name: str, values: slice) -> Iterator[Any]:
+    """Yield library messages in which one field is set, to each of the selected edge cases."""
+    kind = library_class(name)
+    for field in kind.DESCRIPTOR.fields:
+        for value in VALUES[field.type][values] if field.message_type is None else [{}]:
+            yield kind(**{field.name: [value, value] if field.is_repeated else value})
+
+
 def mutations(data: bytes) -> Iterator[bytes]:
-    """Yield mutations of `data`: truncations, repetitions, single-byte edits and overlong varints."""
-    for at in range(len(data) + 1):
-        yield from (data[:at], data[at:], data + data[:at], data + data[at:], data[:at] + data[at + 1 :])
-        for byte in range(256):
-            yield from (data[:at] + bytes([byte]) + data[at + gone :] for gone in (0, 1))
+    """Yield truncations, single-byte edits and overlong varints of `data`."""
     for at, byte in enumerate(data):
-        for last in (0, 1, 127):
-            yield from (
-                data[:at] + bytes([byte | 128, *[128] * more, last]) + data[at + 1 :] for more in range(11)
-            )
+        before = data[:at]
+        after = data[at + 1 :]
+        yield from (before, data[at:], before + after)
+        for other in {0, 2, 127, 128, 255, *(byte ^ 1 << bit for bit in (0, 1, 2, 3, 4, 7))}:
+            yield before + bytes([other]) + after
+        for more, last in ((0, 0), (3, 16), (8, 1), (8, 2), (9, 0)):
+            yield before + bytes([byte | 128, *[128] * more, last]) + after
 
 
-@pytest.mark.parametrize(("read", "sample"), SAMPLES, ids=["put", "get", "command"])
-def test_fast_decoder_agrees_with_the_library_on_mutated_input(
-    read: Callable[[bytes], Any], sample: Any
-) -> None:
-    """Otherwise a node could authorize one key and serve another, or replicas could diverge."""
-    data = sample.SerializeToString()
-    assert agree(read, type(sample), data)
-    assert {agree(read, type(sample), other) for other in mutations(data)} == {True, False}
+def parts_of(message: Any) -> int:
+    """Return the number of generated messages and list items in a library message."""
+    count = 0
+    for field, value in message.ListFields():
+        items = value if field.is_repeated else [value]
+        if field.message_type is not None and field.message_type.name in CLASSES:
+            count += sum(1 + parts_of(item) for item in items)
+        elif field.is_repeated:
+            count += len(items)
+    return count
+
+
+def check_parts_max(name: str, message: Any) -> None:
+    """Assert that the limit is exact, also for an encoding that the library has to normalize first."""
+    ours: Any = CLASSES[name]
+    parts = parts_of(message)
+    for data in (message.SerializeToString(), UNKNOWN_FIELD + message.SerializeToString()):
+        ours.decode(data, parts)
+        if parts:
+            with pytest.raises(TooManyParts):
+                ours.decode(data, parts - 1)
+
+
+@every_class
+def test_every_field_round_trips_with_its_edge_cases(name: str) -> None:
+    """Compiled code takes a different path for integers that do not fit a machine word."""
+    for message in with_one_field(name, slice(None)):
+        check_round_trip(name, message)
+
+
+@every_class
+def test_every_nested_message_and_list_item_counts_as_a_part(name: str) -> None:
+    for message in with_one_field(name, slice(-1, None)):
+        check_parts_max(name, message)
+
+
+@every_class
+def test_decoder_agrees_with_the_library_on_mutations_and_pairs_of_fields(name: str) -> None:
+    """A pair covers a field that occurs twice, and two members of a oneof."""
+    fields = [message.SerializeToString() for message in with_one_field(name, slice(-1, None))]
+    for data in fields:
+        assert {check_decoding(name, mutated) for mutated in mutations(data)} == {True, False}
+        for other in fields:
+            assert check_decoding(name, data + other)
+
+
+@st.composite
+def edited(draw: st.DrawFn, data: bytes) -> bytes:
+    """Draw `data` with a few bytes replaced, inserted or removed."""
+    at = draw(st.integers(0, len(data)))
+    return data[:at] + draw(st.binary(max_size=3)) + data[at + draw(st.integers(0, 3)) :]
 
 
 @pytest.mark.slow
-@fuzz(100)
-@given(
-    st.binary(max_size=200),
-    st.binary(max_size=200),
-    st.sampled_from(EDGES),
-    st.text(max_size=3),
-    st.booleans(),
-)
-def test_encoded_entries_match_the_library_byte_for_byte(
-    key: bytes, value: bytes, number: int, text: str, has_request_id: bool
-) -> None:
-    name = REQUEST_ID if has_request_id else None
-    request = kv.decode_put(PutRequest(key=key, value=value, request=name).SerializeToString())
-    assert request is not None
-    command = Command(
-        hlc=number, put={"key": key, "value": value}, request=name, traceparent=text, age_ms=number // 2
-    )
-    assert kv.encode_command(request, number, text, number // 2) == command.SerializeToString()
-    assert agree(kv.decode_command, Command, command.SerializeToString()) == (not text)
-    for change, field in (
-        (value, {"value": value}),
-        (None, {"deletion": True}),
-        (-(number // 2), {"increment": -(number // 2)}),
-    ):
-        for parent in ("", text):
-            ours = Write(Origin(text, 1), 2, number, 3, key, change, parent, number)
-            theirs = EventualWrite(
-                node=text,
-                incarnation=1,
-                sequence=2,
-                hlc=number,
-                base=3,
-                key=key,
-                traceparent=parent,
-                ttl_ms=number,
-                **field,
-            )
-            entry = Command(hlc=number, sequence={"writes": [theirs, theirs]}, age_ms=7)
-            assert Sequencing(number, [ours, ours], 7).encode() == entry.SerializeToString()
-            assert decode_write(ours.encode()) == write_of(theirs) == ours
+@every_class
+@fuzz(10)
+@given(data=st.data())
+def test_codec_agrees_with_the_library_on_random_messages(name: str, data: st.DataObject) -> None:
+    kind = library_class(name)
+    first, second = (data.draw(messages(kind)) for _ in range(2))
+    for message in (first, second):
+        check_round_trip(name, message)
+        check_parts_max(name, message)
+    encoded = first.SerializeToString()
+    assert check_decoding(name, encoded + second.SerializeToString())
+    fields = [kind(**{field.name: value}).SerializeToString() for field, value in first.ListFields()]
+    assert check_decoding(name, b"".join(data.draw(st.permutations([*fields, UNKNOWN_FIELD]))))
+    for _ in range(5):
+        check_decoding(name, data.draw(edited(encoded)))
+        check_decoding(name, encoded[: data.draw(st.integers(0, len(encoded)))])
+        check_decoding(name, data.draw(st.binary(max_size=12)))
 
 
-@pytest.mark.parametrize(
-    ("change", "field", "keep_ttl"), [(b"v", {"value": b"v"}, True), (1, {"increment": 1}, False)]
-)
-def test_eventual_write_encodes_keep_ttl_as_the_library_does(change: Any, field: Any, keep_ttl: bool) -> None:
-    """The field is present only where it differs from the default of a put or an increment."""
-    ours = Write(Origin("n1", 1), 2, 3, 4, b"k", change, "", 500, keep_ttl)
-    theirs = EventualWrite(
-        node="n1", incarnation=1, sequence=2, hlc=3, base=4, key=b"k", ttl_ms=500, keep_ttl=keep_ttl, **field
-    )
-    assert ours.encode() == theirs.SerializeToString()
-    assert decode_write(ours.encode()).keep_ttl is keep_ttl
+def test_message_that_occurs_twice_is_merged() -> None:
+    halves = [kv_pb2.PutRequest(request={"sequence": 1}), kv_pb2.PutRequest(request={"acknowledged": 2})]
+    assert check_decoding("PutRequest", b"".join(half.SerializeToString() for half in halves))
 
 
-def test_sequencing_decoder_agrees_with_the_library_on_mutated_input() -> None:
-    assert len(EventualWrite.DESCRIPTOR.fields) == 12, "`Write` would lose the new field"
-    write = Write(Origin("n1", 1), 2, 1 << 56, 300, b"k", b"v", "", 9)
-    read = 0
-    for data in mutations(Sequencing(5, [write, write], 7).encode()):
-        try:
-            ours = decode_sequencing(data)
-        except DecodeError:
-            with pytest.raises(DecodeError):
-                Command.FromString(data)
-            continue
-        if ours is not None:
-            theirs = Command.FromString(data)
-            read = read + 1
-            assert theirs == Command(hlc=ours.hlc, sequence=theirs.sequence, age_ms=ours.age_ms)
-            assert ours.writes == [write_of(each) for each in theirs.sequence.writes]
-    assert read > 1_000
-
-
-def test_integers_of_every_width_encode_correctly_on_wire_and_disk() -> None:
-    """Compiled code takes a different path for integers that do not fit a machine word."""
-    for number in EDGES:
-        out = BytesWriter()
-        protobuf.write_varint(out, 5, number)
-        protobuf.write_fixed64(out, 6, number)
-        protobuf.write_varint(out, 7, number, optional=True)
-        assert out.getvalue() == Served(revision=number, hlc=number, staleness_ms=number).SerializeToString()
-        version = Version(number, 2, 3, number ^ 1, 5, "n", 6, b"v", 0, number | 1)
-        assert row_of(version) == struct.pack(
-            ">B6QBcQc", 4, number, 2, 3, number ^ 1, 5, 6, 1, b"n", number | 1, b"v"
-        )
-        assert decode_version(row_of(version)) == version
-        parts: list[bytes] = []
-        records.encode_into(parts, [records.EntryRecord(515, number, number ^ 1, 2, b"d")])
-        assert b"".join(parts) == struct.pack("<IBHQQBc", 21, 1, 515, number, number ^ 1, 2, b"d")
+@fuzz(30)
+@given(messages(kv_pb2.KeyValue))
+def test_function_encodes_the_same_bytes_as_the_class(message: kv_pb2.KeyValue) -> None:
+    fields = {field.name: value for field, value in message.ListFields()}
+    assert generated.encode_key_value(**fields) == generated.KeyValue(**fields).encode()

@@ -35,6 +35,10 @@ class RecordingHandler:
             self.handled.append(request)
         return "answer"
 
+    def open_relay(self, peer: str, send: object, end: object) -> Any:
+        """Fail, because test_faulty_relay.py covers relay streams."""
+        raise NotImplementedError
+
 
 def make_endpoint(
     loop: SimulatedLoop, *faults: fault_pb2.LinkFault

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvapi.v1 import election_pb2, fault_pb2, kv_pb2, message_pb2, replication_pb2
+from kvapi.v1 import election_pb2, fault_pb2, message_pb2, replication_pb2
 from kvnode.codec.messages import AppendRequest, HeartbeatRequest
 from kvnode.errors import Conflict
 from kvnode.faults.links import KEEPALIVE_TIMEOUT, Links, OrderedDelays
@@ -39,8 +39,9 @@ class RecordingTransport:
             raise self.error
         return f"{to} answers"
 
-    async def forward(self, to: str, request: Any, timeout: float, hops: int) -> Any:
-        return await self.call(to, request, timeout)
+    def open_relay(self, to: str, is_control: bool, on_response: object, on_end: object) -> Any:
+        """Fail, because test_faulty_relay.py covers relay streams."""
+        raise NotImplementedError
 
     async def install_snapshot(self, to: str, requests: AsyncIterable[Any], timeout: float) -> Any:
         """Receive a snapshot at one chunk per second."""
@@ -79,7 +80,6 @@ def heartbeat(number: int = 0) -> HeartbeatRequest:
 CALLS: list[Any] = [
     pytest.param(lambda transport: transport.call("n2", heartbeat(), 2.0), id="stream"),
     pytest.param(lambda transport: transport.call("n2", election_pb2.RequestVoteRequest(), 2.0), id="unary"),
-    pytest.param(lambda transport: transport.forward("n2", kv_pb2.PutRequest(), 2.0, 1), id="forward"),
     pytest.param(lambda transport: transport.install_snapshot("n2", chunks(1), 2.0), id="snapshot"),
 ]
 

@@ -27,7 +27,7 @@ async def test_rejections_are_logged_at_most_once_per_interval_per_peer() -> Non
     clock = SimpleNamespace(now=0.0)
     driver: Any = SimpleNamespace(time=lambda: clock.now)
     stub: Any = SimpleNamespace(check=lambda _: None, on_heartbeat=None, on_probe=None)
-    handler = PeerHandler(driver, {}, stub, stub, stub, stub, stub, {}, _reject)
+    handler = PeerHandler(driver, {}, stub, stub, stub, stub, stub, {}, {}, _reject)
 
     async def send(sender: str) -> None:
         with pytest.raises(InvalidRequest):
@@ -65,7 +65,7 @@ async def timing_of_append(
         check=lambda _: None, add_header=lambda _, it: it, on_heartbeat=None, on_probe=None
     )
     replicas: Any = {0: SimpleNamespace(on_append=on_append, shard=0)}
-    handler = PeerHandler(driver, replicas, stub, stub, stub, stub, times, {}, lambda request: None)
+    handler = PeerHandler(driver, replicas, stub, stub, stub, stub, times, {}, {}, lambda request: None)
     append = ShardAppend(shard=0, previous_index=4, entries=[LogEntry()])
     response = await handler.handle(AppendRequest(appends=[append]))
     timing = replication_pb2.AppendTiming.FromString(response.timing.encode())

@@ -81,7 +81,7 @@ def test_message_from_a_member_is_accepted() -> None:
     [
         (HeartbeatRequest(), message_pb2.MESSAGE_TYPE_HEARTBEAT),
         (election_pb2.RequestVoteRequest(), message_pb2.MESSAGE_TYPE_ELECTION),
-        (replication_pb2.ReadIndexRequest(), message_pb2.MESSAGE_TYPE_CONTROL),
+        (members_pb2.JoinRequest(), message_pb2.MESSAGE_TYPE_CONTROL),
         (replication_pb2.ReplicateEventualRequest(), message_pb2.MESSAGE_TYPE_DATA),
     ],
 )

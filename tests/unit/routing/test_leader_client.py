@@ -22,7 +22,7 @@ from kvnode.errors import (
 )
 from kvnode.peer.transport import PeerUnreachable
 from kvnode.protocol.two_phase_commit.messages import InDoubt, NotSent
-from kvnode.routing.leader_client import ATTEMPT_TIMEOUT, LeaderClient
+from kvnode.routing.leader_client import ATTEMPT_TIMEOUT, LeaderClient, send_in_task
 from kvnode.routing.shard_map import ShardMap
 from tests.sim.loop import run
 
@@ -64,15 +64,8 @@ class Harness:
 
             shard_map = ShardMap(1, dict.fromkeys(NODES, "h:1"), (NODES,))
             transport: Any = self
-            leaders = LeaderClient(
-                "1",
-                shard_map,
-                lambda shard: self.leader,
-                {REQUEST: handler},
-                transport,
-                loop,
-                random.Random(1),
-            )
+            send = send_in_task("1", handler, transport, loop)
+            leaders = LeaderClient(shard_map, lambda shard: self.leader, send, loop, random.Random(1))
             try:
                 return await leaders.ask(0, REQUEST(shard=0), loop.time() + seconds)
             except (KvnodeError, NotSent) as error:
@@ -202,7 +195,8 @@ def test_only_replica_of_a_shard_is_retried() -> None:
         harness = Harness(NoLeader("n"), RESPONSE)
         transport: Any = harness
         shard_map = ShardMap(1, dict.fromkeys(NODES, "h:1"), (("3",),))
-        leaders = LeaderClient("1", shard_map, lambda shard: "", {}, transport, loop, random.Random(1))
+        send = send_in_task("1", transport.call, transport, loop)
+        leaders = LeaderClient(shard_map, lambda shard: "", send, loop, random.Random(1))
         return await leaders.ask(0, REQUEST(), loop.time() + 1.0), harness.targets
 
     assert run(main, 1, until=60.0) == (RESPONSE, ["3", "3"])

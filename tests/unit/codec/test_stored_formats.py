@@ -1,0 +1,60 @@
+"""Tests of the exact bytes of eventual writes, rows and WAL records, for integers of every width."""
+
+from __future__ import annotations
+
+import struct
+from typing import Any
+
+import pytest
+
+from kvapi.v1.replication_pb2 import EventualWrite
+from kvnode.protocol.eventual.write import Write, decode_write
+from kvnode.shard.version import Version, decode_version, row_of
+from kvnode.storage import records
+from kvnode.types import Change, Origin
+
+EDGES = [0, *((1 << bits) + off for bits in range(1, 64) for off in (-1, 0)), (1 << 64) - 1]
+
+
+def test_eventual_write_is_encoded_as_the_library_encodes_it() -> None:
+    assert len(EventualWrite.DESCRIPTOR.fields) == 12, "`Write` would lose the new field"
+    for number in EDGES:
+        changes: list[tuple[Change, dict[str, Any]]] = [
+            (b"v", {"value": b"v"}),
+            (b"", {}),
+            (None, {"deletion": True}),
+            (-(number // 2), {"increment": -(number // 2)}),
+        ]
+        for change, field in changes:
+            ours = Write(Origin("né", 1), 2, number, 3, b"k", change, "parent", number)
+            theirs = EventualWrite(
+                node="né", incarnation=1, sequence=2, hlc=number, base=3, key=b"k", traceparent="parent", ttl_ms=number, **field
+            )
+            assert ours.encode() == theirs.SerializeToString()
+            assert decode_write(ours.encode()) == ours
+
+
+@pytest.mark.parametrize(
+    ("change", "field", "keep_ttl"), [(b"v", {"value": b"v"}, True), (1, {"increment": 1}, False)]
+)
+def test_eventual_write_encodes_keep_ttl_as_the_library_does(change: Any, field: Any, keep_ttl: bool) -> None:
+    """The field is present only where it differs from the default of a put or an increment."""
+    ours = Write(Origin("n1", 1), 2, 3, 4, b"k", change, "", 500, keep_ttl)
+    theirs = EventualWrite(
+        node="n1", incarnation=1, sequence=2, hlc=3, base=4, key=b"k", ttl_ms=500, keep_ttl=keep_ttl, **field
+    )
+    assert ours.encode() == theirs.SerializeToString()
+    assert decode_write(ours.encode()).keep_ttl is keep_ttl
+
+
+def test_integers_of_every_width_encode_correctly_on_disk() -> None:
+    """Compiled code takes a different path for integers that do not fit a machine word."""
+    for number in EDGES:
+        version = Version(number, 2, 3, number ^ 1, 5, "n", 6, b"v", 0, number | 1)
+        assert row_of(version) == struct.pack(
+            ">B6QBcQc", 4, number, 2, 3, number ^ 1, 5, 6, 1, b"n", number | 1, b"v"
+        )
+        assert decode_version(row_of(version)) == version
+        parts: list[bytes] = []
+        records.encode_into(parts, [records.EntryRecord(515, number, number ^ 1, 2, b"d")])
+        assert b"".join(parts) == struct.pack("<IBHQQBc", 21, 1, 515, number, number ^ 1, 2, b"d")
