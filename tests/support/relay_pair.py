@@ -73,7 +73,9 @@ class Peer:
 class MemoryStream:
     """A `RelayStream` that encodes each message and delivers it in the next loop iteration."""
 
-    def __init__(self, peer: Peer, is_control: bool, on_response: OnRelayResponse, on_end: OnRelayEnd) -> None:
+    def __init__(
+        self, peer: Peer, is_control: bool, on_response: OnRelayResponse, on_end: OnRelayEnd
+    ) -> None:
         self.is_control = is_control
         self.is_retired = False
         self.is_closed = False

@@ -14,6 +14,7 @@ from kvnode.types import Txn
 from tests.sim.loop import SimulatedLoop, run
 from tests.support import router_harness
 from tests.support.messages import to_generated, to_library
+from tests.support.node_services import run_operation
 from tests.support.router_harness import RouterHarness
 from tests.support.state_machine import Part, part, txn_to_proto
 
@@ -53,6 +54,13 @@ class TwoPhaseHarness(RouterHarness):
     def state(self, txn: Txn, shard: int = 0) -> State:
         """Return the state of a transaction in `shard`."""
         return self.replicas[shard].machine.transactions.state_of(txn)
+
+    async def participate(self, request: Any) -> Any:
+        """Serve a coordinator's request, and return the response as a library message."""
+        operation = self.two_phase.participants.operation(
+            to_generated(request), self.context().deadline, None
+        )
+        return to_library(await run_operation(operation))
 
     # ---- log entries proposed on behalf of remote coordinators ----
 

@@ -33,7 +33,7 @@ def admin(harness: TwoPhaseHarness) -> TransactionAdmin:
         shard_map=harness.map,
         replicas=harness.replicas,
         locks=harness.local.locks,
-        contention=harness.local.contention,
+        contention=harness.contention,
         pushes=harness.two_phase.pushes,
     )
 
@@ -124,15 +124,15 @@ async def test_contended_keys_are_listed(harness: TwoPhaseHarness) -> None:
     await harness.lock(TWO, put(key))
     writing = [
         asyncio.ensure_future(
-            harness.router.put(kv_pb2.PutRequest(key=key, consistency=STRONG), harness.context())
+            harness.serve(kv_pb2.PutRequest(key=key, consistency=STRONG), harness.context())
         )
         for _ in range(2)
     ]
     turn = kv_pb2.Turn(transaction=bytes(16), wait=True)
-    await harness.router.get(kv_pb2.GetRequest(key=other, consistency=STRONG, turn=turn), harness.context())
+    await harness.serve(kv_pb2.GetRequest(key=other, consistency=STRONG, turn=turn), harness.context())
     turn.transaction = b"x" * 16
     reading = asyncio.ensure_future(
-        harness.router.get(kv_pb2.GetRequest(key=other, consistency=STRONG, turn=turn), harness.context())
+        harness.serve(kv_pb2.GetRequest(key=other, consistency=STRONG, turn=turn), harness.context())
     )
     await yield_to_loop()
     found = (await admin(harness).list(cluster_pb2.TransactionsRequest())).hot_keys

@@ -28,7 +28,15 @@ def test_eventual_write_is_encoded_as_the_library_encodes_it() -> None:
         for change, field in changes:
             ours = Write(Origin("né", 1), 2, number, 3, b"k", change, "parent", number)
             theirs = EventualWrite(
-                node="né", incarnation=1, sequence=2, hlc=number, base=3, key=b"k", traceparent="parent", ttl_ms=number, **field
+                node="né",
+                incarnation=1,
+                sequence=2,
+                hlc=number,
+                base=3,
+                key=b"k",
+                traceparent="parent",
+                ttl_ms=number,
+                **field,
             )
             assert ours.encode() == theirs.SerializeToString()
             assert decode_write(ours.encode()) == ours

@@ -23,7 +23,7 @@ def read(
     """Start a read of the hot key on behalf of `transaction`."""
     turn = kv_pb2.Turn(transaction=transaction, wait=wait, **fields)  # type: ignore[arg-type]
     request = kv_pb2.GetRequest(key=harness.key(0), consistency=STRONG, turn=turn)
-    return asyncio.ensure_future(harness.router.get(request, harness.context()))
+    return asyncio.ensure_future(harness.serve(request, harness.context()))
 
 
 async def completed(*reading: asyncio.Task[kv_pb2.GetResponse]) -> list[bool]:
@@ -36,7 +36,7 @@ async def completed(*reading: asyncio.Task[kv_pb2.GetResponse]) -> list[bool]:
 async def test_first_attempts_do_not_wait_or_create_a_queue(harness: TwoPhaseHarness) -> None:
     """Most transactions are uncontended and must not pay for the queue."""
     await asyncio.gather(*(read(harness, each, wait=False) for each in (A, B, C)))
-    assert harness.local.contention.queues() == []
+    assert harness.contention.queues() == []
 
 
 @simulated
@@ -48,13 +48,13 @@ async def test_queued_transactions_read_one_at_a_time(harness: TwoPhaseHarness) 
     assert await completed(second, third) == [False, False]
     with pytest.raises(Conflict, match="are queued"):
         await read(harness, D, wait=False)
-    assert [(shard, count) for shard, _, count, _ in harness.local.contention.queues()] == [(0, 2)]
-    harness.local.contention.release(A)
+    assert [(shard, count) for shard, _, count, _ in harness.contention.queues()] == [(0, 2)]
+    harness.contention.release(A)
     assert await completed(second, third) == [True, False]
-    harness.local.contention.release(B)
+    harness.contention.release(B)
     await third
-    harness.local.contention.release(C)
-    assert harness.local.contention.queues() == []
+    harness.contention.release(C)
+    assert harness.contention.queues() == []
 
 
 @simulated
@@ -64,9 +64,9 @@ async def test_longest_waiting_transaction_goes_first(harness: TwoPhaseHarness) 
     young = read(harness, B)
     old = read(harness, C, waited_ms=900)
     await yield_to_loop()
-    harness.local.contention.release(A)
+    harness.contention.release(A)
     assert await completed(young, old) == [False, True]
-    harness.local.contention.release(C)
+    harness.contention.release(C)
     await young
 
 
@@ -88,7 +88,7 @@ async def test_commit_releases_the_reservation(harness: TwoPhaseHarness) -> None
         waiting = read(harness, following)
         await yield_to_loop()
         puts = [kv_pb2.BatchOperation(put=kv_pb2.PutRequest(key=key)) for key in keys[:count]]
-        await harness.two_phase.router.txn(kv_pb2.TxnRequest(then=puts, turn=each), harness.context())
+        await harness.serve(kv_pb2.TxnRequest(then=puts, turn=each), harness.context())
         await waiting
         assert harness.loop.time() < begun + RESERVATION_TTL
 
@@ -104,7 +104,7 @@ async def test_prepare_in_another_shard_keeps_the_reservation(harness: TwoPhaseH
         prepare = PrepareRequest(
             transaction=txn_to_proto(txn(1)), shard=shard, anchor=1, participants=[0, 1], part=work, turn=A
         )
-        await harness.two_phase.participants.serve(prepare)
+        await harness.participate(prepare)
         await harness.decide(txn(1), shard=shard)
         assert await completed(waiting) == [proceeds]
 
@@ -124,7 +124,7 @@ async def test_read_is_rejected_if_the_estimated_wait_exceeds_its_budget(harness
     await read(harness, A)
     others = [read(harness, each) for each in (B, C)]
     await asyncio.sleep(0.4)
-    harness.local.contention.release(A)
+    harness.contention.release(A)
     await yield_to_loop()
     with pytest.raises(Overloaded, match=r"2 transactions are queued for key .* wait of 0\.8 s") as refused:
         await read(harness, D, within_ms=700)
@@ -132,7 +132,7 @@ async def test_read_is_rejected_if_the_estimated_wait_exceeds_its_budget(harness
     patient = read(harness, D, within_ms=900)
     for each in (B, C):
         await yield_to_loop()
-        harness.local.contention.release(each)
+        harness.contention.release(each)
     await asyncio.gather(patient, *others)
 
 
@@ -144,7 +144,7 @@ async def test_queued_read_returns_conflict_after_the_maximum_wait(harness: TwoP
     waiting = read(harness, B)
     while not waiting.done():
         await asyncio.sleep(RESERVATION_TTL / 2)
-        harness.local.contention.prolong(harness.key(0), A)
+        harness.contention.prolong(harness.key(0), A)
     with pytest.raises(Conflict):
         await waiting
     assert harness.loop.time() == pytest.approx(begun + WAIT_MAX, abs=RESERVATION_TTL)
@@ -170,6 +170,6 @@ async def test_cancelled_waiters_do_not_block_the_queue(harness: TwoPhaseHarness
     await yield_to_loop()
     also.cancel()
     await yield_to_loop()
-    harness.local.contention.release(A)
+    harness.contention.release(A)
     leaving.cancel()
     assert await completed(waiting) == [True]

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from kvapi.v1 import replication_pb2, two_phase_commit_pb2
+from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
 from kvnode import limits
 from kvnode.concurrency.lock_wait_queue import WOUND_AFTER
 from kvnode.errors import DeadlineExpired, NoLeader, Overloaded, Unavailable
@@ -14,6 +14,7 @@ from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.shard.evaluate import locks_of
 from kvnode.types import Txn
+from tests.support.messages import to_generated
 from tests.support.state_machine import Part, delete, get, part, put, ranged, txn, txn_to_proto
 from tests.support.two_phase_harness import PUSH_AFTER, TwoPhaseHarness, simulated, yield_to_loop
 
@@ -31,7 +32,7 @@ def vote(
     request = two_phase_commit_pb2.PrepareRequest(
         transaction=txn_to_proto(each), shard=shard, anchor=0, participants=[0, 1], part=work
     )
-    return asyncio.ensure_future(harness.two_phase.participants.serve(request))
+    return asyncio.ensure_future(harness.participate(request))
 
 
 async def until_free(
@@ -42,21 +43,19 @@ async def until_free(
     await locks.until_free(harness.replica, wanted, harness.context(seconds), me or locks.new_priority(), me)
 
 
+def write(harness: TwoPhaseHarness) -> asyncio.Task[kv_pb2.PutResponse]:
+    """Start a strong put of `harness.key(0)`."""
+    return asyncio.ensure_future(harness.serve(kv_pb2.PutRequest(key=harness.key(0))))
+
+
 def proposals(harness: TwoPhaseHarness, kind: str = "prepare") -> list[bytes]:
     """Return the ids of the transactions that have an entry of `kind`, in log order."""
     log = harness.replica.raft.log
-    commands = [replication_pb2.Command.FromString(log.entry(n).data) for n in range(1, log.last_index + 1)]
-    return [getattr(each, kind).transaction.id for each in commands if each.WhichOneof("operation") == kind]
-
-
-# ---- strong writes ----
-
-
-@simulated
-async def test_lock_waiters_fail_immediately_on_shutdown(harness: TwoPhaseHarness) -> None:
-    """The writes have not been proposed, so the client can retry them on another node."""
-    await harness.lock(OLD, get(b"k"))
-    waiting = asyncio.ensure_future(until_free(harness, WRITE))
+    locking = asyncio.ensure_future(harness.lock(OLD, put(harness.key(0))))
+    await asyncio.sleep(0)
+    first = write(harness)
+    await locking
+    second = write(harness)
     await yield_to_loop()
     stopped_at = harness.loop.time()
     harness.local.stop_serving()
@@ -69,10 +68,9 @@ async def test_lock_waiters_fail_immediately_on_shutdown(harness: TwoPhaseHarnes
 @simulated
 async def test_strong_write_waits_until_the_lock_is_released(harness: TwoPhaseHarness) -> None:
     """The write is not proposed while it waits, and proceeds as soon as the lock is free."""
-    await harness.lock(OLD, get(b"k"))
+    await harness.lock(OLD, get(harness.key(0)))
     last = harness.replica.raft.log.last_index
-    command = replication_pb2.Command(put=replication_pb2.PutCommand(key=b"k"))
-    writing = asyncio.ensure_future(harness.local.execute(harness.replica, command, WRITE, harness.context()))
+    writing = write(harness)
     await asyncio.sleep(2.0)
     assert (writing.done(), harness.local.locks.waiting(0), harness.replica.raft.log.last_index) == (
         False,
@@ -270,17 +268,11 @@ async def test_oldest_waiting_transaction_goes_first(harness: TwoPhaseHarness) -
 async def test_waiting_strong_writes_proceed_in_arrival_order(
     harness: TwoPhaseHarness,
 ) -> None:
-    await harness.lock(OLD, put(b"k"))
-    commands = [
-        replication_pb2.Command(put=replication_pb2.PutCommand(key=b"k", value=b"%d" % n)) for n in range(3)
-    ]
-    writes = [
-        asyncio.ensure_future(harness.local.execute(harness.replica, each, WRITE, harness.context()))
-        for each in commands
-    ]
+    await harness.lock(OLD, put(harness.key(0)))
+    writes = [write(harness) for _ in range(3)]
     await yield_to_loop()
     await harness.decide(OLD)
-    revisions = [(await write).revision for write in writes]
+    revisions = [(await each).revision for each in writes]
     assert revisions == sorted(revisions)
 
 
@@ -473,7 +465,7 @@ async def test_until_unlocked_waits_for_writers_a_bounded_number_of_rounds(
 ) -> None:
     await harness.lock(OLD, put(b"k"))
     await harness.lock(YOUNG, get(b"j"))
-    wanted = locks_of(part(get(b"k"), get(b"j")))
+    wanted = locks_of(to_generated(part(get(b"k"), get(b"j"))))
     waiting = asyncio.ensure_future(
         harness.local.locks.until_unlocked(harness.replica, wanted, rounds, harness.context())
     )

@@ -18,6 +18,7 @@ from kvnode.protocol.eventual.conflict import Superseded
 from kvnode.protocol.eventual.write import write_of
 from kvnode.protocol.raft.leader_history import Leadership
 from kvnode.shard.superseded import Settled
+from tests.support.messages import to_generated
 
 TRACE = "0af7651916cd43dd8448eb211c80319c"
 SPAN = "b7ad6b7169203331"
@@ -100,7 +101,7 @@ async def test_disk_stall_and_snapshot_spans_have_duration_and_cause() -> None:
 async def test_applied_eventual_write_links_to_its_sampled_request() -> None:
     """Every node records an apply span, and the leader also records a sequencing span."""
     harness = Harness()
-    settled = [Settled(write_of(write("n2", SAMPLED)), 40, None)]
+    settled = [Settled(write_of(to_generated(write("n2", SAMPLED))), 40, None)]
     harness.tracer.on_settled(3, settled)
     (span,) = harness.spans()
     assert (span["name"], span["ms"], span["links"]) == ("kvnode.eventual.apply", 250, [SPAN])
@@ -109,7 +110,7 @@ async def test_applied_eventual_write_links_to_its_sampled_request() -> None:
     harness.driver.replicas[3].is_leader = True
     harness.telemetry.times.on_submit(1, [(3, 41, 0)])
     harness.now += 0.02
-    harness.tracer.on_settled(3, [Settled(write_of(write("n2", SAMPLED)), 41, None)])
+    harness.tracer.on_settled(3, [Settled(write_of(to_generated(write("n2", SAMPLED))), 41, None)])
     assert [(span["name"], span["ms"]) for span in harness.spans()[1:]] == [
         ("kvnode.eventual.sequence", 20),
         ("kvnode.eventual.apply", 250),
@@ -121,7 +122,7 @@ async def test_superseded_write_is_traced_on_its_origin_even_if_not_sampled(orig
     """The origin acknowledged the write to the client. Other nodes do not repeat the span."""
     harness = Harness()
     superseded = Superseded(kv_pb2.SUPERSEDED_REASON_STRONG_WRITE, 39)
-    harness.tracer.on_settled(3, [Settled(write_of(write(origin)), 40, superseded)])
+    harness.tracer.on_settled(3, [Settled(write_of(to_generated(write(origin))), 40, superseded)])
     spans = harness.spans()
     assert len(spans) == traces
     for span in spans:
@@ -140,19 +141,19 @@ async def test_writes_replayed_after_a_restart_are_not_traced_again() -> None:
     harness.tracer.on_settled(
         3,
         [
-            Settled(write_of(write("n2", SAMPLED)), RECOVERED - 1, None),
-            Settled(write_of(write()), RECOVERED, superseded),
+            Settled(write_of(to_generated(write("n2", SAMPLED))), RECOVERED - 1, None),
+            Settled(write_of(to_generated(write())), RECOVERED, superseded),
         ],
     )
     assert harness.spans() == []
-    harness.tracer.on_settled(3, [Settled(write_of(write("n2", SAMPLED)), RECOVERED + 1, None)])
+    harness.tracer.on_settled(3, [Settled(write_of(to_generated(write("n2", SAMPLED))), RECOVERED + 1, None)])
     assert len(harness.spans()) == 1
 
 
 async def test_spans_of_superseded_writes_are_rate_limited() -> None:
     harness = Harness(tail_samples_per_s_max=5)
     superseded = Superseded(kv_pb2.SUPERSEDED_REASON_STRONG_WRITE, 39)
-    harness.tracer.on_settled(3, [Settled(write_of(write()), 40, superseded)] * 100)
+    harness.tracer.on_settled(3, [Settled(write_of(to_generated(write())), 40, superseded)] * 100)
     assert len(harness.spans()) == 5
 
 

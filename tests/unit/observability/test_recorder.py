@@ -12,9 +12,8 @@ from opentelemetry.context import Context, attach, detach
 from kvapi.v1 import kv_pb2
 from kvnode.codec.messages import AppendTiming
 from kvnode.config.settings import Tracing as Settings
-from kvnode.observability.child_span import ChildSpan
 from kvnode.observability.recorder import SPANS_AFTER_S, SPANS_AT_ONCE, WINDOW
-from kvnode.observability.rpc import Headers, RpcInstrumentation, headers_of
+from kvnode.observability.rpc import Headers, RpcInstrumentation, headers_of, make_current, trailers_of
 from kvnode.observability.spans import Spans
 from kvnode.observability.stages import FORWARD, REPLY, WAL_QUEUE, Timeline
 from kvnode.observability.telemetry import Telemetry
@@ -23,6 +22,7 @@ from kvnode.observability.tracing import SAMPLED, Tracing, current, root
 STRONG = kv_pb2.CONSISTENCY_STRONG
 TRACE = "0af7651916cd43dd8448eb211c80319c"
 PARENT = "b7ad6b7169203331"
+PEER = "ipv4:127.0.0.1:5555"
 NOT_SAMPLED = f"00-{TRACE}-{PARENT}-00"
 
 
@@ -32,13 +32,6 @@ def own_context() -> Iterator[None]:
     token = attach(Context())
     yield
     detach(token)
-
-
-class FakeContext:
-    """A fake servicer context."""
-
-    def peer(self) -> str:
-        return "ipv4:127.0.0.1:5555"
 
 
 class Harness:
@@ -57,7 +50,9 @@ class Harness:
     def request(
         self, seconds: float, outcome: str = "OK", status: str = "OK", sampled: bool = False
     ) -> Timeline:
-        timeline = self.recorder.begin("put", STRONG, root(SAMPLED) if sampled else self.tracing.begin())
+        timeline = self.recorder.begin(
+            "put", STRONG, root(SAMPLED) if sampled else self.tracing.begin_sampled()
+        )
         self.now += seconds
         self.recorder.end(timeline, outcome, status)
         return timeline
@@ -135,17 +130,18 @@ def test_call_without_tracing_draws_no_random_ids() -> None:
     """In the simulator, the same seed must produce the same messages (invariant 16)."""
     telemetry = Telemetry()
     calls = RpcInstrumentation(telemetry.recorder, telemetry.tracing)
-    timeline = calls.start("put", STRONG, Headers(), FakeContext())
+    timeline = calls.start("put", STRONG, Headers(), PEER)
     assert timeline.span is None
+    make_current(timeline)
     assert current() is None
-    calls.finish(timeline, None, Headers())
+    calls.finish(timeline, None)
     assert telemetry.recorder.outcomes == {("put", STRONG, "OK"): 1}
 
 
 def test_forwarded_request_counts_its_outcome_only_on_the_first_node() -> None:
     """Outcomes can then be summed over nodes. The serving node still records the latency."""
     harness = Harness()
-    timeline = harness.recorder.begin("put", STRONG, harness.tracing.begin())
+    timeline = harness.recorder.begin("put", STRONG, harness.tracing.begin_sampled())
     timeline.hops = 1
     harness.recorder.end(timeline, "NO_LEADER", "UNAVAILABLE")
     assert harness.recorder.outcomes == {}
@@ -210,9 +206,10 @@ def test_call_continues_the_callers_trace_with_semantic_convention_attributes() 
     """The attributes follow OpenTelemetry's current conventions for RPC and databases."""
     harness = Harness()
     headers = headers_of((("user-agent", "grpcurl"), ("traceparent", f"00-{TRACE}-{PARENT}-01")))
-    timeline = harness.instrumentation.start("put", STRONG, headers, FakeContext())
+    timeline = harness.instrumentation.start("put", STRONG, headers, PEER)
+    make_current(timeline)
     assert current() == timeline.span
-    harness.instrumentation.finish(timeline, None, headers)
+    harness.instrumentation.finish(timeline, None)
     (_, span) = harness.spans()
     assert (span["name"], span["kind"], span["traceId"], span["parentSpanId"]) == (
         "kvapi.v1.KV/Put",
@@ -239,11 +236,12 @@ def test_call_in_an_unsampled_trace_keeps_the_trace_id_and_emits_no_span() -> No
     """The caller's sampling decision wins, and the id still correlates log lines."""
     harness = Harness(sample_ratio=1.0)
     headers = Headers(traceparent=NOT_SAMPLED)
-    timeline = harness.instrumentation.start("put", STRONG, headers, FakeContext())
+    timeline = harness.instrumentation.start("put", STRONG, headers, PEER)
+    make_current(timeline)
     span = current()
     assert span is not None
     assert f"{span.trace_id:032x}" == TRACE
-    harness.instrumentation.finish(timeline, None, headers)
+    harness.instrumentation.finish(timeline, None)
     assert harness.spans() == []
 
 
@@ -273,21 +271,21 @@ def test_timing_trailer_is_sent_only_on_request() -> None:
         ("0", ()),
     ):
         headers = headers_of((("x-kvnode-timing", value),))
-        timeline = harness.instrumentation.start("put", STRONG, headers, FakeContext())
+        timeline = harness.instrumentation.start("put", STRONG, headers, PEER)
         harness.now += 2
-        assert harness.instrumentation.finish(timeline, None, headers) == expected
+        harness.instrumentation.finish(timeline, None)
+        assert trailers_of(timeline, headers) == expected
 
 
 def test_batch_operation_with_its_own_traceparent_joins_that_trace() -> None:
     """Operations without a traceparent are children of the batch."""
     harness = Harness()
     headers = Headers(traceparent=f"00-{'1' * 32}-{'2' * 16}-01")
-    batch = harness.instrumentation.start("batch", 0, headers, FakeContext())
+    batch = harness.instrumentation.start("batch", 0, headers, PEER)
     for number, traceparent in enumerate((f"00-{TRACE}-{PARENT}-01", "")):
-        harness.instrumentation.finish_fast(
-            harness.instrumentation.start_operation_task("put", STRONG, batch, traceparent, number)
-        )
-    harness.instrumentation.finish(batch, None, headers)
+        item = harness.instrumentation.start_batch_item("put", STRONG, batch, traceparent, number)
+        harness.instrumentation.finish(item, None)
+    harness.instrumentation.finish(batch, None)
     _, own, _, other, _, call = harness.spans()
     assert (own["name"], own["kind"], own["traceId"], own["parentSpanId"]) == ("Put", 1, TRACE, PARENT)
     assert (other["traceId"], other["parentSpanId"]) == (call["traceId"], call["spanId"])
@@ -295,15 +293,14 @@ def test_batch_operation_with_its_own_traceparent_joins_that_trace() -> None:
     assert call["name"] == "kvapi.v1.KV/Batch"
 
 
-def test_child_span_is_current_while_a_request_is_forwarded() -> None:
+def test_forward_stage_has_the_span_that_is_passed_to_the_peer() -> None:
     """The remote node's spans thereby become children of the forward stage."""
     harness = Harness()
     headers = Headers(traceparent=f"00-{TRACE}-{PARENT}-01")
-    timeline = harness.instrumentation.start("put", STRONG, headers, FakeContext())
-    with ChildSpan(timeline, FORWARD, REPLY, {"kvnode.node": "n2"}):
-        during = current()
-    assert current() == timeline.span
-    harness.instrumentation.finish(timeline, None, headers)
+    timeline = harness.instrumentation.start("put", STRONG, headers, PEER)
+    during = timeline.enter_with_span(FORWARD, {"kvnode.node": "n2"})
+    timeline.enter(REPLY)
+    harness.instrumentation.finish(timeline, None)
     stage = next(span for span in harness.spans() if span["name"] == "forward")
     assert during is not None
     assert stage["spanId"] == f"{during.span_id:016x}"

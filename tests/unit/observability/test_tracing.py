@@ -22,8 +22,6 @@ from kvnode.observability.tracing import (
     SPANS_KEPT,
     Tracing,
     child_of,
-    context_of,
-    inject,
     root,
     span_context_of,
     traceparent_of,
@@ -34,11 +32,10 @@ SPAN = "b7ad6b7169203331"
 PARENT = f"00-{TRACE}-{SPAN}-01"
 
 
-def test_extract_then_inject_returns_the_same_headers() -> None:
-    headers = [("traceparent", PARENT), ("tracestate", "vendor=1")]
+def test_parsed_trace_context_gives_the_same_headers() -> None:
     span = span_context_of(PARENT, "vendor=1")
     assert span is not None
-    assert inject(context_of(span)) == headers
+    assert (traceparent_of(span), span.trace_state.to_header()) == (PARENT, "vendor=1")
 
 
 @pytest.mark.parametrize(
@@ -64,7 +61,7 @@ def test_traceparent_of_a_later_version_is_parsed() -> None:
     """A future version may append fields. Unknown flags are not propagated."""
     span = span_context_of(f"01-{TRACE}-{SPAN}-ff-more")
     assert span is not None
-    assert inject(context_of(span)) == [("traceparent", f"00-{TRACE}-{SPAN}-03")]
+    assert traceparent_of(span) == f"00-{TRACE}-{SPAN}-03"
 
 
 @pytest.mark.parametrize(
@@ -76,7 +73,7 @@ def test_malformed_tracestate_is_dropped_without_logging(state: str | bytes) -> 
     configure_logging(Log(), node="n1", stream=stream)
     span = span_context_of(PARENT, state)
     assert span is not None
-    assert inject(context_of(span)) == [("traceparent", PARENT)]
+    assert (traceparent_of(span), bool(span.trace_state)) == (PARENT, False)
     assert stream.getvalue() == b""
 
 
@@ -89,17 +86,12 @@ def test_server_address_attribute_has_no_ipv6_brackets(address: str, host: str) 
     assert Tracing(Settings(), "n1", address).server == {"server.address": host, "server.port": 7401}
 
 
-def test_inject_without_a_trace_adds_nothing() -> None:
-    assert inject() == []
-
-
 def test_new_traces_are_sampled_at_the_configured_ratio() -> None:
-    """Unsampled traces also get unique ids, which correlate log lines."""
     for ratio, least, most in ((0.0, 0, 0), (0.5, 60, 140), (1.0, 200, 200)):
         tracing = Tracing(Settings(sample_ratio=ratio))
-        begun = [tracing.begin() for _ in range(200)]
+        begun = [span for _ in range(200) if (span := tracing.begin_sampled()) is not None]
         assert least <= sum(span.trace_flags.sampled for span in begun) <= most
-        assert len({span.trace_id for span in begun}) == 200
+        assert len({span.trace_id for span in begun}) == len(begun)
 
 
 def test_sampling_is_rate_limited_unless_the_ratio_is_one(monkeypatch: pytest.MonkeyPatch) -> None:

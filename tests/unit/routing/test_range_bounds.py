@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvapi.v1 import kv_pb2
+from kvnode.codec.messages import RangeRequest
 from kvnode.routing.ranges import range_bounds
 
 
@@ -31,7 +31,7 @@ from kvnode.routing.ranges import range_bounds
 def test_range_bounds_are_the_intersection_of_the_fields(
     fields: dict[str, bytes], expected: tuple[bytes, bytes]
 ) -> None:
-    assert range_bounds(kv_pb2.RangeRequest(**fields)) == expected  # type: ignore[arg-type]
+    assert range_bounds(RangeRequest(**fields)) == expected  # type: ignore[arg-type]
 
 
 KEYS = st.binary(max_size=3)
@@ -41,7 +41,7 @@ KEYS = st.binary(max_size=3)
 def test_key_is_within_bounds_exactly_if_every_field_admits_it(
     prefix: bytes, start: bytes, end: bytes, after: bytes, key: bytes, reverse: bool
 ) -> None:
-    request = kv_pb2.RangeRequest(prefix=prefix, start=start, end=end, page_token=after, reverse=reverse)
+    request = RangeRequest(prefix=prefix, start=start, end=end, page_token=after, reverse=reverse)
     first, last = range_bounds(request)
     inside = first <= key and (last is None or key < last)
     wanted = (

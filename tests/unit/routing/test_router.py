@@ -65,16 +65,16 @@ def token(revision: int = 0, **origins: int) -> bytes:
 
 
 async def test_strong_write_is_served_by_the_leader(harness: RouterHarness) -> None:
-    response = await harness.router.put(put(), context(harness))
+    response = await harness.serve(put(), context(harness))
     assert (response.revision, response.served.node, response.served.role) == (2, "1", kv_pb2.ROLE_LEADER)
-    found = await harness.router.get(get(), context(harness))
+    found = await harness.serve(get(), context(harness))
     assert (found.found, found.value, found.revision, found.tentative) == (True, b"v", 2, False)
 
 
 async def test_follower_forwards_strong_write_with_one_more_hop(harness: RouterHarness) -> None:
     harness.follow("2")
     harness.answer = kv_pb2.PutResponse(revision=77)
-    assert (await harness.router.put(put(), context(harness, hops=1))).revision == 77
+    assert (await harness.serve(put(), context(harness, hops=1))).revision == 77
     assert harness.forwarded == [("2", 2)]
 
 
@@ -82,7 +82,7 @@ async def test_request_at_the_hop_limit_is_not_forwarded(harness: RouterHarness)
     """Two nodes that each consider the other the leader must not forward a request forever."""
     harness.follow("2")
     with pytest.raises(NotLeader):
-        await harness.router.put(put(), context(harness, hops=2))
+        await harness.serve(put(), context(harness, hops=2))
 
 
 @pytest.mark.parametrize(("refused", "error"), [(False, OutcomeUnknown), (True, NoLeader)])
@@ -92,25 +92,25 @@ async def test_failed_forward_has_unknown_outcome_unless_the_connection_was_refu
     harness.follow("2")
     harness.answer = PeerUnreachable("gone", refused=refused)
     with pytest.raises(error):
-        await harness.router.put(put(), context(harness))
+        await harness.serve(put(), context(harness))
 
 
 async def test_write_without_a_leader_fails_with_no_leader(harness: RouterHarness) -> None:
     harness.follow("")
     with pytest.raises(NoLeader):
-        await harness.router.put(put(), context(harness, 0.05))
+        await harness.serve(put(), context(harness, 0.05))
 
 
 async def test_write_past_its_deadline_is_not_proposed(harness: RouterHarness) -> None:
     with pytest.raises(DeadlineExpired):
-        await harness.router.put(put(), context(harness, -1.0))
+        await harness.serve(put(), context(harness, -1.0))
     assert harness.replica.raft.log.last_index == 1
 
 
 async def test_eventual_write_with_more_acks_than_replicas_is_rejected(harness: RouterHarness) -> None:
     """Otherwise the write would be stored and then always time out."""
     with pytest.raises(InvalidRequest) as error:
-        await harness.router.put(put(consistency=EVENTUAL, acks=4), context(harness))
+        await harness.serve(put(consistency=EVENTUAL, acks=4), context(harness))
     assert (error.value.field, harness.replica.pending_writes.size) == ("acks", 0)
 
 
@@ -119,9 +119,7 @@ async def test_acks_are_counted_by_a_replica_that_no_longer_serves(harness: Rout
     harness.follow("2")
     local = harness.router.local
     holder = harness.replica.pending_writes
-    writing = asyncio.ensure_future(
-        harness.router.put(put(consistency=EVENTUAL, acks=2), context(harness, 10.0))
-    )
+    writing = asyncio.ensure_future(harness.serve(put(consistency=EVENTUAL, acks=2), context(harness, 10.0)))
     while not holder.ack_wanted and not writing.done():
         await asyncio.sleep(0)
     local.replicas = {}
@@ -135,14 +133,12 @@ async def test_pending_eventual_write_is_visible_to_its_session_but_not_to_stron
     harness: RouterHarness,
 ) -> None:
     harness.follow("2")
-    written = await harness.router.put(put(consistency=EVENTUAL), context(harness))
+    written = await harness.serve(put(consistency=EVENTUAL), context(harness))
     assert written.operation_id == "0.1.1.1"
-    found = await harness.router.get(
-        get(consistency=SESSION, session=written.served.session), context(harness)
-    )
+    found = await harness.serve(get(consistency=SESSION, session=written.served.session), context(harness))
     assert (found.value, found.tentative, found.revision) == (b"v", True, 0)
     harness.index = 1
-    assert not (await harness.router.get(get(), context(harness))).found
+    assert not (await harness.serve(get(), context(harness))).found
     harness.answer = NoLeader("nobody answers")
     state = await harness.router.operation(kv_pb2.OperationRequest(operation_id="0.1.1.1"), context(harness))
     assert state.state == kv_pb2.OPERATION_STATE_PENDING
@@ -150,19 +146,19 @@ async def test_pending_eventual_write_is_visible_to_its_session_but_not_to_stron
 
 async def test_token_covers_an_observed_tentative_delete(harness: RouterHarness) -> None:
     """Otherwise the session's next read, on another replica, could find the key again."""
-    await harness.router.put(put(), context(harness))
+    await harness.serve(put(), context(harness))
     harness.follow("2")
     delete = kv_pb2.DeleteRequest(key=b"k", consistency=EVENTUAL)
-    await harness.router.delete(delete, context(harness))
-    seen = await harness.router.get(get(consistency=EVENTUAL), context(harness))
+    await harness.serve(delete, context(harness))
+    seen = await harness.serve(get(consistency=EVENTUAL), context(harness))
     position = kv_pb2.SessionToken.FromString(seen.served.session).positions[0]
     assert (seen.found, [(o.node, o.sequence) for o in position.origins]) == (False, [("1", 1)])
 
 
 async def test_token_covers_tentative_keys_of_a_range(harness: RouterHarness) -> None:
     harness.follow("2")
-    await harness.router.put(put(consistency=EVENTUAL), context(harness))
-    found = await harness.ranges.range(kv_pb2.RangeRequest(consistency=SESSION), context(harness))
+    await harness.serve(put(consistency=EVENTUAL), context(harness))
+    found = await harness.serve(kv_pb2.RangeRequest(consistency=SESSION), context(harness))
     position = kv_pb2.SessionToken.FromString(found.served[0].session).positions[0]
     assert ([item.key for item in found.items], [o.sequence for o in position.origins]) == ([b"k"], [1])
 
@@ -174,22 +170,20 @@ async def test_lagging_follower_forwards_session_read_to_the_leader(harness: Rou
     """The follower first waits for part of the timeout, in case it catches up."""
     harness.follow("2")
     harness.answer = kv_pb2.GetResponse(found=True)
-    assert (
-        await harness.router.get(get(consistency=SESSION, session=token(revision=9)), context(harness))
-    ).found
+    assert (await harness.serve(get(consistency=SESSION, session=token(revision=9)), context(harness))).found
     assert harness.forwarded == [("2", 1)]
 
 
 async def test_session_read_fails_if_the_leader_lacks_an_eventual_write(harness: RouterHarness) -> None:
     """Only another replica has the write, so a read index cannot make it visible here."""
     with pytest.raises(Unavailable):
-        await harness.router.get(get(consistency=SESSION, session=token(n2=5)), context(harness, 0.05))
+        await harness.serve(get(consistency=SESSION, session=token(n2=5)), context(harness, 0.05))
 
 
 async def test_session_read_waits_until_the_eventual_write_arrives(harness: RouterHarness) -> None:
     """The write only has to be pending on the replica, not applied."""
     reading = asyncio.ensure_future(
-        harness.router.get(get(consistency=SESSION, session=token(n2=1)), context(harness))
+        harness.serve(get(consistency=SESSION, session=token(n2=1)), context(harness))
     )
     await asyncio.sleep(0)
     batch = replication_pb2.EventualBatch(node="2", incarnation=1)
@@ -208,18 +202,18 @@ async def test_session_of_another_generation_fails_at_the_first_entry(harness: R
         positions=[{"shard": 0, "revision": 99, "history": history + 1}]
     ).SerializeToString()
     reading = asyncio.ensure_future(
-        harness.router.get(get(consistency=SESSION, session=lost), context(harness, 5.0))
+        harness.serve(get(consistency=SESSION, session=lost), context(harness, 5.0))
     )
     await asyncio.sleep(0)
     machine.generation = history
-    await harness.router.put(put(), context(harness))
+    await harness.serve(put(), context(harness))
     with pytest.raises(SessionLost):
         await reading
 
 
 async def test_bounded_read_within_its_bound_is_served_locally(harness: RouterHarness) -> None:
     """The leader's staleness is the age of its last quorum acknowledgement."""
-    found = await harness.router.get(get(consistency=BOUNDED, max_staleness_ms=10_000), context(harness))
+    found = await harness.serve(get(consistency=BOUNDED, max_staleness_ms=10_000), context(harness))
     assert (found.served.consistency, found.served.node) == (BOUNDED, "1")
     assert found.served.staleness_ms <= 10_000
 
@@ -233,9 +227,7 @@ async def test_stale_leader_confirms_with_a_quorum_for_a_bounded_read(
         harness.loop.time() - 1.0
     )
     harness.answers_rounds = True
-    found = await harness.router.get(
-        get(consistency=BOUNDED, max_staleness_ms=100), context(harness, hops=hops)
-    )
+    found = await harness.serve(get(consistency=BOUNDED, max_staleness_ms=100), context(harness, hops=hops))
     assert found.served.node == "1"
 
 
@@ -266,7 +258,7 @@ async def test_bounded_range_with_a_bound_below_the_round_trip_time_terminates(
     for replica in harness.replicas.values():
         replica.raft.progress["2"].acked_at = replica.raft.progress["3"].acked_at = harness.loop.time() - 1.0
     request = kv_pb2.RangeRequest(consistency=BOUNDED, max_staleness_ms=5)
-    assert len((await harness.ranges.range(request, context(harness, 1.0))).served) == shards
+    assert len((await harness.serve(request, context(harness, 1.0))).served) == shards
     assert len(asked) == reads
 
 
@@ -275,18 +267,18 @@ async def test_follower_with_unknown_staleness_forwards_or_rejects_a_bounded_rea
 ) -> None:
     harness.follow("2")
     harness.answer = kv_pb2.GetResponse(found=True)
-    assert (await harness.router.get(get(consistency=BOUNDED, max_staleness_ms=10), context(harness))).found
+    assert (await harness.serve(get(consistency=BOUNDED, max_staleness_ms=10), context(harness))).found
     with pytest.raises(Unavailable):
-        await harness.router.get(get(consistency=BOUNDED, max_staleness_ms=10), context(harness, hops=2))
+        await harness.serve(get(consistency=BOUNDED, max_staleness_ms=10), context(harness, hops=2))
 
 
 async def test_strong_read_on_a_follower_waits_for_the_leaders_read_index(harness: RouterHarness) -> None:
     harness.follow("2")
     harness.index = 1
-    assert (await harness.router.get(get(), context(harness))).served.node == "1"
+    assert (await harness.serve(get(), context(harness))).served.node == "1"
     harness.index = 5
     with pytest.raises(DeadlineExpired):
-        await harness.router.get(get(), context(harness, 0.05))
+        await harness.serve(get(), context(harness, 0.05))
 
 
 async def test_strong_read_retries_with_the_new_leader_after_a_leader_change(
@@ -294,7 +286,7 @@ async def test_strong_read_retries_with_the_new_leader_after_a_leader_change(
 ) -> None:
     """A leadership transfer must not fail reads, even for clients that do not retry."""
     harness.answers_rounds = False
-    read = asyncio.ensure_future(harness.router.get(get(), context(harness)))
+    read = asyncio.ensure_future(harness.serve(get(), context(harness)))
     await asyncio.sleep(0)
     assert harness.replica.raft.reads
     harness.follow("2")
@@ -308,11 +300,11 @@ async def test_strong_read_retries_with_the_new_leader_after_a_leader_change(
 async def test_paginated_range_over_several_shards_returns_every_key_once(reverse: bool) -> None:
     harness = RouterHarness(asyncio.get_running_loop(), shards=3)
     for number in range(7):
-        await harness.router.put(put(b"k%d" % number), context(harness))
+        await harness.serve(put(b"k%d" % number), context(harness))
     keys = []
     page_token = b""
     while True:
-        page = await harness.ranges.range(
+        page = await harness.serve(
             kv_pb2.RangeRequest(
                 prefix=b"k",
                 limit=3,
@@ -330,7 +322,7 @@ async def test_paginated_range_over_several_shards_returns_every_key_once(revers
             break
     assert sorted(keys, reverse=reverse) == keys == list(dict.fromkeys(keys))
     assert set(keys) == {b"k%d" % number for number in range(7)}
-    counted = await harness.ranges.range(
+    counted = await harness.serve(
         kv_pb2.RangeRequest(prefix=b"k", count_only=True, consistency=STRONG), context(harness)
     )
     assert (counted.count, len(counted.items)) == (7, 0)
@@ -339,14 +331,12 @@ async def test_paginated_range_over_several_shards_returns_every_key_once(revers
 async def test_reverse_range_merges_tentative_writes_in_order(harness: RouterHarness) -> None:
     """A tentative delete hides the committed row."""
     for key in (b"a", b"c", b"e"):
-        await harness.router.put(put(key), context(harness))
+        await harness.serve(put(key), context(harness))
     harness.follow("")  # Without a leader, the writes stay pending.
     for key in (b"b", b"f"):
-        await harness.router.put(put(key, EVENTUAL), context(harness))
-    await harness.router.delete(kv_pb2.DeleteRequest(key=b"c", consistency=EVENTUAL), context(harness))
-    page = await harness.ranges.range(
-        kv_pb2.RangeRequest(consistency=EVENTUAL, reverse=True), context(harness)
-    )
+        await harness.serve(put(key, EVENTUAL), context(harness))
+    await harness.serve(kv_pb2.DeleteRequest(key=b"c", consistency=EVENTUAL), context(harness))
+    page = await harness.serve(kv_pb2.RangeRequest(consistency=EVENTUAL, reverse=True), context(harness))
     assert [(item.key, item.tentative) for item in page.items] == [
         (b"f", True),
         (b"e", False),
@@ -360,17 +350,17 @@ async def test_range_page_ends_where_a_truncated_remote_page_ends(reverse: bool)
     """The remote shard's keys after that point are unknown."""
     harness = RouterHarness(asyncio.get_running_loop(), shards=2)
     here = next(b"k%d" % number for number in range(1, 9) if harness.map.shard_of(b"k%d" % number) == 1)
-    await harness.router.put(put(here), context(harness))
+    await harness.serve(put(here), context(harness))
     harness.follow("2")
     part, beyond = (b"z", b"a") if reverse else (b"a", b"z")
     harness.answer = kv_pb2.RangeResponse(
         items=[kv_pb2.KeyValue(key=part)], next_page_token=part, reverse=reverse
     )
     request = kv_pb2.RangeRequest(consistency=BOUNDED, max_staleness_ms=60_000, reverse=reverse)
-    page = await harness.ranges.range(request, context(harness))
+    page = await harness.serve(request, context(harness))
     assert ([item.key for item in page.items], page.next_page_token) == ([part], part)
     harness.answer = kv_pb2.RangeResponse(items=[kv_pb2.KeyValue(key=beyond)], reverse=reverse)
-    page = await harness.ranges.range(request, context(harness))
+    page = await harness.serve(request, context(harness))
     assert ([item.key for item in page.items], page.next_page_token) == ([here, beyond], b"")
 
 
@@ -428,7 +418,7 @@ async def test_state_of_a_locally_pending_operation_is_fetched_from_the_leader(
 ) -> None:
     """The leader has applied the most, so the state does not regress when a client switches nodes."""
     harness.follow("2")
-    written = await harness.router.put(put(consistency=EVENTUAL), context(harness))
+    written = await harness.serve(put(consistency=EVENTUAL), context(harness))
     harness.answer = kv_pb2.OperationResponse(state=kv_pb2.OPERATION_STATE_APPLIED, revision=9)
     request = kv_pb2.OperationRequest(operation_id=written.operation_id)
     assert (await harness.router.operation(request, context(harness))).revision == 9

@@ -28,19 +28,19 @@ def write(
 ) -> asyncio.Task[Any]:
     """Start a put."""
     message = kv_pb2.PutRequest(key=key, value=value, consistency=consistency, **fields)  # type: ignore[arg-type]
-    return asyncio.ensure_future(harness.router.put(message, harness.context()))
+    return asyncio.ensure_future(harness.serve(message, harness.context()))
 
 
 def read(harness: TwoPhaseHarness, key: bytes, consistency: int = STRONG, **fields: Any) -> asyncio.Task[Any]:
     """Start a get."""
     message = kv_pb2.GetRequest(key=key, consistency=consistency, **fields)  # type: ignore[arg-type]
-    return asyncio.ensure_future(harness.router.get(message, harness.context()))
+    return asyncio.ensure_future(harness.serve(message, harness.context()))
 
 
 def scan(harness: TwoPhaseHarness, consistency: int = STRONG, **fields: Any) -> asyncio.Task[Any]:
     """Start a range read on shard 0."""
     message = kv_pb2.RangeRequest(shard=0, consistency=consistency, **fields)  # type: ignore[arg-type]
-    return asyncio.ensure_future(harness.ranges.range(message, harness.context()))
+    return asyncio.ensure_future(harness.serve(message, harness.context()))
 
 
 def token(revision: int) -> bytes:
@@ -82,7 +82,7 @@ async def test_timed_out_strong_read_names_the_transaction(harness: TwoPhaseHarn
     key = harness.key(0)
     await harness.lock(ONE, put(key))
     with pytest.raises(DeadlineExpired, match=str(ONE)):
-        await harness.router.get(kv_pb2.GetRequest(key=key, consistency=STRONG), harness.context(0.3))
+        await harness.serve(kv_pb2.GetRequest(key=key, consistency=STRONG), harness.context(0.3))
 
 
 @simulated
@@ -136,7 +136,7 @@ async def test_strong_range_is_not_starved_by_overlapping_transactions(harness: 
             voting = PrepareRequest(
                 transaction=txn_to_proto(transaction), shard=0, anchor=0, participants=[0, 1], part=part_of
             )
-            await harness.two_phase.participants.serve(voting)
+            await harness.participate(voting)
             await asyncio.sleep(0.01)
             await harness.decide(transaction)
 
@@ -261,10 +261,10 @@ async def test_retried_put_or_delete_returns_the_first_result(harness: TwoPhaseH
     key = harness.key(0)
     first = await write(harness, key, request=request(CLIENT, 1, started=1 << 16))
     removal = kv_pb2.DeleteRequest(key=key, consistency=STRONG, request=request(CLIENT, 2, started=1 << 16))
-    removed = await harness.router.delete(removal, harness.context())
+    removed = await harness.serve(removal, harness.context())
     await write(harness, key, b"since")
     assert (await write(harness, key, request=request(CLIENT, 1, started=1 << 16))).revision == first.revision
-    again = await harness.router.delete(removal, harness.context())
+    again = await harness.serve(removal, harness.context())
     assert (again.revision, again.found) == (removed.revision, True)
     assert (await read(harness, key)).value == b"since"
 
@@ -309,9 +309,7 @@ async def test_transaction_reusing_the_request_id_of_a_put_is_rejected(
     await write(harness, keys[0], b"first", request=name)
     begun = harness.loop.time()
     with pytest.raises(InvalidRequest) as refused:
-        await harness.two_phase.router.txn(
-            kv_pb2.TxnRequest(then=map(put, keys), request=name), harness.context()
-        )
+        await harness.serve(kv_pb2.TxnRequest(then=map(put, keys), request=name), harness.context())
     assert (refused.value.field, harness.loop.time() - begun < 1.0) == ("request", True)
     await asyncio.sleep(1.0)
     assert not any(replica.machine.transactions.locks for replica in harness.replicas.values())
@@ -325,9 +323,7 @@ async def test_put_reusing_the_request_id_of_a_transaction_is_rejected(
 ) -> None:
     keys = [harness.key(shard) for shard in range(shards)]
     name = request(CLIENT, 1, started=1 << 16)
-    await harness.two_phase.router.txn(
-        kv_pb2.TxnRequest(then=map(put, keys), request=name), harness.context()
-    )
+    await harness.serve(kv_pb2.TxnRequest(then=map(put, keys), request=name), harness.context())
     with pytest.raises(InvalidRequest) as refused:
         await write(harness, keys[0], b"second", request=name)
     assert refused.value.field == "request"

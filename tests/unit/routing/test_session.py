@@ -6,8 +6,8 @@ from contextlib import nullcontext
 
 import pytest
 
-from kvapi.v1 import kv_pb2
 from kvnode import limits
+from kvnode.codec.messages import OriginPosition, SessionPosition, SessionToken
 from kvnode.errors import InvalidRequest, SessionLost
 from kvnode.routing import session
 from kvnode.shard.replica import Replica
@@ -31,11 +31,11 @@ def replica() -> Replica:
     return cluster.nodes["1"].replica
 
 
-def position(shard: int = 0, revision: int = 0, **origins: int) -> kv_pb2.SessionPosition:
+def position(shard: int = 0, revision: int = 0, **origins: int) -> SessionPosition:
     """Return a session position. `n1=3` means write 3 of node "1" in its first incarnation."""
-    seen = kv_pb2.SessionPosition(shard=shard, revision=revision)
+    seen = SessionPosition(shard=shard, revision=revision)
     for name, sequence in origins.items():
-        seen.origins.add(node=name[1:], incarnation=1, sequence=sequence)
+        seen.origins.append(OriginPosition(node=name[1:], incarnation=1, sequence=sequence))
     return seen
 
 
@@ -54,7 +54,7 @@ def position(shard: int = 0, revision: int = 0, **origins: int) -> kv_pb2.Sessio
     ],
 )
 def test_replica_serves_a_session_only_if_it_has_everything_the_session_saw(
-    replica: Replica, seen: kv_pb2.SessionPosition | None, expected: bool
+    replica: Replica, seen: SessionPosition | None, expected: bool
 ) -> None:
     assert session.is_served_by(replica, seen) is expected
 
@@ -62,9 +62,9 @@ def test_replica_serves_a_session_only_if_it_has_everything_the_session_saw(
 def test_advance_keeps_the_maximum_of_each_position(replica: Replica) -> None:
     """Other shards' positions are kept, and origins whose writes are all applied are dropped."""
     replica.machine.sequenced[Origin("3", 1)] = 5
-    before = kv_pb2.SessionToken(positions=[position(revision=7, n3=5, n2=4), position(shard=3, revision=9)])
+    before = SessionToken(positions=[position(revision=7, n3=5, n2=4), position(shard=3, revision=9)])
     after = session.decode(
-        session.advance(before.SerializeToString(), replica, 1, 2, {Origin("2", 1): 3, Origin("1", 1): 1}, 7)
+        session.advance(before.encode(), replica, 1, 2, {Origin("2", 1): 3, Origin("1", 1): 1}, 7)
     )
     expected = position(revision=7, n2=4, n1=1)
     expected.hlc = 7
@@ -104,17 +104,15 @@ def test_generation_is_not_checked_if_session_or_replica_has_none(replica: Repli
 
 def test_concatenated_tokens_merge_to_the_maximum() -> None:
     """Clients combine the tokens of concurrent operations by concatenating them."""
-    one = kv_pb2.SessionToken(positions=[position(revision=3, n1=2)]).SerializeToString()
-    two = kv_pb2.SessionToken(positions=[position(revision=2, n1=4, n2=1)]).SerializeToString()
+    one = SessionToken(positions=[position(revision=3, n1=2)]).encode()
+    two = SessionToken(positions=[position(revision=2, n1=4, n2=1)]).encode()
     assert session.position(session.decode(one + two), 0) == position(revision=3, n1=4, n2=1)
 
 
 def test_merged_tokens_list_each_shard_once() -> None:
     """The token of a long session must not grow."""
-    one = kv_pb2.SessionToken(
-        positions=[position(revision=3, n1=2), position(shard=4, revision=1)]
-    ).SerializeToString()
-    two = kv_pb2.SessionToken(positions=[position(revision=2, n1=4)]).SerializeToString()
+    one = SessionToken(positions=[position(revision=3, n1=2), position(shard=4, revision=1)]).encode()
+    two = SessionToken(positions=[position(revision=2, n1=4)]).encode()
     whole = session.merge([one, two, b"", one])
     assert list(session.decode(whole).positions) == [
         position(revision=3, n1=4),
@@ -133,9 +131,7 @@ def test_tokens_with_many_shards_are_processed_in_linear_time(replica: Replica) 
     """A 64 KiB token from a client must not block the event loop for seconds."""
 
     def read(shards: int) -> None:
-        token = kv_pb2.SessionToken(
-            positions=[{"shard": n, "revision": n} for n in range(shards)]
-        ).SerializeToString()
+        token = SessionToken(positions=[position(n, n) for n in range(shards)]).encode()
         assert len(session.decode(session.merge([token])).positions) == shards
         assert len(session.decode(session.advance(token, replica, 1, 1, {}, 0)).positions) == shards
 

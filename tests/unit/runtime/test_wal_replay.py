@@ -26,6 +26,7 @@ from kvnode.runtime.wal_replay import (
 )
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, NodeRecord
 from kvnode.types import Entry, HardState
+from tests.support.messages import to_generated
 
 
 def recovered(*positions: str) -> ShardRecovery:
@@ -120,7 +121,7 @@ def test_replay_groups_records_by_shard_and_kind() -> None:
         LEADERSHIP_RECORD: [b"leadership"],
     }
     assert (replayed.shard(2).eventual, replayed.alive_ms, replayed.records) == (
-        [write_of(write)],
+        [write_of(to_generated(write))],
         1_700_000_002_000,
         18,
     )

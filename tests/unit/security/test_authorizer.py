@@ -16,7 +16,7 @@ def test_caller_is_authenticated_again_when_any_input_changes(changed: str) -> N
     """The inputs are the connection, the token, the time of the socket read and the access rules."""
     call = Mock()
     authenticator = Mock()
-    authorizer = MethodAuthorizer(authenticator, "/kvapi.v1.KV/Get", Mock())
+    authorizer = MethodAuthorizer(authenticator, "/kvapi.v1.KV/Get")
     first = authorizer.caller_of(call)
     authenticator.authenticate.side_effect = Unauthenticated("no")
     assert authorizer.caller_of(call) is first

@@ -11,7 +11,7 @@ import kvclient
 from kvapi.v1 import cluster_pb2
 from kvclient.errors import InvalidArgument
 from kvclient.uri import parse_uri
-from kvnode.api.auth.interceptor import _describe
+from kvnode.api.auth.describe import describe
 from kvnode.config.settings import Config, ConfigError
 from kvnode.process.command import main
 from tests.support.kvctl_runner import Run, run
@@ -124,4 +124,4 @@ def test_audit_log_hides_the_password_of_a_new_member() -> None:
     request = cluster_pb2.ChangeMembersRequest(
         add=cluster_pb2.AddNode(name="n4", address="ann:hunter2@db:7401")
     )
-    assert _describe(request) == 'add { name: "n4" address: "***@db:7401" }'
+    assert describe(request) == 'add { name: "n4" address: "***@db:7401" }'

@@ -14,11 +14,12 @@ import structlog
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvapi.v1 import access_pb2, kv_pb2
+from kvapi.v1 import access_pb2
 from kvapi.v1.members_pb2 import ClusterMap
 from kvcommon.credential_expiry import DAY_S, Urgency
 from kvcommon.lease_ids import OWNER_MAX
 from kvnode.api.auth.policy import OPERATIONS
+from kvnode.codec.messages import GetRequest, RangeRequest, Turn
 from kvnode.config.settings import Security
 from kvnode.errors import ChangeRefused, InvalidRequest, PermissionDenied, Unauthenticated, Unavailable
 from kvnode.routing.ranges import range_bounds
@@ -164,8 +165,8 @@ def test_authorized_range_contains_no_key_outside_the_permitted_prefix(
 ) -> None:
     """This holds for any bounds and page token. A range over the permitted prefix is always authorized."""
     caller = Principal("user", "alice", Permissions((own,)), "")
-    OPERATIONS["range"](caller, kv_pb2.RangeRequest(prefix=own))
-    request = kv_pb2.RangeRequest(prefix=prefix, start=start, end=end, page_token=token, reverse=reverse)
+    OPERATIONS["range"](caller, RangeRequest(prefix=own))
+    request = RangeRequest(prefix=prefix, start=start, end=end, page_token=token, reverse=reverse)
     with contextlib.suppress(PermissionDenied):
         OPERATIONS["range"](caller, request)
         first, limit = range_bounds(request)
@@ -201,6 +202,6 @@ def test_user_stays_suspended_until_it_is_resumed() -> None:
 def test_reader_may_reserve_only_keys_that_it_may_write(key: bytes, keeps_reservation: bool) -> None:
     """A user with read access must not delay the transactions of the key's writers."""
     caller = Principal("user", "alice", Permissions(read=(b"own/", b"other/"), write=(b"own/",)), "")
-    request = kv_pb2.GetRequest(key=key, turn=kv_pb2.Turn(transaction=bytes(16), wait=True))
+    request = GetRequest(key=key, turn=Turn(transaction=bytes(16), wait=True))
     OPERATIONS["get"](caller, request)
-    assert request.HasField("turn") == keeps_reservation
+    assert (request.turn is not None) == keeps_reservation

@@ -34,6 +34,7 @@ from kvnode.shard.client_sessions import WriteResult
 from kvnode.shard.ready import Ready, Reply
 from kvnode.storage.records import EntryRecord, EventualRecord, Record
 from kvnode.types import Entry, Index, NodeName, Origin, Seconds, Term
+from tests.support.messages import to_generated
 from tests.support.pure_cluster import Message, PureCluster, PureNode
 
 KEYS = (b"a", b"b", b"c")
@@ -136,7 +137,7 @@ class Schedule(PureCluster):
         )
         assert node.name in holders, f"{node.name} applied entry {entry.index} before it was durable there"
         command = replication_pb2.Command.FromString(entry.data)
-        for write in map(write_of, command.sequence.writes):
+        for write in map(write_of, map(to_generated, command.sequence.writes)):
             origin = write.origin
             expected = self.placed.get(origin, 0) + 1
             assert write.sequence == expected, (

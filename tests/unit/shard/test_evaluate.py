@@ -10,7 +10,8 @@ from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.errors import InvalidRequest
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
-from kvnode.shard.evaluate import Operations, ReadSet, Results, locks_of, prefix_interval
+from kvnode.shard.evaluate import ReadSet, locks_of, prefix_interval
+from tests.support.messages import to_generated, to_library
 from tests.support.state_machine import Compare, Machine, Part, delete, eventual, get, part, put, ranged, txn
 
 EQUAL = kv_pb2.COMPARE_OPERATOR_EQUAL
@@ -23,18 +24,23 @@ OPERATORS = (UNSET, EQUAL, UNEQUAL, GREATER, LESS)
 
 def matches(machine: Machine, compares: list[Compare]) -> bool:
     """Return True if all compares hold."""
-    return ReadSet(machine).matches(compares)
+    return ReadSet(machine).matches([to_generated(compare) for compare in compares], [])
 
 
-def results_of(machine: Machine, operations: Operations, revision: int) -> Results:
-    return ReadSet(machine).results(operations, revision)
+def results_of(
+    machine: Machine, operations: list[kv_pb2.BatchOperation], revision: int
+) -> list[kv_pb2.BatchResult]:
+    """Return the results of the operations as library messages."""
+    results = ReadSet(machine).results([to_generated(operation) for operation in operations], revision)
+    return [to_library(result) for result in results]
 
 
 def read(machine: Machine, txn_part: Part) -> ReadSet:
     """Evaluate the compares and both branches of a part, and return the read set."""
     read_set = ReadSet(machine)
-    read_set.matches(txn_part.compare)
-    for branch in (txn_part.then, txn_part.otherwise):
+    parsed = to_generated(txn_part)
+    read_set.matches(parsed.compare, [])
+    for branch in (parsed.then, parsed.otherwise):
         read_set.results(branch, 0)
     return read_set
 
@@ -188,7 +194,7 @@ def test_part_locks_keys_of_both_branches() -> None:
         compare=exists,
         otherwise=[delete(b"d"), get(b"w"), ranged(b"q\xff")],
     )
-    assert locks_of(txn_part) == Locks(
+    assert locks_of(to_generated(txn_part)) == Locks(
         (b"w", b"d"), (b"c", b"g"), (Interval(b"p", b"q"), Interval(b"q\xff", b"r"))
     )
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvapi.v1.replication_pb2 import EventualWrite
+from kvnode.codec.messages import EventualWrite
 from kvnode.protocol.eventual.watermarks import Watermarks
 from kvnode.protocol.eventual.write import write_of
 from kvnode.shard.sequencer import Sequencer

@@ -22,6 +22,7 @@ from kvnode.runtime.event_log import NODE_EVENTS
 from kvnode.shard.blocked_writes import BlockedWrites
 from kvnode.types import Origin
 from tests.support.gossip import known_record
+from tests.support.messages import to_generated
 
 MESSAGES = 100
 SIZE_BYTES = 1 << 20
@@ -65,7 +66,9 @@ def blocked_writes() -> Callable[[int], None]:
         entry.sequence.writes.add(key=b"locked")
         entry.sequence.writes.add(key=b"free", value=bytes(SIZE_BYTES))
         blocked.add(
-            write_of(replication_pb2.Command.FromString(entry.SerializeToString()).sequence.writes[0])
+            write_of(
+                to_generated(replication_pb2.Command.FromString(entry.SerializeToString()).sequence.writes[0])
+            )
         )
         assert len(blocked) == number
 

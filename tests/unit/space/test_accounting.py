@@ -11,6 +11,7 @@ from kvnode.shard.growth import Growth, growth_of
 from kvnode.storage.capacity import capacity_of
 from kvnode.storage.disk import DiskUsage
 from kvnode.storage.store import StoreUsage
+from tests.support.messages import to_generated
 
 MIB = 1 << 20
 OWN = {"log-spare": 64 * MIB, "ballast": 16 * MIB, "store": 920 * MIB}
@@ -40,7 +41,7 @@ def test_only_puts_and_grants_add_data_outside_transactions() -> None:
     """Every operation is classified, so that a new one forces a decision."""
     growths = {}
     for field in Command.DESCRIPTOR.oneofs_by_name["operation"].fields:
-        growths[field.name] = growth_of(Command(**{field.name: {}}), lambda key: False)  # type: ignore[arg-type]
+        growths[field.name] = growth_of(to_generated(Command(**{field.name: {}})), lambda key: False)  # type: ignore[arg-type]
     assert {name for name, growth in growths.items() if growth is Growth.ADDS} == {"put", "grant"}
     essential = "term_start sequence collect decide resolve forget configure cluster retire revoke expire"
     assert {name for name, growth in growths.items() if growth is Growth.ESSENTIAL} == set(essential.split())
@@ -54,7 +55,7 @@ def test_only_puts_and_grants_add_data_outside_transactions() -> None:
 def test_transaction_growth_considers_both_branches(operation: str, otherwise: str, growth: Growth) -> None:
     """The branch is not known at admission."""
     part = {"then": [{"delete": {"key": b"k"}}], "otherwise": [{otherwise: {}}]}
-    assert growth_of(Command(**{operation: {"part": part}}), lambda key: key == b"k") is growth  # type: ignore[arg-type]
+    assert growth_of(to_generated(Command(**{operation: {"part": part}})), lambda key: key == b"k") is growth  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ async def test_commit_without_a_prepare_is_rejected_before_the_log(harness: TwoP
     resolve = two_phase_commit_pb2.ResolveRequest(transaction=txn_to_proto(ONE), shard=0, commit=True)
     last = harness.replicas[0].raft.log.last_index
     with pytest.raises(InvalidRequest, match="has not voted"):
-        await harness.two_phase.participants.serve(resolve)
+        await harness.participate(resolve)
     assert harness.replicas[0].raft.log.last_index == last
     assert harness.state(ONE) is State.INIT
 
@@ -28,7 +28,5 @@ async def test_commit_without_a_prepare_is_rejected_before_the_log(harness: TwoP
 @simulated
 async def test_abort_without_a_prepare_leaves_a_tombstone(harness: TwoPhaseHarness) -> None:
     """The tombstone rejects a prepare that arrives late."""
-    await harness.two_phase.participants.serve(
-        two_phase_commit_pb2.ResolveRequest(transaction=txn_to_proto(ONE), shard=0)
-    )
+    await harness.participate(two_phase_commit_pb2.ResolveRequest(transaction=txn_to_proto(ONE), shard=0))
     assert harness.state(ONE) is State.ABORTED

@@ -6,15 +6,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvapi.v1 import kv_pb2, two_phase_commit_pb2
+from kvapi.v1 import kv_pb2
+from kvcommon import hashing
 from kvnode import limits
+from kvnode.codec.messages import BatchResult, CollectResponse, GetResponse
 from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.evaluate import ReadSet
-from kvnode.transactions.split import ResultSlot, ShardedTxn, merge_results, split
+from kvnode.transactions.split import ShardedTxn, anchor_key, merge_results
+from tests.support.hypothesis_profile import fuzz
+from tests.support.messages import to_generated, to_library
 from tests.support.state_machine import Compare, Machine, delete, get, part, put, ranged
 
 SHARDS = 4
-Response = two_phase_commit_pb2.CollectResponse
 MAP = ShardMap(1, {}, (("1",),) * SHARDS)
 
 
@@ -29,6 +32,11 @@ def txn(
     return kv_pb2.TxnRequest(then=then, compare=compare, otherwise=otherwise)  # type: ignore[arg-type]
 
 
+def split(request: kv_pb2.TxnRequest) -> ShardedTxn:
+    """Split a request over the shards of `MAP`."""
+    return ShardedTxn(to_generated(request), MAP)
+
+
 def test_split_assigns_each_operation_to_its_shard() -> None:
     """Operations keep their order, and each one has a slot in the response."""
     a = key_of(0)
@@ -37,19 +45,19 @@ def test_split_assigns_each_operation_to_its_shard() -> None:
     request = txn(
         put(a), get(b), put(b), compare=(Compare(key=c, exists=True),), otherwise=[get(a), delete(a)]
     )
-    parts = split(request, MAP)
-    assert parts.parts == {
+    parts = split(request)
+    assert {shard: to_library(each) for shard, each in parts.parts.items()} == {
         0: part(put(a), otherwise=[get(a), delete(a)]),
         1: part(get(b), put(b)),
         2: part(compare=[Compare(key=c, exists=True)]),
     }
-    assert parts.then == [[ResultSlot(0, 0)], [ResultSlot(1, 0)], [ResultSlot(1, 1)]]
-    assert parts.otherwise == [[ResultSlot(0, 0)], [ResultSlot(0, 1)]]
+    assert parts.then == [[(0, 0)], [(1, 0)], [(1, 1)]]
+    assert parts.otherwise == [[(0, 0)], [(0, 1)]]
     assert not parts.reads_only
 
 
 def test_split_orders_shards_by_number() -> None:
-    assert list(split(txn(get(key_of(3)), get(key_of(0)), get(key_of(2))), MAP).parts) == [0, 2, 3]
+    assert list(split(txn(get(key_of(3)), get(key_of(0)), get(key_of(2)))).parts) == [0, 2, 3]
 
 
 @pytest.mark.parametrize(
@@ -68,7 +76,7 @@ def test_anchor_is_the_shard_of_the_first_write_or_else_the_first_key(
     request_: kv_pb2.TxnRequest, anchor: int
 ) -> None:
     """`then` precedes `else`. Without any key, the prefix of the first range decides."""
-    parts = split(request_, MAP)
+    parts = split(request_)
     assert parts.anchor == anchor
     assert parts.anchor in parts.parts
 
@@ -83,7 +91,7 @@ def test_anchor_is_the_shard_of_the_first_write_or_else_the_first_key(
     ],
 )
 def test_request_is_read_only_if_neither_branch_writes(request_: kv_pb2.TxnRequest, reads_only: bool) -> None:
-    assert split(request_, MAP).reads_only is reads_only
+    assert split(request_).reads_only is reads_only
 
 
 @pytest.mark.parametrize(
@@ -91,9 +99,31 @@ def test_request_is_read_only_if_neither_branch_writes(request_: kv_pb2.TxnReque
 )
 def test_range_is_sent_to_every_shard_that_may_have_its_keys(prefix: bytes, shards: int) -> None:
     """A complete hash tag confines the range to one shard."""
-    parts = split(txn(ranged(prefix)), MAP)
+    parts = split(txn(ranged(prefix)))
     assert (len(parts.parts), len(parts.then[0])) == (shards, shards)
     assert all(MAP.shard_of(prefix + suffix) in parts.parts for suffix in (b"1", b"}2", b"{3}", b"4}"))
+
+
+SHORT_KEYS = st.binary(min_size=1, max_size=2)
+BRANCHES = st.lists(
+    st.one_of(
+        *(st.builds(operation, SHORT_KEYS) for operation in (get, ranged, put, delete)),
+        SHORT_KEYS.map(lambda key: kv_pb2.BatchOperation(increment={"key": key})),
+        SHORT_KEYS.map(lambda key: kv_pb2.BatchOperation(put={"key": key, "sequential": True})),
+    ),
+    max_size=4,
+)
+READS = st.lists(st.builds(get, SHORT_KEYS) | st.builds(ranged, SHORT_KEYS), max_size=3)
+
+
+@fuzz(200)
+@given(READS | BRANCHES, READS | BRANCHES, st.lists(st.builds(Compare, key=SHORT_KEYS), max_size=2))
+def test_node_and_client_choose_the_same_anchor_key(
+    then: list[kv_pb2.BatchOperation], otherwise: list[kv_pb2.BatchOperation], compare: list[Compare]
+) -> None:
+    """Otherwise the client would send the transaction to a node that has to forward it."""
+    request = kv_pb2.TxnRequest(compare=compare, then=then, otherwise=otherwise)
+    assert anchor_key(to_generated(request)) == hashing.anchor_key(request)
 
 
 # ---- joining ----
@@ -108,10 +138,10 @@ def page(*keys: bytes, token: bytes = b"") -> kv_pb2.BatchResult:
 def merged(limit: int, *pages: kv_pb2.BatchResult) -> tuple[list[bytes], bytes]:
     """Merge the pages and return the resulting keys and page token."""
     request = txn(ranged(b"p", limit=limit))
-    parts = ShardedTxn({}, 0, [[ResultSlot(shard, 0) for shard in range(len(pages))]], [], True)
-    found = {shard: Response(then=[each]) for shard, each in enumerate(pages)}
-    response = merge_results(request, parts, True, found)
-    result = response.results[0].range
+    parts = ShardedTxn(to_generated(request), ShardMap(1, {}, (("1",),) * len(pages)))
+    found = {shard: CollectResponse(then=[to_generated(each)]) for shard, each in enumerate(pages)}
+    response = merge_results(to_generated(request), parts, True, found)
+    result = to_library(response).results[0].range
     assert result.count == len(result.items)
     return [item.key for item in result.items], result.next_page_token
 
@@ -147,10 +177,16 @@ def test_merge_takes_each_result_from_its_slot_in_the_executed_branch() -> None:
     a = key_of(0)
     b = key_of(1)
     request = txn(put(a), otherwise=[get(b), get(a), get(b)])
-    results = [kv_pb2.BatchResult(get=kv_pb2.GetResponse(found=True, revision=n)) for n in range(3)]
-    found = {0: Response(otherwise=[results[0]]), 1: Response(otherwise=[results[1], results[2]])}
-    response = merge_results(request, split(request, MAP), False, found)
-    assert (response.succeeded, [each.get.revision for each in response.results]) == (False, [1, 0, 2])
+    results = [BatchResult(get=GetResponse(found=True, revision=n)) for n in range(3)]
+    found = {
+        0: CollectResponse(otherwise=[results[0]]),
+        1: CollectResponse(otherwise=[results[1], results[2]]),
+    }
+    response = merge_results(to_generated(request), split(request), False, found)
+    assert (response.succeeded, [each.get.revision for each in to_library(response).results]) == (
+        False,
+        [1, 0, 2],
+    )
 
 
 KEYS = st.sampled_from(
@@ -182,20 +218,21 @@ def test_sharded_execution_matches_a_single_shard(
         single.put(key)
         shards[MAP.shard_of(key)].put(key)
     request = kv_pb2.TxnRequest(compare=compare, then=then, otherwise=otherwise)
-    parts = split(request, MAP)
-    succeeded = all(ReadSet(shards[shard]).matches(each.compare) for shard, each in parts.parts.items())
-    assert succeeded == ReadSet(single).matches(compare)
+    parts = split(request)
+    succeeded = all(ReadSet(shards[shard]).matches(each.compare, []) for shard, each in parts.parts.items())
+    whole = to_generated(request)
+    assert succeeded == ReadSet(single).matches(whole.compare, [])
     found = {
-        shard: Response(
+        shard: CollectResponse(
             then=ReadSet(shards[shard]).results(each.then, 1),
             otherwise=ReadSet(shards[shard]).results(each.otherwise, 1),
         )
         for shard, each in parts.parts.items()
     }
-    response = merge_results(request, parts, succeeded, found)
-    expected = ReadSet(single).results(then if succeeded else otherwise, 1)
+    response = to_library(merge_results(whole, parts, succeeded, found))
+    expected = ReadSet(single).results(whole.then if succeeded else whole.otherwise, 1)
     assert len(response.results) == len(expected)
-    for answer, wanted in zip(response.results, expected, strict=True):
+    for answer, wanted in zip(response.results, map(to_library, expected), strict=True):
         if answer.HasField("range"):
             assert [item.key for item in answer.range.items] == [item.key for item in wanted.range.items]
             assert answer.range.next_page_token == wanted.range.next_page_token

@@ -12,7 +12,6 @@ from kvnode import limits
 from kvnode.errors import Conflict, InvalidRequest, KvnodeError, NotLeader, Overloaded, StaleShardMap
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.routing import session
-from kvnode.routing.leader_client import LeaderClient
 from kvnode.transactions.pushes import IN_FLIGHT_PER_ANCHOR_MAX, REQUEST_TIMEOUT
 from kvnode.types import Txn
 from tests.support.state_machine import Compare, get, part, put, ranged, request, txn, txn_to_proto
@@ -31,7 +30,7 @@ def run_txn(
 ) -> asyncio.Task[kv_pb2.TxnResponse]:
     """Start a transaction."""
     message = kv_pb2.TxnRequest(then=then, **fields)
-    return asyncio.ensure_future(harness.two_phase.router.txn(message, harness.context(seconds)))
+    return asyncio.ensure_future(harness.serve(message, harness.context(seconds)))
 
 
 def value(harness: TwoPhaseHarness, key: bytes) -> bytes | None:
@@ -191,6 +190,27 @@ async def test_transaction_below_a_shards_gc_threshold_restarts_above_it(harness
     await run_txn(harness, put(a), put(b))
 
 
+@pytest.mark.parametrize("shards", [1, 2])
+@simulated
+async def test_response_gets_text_fields_for_reads_of_the_executed_branch(
+    harness: TwoPhaseHarness, shards: int
+) -> None:
+    key = harness.key(0, b"g")
+    other = harness.key(shards - 1, b"p")
+    await run_txn(harness, put(key, b"v"), put(other, b"\xff"))
+    response = await run_txn(
+        harness,
+        put(key),
+        compare=[Compare(key=key, exists=False)],
+        otherwise=[get(key), ranged(other), put(key)],
+        text=True,
+    )
+    found, page, written = response.results
+    assert (found.get.key_text, found.get.value_text) == (key.decode(), "v")
+    assert [(item.key_text, item.value_text) for item in page.range.items] == [(other.decode(), "\ufffd")]
+    assert written.put.revision
+
+
 # ---- read-only ----
 
 
@@ -287,13 +307,12 @@ def prepare_request(each: Txn, work: Any, shard: int = 0) -> two_phase_commit_pb
 @simulated
 async def test_full_shard_repeats_an_existing_vote(harness: TwoPhaseHarness) -> None:
     """The limit applies only to new transactions, because the first response may have been lost."""
-    participants = harness.two_phase.participants
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(limits, "TRANSACTIONS_PREPARED_PER_SHARD_MAX", 1)
-        first = await participants.serve(prepare_request(ONE, part(put(b"a"))))
+        first = await harness.participate(prepare_request(ONE, part(put(b"a"))))
         with pytest.raises(Overloaded):
-            await participants.serve(prepare_request(TWO, part(put(b"b"))))
-        again = await participants.serve(prepare_request(ONE, part(put(b"a"))))
+            await harness.participate(prepare_request(TWO, part(put(b"b"))))
+        again = await harness.participate(prepare_request(ONE, part(put(b"a"))))
     assert (again.state, again.index) == (first.state, first.index) == (PREPARED, first.index)
 
 
@@ -301,12 +320,11 @@ async def test_full_shard_repeats_an_existing_vote(harness: TwoPhaseHarness) -> 
 async def test_prepare_on_a_non_leader_names_the_leader(harness: TwoPhaseHarness) -> None:
     """A node that does not host the shard raises `StaleShardMap` instead."""
     harness.follow("2")
-    participants = harness.two_phase.participants
     with pytest.raises(NotLeader) as error:
-        await participants.serve(prepare_request(ONE, part(put(b"a"))))
+        await harness.participate(prepare_request(ONE, part(put(b"a"))))
     assert error.value.metadata["leader_name"] == "2"
     with pytest.raises(StaleShardMap):
-        await participants.serve(prepare_request(ONE, part(put(b"a")), shard=9))
+        await harness.participate(prepare_request(ONE, part(put(b"a")), shard=9))
 
 
 @simulated
@@ -314,13 +332,12 @@ async def test_status_request_decides_a_transaction_only_with_push(
     harness: TwoPhaseHarness,
 ) -> None:
     """A push aborts an undecided or unknown transaction and does not change a decided one."""
-    participants = harness.two_phase.participants
 
     async def status(each: Txn, push: bool = False) -> State:
         asked = two_phase_commit_pb2.TransactionStatusRequest(
             transaction=txn_to_proto(each), anchor=0, push=push
         )
-        name = two_phase_commit_pb2.TransactionState.Name((await participants.serve(asked)).state)
+        name = two_phase_commit_pb2.TransactionState.Name((await harness.participate(asked)).state)
         return State(name.removeprefix("TRANSACTION_STATE_"))
 
     assert await status(ONE) is State.INIT
@@ -338,7 +355,7 @@ async def test_lock_free_read_of_a_key_that_stays_locked_is_a_conflict(harness: 
     await harness.lock(ONE, put(b"k"))
     collect = two_phase_commit_pb2.CollectRequest(shard=0, part=part(get(b"k"), ranged(b"k")))
     with pytest.raises(Conflict):
-        await harness.two_phase.participants.collect(collect)
+        await harness.participate(collect)
     assert harness.loop.time() <= PUSH_AFTER + 0.1
 
 
@@ -389,7 +406,7 @@ async def test_strong_write_blocked_by_a_dead_coordinator_proceeds_after_the_pus
     harness.recovers = True
     begun = harness.loop.time()
     write = kv_pb2.PutRequest(key=key, value=b"v", consistency=kv_pb2.CONSISTENCY_STRONG)
-    await harness.router.put(write, harness.context())
+    await harness.serve(write, harness.context())
     assert PUSH_AFTER * 0.9 <= harness.loop.time() - begun <= PUSH_AFTER * 1.5
 
 
@@ -446,11 +463,11 @@ async def test_defect_in_a_background_task_stops_the_node(
     fatal: list[BaseException] = []
     defect = ZeroDivisionError()
 
-    async def ask(*arguments: object) -> None:
-        raise defect
+    def send(node: str, request: Any, deadline: float, span: object, callback: Any) -> asyncio.Handle:
+        return harness.loop.call_soon(callback, defect)
 
     monkeypatch.setattr(harness.driver, "fatal", fatal.append)
-    monkeypatch.setattr(LeaderClient, "ask", ask)
+    monkeypatch.setattr(harness.two_phase.coordinators.leaders, "send", send)
     if role == "push":
         harness.two_phase.pushes.push(1, ONE)
     else:

@@ -10,7 +10,11 @@ import pytest
 from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.api.validation import kv
+from kvnode.codec.messages import GetResponse
 from kvnode.errors import InvalidRequest
+from kvnode.routing.responses import add_text
+from tests.support.messages import method_name
+from tests.support.node_services import KV_METHODS
 
 STRONG = kv_pb2.CONSISTENCY_STRONG
 EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
@@ -25,24 +29,26 @@ Delete = kv_pb2.DeleteRequest
 Range = kv_pb2.RangeRequest
 Increment = kv_pb2.IncrementRequest
 Watch = kv_pb2.WatchRequest
-SINGLE: dict[type, Callable[[Any], None]] = {
+CHECKS: dict[type, Callable[[Any], None]] = {
     Put: kv.check_put,
     Get: kv.check_get,
     Delete: kv.check_delete,
     Increment: kv.check_increment,
+    kv_pb2.BatchRequest: kv.check_batch,
 }
 
 
-def check(request: Any) -> None:
-    """Run the validator for the request's type."""
-    if isinstance(request, Range):
-        kv.check_range(request, shards=8)
-    elif isinstance(request, Watch):
+def check(request: Any) -> Any:
+    """Parse a request as the node does, run the validator for its type, and return the parsed request."""
+    if isinstance(request, Watch):
         kv.check_watch(request, shards=8)
-    elif isinstance(request, kv_pb2.BatchRequest):
-        kv.check_batch(request)
+        return request
+    parsed = KV_METHODS[method_name(request)].parse(request.SerializeToString())
+    if isinstance(request, Range):
+        kv.check_range(parsed, shards=8)
     else:
-        SINGLE[type(request)](request)
+        CHECKS[type(request)](parsed)
+    return parsed
 
 
 BAD: dict[str, tuple[Any, str]] = {
@@ -95,6 +101,10 @@ BAD: dict[str, tuple[Any, str]] = {
         kv_pb2.BatchRequest(operations=[kv_pb2.BatchOperation()] * (limits.BATCH_OPERATIONS_MAX + 1)),
         "operations",
     ),
+    "batch with too many parts to decode": (
+        kv_pb2.BatchRequest(operations=[kv_pb2.BatchOperation()] * (limits.REQUEST_PARTS_MAX + 1)),
+        "request",
+    ),
     "batch with too many bytes": (
         kv_pb2.BatchRequest(
             operations=[kv_pb2.BatchOperation(put=Put(key=b"k", value=bytes(limits.VALUE_SIZE_BYTES_MAX)))]
@@ -125,6 +135,9 @@ GOOD = [
     Range(prefix=LONG_KEY, limit=limits.RANGE_LIMIT_MAX, shard=7),
     Range(start=b"a", end=b"b", page_token=b"a"),
     kv_pb2.BatchRequest(),
+    kv_pb2.BatchRequest(
+        operations=[{"put": {"key": b"k", "request": {"sequence": 1}}}] * limits.BATCH_OPERATIONS_MAX
+    ),
 ]
 
 
@@ -136,8 +149,7 @@ def test_valid_request_is_accepted(request_: Any) -> None:
 
 def test_validation_converts_text_fields_to_bytes() -> None:
     """Validation also fills in the default consistency."""
-    request = Put(key_text="schlüssel", value_text="wert")
-    kv.check_put(request)
+    request = check(Put(key_text="schlüssel", value_text="wert"))
     assert (request.key, request.value, request.key_text, request.value_text) == (
         "schlüssel".encode(),
         b"wert",
@@ -145,14 +157,13 @@ def test_validation_converts_text_fields_to_bytes() -> None:
         "",
     )
     assert request.consistency == STRONG
-    ranged = Range(prefix_text="a", start_text="ab", end_text="b")
-    kv.check_range(ranged, 8)
+    ranged = check(Range(prefix_text="a", start_text="ab", end_text="b"))
     assert (ranged.prefix, ranged.start, ranged.end) == (b"a", b"ab", b"b")
 
 
 def test_text_fields_replace_undecodable_bytes() -> None:
-    response = kv_pb2.GetResponse(value=b"\xffv")
-    kv.encode_text_fields(response, b"k\xfe")
+    response = GetResponse(value=b"\xffv")
+    add_text(response, b"k\xfe")
     assert (response.key_text, response.value_text) == ("k\ufffd", "\ufffdv")
 
 

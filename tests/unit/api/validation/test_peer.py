@@ -34,6 +34,7 @@ from kvnode.shard.replica import Replica
 from kvnode.storage.memtable import Table
 from kvnode.types import HardState, Origin
 from tests.support.memory_store import MemoryStore
+from tests.support.messages import to_generated
 from tests.support.raft_messages import append, follower
 
 MEMBERS = {"n1": "a:1", "n2": "a:2", "n3": "a:3"}
@@ -149,7 +150,7 @@ MALFORMED = {
 def test_malformed_peer_request_is_rejected_with_its_field(field: str, request_: Any) -> None:
     """None of these requests may reach a log or change a replica's state."""
     with pytest.raises(InvalidRequest) as error:
-        make_validator().check_request(request_)
+        make_validator().check_request(to_generated(request_))
     assert error.value.field == field
 
 
@@ -163,7 +164,7 @@ def test_malformed_peer_request_is_rejected_with_its_field(field: str, request_:
     ],
 )
 def test_well_formed_peer_request_is_accepted(message: Any) -> None:
-    make_validator().check_request(message)
+    make_validator().check_request(to_generated(message))
 
 
 @pytest.mark.parametrize(

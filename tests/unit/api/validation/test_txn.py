@@ -9,8 +9,11 @@ import pytest
 from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.api.validation import kv
-from kvnode.api.validation.txn import check_txn, encode_text_results
+from kvnode.api.validation.txn import check_txn
 from kvnode.errors import InvalidRequest
+from kvnode.routing.shard_map import ShardMap
+from tests.support.messages import to_generated, to_library
+from tests.support.node_services import KV_METHODS
 
 Compare = kv_pb2.Compare
 Operation = kv_pb2.BatchOperation
@@ -49,6 +52,13 @@ def ranged(**fields: Any) -> Operation:
 
 def txn(*then: Operation, **fields: Any) -> Txn:
     return Txn(then=then, **fields)
+
+
+def check(request: Txn) -> Any:
+    """Parse and validate a transaction as the node does, and return it as a library message."""
+    parsed = KV_METHODS["Txn"].parse(request.SerializeToString())
+    check_txn(parsed, ShardMap(1, {}, (("1",),)))
+    return to_library(parsed)
 
 
 BAD: dict[str, tuple[Txn, str]] = {
@@ -136,7 +146,7 @@ BAD: dict[str, tuple[Txn, str]] = {
 def test_invalid_transaction_is_rejected_with_the_field_path(case: str) -> None:
     request, field = BAD[case]
     with pytest.raises(InvalidRequest) as error:
-        check_txn(request)
+        check(request)
     assert (error.value.field, error.value.definite) == (field, True)
     assert error.value.message.startswith(f"{field}: ")
 
@@ -145,7 +155,7 @@ def test_invalid_transaction_is_rejected_with_the_field_path(case: str) -> None:
 def test_range_with_text_bounds_in_a_transaction_is_rejected(bound: str) -> None:
     """The error names the text field that the client set."""
     with pytest.raises(InvalidRequest) as error:
-        check_txn(txn(ranged(**{bound: "p1"})))
+        check(txn(ranged(**{bound: "p1"})))
     assert error.value.field == f"then[0].range.{bound}"
 
 
@@ -171,7 +181,7 @@ GOOD = {
 @pytest.mark.parametrize("case", GOOD)
 def test_valid_transaction_is_accepted(case: str) -> None:
     """The limits are inclusive."""
-    check_txn(GOOD[case])
+    check(GOOD[case])
 
 
 def test_validation_converts_text_fields_to_bytes() -> None:
@@ -181,30 +191,12 @@ def test_validation_converts_text_fields_to_bytes() -> None:
         compare=[Compare(key_text="c", value_text="ö"), Compare(key_text="d", value_text="")],
         otherwise=[Operation(get=Get(key_text="g")), Operation(delete=Delete(key_text="h"))],
     )
-    check_txn(request)
-    assert request == txn(
+    assert check(request) == txn(
         Operation(put=Put(key="ä".encode(), value=b"1")),
         Operation(range=Range(prefix=b"p")),
         compare=[Compare(key=b"c", value="ö".encode()), Compare(key=b"d", value=b"")],
         otherwise=[Operation(get=Get(key=b"g")), Operation(delete=Delete(key=b"h"))],
     )
-
-
-def test_response_gets_text_fields_for_reads_of_the_executed_branch() -> None:
-    request = txn(put(), otherwise=[get(key=b"g"), ranged(), put()])
-    items = [kv_pb2.KeyValue(key=b"p1", value=b"\xff")]
-    results = [
-        kv_pb2.BatchResult(get=kv_pb2.GetResponse(value=b"v")),
-        kv_pb2.BatchResult(range=kv_pb2.RangeResponse(items=items)),
-        kv_pb2.BatchResult(put=kv_pb2.PutResponse(revision=3)),
-    ]
-    response = kv_pb2.TxnResponse(succeeded=False, results=results)
-    encode_text_results(request, response)
-    assert (response.results[0].get.key_text, response.results[0].get.value_text) == ("g", "v")
-    assert [(item.key_text, item.value_text) for item in response.results[1].range.items] == [
-        ("p1", "\ufffd")
-    ]
-    assert response.results[2] == results[2]
 
 
 # ---- request ids ----
@@ -227,30 +219,30 @@ BAD_REQUEST_IDS = {
 def test_invalid_request_id_is_rejected(case: str, kind: str) -> None:
     """Otherwise two clients could share a session, or a result could be dropped before the client has it."""
     request_id, field = BAD_REQUEST_IDS[case]
-    check = {
-        "put": lambda: kv.check_put(Put(key=b"k", request=request_id)),
-        "delete": lambda: kv.check_delete(Delete(key=b"k", request=request_id)),
-        "txn": lambda: check_txn(txn(put(), request=request_id)),
+    checks = {
+        "put": lambda: kv.check_put(to_generated(Put(key=b"k", request=request_id))),
+        "delete": lambda: kv.check_delete(to_generated(Delete(key=b"k", request=request_id))),
+        "txn": lambda: check(txn(put(), request=request_id)),
     }
     with pytest.raises(InvalidRequest) as error:
-        check[kind]()
+        checks[kind]()
     assert error.value.field == field
 
 
 def test_request_id_on_an_eventual_write_is_rejected() -> None:
     """Only strong writes are deduplicated by request id."""
-    for request, check in (
+    for request, check_write in (
         (Put(key=b"k", consistency=EVENTUAL, request=REQUEST_ID), kv.check_put),
         (Delete(key=b"k", consistency=EVENTUAL, request=REQUEST_ID), kv.check_delete),
     ):
         with pytest.raises(InvalidRequest) as error:
-            check(request)  # type: ignore[operator]
+            check_write(to_generated(request))
         assert error.value.field == "request"
 
 
 def test_request_id_on_a_strong_write_is_accepted() -> None:
     """A client's first request acknowledges nothing and may have any start time."""
     request_id = RequestId(session=bytes(16), sequence=1, started=0)
-    kv.check_put(Put(key=b"k", request=request_id, if_revision=0))
-    kv.check_delete(Delete(key=b"k", request=request_id))
-    check_txn(txn(get(), request=request_id))
+    kv.check_put(to_generated(Put(key=b"k", request=request_id, if_revision=0)))
+    kv.check_delete(to_generated(Delete(key=b"k", request=request_id)))
+    check(txn(get(), request=request_id))

@@ -13,6 +13,7 @@ from kvnode.protocol.eventual.pending import PendingWrites
 from kvnode.protocol.eventual.watermarks import Watermarks
 from kvnode.protocol.eventual.write import Write, write_of
 from kvnode.types import Origin
+from tests.support.messages import to_generated
 
 ME = Origin("a", 7)
 OTHER = Origin("b", 3)
@@ -161,7 +162,7 @@ def test_writes_are_dropped_only_when_applied_locally() -> None:
 def test_restore_skips_sequenced_writes_and_continues_the_numbering(sequenced: int) -> None:
     pending = new_pending()
     for sequence in range(1, 6):
-        pending.restore(write_of(write(sequence)), sequenced, 0.0)
+        pending.restore(write_of(to_generated(write(sequence))), sequenced, 0.0)
     assert [w.sequence for w in pending.writes()] == list(range(sequenced + 1, 6))
     assert pending.held(OTHER) == 5
     assert [w.sequence for w in pending.on_batch(batch(5, 6), sequenced, 0.0)] == [6]
@@ -174,7 +175,7 @@ def test_own_floor_is_the_oldest_pending_base_of_any_local_incarnation() -> None
     pending.on_batch(batch(1), 0, 0.0)
     assert pending.own_floor(40) == 40
     pending.accept(b"k", b"v", 1, 30, 0.0)
-    pending.restore(write_of(write(1, origin=Origin("a", 6), base=20)), 0, 0.0)
+    pending.restore(write_of(to_generated(write(1, origin=Origin("a", 6), base=20))), 0, 0.0)
     assert pending.own_floor(40) == 20
     pending.on_sequenced(Origin("a", 6), 1)
     assert pending.own_floor(40) == 30
