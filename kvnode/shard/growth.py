@@ -31,8 +31,8 @@ class Growth(Enum):
 def part_of(command: Command) -> TransactionPart | None:
     """Return the part of a transaction that the command executes or prepares, if any."""
     if command.transact is not None:
-        return command.transact.part
-    return None if command.prepare is None else command.prepare.part
+        return command.transact.part or TransactionPart()
+    return None if command.prepare is None else command.prepare.part or TransactionPart()
 
 
 def growth_of(command: Command, exists: Callable[[bytes], bool]) -> Growth:
