@@ -51,11 +51,18 @@ def write(harness: TwoPhaseHarness) -> asyncio.Task[kv_pb2.PutResponse]:
 def proposals(harness: TwoPhaseHarness, kind: str = "prepare") -> list[bytes]:
     """Return the ids of the transactions that have an entry of `kind`, in log order."""
     log = harness.replica.raft.log
-    locking = asyncio.ensure_future(harness.lock(OLD, put(harness.key(0))))
-    await asyncio.sleep(0)
-    first = write(harness)
-    await locking
-    second = write(harness)
+    commands = [replication_pb2.Command.FromString(log.entry(n).data) for n in range(1, log.last_index + 1)]
+    return [getattr(each, kind).transaction.id for each in commands if each.WhichOneof("operation") == kind]
+
+
+# ---- strong writes ----
+
+
+@simulated
+async def test_lock_waiters_fail_immediately_on_shutdown(harness: TwoPhaseHarness) -> None:
+    """The writes have not been proposed, so the client can retry them on another node."""
+    await harness.lock(OLD, get(b"k"))
+    waiting = asyncio.ensure_future(until_free(harness, WRITE))
     await yield_to_loop()
     stopped_at = harness.loop.time()
     harness.local.stop_serving()
@@ -279,18 +286,11 @@ async def test_waiting_strong_writes_proceed_in_arrival_order(
 @simulated
 async def test_strong_write_that_hits_a_new_lock_keeps_its_priority(harness: TwoPhaseHarness) -> None:
     """The write's entry follows a prepare in the log, so it waits again, ahead of later writes."""
-    commands = [
-        replication_pb2.Command(put=replication_pb2.PutCommand(key=b"k", value=b"%d" % n)) for n in range(2)
-    ]
-    locking = asyncio.ensure_future(harness.lock(OLD, put(b"k")))
+    locking = asyncio.ensure_future(harness.lock(OLD, put(harness.key(0))))
     await asyncio.sleep(0)
-    first = asyncio.ensure_future(
-        harness.local.execute(harness.replica, commands[0], WRITE, harness.context())
-    )
+    first = write(harness)
     await locking
-    second = asyncio.ensure_future(
-        harness.local.execute(harness.replica, commands[1], WRITE, harness.context())
-    )
+    second = write(harness)
     await yield_to_loop()
     assert harness.local.locks.waiting(0) == 2
     await harness.decide(OLD)

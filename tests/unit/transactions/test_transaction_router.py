@@ -9,7 +9,7 @@ import pytest
 
 from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
 from kvnode import limits
-from kvnode.errors import Conflict, InvalidRequest, KvnodeError, NotLeader, Overloaded, StaleShardMap
+from kvnode.errors import Conflict, InvalidRequest, NotLeader, Overloaded, StaleShardMap
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.routing import session
 from kvnode.transactions.pushes import IN_FLIGHT_PER_ANCHOR_MAX, REQUEST_TIMEOUT
@@ -458,7 +458,7 @@ async def test_backlog_of_a_shard_that_has_moved_away_is_dropped(harness: TwoPha
 async def test_defect_in_a_background_task_stops_the_node(
     harness: TwoPhaseHarness, monkeypatch: pytest.MonkeyPatch, role: str
 ) -> None:
-    """No caller awaits these tasks, so an unexpected exception would otherwise go unnoticed."""
+    """No caller awaits this work, so an unexpected exception would otherwise go unnoticed."""
     await harness.prepare(ONE, part(put(harness.key(1, b"abandoned"))), shard=1)
     fatal: list[BaseException] = []
     defect = ZeroDivisionError()
@@ -471,10 +471,11 @@ async def test_defect_in_a_background_task_stops_the_node(
     if role == "push":
         harness.two_phase.pushes.push(1, ONE)
     else:
-        with pytest.raises(KvnodeError):
-            await run_txn(harness, put(harness.key(0)), put(harness.key(1)), seconds=0.1)
-    await yield_to_loop()
+        running = run_txn(harness, put(harness.key(0)), put(harness.key(1)))
+        harness.loop.call_later(0.2, running.cancel)  # A real node has halted by then.
+    await asyncio.sleep(0.1)
     assert set(fatal) == {defect}
+    await asyncio.sleep(0.2)
 
 
 @simulated
