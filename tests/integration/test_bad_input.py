@@ -23,11 +23,14 @@ from kvapi.v1 import (
     message_pb2,
     replication_pb2,
     replication_pb2_grpc,
+    two_phase_commit_pb2,
 )
 from kvctl.playground.cluster import Playground
+from tests.integration.peers import RELAYED, RelayStream, peer_header, relay_call
 from tests.support import harness
 
 MIB = 1024 * 1024
+MALFORMED = b"\x0a\xff\xff\xff\xff\x0f broken"
 SENTINELS = {f"sentinel/{number}".encode(): os.urandom(64) for number in range(8)}
 
 
@@ -158,23 +161,23 @@ async def test_request_with_unknown_fields_is_served(node: harness.NodeStubs) ->
         "KV/Batch",
         "Cluster/Status",
         "Election/RequestVote",
-        "Replication/ReadIndex",
+        "Replication/ReplicateEventual",
         "Gossip/Exchange",
     ],
 )
 async def test_malformed_protobuf_is_rejected(node: harness.NodeStubs, method: str) -> None:
     call = node.channel.unary_unary(f"/kvapi.v1.{method}")
-    error = await _rpc_error(call(b"\x0a\xff\xff\xff\xff\x0f broken", timeout=10))
+    error = await _rpc_error(call(MALFORMED, timeout=10))
     assert error.code() is grpc.StatusCode.INVALID_ARGUMENT, error  # type: ignore[attr-defined]
     assert "cannot be parsed" in harness.error_info(error)[0].message
 
 
 async def test_malformed_protobuf_closes_only_its_stream(node: harness.NodeStubs) -> None:
     """Other calls on the same connection still succeed."""
-    for method in ("FailureDetection/Heartbeat", "Replication/Append"):
+    for method in ("FailureDetection/Heartbeat", "Replication/Append", "Relay/Relay"):
         stream = node.channel.stream_stream(f"/kvapi.v1.{method}")(timeout=10)
-        await stream.write(b"\x0a\xff\xff\xff\xff\x0f broken")
-        await _rpc_error(stream.read())
+        await stream.write(MALFORMED)
+        assert "cannot be parsed" in harness.error_info(await _rpc_error(stream.read()))[0].message
         assert (
             await node.kv.Put(kv_pb2.PutRequest(key=b"after/broken", value=b"1"), timeout=10)
         ).revision > 0
@@ -187,28 +190,6 @@ async def test_unknown_method_is_unimplemented(node: harness.NodeStubs) -> None:
 
 
 # Invalid peer messages.
-
-
-async def _peer_header(node: harness.NodeStubs, cluster: Playground, **changes: Any) -> message_pb2.Message:
-    """Return a valid header for a message from n2 to n1, with `changes` applied."""
-    members = await node.cluster.Members(cluster_pb2.MembersRequest(), timeout=10)
-    second = next(member for member in members.members if member.name == "n2")
-    known = await harness.cluster_map(node, cluster.cluster_id)
-    header = message_pb2.Message(
-        id=1,
-        from_node="n2",
-        to_node="n1",
-        type=message_pb2.MESSAGE_TYPE_ELECTION,
-        sent_at=(time.time_ns() // 1_000_000) << 16,
-        cluster_id=cluster.cluster_id,
-        protocol_version=known.level,
-        history=known.history,
-        from_incarnation=second.incarnation,
-        from_uid=second.uid,
-    )
-    for name, value in changes.items():
-        setattr(header, name, value)
-    return header
 
 
 INVALID_HEADERS = [
@@ -227,20 +208,21 @@ INVALID_HEADERS = [
     ("changes", "words"), INVALID_HEADERS, ids=lambda value: str(value) if isinstance(value, dict) else ""
 )
 async def test_peer_message_with_invalid_header_is_rejected_without_effect(
-    cluster: Playground, node: harness.NodeStubs, changes: dict[str, Any], words: str
+    node: harness.NodeStubs, changes: dict[str, Any], words: str
 ) -> None:
     """Every peer service rejects a wrong cluster, version, generation, sender, recipient or data directory.
 
-    The high term in the rejected messages must not raise the node's term.
+    The high term in the rejected messages must not raise the node's term, and the relayed put must not run.
     """
-    message = await _peer_header(node, cluster, **changes)
+    message = await peer_header(node, "n2", "n1", **changes)
     vote = election_pb2.RequestVoteRequest(
         message=message, shard=0, term=1_000_000, last_log_index=10**9, last_log_term=10**6
     )
-    index = replication_pb2.ReadIndexRequest(message=message, shard=0)
+    index = relay_call(replication_pb2.ReadIndexRequest(shard=0))
+    put = relay_call(kv_pb2.PutRequest(key=b"sentinel/0", value=b"forged"), id=2)
     calls = [
         election_pb2_grpc.ElectionStub(node.channel).RequestVote(vote, timeout=10),
-        replication_pb2_grpc.ReplicationStub(node.channel).ReadIndex(index, timeout=10),
+        RelayStream(node.channel, message).results(index, put),
     ]
     for call in calls:
         status, info = harness.error_info(await _rpc_error(call))
@@ -270,16 +252,13 @@ async def test_peer_message_with_invalid_header_is_rejected_without_effect(
     assert all(shard.term < 1_000_000 for shard in status_now.shards)
 
 
-async def test_peer_message_for_unknown_shard_is_rejected(
-    cluster: Playground, node: harness.NodeStubs
-) -> None:
-    message = await _peer_header(node, cluster)
+async def test_peer_message_for_unknown_shard_is_rejected(node: harness.NodeStubs) -> None:
+    message = await peer_header(node, "n2", "n1")
     election = election_pb2_grpc.ElectionStub(node.channel)
     replication = replication_pb2_grpc.ReplicationStub(node.channel)
     calls = [
         election.RequestVote(election_pb2.RequestVoteRequest(message=message, shard=99, term=1), timeout=10),
         election.TimeoutNow(election_pb2.TimeoutNowRequest(message=message, shard=99, term=1), timeout=10),
-        replication.ReadIndex(replication_pb2.ReadIndexRequest(message=message, shard=99), timeout=10),
         replication.ReplicateEventual(
             replication_pb2.ReplicateEventualRequest(
                 message=message, batches=[replication_pb2.EventualBatch(shard=99)]
@@ -290,14 +269,79 @@ async def test_peer_message_for_unknown_shard_is_rejected(
     for call in calls:
         _, info = harness.error_info(await _rpc_error(call))
         assert info.reason == "WRONG_SHARD"
+    relay = RelayStream(node.channel, message)
+    transaction = two_phase_commit_pb2.TransactionId(start=1, id=bytes(16))
+    for request in (
+        replication_pb2.ReadIndexRequest(shard=99),
+        two_phase_commit_pb2.ResolveRequest(shard=99, transaction=transaction),
+        two_phase_commit_pb2.CollectRequest(shard=99),
+    ):
+        assert (await relay.error(request)).reason == "WRONG_SHARD", request
 
 
-async def test_peer_timestamp_from_the_future_does_not_advance_clock(
-    cluster: Playground, node: harness.NodeStubs
-) -> None:
+async def test_header_of_every_relay_message_is_checked(node: harness.NodeStubs) -> None:
+    """A valid first message does not vouch for the rest of its stream."""
+    relay = RelayStream(node.channel, await peer_header(node, "n2", "n1"))
+    assert (await relay.response(kv_pb2.GetRequest(key=b"sentinel/0"))).found
+    relay.header.from_node = "n9"
+    error = await _rpc_error(relay.response(kv_pb2.DeleteRequest(key=b"sentinel/0")))
+    assert harness.error_info(error)[1].reason == "WRONG_CLUSTER"
+
+
+async def test_invalid_relayed_call_fails_without_affecting_its_message(node: harness.NodeStubs) -> None:
+    """The calls have a malformed request, an invalid request, or a method that cannot be relayed."""
+    get = kv_pb2.GetRequest(key=b"sentinel/0")
+    prepare = two_phase_commit_pb2.PrepareRequest(shard=0, anchor=1, participants=[0])
+    invalid = [
+        *((relay_call(get, method=name, request=MALFORMED), "cannot be parsed") for name in RELAYED),
+        *(
+            (relay_call(get, method=name), "cannot be called through the relay")
+            for name in ("", "Watch", "Append", "ChangeAccess", "Relay", "get", "x" * 100_000)
+        ),
+        (relay_call(kv_pb2.PutRequest(value=b"x")), "key: must not be empty"),
+        (relay_call(prepare), "participants"),
+    ]
+    calls = [*(call for call, _ in invalid), relay_call(get)]
+    for number, call in enumerate(calls):
+        call.id = number
+    *failed, served = await RelayStream(node.channel, await peer_header(node, "n2", "n1")).results(*calls)
+    for result, (call, words) in zip(failed, invalid, strict=True):
+        assert result.error.reason == "INVALID_ARGUMENT", call.method
+        assert words in result.error.message
+        assert len(result.error.message) < 1_000
+    assert kv_pb2.GetResponse.FromString(served.response).value == SENTINELS[b"sentinel/0"]
+
+
+@pytest.mark.parametrize("field", ["id", "timeout_us", "hops"])
+async def test_relayed_call_with_largest_number_gets_a_result(node: harness.NodeStubs, field: str) -> None:
+    """The read is eventual, so the node can serve it without forwarding it again."""
+    relay = RelayStream(node.channel, await peer_header(node, "n2", "n1"))
+    await relay.send(cancelled=[0, 7, 2**64 - 1])  # No such calls exist.
+    get = kv_pb2.GetRequest(key=b"sentinel/0", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
+    largest = 2**32 - 1 if field == "hops" else 2**64 - 1
+    assert (await relay.response(get, traceparent="nonsense", **{field: largest})).served.node == "n1"
+
+
+async def test_relayed_call_that_repeats_a_running_id_is_not_started(node: harness.NodeStubs) -> None:
+    relay = RelayStream(node.channel, await peer_header(node, "n2", "n1"))
+    increment = kv_pb2.IncrementRequest(key=b"relayed/twice")
+    await relay.results(relay_call(increment), relay_call(increment))
+    assert (await relay.response(increment, id=2)).value == 2
+
+
+async def test_relayed_methods_of_peers_cannot_be_called_directly(node: harness.NodeStubs) -> None:
+    """A direct call would bypass the checks of the relay stream."""
+    for method in RELAYED.values():
+        if method.containing_service.name != "KV":
+            call = node.channel.unary_unary(f"/{method.containing_service.full_name}/{method.name}")
+            error = await _rpc_error(call(b"", timeout=10))
+            assert error.code() is grpc.StatusCode.UNIMPLEMENTED, method.name  # type: ignore[attr-defined]
+
+
+async def test_peer_timestamp_from_the_future_does_not_advance_clock(node: harness.NodeStubs) -> None:
     """The peer's timestamp is an hour ahead, and the node's timestamps must stay close to its own clock."""
     future = (time.time_ns() // 1_000_000 + 3_600_000) << 16
-    message = await _peer_header(node, cluster, sent_at=future, type=message_pb2.MESSAGE_TYPE_CONTROL)
+    message = await peer_header(node, "n2", "n1", sent_at=future, type=message_pb2.MESSAGE_TYPE_CONTROL)
     probe = failure_detection_pb2.ProbeRequest(message=message, target="n1")
     try:
         await failure_detection_pb2_grpc.FailureDetectionStub(node.channel).Probe(probe, timeout=10)

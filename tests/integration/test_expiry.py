@@ -119,7 +119,6 @@ def test_export_and_import_skip_lease_lock_and_barrier_keys(
 
 @pytest.mark.smoke
 def test_blocking_client_keeps_ttls_and_orders_the_writes_of_a_key(sync_client: kvclient.Client) -> None:
-    """Both the strong and the eventual puts take the nodes' fast path."""
     kv = sync_client
     kv.put_many([("kept/k", "old"), ("kept/k", "1")], ttl=600)
     kv.compare_and_set("kept/k", "2", kv.get("kept/k").revision)

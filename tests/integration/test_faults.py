@@ -18,6 +18,7 @@ from kvclient.errors import NoSpace
 from kvctl.cli.errors import CliError
 from kvctl.playground.cluster import Playground
 from kvctl.remote.faults import DISABLED, FaultClient, clock_fault, disk_fault, drop_all, link_fault
+from tests.integration.peers import RelayStream, peer_header
 from tests.support import harness
 from tests.support.cluster import start_cluster
 
@@ -167,7 +168,8 @@ async def test_lagging_follower_with_full_disk_forwards_reads_to_leader(
     cluster: Playground, faults: FaultClient
 ) -> None:
     """A local read would wait for entries that the follower cannot store."""
-    follower = next(node for node in cluster.nodes if node.name != harness.leader_name(cluster, KEY))
+    leader = harness.leader_name(cluster, KEY)
+    follower = next(node for node in cluster.nodes if node.name != leader)
     faults.inject(follower.address, disk_fault(full=True))
     async with harness.connect(cluster) as client, harness.connect_node(follower.address) as node:
         await client.put(KEY, "missed")
@@ -177,8 +179,8 @@ async def test_lagging_follower_with_full_disk_forwards_reads_to_leader(
         assert (await node.kv.Txn(kv_pb2.TxnRequest(then=[{"get": get}]), timeout=30)).results[
             0
         ].get.value == b"missed"
-        with pytest.raises(grpc.RpcError, match="no disk space"):  # The request is at its hop limit.
-            await node.kv.Get(get, timeout=30, metadata=[("kvnode-hops", "2")])
+        relay = RelayStream(node.channel, await peer_header(node, leader, follower.name))
+        assert "no disk space" in (await relay.error(get, hops=2)).message  # It is at its hop limit.
 
 
 async def test_slow_disks_delay_writes_without_blocking_event_loop(

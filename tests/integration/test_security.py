@@ -12,7 +12,8 @@ import pkgutil
 import secrets
 import shutil
 import time
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -27,13 +28,14 @@ from hypothesis import strategies as st
 
 import kvapi.v1
 import kvclient
-from kvapi.v1 import kv_pb2, kv_pb2_grpc
+from kvapi.v1 import cluster_pb2_grpc, kv_pb2, kv_pb2_grpc, message_pb2
 from kvclient import Credentials, errors
 from kvcommon.credentials import NO_CREDENTIALS
 from kvcommon.transport import TRANSPORTS, async_channel, blocking_channel
 from kvctl.ca import CertificateAuthority
 from kvctl.playground.cluster import Playground
 from kvnode.api.auth import policy
+from tests.integration.peers import RELAYED, RelayStream, peer_header, relay_call
 from tests.sim.workloads.revocation import SESSION, session_ahead
 from tests.support import harness
 from tests.support.cluster import STABLE_LEADERS
@@ -55,7 +57,9 @@ METHODS = {
     for file in (*FILES, health_pb2, reflection_pb2)
     for service in file.DESCRIPTOR.services_by_name.values()
     for method in service.methods
+    if service.name == "KV" or method not in RELAYED.values()
 }
+"""The methods that a node serves. It serves `ReadIndex` and `TwoPhaseCommit` only through `Relay`."""
 ROLES = {
     "idle": {},
     "reader": {"read": [b"shop/"]},
@@ -116,6 +120,8 @@ class SecureCluster:
             "anonymous": Credentials(trusted),
             "foreign": replace(foreign, ca_certs=trusted),
         }
+        # This node has a valid certificate, but is not a member. `harness.cluster_map` uses its name.
+        self.who["outsider"] = Credentials.read(authority.issue("node", "test", ["127.0.0.1"]))
         self.who["expired"] = Credentials.read(authority.issue("user", "auditor", days=-0.01))
         self.who |= {name: Credentials.read(authority.issue("user", name)) for name in (*ROLES, "unknown")}
         for name, role in ROLES.items():
@@ -203,18 +209,15 @@ def path_of(method: Any) -> str:
 def secure(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[SecureCluster]:
-    """Run a cluster that logs and traces everything.
-
-    Writes are audited only with grpcio, because audited writes would not take kvwire's fast path.
-    """
+    """Run a cluster that logs, traces and audits everything."""
     settings: dict[str, Any] = {
         **STABLE_LEADERS,
         "faults.enabled": True,
         "log.level": "debug",
         "tracing.sample_ratio": 1.0,
         "tracing.file": "spans.jsonl",
+        "security.audit_writes": True,
     }
-    settings["security.audit_writes"] = request.param == "grpcio"
     with secured(tmp_path_factory.mktemp("secure"), settings, request.param) as (cluster, authority):
         secure_cluster = SecureCluster(cluster, authority, request.param)
         yield secure_cluster
@@ -292,22 +295,77 @@ def test_key_in_any_field_requires_permission_for_its_prefix(secure: SecureClust
 
 
 def test_prefix_permission_cannot_be_bypassed(secure: SecureCluster) -> None:
-    """The attempts use open ranges, a second key as text, a peer header, and another user's operation id."""
+    """The attempts use open ranges, a second key as text, and another user's operation id."""
     for name in ("KV.Range", "KV.Watch"):
         for bounds in ({"start": b"shop/"}, {"start": b"shop/", "end": b"shop1"}, {"end": b"shop/z"}):
             assert secure.outcome("writer", name, bounds) == DENIED
     assert secure.outcome("writer", "KV.Put", {"key": b"shop/a", "key_text": "other/a"}) == "INVALID_ARGUMENT"
-    assert secure.outcome("writer", "KV.Get", {"key": b"shop/a"}, metadata=[("kvnode-hops", "1")]) == DENIED
     # The size limit is checked before the individual operations are authorized.
     for name, parts in (("KV.Txn", "then"), ("KV.Batch", "operations")):
         assert secure.outcome("idle", name, {parts: [{"get": {"key": b"k"}}] * 5_000}) == "INVALID_ARGUMENT"
-    stale = [("kvnode-hops", "1"), ("kvnode-access", "1")]
-    assert secure.outcome("n2", "KV.Get", {"key": b"shop/a"}, metadata=stale) == "UNAVAILABLE"
     asked = {
         "operation_id": secure.call("rival", "KV.Put", {"key": b"other/e", "consistency": 1}).operation_id
     }
     harness.until(lambda: secure.call("rival", "KV.Operation", asked).key)
     assert secure.outcome("writer", "KV.Operation", asked) == DENIED
+
+
+@asynccontextmanager
+async def relay_of(secure: SecureCluster, who: str) -> AsyncIterator[RelayStream]:
+    """Open a relay stream to n1 with the credentials of `who` and a valid header of n2."""
+    address = secure.addresses["n1"]
+    async with async_channel("grpcio", address, (), secure.who["outsider"]) as channel:
+        stubs = harness.NodeStubs(channel, None, cluster_pb2_grpc.ClusterStub(channel))
+        header = await peer_header(stubs, "n2", "n1")
+    async with async_channel("grpcio", address, (), secure.who[who]) as channel:
+        yield RelayStream(channel, header)
+
+
+@pytest.mark.smoke
+async def test_only_member_can_relay_calls_and_only_under_its_own_name(secure: SecureCluster) -> None:
+    """A relayed request is not authorized again, so this check is all that protects the keys."""
+    put = kv_pb2.PutRequest(key=b"relayed/forged")
+    for who, sender, reason in (
+        *((user, "n2", DENIED) for user in ("idle", "reader", "writer", "operator", "admin")),
+        ("admin", "admin", DENIED),
+        ("n2", "n3", DENIED),
+        ("outsider", "n2", DENIED),
+        ("outsider", "test", "WRONG_CLUSTER"),
+    ):
+        async with relay_of(secure, who) as relay:
+            relay.header.from_node = sender
+            with pytest.raises(grpc.RpcError) as rejected:
+                await relay.response(put)
+        assert harness.error_info(rejected.value)[1].reason == reason, (who, sender)
+    async with relay_of(secure, "n2") as relay:
+        assert not (await relay.response(kv_pb2.GetRequest(key=put.key))).found
+
+
+async def test_node_cannot_change_its_name_within_a_relay_stream(secure: SecureCluster) -> None:
+    """The second header is a valid one of n3, so only the certificate can expose it."""
+    members = secure.call("admin", "Cluster.Members", {}).members
+    third = next(member for member in members if member.name == "n3")
+    get = kv_pb2.GetRequest(key=b"shop/a")
+    async with relay_of(secure, "n2") as relay:
+        await relay.response(get)
+        relay.header.MergeFrom(
+            message_pb2.Message(from_node="n3", from_uid=third.uid, from_incarnation=third.incarnation)
+        )
+        with pytest.raises(grpc.RpcError, match="may not send messages as node 'n3'"):
+            await relay.response(get)
+
+
+async def test_request_that_was_authorized_by_older_rules_is_not_served(secure: SecureCluster) -> None:
+    """The forwarding node may have missed a revocation."""
+    put = kv_pb2.PutRequest(key=b"relayed/stale")
+    get = kv_pb2.GetRequest(key=put.key)
+    async with relay_of(secure, "n2") as relay:
+        current = relay.access_epoch
+        relay.access_epoch = 1
+        results = await relay.results(relay_call(put), relay_call(get, id=2))
+        assert [result.error.reason for result in results] == ["UNAVAILABLE"] * 2
+        relay.access_epoch = current
+        assert not (await relay.response(get)).found
 
 
 def test_only_owner_can_use_lease_through_any_node(secure: SecureCluster) -> None:
@@ -393,7 +451,7 @@ async def test_revocation_takes_effect_immediately_including_open_watches(
 
 
 async def test_waiting_calls_fail_when_token_is_revoked(secure: SecureCluster) -> None:
-    """A get and a batch wait for a session, and a watch is idle. The batch takes kvwire's fast path."""
+    """A get and a batch wait for a session, and a watch is idle."""
     secure.change(set_user={"name": "waiter", "roles": ["writer"]})
     presented = secure.token("waiter")
     seen = secure.call("admin", "KV.Put", {"key": b"shop/waited"}).served
@@ -469,9 +527,7 @@ async def test_h2load_with_a_token_is_served_over_tls(secure: SecureCluster, tmp
 
 
 _words = st.text(st.characters(min_codepoint=33, max_codepoint=126), max_size=90)
-_headers = st.sampled_from(
-    ["authorization", "kvnode-hops", "kvnode-access", "traceparent", "x-kvnode-timing"]
-)
+_headers = st.sampled_from(["authorization", "traceparent", "tracestate", "x-kvnode-timing"])
 _values = (
     _words | _words.map("Bearer kvt_".__add__) | st.sampled_from(["1", f"Bearer kvt_{'0' * 12}_{'0' * 64}"])
 )
@@ -548,9 +604,7 @@ def test_planted_secrets_are_in_no_log_trace_metric_or_error(secure: SecureClust
         secure.cluster, "n3", f'"credential":"token {presented.token[4:16]}"'
     )
     assert '"outcome":"OK"' in harness.await_log(secure.cluster, "n3", f"kvt_{presented.token[4:16]}")
-    assert secure.transport == "kvwire" or '"event":"write"' in harness.await_log(
-        secure.cluster, "n3", "'shop/planted'"
-    )
+    assert '"event":"write"' in harness.await_log(secure.cluster, "n3", "'shop/planted'")
     for node in secure.cluster.nodes:
         outputs += [
             str(secure.call("admin", name, {}, node.name))

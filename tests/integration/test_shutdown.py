@@ -22,7 +22,9 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from kvapi.v1 import cluster_pb2, kv_pb2
 from kvctl.playground.cluster import Playground
+from tests.integration.forwarded_load import ForwardedIncrements
 from tests.integration.launcher import node_command
+from tests.integration.peers import RelayStream, peer_header, relay_call
 from tests.support import downtime, harness
 from tests.support.cluster import start_cluster
 from tests.wire import frames as h2
@@ -143,3 +145,28 @@ async def test_node_stops_under_load_with_open_streams_and_stalled_clients(peers
         assert code == 0
         assert last_log_line(cluster)["event"] == "stopped"
         assert load.record.failed == []
+
+
+async def test_stopping_node_answers_every_relayed_write_that_it_has_started() -> None:
+    """The writes have no request id and no SDK retries them, so a lost result would be an unknown outcome.
+
+    The test's own relay stream shows that the node ends such a stream with OK, which tells a peer that the
+    calls without a result have had no effect.
+    """
+    with start_cluster(settings={"election.rebalance_after_ms": 500}) as cluster:
+        async with (
+            victim(cluster) as daemon,
+            harness.connect_node(cluster.node(OTHER).address) as entry,
+            harness.connect_node(cluster.node(VICTIM).address) as stopping,
+        ):
+            relay = RelayStream(stopping.channel, await peer_header(stopping, OTHER, VICTIM))
+            await relay.results(relay_call(kv_pb2.GetRequest(key=b"k")))
+            async with ForwardedIncrements(entry.channel, cluster.shards) as load:
+                await harness.eventually(lambda: VICTIM in load.servers, f"a write forwarded to {VICTIM}")
+                daemon.terminate()
+                assert await asyncio.to_thread(daemon.wait, harness.REQUEST_TIMEOUT_S) == 0
+                await load.progress()
+            while (response := await relay.read()) is not grpc.aio.EOF:
+                assert not response.results
+            assert "OUTCOME_UNKNOWN" not in load.errors
+            await load.verify()

@@ -16,13 +16,15 @@ import grpc
 import pytest
 
 import kvclient
-from kvapi.v1 import kv_pb2, kv_pb2_grpc, members_pb2, members_pb2_grpc
+from kvapi.v1 import cluster_pb2_grpc, kv_pb2, kv_pb2_grpc, members_pb2, members_pb2_grpc
 from kvclient import Credentials, errors
 from kvcommon.auth_channel import RELOAD_INTERVAL_S
-from kvcommon.transport import async_channel, blocking_channel
+from kvcommon.transport import async_channel
 from kvctl.playground.cluster import Playground
+from tests.integration.forwarded_load import ForwardedIncrements
+from tests.integration.peers import RelayStream, peer_header
 from tests.support import harness
-from tests.support.cluster import start_cluster
+from tests.support.cluster import STABLE_LEADERS, start_cluster
 from tests.support.secured import SETTINGS, certify, kvctl, secured
 
 pytestmark = pytest.mark.any_transport
@@ -91,19 +93,51 @@ async def test_enabling_tls_and_rotating_ca_fails_no_write(tmp_path: Path, trans
                 await harness.verify(kv, writers.ledger, name)
 
 
-def test_certificate_of_removed_node_is_rejected(tmp_path: Path) -> None:
-    """The removed node can neither read keys nor change the membership."""
-    with secured(tmp_path, {}, "kvwire") as (cluster, authority):
-        kvctl(cluster, "node", "remove", "n3", "--replication-factor", 1, "-t", 30)
-        cluster.wait_removed("n3", 60)
-        with blocking_channel(
-            cluster.endpoints[0], (), Credentials.read(authority.directory / "n3")
+@pytest.mark.parametrize("transport", ["kvwire", "grpcio"])
+async def test_certificate_of_removed_node_is_rejected(tmp_path: Path, transport: str) -> None:
+    """The removed node can neither use keys nor change the membership, even on a stream that it had open."""
+    with secured(tmp_path, {}, transport) as (cluster, authority):
+        address = cluster.endpoints[0]
+        joining = Credentials.read(authority.issue("node", "test", ["127.0.0.1"]))
+        async with async_channel("grpcio", address, (), joining) as channel:
+            stubs = harness.NodeStubs(channel, None, cluster_pb2_grpc.ClusterStub(channel))
+            header = await peer_header(stubs, "n3", "n1")
+        get = kv_pb2.GetRequest(key=b"k")
+        async with async_channel(
+            "grpcio", address, (), Credentials.read(authority.directory / "n3")
         ) as channel:
+            opened = RelayStream(channel, header)
+            await opened.response(get)
+            await asyncio.to_thread(
+                kvctl, cluster, "node", "remove", "n3", "--replication-factor", 1, "-t", 30
+            )
+            await asyncio.to_thread(cluster.wait_removed, "n3", 60)
             with pytest.raises(grpc.RpcError, match="not a member of the cluster"):
-                kv_pb2_grpc.KVStub(channel).Get(kv_pb2.GetRequest(key=b"k"), timeout=10)
+                await kv_pb2_grpc.KVStub(channel).Get(get, timeout=10)
+            for relay in (opened, RelayStream(channel, header)):
+                with pytest.raises(grpc.RpcError, match="'n3' is not a peer"):
+                    await relay.response(get)
             later = members_pb2.JoinRequest(message={"from_node": "n3"}, map={"epoch": 1_000})
             with pytest.raises(grpc.RpcError, match="is no longer a member"):
-                members_pb2_grpc.MembersStub(channel).Join(later, timeout=10)
+                await members_pb2_grpc.MembersStub(channel).Join(later, timeout=10)
+
+
+@pytest.mark.parametrize("transport", ["kvwire", "grpcio"])
+async def test_rotating_node_certificates_fails_no_forwarded_write(tmp_path: Path, transport: str) -> None:
+    """The nodes replace their connections, and with them the relay streams that have writes in flight."""
+    with secured(tmp_path, STABLE_LEADERS, transport) as (cluster, authority):
+        async with AsyncExitStack() as stack:
+            admin = Credentials.read(authority.directory / "admin")
+            channel = await stack.enter_async_context(
+                async_channel("grpcio", cluster.endpoints[0], (), admin)
+            )
+            async with ForwardedIncrements(channel, cluster.shards) as load:
+                await load.progress()
+                for step in (authority.trust, authority.sign):
+                    await await_line(cluster, cluster.names, "certificates reloaded", step)
+                    await load.progress()
+            assert load.errors == []
+            await load.verify()
 
 
 def test_playground_adds_a_node_once_it_has_credentials(tmp_path: Path) -> None:

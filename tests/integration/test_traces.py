@@ -139,6 +139,35 @@ async def test_strong_write_is_one_trace_from_the_sdk_to_the_followers_disks(
     assert all(int(span.attributes["kvnode.append.fsync_us"]) > 0 for span in appends)
 
 
+async def test_forwarded_transaction_is_one_trace_across_all_its_nodes(cluster: Playground) -> None:
+    """The relay carries the trace context to the coordinator, and from there to each participant."""
+    trace_id = "33332f3577b34da6a3ce929d0e0e4736"
+    entry, *others = cluster.names
+    leaders = {harness.leader_name(cluster, key): key for key in (b"traced/%d" % n for n in range(12))}
+    txn = kv_pb2.TxnRequest(then=[{"put": {"key": leaders[name]}} for name in others])
+    async with harness.connect_node(cluster.node(entry).address) as node:
+        await node.kv.Txn(txn, timeout=30, metadata=(("traceparent", f"00-{trace_id}-{PARENT}-01"),))
+
+    def complete_root() -> Node | None:
+        spans = [span for span in spans_of(cluster) if span.trace_id == trace_id]
+        roots = build(spans).roots if spans else []
+        prepared = {span.instance for span in spans if span.name == "kvapi.v1.TwoPhaseCommit/Prepare"}
+        is_decided = any(span.name == "kvapi.v1.TwoPhaseCommit/Decide" for span in spans)
+        return roots[0] if len(roots) == 1 and is_decided and prepared == set(others) else None
+
+    root = await asyncio.to_thread(harness.until, complete_root, what="a whole trace of a transaction")
+    assert (root.span.instance, root.span.parent_id) == (entry, PARENT)
+    coordinator = descendants(descendants(root)["forward"])["kvapi.v1.KV/Txn"]
+    assert coordinator.span.instance in others
+    stages = {child.span.name: child for child in coordinator.children}
+    assert {
+        child.span.instance
+        for child in stages["prepare"].walk()
+        if child.span.name == "kvapi.v1.TwoPhaseCommit/Prepare"
+    } == set(others)
+    assert "kvapi.v1.TwoPhaseCommit/Decide" in descendants(stages["decide"])
+
+
 async def test_eventual_write_is_linked_to_its_later_convergence_on_every_node(cluster: Playground) -> None:
     """Given only a traceparent header, the replicate, sequence and apply spans link to the client's trace."""
     trace_id = "11112f3577b34da6a3ce929d0e0e4736"

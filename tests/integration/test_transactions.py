@@ -14,10 +14,11 @@ from pathlib import Path
 import pytest
 
 import kvclient
-from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2, two_phase_commit_pb2
+from kvapi.v1 import cluster_pb2, kv_pb2, two_phase_commit_pb2
 from kvclient import Delete, Get, Key, Put, Range
 from kvcommon.hashing import shard_of
 from kvctl.playground.cluster import Playground
+from tests.integration.peers import RelayStream, peer_header
 from tests.support import harness
 from tests.support.values import bytes_of
 
@@ -259,29 +260,7 @@ async def _vote_without_coordinator(cluster: Playground, start: int) -> None:
             participants=shards,
             part=part,
         )
-        members = (await stubs.cluster.Members(cluster_pb2.MembersRequest())).members
-        peer = next(member for member in members if member.name == sender)
-        cluster_id = (await stubs.cluster.Topology(cluster_pb2.TopologyRequest())).cluster_id
-        known = await harness.cluster_map(stubs, cluster_id)
-        header = message_pb2.Message(
-            id=1,
-            from_node=sender,
-            to_node=name,
-            type=message_pb2.MESSAGE_TYPE_DATA,
-            cluster_id=cluster_id,
-            sent_at=start,
-            from_incarnation=peer.incarnation,
-            from_uid=peer.uid,
-            protocol_version=known.level,
-            history=known.history,
-        )
-        request.message.CopyFrom(header)
-        prepare = stubs.channel.unary_unary(
-            "/kvapi.v1.TwoPhaseCommit/Prepare",
-            request_serializer=two_phase_commit_pb2.PrepareRequest.SerializeToString,
-            response_deserializer=two_phase_commit_pb2.PrepareResponse.FromString,
-        )
-        vote = await prepare(request, timeout=30)
+        vote = await RelayStream(stubs.channel, await peer_header(stubs, sender, name)).response(request)
         assert vote.state == two_phase_commit_pb2.TRANSACTION_STATE_PREPARED
 
 
