@@ -9,24 +9,28 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
-from kvapi.v1 import kv_pb2, message_pb2
+from kvapi.v1 import kv_pb2, message_pb2, relay_pb2
 from kvcommon.hashing import shard_of
+from kvnode.codec.messages import RelayRequest, RelayResponse, RelayResult
 from kvnode.errors import KvnodeError
+from kvnode.grpc_status import from_operation_error
 from kvnode.node import Node
 from kvnode.peer.rpcs import PEER_RPCS, deserializer_of, serializer_of
 from kvnode.peer.transport import PeerUnreachable
-from kvnode.runtime.request_context import RequestContext
 from tests.sim.loop import SimulatedLoop, run
 from tests.sim.trace import Trace
 from tests.sim.world import World, log_to
-from tests.support.node_services import dispatch
+from tests.support.messages import method_name
+from tests.support.node_services import serve
 
 NODES = ("n1", "n2", "n3")
 SHARDS = 2
+REQUEST_TIMEOUT_S = 2.0
 RESPONSE_TIMEOUT_S = 60.0
-"""The time limit for a handler, in virtual seconds. The longest request deadline in these tests is 2 s."""
+"""The time limit for a handler, in virtual seconds. It exceeds the longest wait that a node allows."""
 SETTLE_TIMEOUT_S = 60.0
 STEPS_MAX = 400_000
 """The maximum number of event loop callbacks in one example."""
@@ -79,16 +83,54 @@ class Cluster:
 
     def to_peer(self, to: str, request: Any) -> None:
         """Deliver a peer request, given as a library message, in the class to which the node decodes it."""
-        kind = next(kind for kind in PEER_RPCS if kind.__name__ == type(request).__name__)
-        request = deserializer_of(kind)(request.SerializeToString())
-        self._spawn(to, request, self.node(to).peer_handler.handle)
+        kind = next((kind for kind in PEER_RPCS if kind.__name__ == type(request).__name__), None)
+        if kind is None:
+            self._spawn(to, request, partial(self._call_through_relay, to))
+        elif kind is RelayRequest:
+            self._spawn(to, request, partial(self._check_relay_message, to))
+        else:
+            request = deserializer_of(kind)(request.SerializeToString())
+            self._spawn(to, request, self.node(to).peer_handler.handle)
 
     def to_kv(self, to: str, request: Any, hops: int = 0) -> None:
-        """Deliver a client request to a node."""
-        node = self.node(to)
-        self._spawn(
-            to, request, lambda one: dispatch(node.kv, one, RequestContext(self.loop.time() + 2.0, hops))
+        """Deliver a client request to a node, as if it had been forwarded `hops` times."""
+        self._spawn(to, request, partial(serve, self.node(to).kv, timeout=REQUEST_TIMEOUT_S, hops=hops))
+
+    async def _call_through_relay(self, to: str, request: Any) -> None:
+        """Send a request as the only call of a relay message, which takes over the request's header."""
+        message = relay_pb2.RelayRequest(message=request.message)
+        request.ClearField("message")
+        message.calls.add(
+            method=method_name(request),
+            request=request.SerializeToString(),
+            timeout_us=int(REQUEST_TIMEOUT_S * 1e6),
         )
+        (result,) = await self._relay(to, message)
+        if result.error is not None:
+            raise from_operation_error(result.error)
+
+    async def _check_relay_message(self, to: str, message: relay_pb2.RelayRequest) -> None:
+        """Check that every call of a relay message gets a response or a documented error."""
+        results = await self._relay(to, message)
+        assert {result.id for result in results} == {call.id for call in message.calls}
+        assert len(results) <= len(message.calls)
+        for result in results:
+            if result.error is not None:
+                self._on_error("RelayCall", from_operation_error(result.error))
+            else:
+                self.outcomes["RelayCall: answered"] += 1
+                assert len(result.response or b"") < RESPONSE_SIZE_BYTES_MAX
+
+    async def _relay(self, to: str, message: relay_pb2.RelayRequest) -> list[RelayResult]:
+        """Send a message on a new stream, and return all results. Raise the error that ends the stream."""
+        responses: list[RelayResponse] = []
+        ended: asyncio.Future[KvnodeError | None] = self.loop.create_future()
+        stream = self.node(to).peer_handler.open_relay("fuzz", responses.append, ended.set_result)
+        stream.on_request(RelayRequest.decode(message.SerializeToString()))
+        stream.drain()
+        if (error := await ended) is not None:
+            raise error
+        return [result for response in responses for result in response.results]
 
     def spawn(self, to: str, request: Any, handler: Callable[[Any], Awaitable[Any]]) -> None:
         """Run `handler(request)` as a task of the node `to`."""
@@ -106,13 +148,23 @@ class Cluster:
         try:
             response = await handler(request)
         except KvnodeError as error:
-            self.outcomes[f"{name}: {type(error).__name__}"] += 1
-            if len(str(error)) >= 4096:
-                raise ValueError(f"{name}: an error of {len(str(error))} characters") from error
+            self._on_error(name, error)
             return
         self.outcomes[f"{name}: answered"] += 1
         if response is not None:
             assert len(serializer_of(type(response))(response)) < RESPONSE_SIZE_BYTES_MAX
+        if isinstance(response, kv_pb2.BatchResponse):
+            for result in response.results:
+                if result.HasField("error"):
+                    self._on_error("BatchOperation", from_operation_error(result.error))
+
+    def _on_error(self, name: str, error: KvnodeError) -> None:
+        self.outcomes[f"{name}: {type(error).__name__}"] += 1
+        # A node reports an unexpected exception with the base class.
+        if type(error) is KvnodeError:
+            raise ValueError(f"{name}: {error}") from error
+        if len(str(error)) >= 4096:
+            raise ValueError(f"{name}: an error of {len(str(error))} characters") from error
 
     async def wait_for_responses(self) -> None:
         """Wait until every request has a response or a documented error, and raise any other exception."""
@@ -135,7 +187,7 @@ class Cluster:
 
     async def _try_write(self, key: bytes) -> str:
         try:
-            await self._endpoint.forward("n1", kv_pb2.PutRequest(key=key, value=b"yes"), 2.0, 0)
+            await self._endpoint.ask("n1", kv_pb2.PutRequest(key=key, value=b"yes"), REQUEST_TIMEOUT_S)
         except (KvnodeError, PeerUnreachable) as error:
             return str(error)
         return ""

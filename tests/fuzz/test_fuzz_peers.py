@@ -16,14 +16,17 @@ from kvapi.v1 import (
     kv_pb2,
     members_pb2,
     message_pb2,
+    relay_pb2,
     replication_pb2,
     two_phase_commit_pb2,
 )
 from kvnode import cluster_version
 from tests.fuzz.byzantine_fields import without_byzantine_fields
 from tests.fuzz.cluster import NODES, Cluster, run_in_cluster
+from tests.fuzz.test_fuzz_clients import requests as client_requests
 from tests.support.cluster_map import GENERATION
 from tests.support.hypothesis_profile import fuzz
+from tests.support.messages import method_name
 from tests.support.protobuf_strategies import keys, messages, names, numbers_64
 
 FILES = (failure_detection_pb2, gossip_pb2, election_pb2, members_pb2, replication_pb2, two_phase_commit_pb2)
@@ -34,7 +37,7 @@ REQUESTS: list[Any] = [
     for method in service.methods
     if method.name != "InstallSnapshot"
 ]
-"""The request types of all peer services, except for the streaming InstallSnapshot."""
+"""The request types of all peer services, except for the streaming InstallSnapshot and Relay."""
 requests = st.sampled_from(REQUESTS).flatmap(
     lambda kind: messages(kind, {"Message": st.just(message_pb2.Message())})
 )
@@ -103,6 +106,65 @@ def test_arbitrary_peer_requests_stop_no_node(
             request.message.CopyFrom(cluster.header(sender, to))
             cluster.to_peer(to, without_byzantine_fields(cluster.node(to), request))
             await cluster.world.sleep(pause)
+
+    run_in_cluster(send)
+
+
+relayed_requests = client_requests | st.sampled_from(
+    [kind for kind in REQUESTS if kind.DESCRIPTOR.file is two_phase_commit_pb2.DESCRIPTOR]
+    + [replication_pb2.ReadIndexRequest]
+).flatmap(lambda kind: messages(kind, plausible))
+
+
+@st.composite
+def relay_calls(draw: st.DrawFn) -> Any:
+    """Draw a call whose request may be truncated, corrupted, or meant for another method."""
+    request = draw(relayed_requests)
+    data = request.SerializeToString()
+    method = method_name(request)
+    flaw = draw(st.sampled_from(("none", "none", "none", "truncated", "corrupted", "other method")))
+    at = draw(st.integers(0, len(data)))
+    if flaw == "truncated":
+        data = data[:at]
+    elif flaw == "corrupted":
+        data = data[:at] + draw(st.binary(min_size=1, max_size=4)) + data[at + 1 :]
+    elif flaw == "other method":
+        method = draw(
+            st.sampled_from(("Put", "Txn", "Batch", "Renew", "Prepare", "Decide", "Append")) | names
+        )
+    fields = {
+        "id": small | numbers_64,
+        "timeout_us": st.just(2_000_000) | numbers_64,
+        "hops": st.sampled_from((0, 1, 1, 2, 3, 2**32 - 1)),
+    }
+    call = draw(messages(relay_pb2.RelayCall, fields))
+    call.method = method
+    call.request = data
+    return call
+
+
+relay_messages = st.builds(
+    relay_pb2.RelayRequest,
+    calls=st.lists(relay_calls(), max_size=6),
+    cancelled=st.lists(small | numbers_64, max_size=2),
+    access_epoch=numbers_64,
+    sent_bytes=numbers_64,
+)
+
+
+@pytest.mark.slow
+@given(sent=st.lists(st.tuples(routes, relay_messages), min_size=2, max_size=6))
+@fuzz(12)
+def test_every_call_of_arbitrary_relay_messages_gets_a_result(
+    sent: list[tuple[tuple[str, str], Any]],
+) -> None:
+    """Each message has a valid header from a member. Its calls may be malformed and may share their ids."""
+
+    async def send(cluster: Cluster) -> None:
+        for (sender, to), message in sent:
+            message.message.CopyFrom(cluster.header(sender, to))
+            cluster.to_peer(to, message)
+            await cluster.world.sleep(0.01)
 
     run_in_cluster(send)
 

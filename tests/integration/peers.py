@@ -46,7 +46,7 @@ async def peer_header(node: harness.NodeStubs, sender: str, to: str, **changes: 
     return message_pb2.Message(**valid | changes)
 
 
-def relay_call(request: Any, **changes: Any) -> relay_pb2.RelayCall:
+def relay_call(request: Any, /, **changes: Any) -> relay_pb2.RelayCall:
     """Return the call of the method that takes `request`, with `changes` applied."""
     valid: dict[str, Any] = {
         "id": 1,

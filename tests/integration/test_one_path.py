@@ -257,7 +257,7 @@ def comparable(value: Any, leases: list[int]) -> Any:
     if not isinstance(value, str | bytes | int | float):
         return [comparable(item, leases) for item in value]
     shown = SEQUENCE_NUMBER.sub("<sequence number>", repr(value))
-    shown = re.sub(r"revision (is )?[1-9]\d*", "<revision>", shown)
+    shown = re.sub(r"(revision|expected) [1-9]\d*", r"\1 <position>", shown)
     return re.sub(r"\d{4,}", lambda number: _lease_name(int(number[0]), leases), shown)
 
 
@@ -394,7 +394,7 @@ def _add_limited_user(channel: grpc.Channel) -> None:
 def routes(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Routes]:
     """Run two nodes, either without TLS or with an admin and a user who has a limited role."""
     has_users = request.param == "users"
-    settings = {**STABLE_LEADERS, **(SETTINGS if has_users else {})}
+    settings = {**STABLE_LEADERS, "cluster.replication_factor": len(NODES), **(SETTINGS if has_users else {})}
     directory = tmp_path_factory.mktemp("one-path") / "cluster"
     cluster: Playground = create_cluster(directory, len(NODES), SHARDS, settings, "kvwire")
     for name, transport in NODES.items():
@@ -420,7 +420,7 @@ def routes(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
         yield Routes(channels)
 
 
-@__import__("hypothesis").settings(fuzz(10), phases=["explicit","generate"]) # TMP
+@__import__("hypothesis").settings(fuzz(10), phases=["explicit", "generate"])  # TMP
 @given(sequence=st.lists(steps, min_size=15, max_size=25))
 @example(sequence=TOUR)
 def test_requests_get_the_same_answers_on_every_route(routes: Routes, sequence: list[Step]) -> None:
