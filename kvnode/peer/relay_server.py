@@ -29,7 +29,12 @@ class RelayedCall(Call):
         """True if the response discloses keys, so that the rules must still hold when it is sent."""
 
     def check_access_rules(self) -> None:
-        """Raise `Unavailable` if the rules have changed since the call was authorized (invariant 27)."""
+        """Raise `Unavailable` if the rules have changed since the call was authorized (invariant 27).
+
+        The same applies if the forwarding node has been removed from the cluster since then.
+        """
+        if not self._session.is_member(self.sender):
+            raise Unavailable(f"{self.sender} is no longer a member of the cluster; use another node")
         if self._access_epoch < self._session.access_epoch:
             raise Unavailable(
                 "the access rules have changed since the forwarding node authorized the request; try again"
@@ -97,6 +102,10 @@ class RelaySession:
         """The epoch of this node's access rules."""
         epoch: int = self._headers.map.access.epoch
         return epoch
+
+    def is_member(self, name: NodeName) -> bool:
+        """Return True if the node is in this node's cluster map."""
+        return name in self._headers.uids
 
     def on_request(self, request: RelayRequest) -> None:
         """Start and cancel the calls of one message. An invalid header ends the stream."""
