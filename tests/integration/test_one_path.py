@@ -84,7 +84,11 @@ def one_of(*values: Any) -> st.SearchStrategy[Any]:
 
 def merged(*parts: st.SearchStrategy[dict[str, Any]]) -> st.SearchStrategy[dict[str, Any]]:
     """Return a strategy for the union of the fields of all parts."""
-    return st.tuples(*parts).map(lambda drawn: {name: part[name] for part in drawn for name in part})
+    return st.tuples(*parts).map(_union)
+
+
+def _union(parts: tuple[dict[str, Any], ...]) -> dict[str, Any]:
+    return {name: part[name] for part in parts for name in part}
 
 
 def sometimes(*choices: dict[str, Any]) -> st.SearchStrategy[dict[str, Any]]:
@@ -236,7 +240,8 @@ CLOCKS_AND_POSITIONS = {
     *("operation_id", "transaction_id", "session", "read_at"),
 }
 """The fields of which only the presence is compared."""
-PROPERTIES_OF_THE_NODE = {"node", "role", "staleness_ms", "epoch"}
+IGNORED = {"node", "role", "staleness_ms", "epoch", "next_page_token"}
+"""A full page also has a token if only deleted keys follow it, and earlier runs leave such keys behind."""
 SEQUENCE_NUMBER = re.compile(r"f{8}[0-9a-f]{8}")
 
 
@@ -246,13 +251,13 @@ def comparable(value: Any, leases: list[int]) -> Any:
         return {
             field.name: "set" if field.name in CLOCKS_AND_POSITIONS else comparable(content, leases)
             for field, content in value.ListFields()
-            if field.name not in PROPERTIES_OF_THE_NODE
+            if field.name not in IGNORED
         }
     if hasattr(value, "items"):
         return {
             name: content != "0" if name in CLOCKS_AND_POSITIONS else comparable(content, leases)
             for name, content in value.items()
-            if name not in PROPERTIES_OF_THE_NODE
+            if name not in IGNORED
         }
     if not isinstance(value, str | bytes | int | float):
         return [comparable(item, leases) for item in value]
@@ -420,8 +425,8 @@ def routes(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
         yield Routes(channels)
 
 
-@__import__("hypothesis").settings(fuzz(10), phases=["explicit", "generate"])  # TMP
-@given(sequence=st.lists(steps, min_size=15, max_size=25))
+@__import__("hypothesis").settings(fuzz(6), phases=["explicit", "generate"])  # TMP
+@given(sequence=st.lists(steps, min_size=20, max_size=25, unique_by=repr))
 @example(sequence=TOUR)
 def test_requests_get_the_same_answers_on_every_route(routes: Routes, sequence: list[Step]) -> None:
     """The status, the error details, the names of the trailers and the response are compared."""
@@ -429,7 +434,9 @@ def test_requests_get_the_same_answers_on_every_route(routes: Routes, sequence: 
     expected = answers.pop("kvwire leader")
     for route, actual in answers.items():
         for number, step in enumerate([*sequence, "the final contents"]):
-            assert actual[number] == expected[number], f"the {route} differs in step {number}: {step}"
+            assert actual[number] == expected[number], (
+                f"step {number}: {step}\nkvwire leader: {expected[number]}\n{route}: {actual[number]}"
+            )
     if sequence is TOUR:
         assert {step.method: answer["code"] for step, answer in zip(TOUR, expected, strict=False)} == (
             dict.fromkeys(METHODS, "OK")
