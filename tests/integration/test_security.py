@@ -317,8 +317,9 @@ async def relay_of(secure: SecureCluster, who: str) -> AsyncIterator[RelayStream
     async with async_channel("grpcio", address, (), secure.who["outsider"]) as channel:
         stubs = harness.NodeStubs(channel, None, cluster_pb2_grpc.ClusterStub(channel))
         header = await peer_header(stubs, "n2", "n1")
-    async with async_channel("grpcio", address, (), secure.who[who]) as channel:
-        yield RelayStream(channel, header)
+    token = secure.who[who].token
+    async with async_channel("grpcio", address, (), replace(secure.who[who], token="")) as channel:
+        yield RelayStream(channel, header, [("authorization", f"Bearer {token}")] if token else [])
 
 
 @pytest.mark.smoke
