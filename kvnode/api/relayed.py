@@ -11,7 +11,7 @@ from google.protobuf.message import DecodeError
 from kvnode import limits
 from kvnode.api import methods
 from kvnode.api.kv_service import KvService
-from kvnode.codec.messages import ReadIndexRequest
+from kvnode.codec.messages import ReadIndexRequest, ResolveRequest
 from kvnode.errors import InvalidRequest, KvnodeError
 from kvnode.peer.relay_server import Handler, RelayedCall
 from kvnode.routing.operation import Callback, Operation
@@ -60,6 +60,7 @@ class RelayedMethods:
     def _two_phase_commit(self, decode: Callable[[bytes], Any], call: RelayedCall, message: bytes) -> None:
         request = _parse(decode, message)
         self._validate(call.sender, request)
+        call.is_urgent = not isinstance(request, ResolveRequest)
         _start(
             self._participants.operation(request, self._deadline_of(call), call.headers.remote_span()), call
         )

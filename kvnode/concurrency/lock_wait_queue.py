@@ -72,7 +72,7 @@ class _ShardQueue:
             if waiter.me is not None:
                 self.claim(waiter.me, waiter.wanted)
             resolve(waiter.token, None)
-        if len(self.queue):
+        if len(self.queue) and not self.replica.waiters.is_closed:
             self.replica.waiters.for_end(self)
 
     def done(self) -> bool:

@@ -227,6 +227,12 @@ class Timeline:
             return ""
         return traceparent_of(span)
 
+    @property
+    def sampled_span(self) -> SpanContext | None:
+        """The request's span context if it is sampled. Work after the response links to it."""
+        span = self.span
+        return span if span is not None and span.trace_flags & TraceFlags.SAMPLED else None
+
     def parent_for_calls(self) -> SpanContext | None:
         """Return the span context that calls to other nodes continue, or None if tracing is off.
 

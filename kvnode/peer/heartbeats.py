@@ -270,27 +270,26 @@ class Heartbeats:
             if progress.lacks_commit(raft.commit) and peer in self._schedules:
                 self._schedules[peer].round_due = self._round
         for side in raft.sides:
-            missing = majority(len(side))
-            for name in side:
-                schedule = self._schedules.get(name)
-                if name == raft.me or (
-                    schedule is not None and schedule.is_reached and schedule.round_due == self._round
-                ):
-                    missing -= 1
-            for _ in range(missing):
-                self._choose_fastest(side, now)
+            chosen = [raft.me] if raft.me in side else []
+            while len(chosen) < majority(len(side)):
+                fastest = self._fastest(side, chosen, now)
+                if fastest is None:
+                    break
+                fastest.round_due = self._round
+                chosen.append(fastest.peer)
 
-    def _choose_fastest(self, voters: tuple[NodeName, ...], now: Seconds) -> None:
-        """Include the fastest reachable voter that is not yet part of the current round."""
+    def _fastest(
+        self, voters: tuple[NodeName, ...], chosen: list[NodeName], now: Seconds
+    ) -> _Schedule | None:
+        """Return the fastest reachable voter that is not in `chosen`."""
         fastest: _Schedule | None = None
         for name in voters:
             schedule = self._schedules.get(name)
-            if schedule is None or not schedule.is_reached or schedule.round_due == self._round:
+            if schedule is None or not schedule.is_reached or name in chosen:
                 continue
             if fastest is None or schedule.expected_delay(now) < fastest.expected_delay(now):
                 fastest = schedule
-        if fastest is not None:
-            fastest.round_due = self._round
+        return fastest
 
     def _schedule_hedge(self) -> None:
         if not self._is_hedge_scheduled:
@@ -332,7 +331,9 @@ class Heartbeats:
         now = self._driver.time()
         request = HeartbeatRequest(round=self._round, echo=schedule.echo)
         for replica in self._replicas.values():
-            if (is_full or replica.raft.reads) and replica.is_leader and peer in replica.raft.progress:
+            raft = replica.raft
+            progress = raft.progress.get(peer) if replica.is_leader else None
+            if progress is not None and (is_full or raft.reads or progress.lacks_commit(raft.commit)):
                 request.leads.append(replica.make_heartbeat(peer, now))
         schedule.sent_round = self._round
         if is_full:

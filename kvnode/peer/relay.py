@@ -27,7 +27,7 @@ from kvnode.observability.tracing import traceparent_of
 from kvnode.peer.header import PeerHeaders, header_of
 from kvnode.peer.transport import PeerUnreachable, RelayStream, Transport
 from kvnode.runtime.deadlines import Deadlines, Expiring
-from kvnode.runtime.tasks import BackgroundTasks, deliver
+from kvnode.runtime.tasks import deliver
 from kvnode.types import NodeName, Seconds
 
 CONTROL_METHODS: Final = frozenset({"ReadIndex", "TransactionStatus", "Renew"})
@@ -47,18 +47,18 @@ class PeerCall(Expiring):
         self.lane = lane
         self.message = message
         self.is_sent = False
+        self.fetch: asyncio.Task[None] | None = None
+        """The task that fetches a newer cluster map, while the response waits for it."""
         self._callback: OnOutcome | None = callback
-
-    @property
-    def is_done(self) -> bool:
-        """True if the call has its outcome or was cancelled."""
-        return self._callback is None
 
     def cancel(self) -> None:
         """Stop waiting, and ask the peer to stop too. The call may still take effect."""
         if self._callback is not None:
             self._callback = None
             self.lane.forget(self)
+            if self.fetch is not None:
+                self.fetch.cancel()
+                self.fetch = None
 
     def finish(self, outcome: object) -> None:
         """Pass the outcome to the callback, unless the call has ended."""
@@ -88,8 +88,7 @@ class Relay:
         self.headers = headers
         self.deadlines = deadlines
         self.loop = loop
-        self.fetch_map = fetch_map
-        self.tasks = BackgroundTasks(loop)
+        self._fetch_map = fetch_map
         self._lanes: dict[tuple[NodeName, bool], _Lane] = {}
 
     def call(
@@ -128,6 +127,11 @@ class Relay:
         call = PeerCall(lane, message, deadline, callback)
         lane.add(call)
         return call
+
+    def fetch_map_for(self, call: PeerCall, epoch: int, outcome: object) -> None:
+        """Finish a call once this node has the peer's map. If the call ends first, the fetch is cancelled."""
+        fetch = partial(self._fetch_map, call.lane.peer, epoch)
+        call.fetch = self.loop.create_task(deliver(fetch, partial(_on_map_fetched, call, outcome)))
 
     def on_lane_ended(self, lane: _Lane) -> None:
         """Forget a lane whose stream has ended."""
@@ -260,10 +264,7 @@ class _Lane:
                 continue
             if has_newer_map and result.response is not None and call.message.method in READ_METHODS:
                 # Invariant 27: the read is authorized by rules that are at least as new as the peer's.
-                fetch = partial(self._relay.fetch_map, self.peer, map_epoch)
-                self._relay.tasks.start(
-                    deliver(fetch, partial(_on_map_fetched, call, result)), "fetch the map"
-                )
+                self._relay.fetch_map_for(call, map_epoch, _outcome_of(result))
             else:
                 call.finish(_outcome_of(result))
 
@@ -285,5 +286,6 @@ def _outcome_of(result: RelayResult) -> object:
     return from_operation_error(result.error) if result.error is not None else result.response or b""
 
 
-def _on_map_fetched(call: PeerCall, result: RelayResult, fetched: object) -> None:
-    call.finish(fetched if isinstance(fetched, BaseException) else _outcome_of(result))
+def _on_map_fetched(call: PeerCall, outcome: object, fetched: object) -> None:
+    call.fetch = None
+    call.finish(fetched if isinstance(fetched, BaseException) else outcome)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from typing import Final
 
 from kvnode import limits
 from kvnode.codec.messages import RelayCall, RelayRequest, RelayResponse, RelayResult
@@ -13,6 +14,9 @@ from kvnode.observability.rpc import Headers, Trailers
 from kvnode.peer.header import PeerHeaders, header_of
 from kvnode.runtime.call import Call
 from kvnode.types import NodeName, Seconds
+
+RESULT_DELAY_MAX: Final[Seconds] = 0.02
+"""The time for which a result that is not urgent waits for others to share its message."""
 
 
 class RelayedCall(Call):
@@ -25,6 +29,8 @@ class RelayedCall(Call):
         self._session = session
         self._id = message.id
         self._access_epoch = access_epoch
+        self.is_urgent = True
+        """False if no client waits for the response, which may then wait for other results."""
         self.is_read = False
         """True if the response discloses keys, so that the rules must still hold when it is sent."""
 
@@ -45,14 +51,26 @@ class RelayedCall(Call):
         try:
             if self.is_read:
                 self.check_access_rules()
-        except Unavailable as error:
+                _check_size(response)
+        except KvnodeError as error:
             self.send_error(error, trailers)
         else:
-            self._session.add_result(RelayResult(id=self._id, response=response))
+            self._session.add_result(RelayResult(id=self._id, response=response), self.is_urgent)
 
     def send_error(self, error: KvnodeError, trailers: Trailers) -> None:
         """Add the error to the stream's next message."""
-        self._session.add_result(RelayResult(id=self._id, error=to_operation_error(error)))
+        self._session.add_result(RelayResult(id=self._id, error=to_operation_error(error)), True)
+
+
+def _check_size(response: bytes) -> None:
+    """Reject a response that would exceed the limit of a message, and so break the stream for all calls."""
+    size_max = limits.PEER_MESSAGE_SIZE_BYTES_MAX - 2 * limits.RELAY_MESSAGE_SIZE_BYTES
+    if len(response) > size_max:
+        raise InvalidRequest(
+            "limit",
+            f"the response has {len(response)} bytes, but at most {size_max} can be forwarded; "
+            "read fewer keys, or read them without text",
+        )
 
 
 Handler = Callable[[RelayedCall, bytes], None]
@@ -94,6 +112,7 @@ class RelaySession:
         self._received_bytes = 0
         self._reported_bytes = 0
         self._is_scheduled = False
+        self._has_timer = False
         self._is_draining = False
         self._is_closed = False
 
@@ -148,14 +167,23 @@ class RelaySession:
         except KvnodeError as error:
             call.fail(error)
 
-    def add_result(self, result: RelayResult) -> None:
+    def add_result(self, result: RelayResult, is_urgent: bool) -> None:
         """Send a call's result with the next message."""
         self._calls.pop(result.id, None)
         self._results.append(result)
         self._results_size_bytes += limits.RELAY_CALL_OVERHEAD_BYTES + len(result.response or b"")
         if self._results_size_bytes >= limits.RELAY_MESSAGE_SIZE_BYTES:
             self._send_results()
-        self._schedule()
+        if is_urgent or self._is_draining:
+            self._schedule()
+        elif not self._has_timer:
+            self._has_timer = True
+            self._loop.call_later(RESULT_DELAY_MAX, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._has_timer = False
+        if self._results:
+            self._schedule()
 
     def drain(self) -> None:
         """Reject new calls, and end the stream with OK when the running ones have their results."""

@@ -185,11 +185,18 @@ class Forwarder:
         if call is None:
             del window.queue[forwarded]
             self._deadlines.remove(forwarded)
-            return
-        window.in_flight -= 1
-        if window.queue:
-            following, _ = window.queue.popitem(last=False)
-            self._deadlines.remove(following)
-            self._send(following)
-        elif not window.in_flight:
+        else:
+            window.in_flight -= 1
+            self._send_next(window)
+        if not window.in_flight and not window.queue:
             del self._windows[forwarded.to]
+
+    def _send_next(self, window: _Window) -> None:
+        """Send the first queued request that has time left. The others fail with a definite error shortly."""
+        now = self._time()
+        for queued in window.queue:
+            if queued.deadline > now:
+                del window.queue[queued]
+                self._deadlines.remove(queued)
+                self._send(queued)
+                return

@@ -178,6 +178,7 @@ class Operation(Expiring):
 
     def wait(self, wait: Callable[[], Awaitable[Any]], then: Callable[[Any], None] | None = None) -> None:
         """Await `wait()` in a task. Then call `then` with its result, or else `advance`."""
+        self.services.driver.hurry()  # A deferred entry may release the lock that this operation waits for.
         self._step = self.services.driver.loop.create_task(deliver(wait, partial(self.resume, then)))
 
     def wait_for_leader(self, plan: WaitForLeader) -> None:
@@ -291,7 +292,10 @@ class Operation(Expiring):
         if step is not None:
             self._step = None
             step.cancel()
-        self.on_end(error)
+        try:
+            self.on_end(error)
+        except Exception as failure:  # The responder must be completed all the same.
+            unexpected(failure)
         return True
 
     def _crash(self, error: BaseException) -> None:

@@ -137,7 +137,9 @@ class Proposer:
             _verify_rows(replica, command)
         command.hlc = self._clock()
         command.age_ms = replica.lease_time_ms()
-        command.traceparent = timeline.traceparent
+        # The events of two-phase commit take their trace from the transaction's part.
+        if command.prepare is None and command.decide is None and command.resolve is None:
+            command.traceparent = timeline.traceparent
         data = command.encode()
         size = self._proposal_bytes.total + len(data)
         limits.admit(size, limits.PROPOSED_SIZE_BYTES_MAX, "bytes of writes are waiting", node=self._me)
@@ -145,7 +147,10 @@ class Proposer:
         timeline.enter(WAL_QUEUE)
         index = replica.raft.log.last_index + 1
         replica.propose([(waiter, data)])
-        self.driver.wake(replica.shard)
+        if command.resolve is None or replica.waiters.awaits_release:
+            self.driver.wake(replica.shard)
+        else:  # The transaction's client has its response, and no request here waits for its locks.
+            self.driver.wake_later(replica.shard)
         return index
 
     def accept_eventual(

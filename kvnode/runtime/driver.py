@@ -36,6 +36,7 @@ from kvnode.types import Index, NodeName, Seconds, Shard, Term
 logger = structlog.get_logger(__name__)
 
 SPACE_RETRY_INTERVAL: Final[Seconds] = 0.25
+DEFERRED_WAKE_DELAY: Final[Seconds] = 0.002
 TIMER_RESOLUTION: Final[Seconds] = 0.001
 """The minimum delay when a timer is set again. uvloop fires shorter timers at once, which would spin."""
 
@@ -109,6 +110,7 @@ class Driver:
         self._on_fatal = on_fatal
         self._dirty: dict[Shard, None] = {}
         self._scheduled = False
+        self._has_deferred_timer = False
         self._context = contextvars.copy_context()
         self._stopped = False
         self._next = WalBatch()
@@ -130,6 +132,25 @@ class Driver:
         """Schedule the shard to be drained, because its replica has handled an event."""
         self._dirty[shard] = None
         self._schedule()
+
+    def wake_later(self, shard: Shard) -> None:
+        """Drain the shard together with the next one that is woken, or after `DEFERRED_WAKE_DELAY`.
+
+        Its new entries then share a WAL write and an append with those of other shards.
+        """
+        self._dirty[shard] = None
+        if not self._scheduled and not self._has_deferred_timer:
+            self._has_deferred_timer = True
+            self.loop.call_later(DEFERRED_WAKE_DELAY, self._on_deferred_timer, context=self._context)
+
+    def hurry(self) -> None:
+        """Drain the shards of `wake_later` now, because a request may be waiting for their entries."""
+        if self._dirty:
+            self._schedule()
+
+    def _on_deferred_timer(self) -> None:
+        self._has_deferred_timer = False
+        self.hurry()
 
     def forget(self, shard: Shard) -> None:
         """Drain a replica for the last time before it is removed from this node."""

@@ -106,6 +106,13 @@ class Expiry:
             or next(self._due_keys(lease_time_ms), None) is not None
         )
 
+    @property
+    def has_candidates(self) -> bool:
+        """False if `overdue` would certainly yield nothing."""
+        return bool(self.leases.ending) or (
+            self.keys > 0 and self._none_before <= self.lease_time_ms - OVERDUE_MS
+        )
+
     def overdue(self) -> Iterator[bytes]:
         """Yield the first keys that should already have been deleted."""
         yield from islice(self._due_keys(self.lease_time_ms - OVERDUE_MS), limits.EXPIRE_MAX)

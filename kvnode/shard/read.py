@@ -101,7 +101,8 @@ def count_live(
     `budget` and the result are those of `Table.count`.
     """
     pending = pending_keys(replica, start, end) if tentative else []
-    pending_max = 1 + budget // _PENDING_KEY_COST
+    # Every step sorts the remaining pending keys, so the number of steps must stay small.
+    pending_max = max(1 + budget // _PENDING_KEY_COST, len(pending) // 16)
     cut = pending[pending_max] if len(pending) > pending_max else None
     if cut is not None:
         end = cut
@@ -118,4 +119,4 @@ def count_live(
         visible = _overlay(replica, key, version)
         if visible is not None:
             count += (visible.version.value is not None) - (version is not None and version.value is not None)
-    return count, rest
+    return max(count, 0), rest  # A snapshot may have replaced the rows between the count and the lookups.

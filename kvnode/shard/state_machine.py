@@ -599,7 +599,7 @@ class StateMachine:
             return Overloaded(
                 f"the shard already has {len(transactions.prepared)} prepared transactions; try again"
             )
-        if known is None and any(map(wanted.cover, self.expiry.overdue())):
+        if known is None and self.expiry.has_candidates and any(map(wanted.cover, self.expiry.overdue())):
             # Otherwise back-to-back transactions could keep an expired key locked, and so alive,
             # indefinitely.
             return Overloaded("a key of the transaction has expired and is about to be deleted; try again")

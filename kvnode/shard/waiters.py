@@ -31,6 +31,16 @@ class ShardWaiters:
         """Make every later attempt to wait raise `error`, because the node is removing its replica."""
         self._closed = error
 
+    @property
+    def is_closed(self) -> bool:
+        """True once `close` has been called."""
+        return self._closed is not None
+
+    @property
+    def awaits_release(self) -> bool:
+        """True if a waiter was registered with `for_end`."""
+        return bool(self._for_end)
+
     def _check_open(self) -> None:
         if self._closed is not None:
             raise self._closed

@@ -196,7 +196,7 @@ class _AttemptRunner:
                 owner.decisions.forget(ask.shard, ask.request.transactions)
             elif not owner.is_stopped:
                 within = RESOLVE_WITHIN if self._attempt.machine.has_voted(ask.shard) else TOMBSTONE_WITHIN
-                _Request(self, ask, owner.driver.time() + within, "", self.timeline.span)
+                _Request(self, ask, owner.driver.time() + within, "", self.timeline.sampled_span)
 
 
 class Coordinate(Operation):
