@@ -29,6 +29,11 @@ OPT_LEVEL = "KVNODE_OPT_LEVEL"
 """The environment variable for the C compiler's optimization level, which defaults to 2."""
 
 CLIENT = (
+    "kvclient/_backend/null_mutex.py",
+    "kvclient/_batcher.py",
+    "kvclient/_concurrency_limit.py",
+    "kvclient/_health.py",
+    "kvclient/_routing.py",
     "kvcommon/hashing.py",
     "kvcommon/histogram.py",
     "kvwire/client/connection.py",

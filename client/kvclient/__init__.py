@@ -12,29 +12,12 @@ Example:
 
 from __future__ import annotations
 
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from opentelemetry.trace import TracerProvider
 
 from kvclient import errors, hashing
-from kvclient._async.batch import AsyncBatch
-from kvclient._async.client import AsyncClient
-from kvclient._async.election import AsyncElection
-from kvclient._async.lease import AsyncLease, AsyncLossEvent
-from kvclient._async.lock import AsyncLock
-from kvclient._async.mirror import AsyncMirror
-from kvclient._async.session import AsyncSession
-from kvclient._async.transaction import AsyncOptimisticTransaction
-from kvclient._async.txn import AsyncTxn
-from kvclient._async.watch import AsyncWatch
-from kvclient._sync.batch import Batch
-from kvclient._sync.client import Client
-from kvclient._sync.election import Election
-from kvclient._sync.lease import Lease, LossEvent
-from kvclient._sync.lock import Lock
-from kvclient._sync.mirror import Mirror
-from kvclient._sync.session import Session
-from kvclient._sync.transaction import OptimisticTransaction
-from kvclient._sync.txn import Txn
-from kvclient._sync.watch import Watch
 from kvclient.changes import Change, ChangeCause, ChangeKind, DeliveryLatency, Resync
 from kvclient.errors import (
     ClientClosed,
@@ -92,6 +75,54 @@ from kvclient.types import (
 )
 from kvclient.uri import parse_uri
 from kvcommon.credentials import Credentials
+
+if TYPE_CHECKING:
+    from kvclient._async.batch import AsyncBatch
+    from kvclient._async.client import AsyncClient
+    from kvclient._async.election import AsyncElection
+    from kvclient._async.lease import AsyncLease, AsyncLossEvent
+    from kvclient._async.lock import AsyncLock
+    from kvclient._async.mirror import AsyncMirror
+    from kvclient._async.session import AsyncSession
+    from kvclient._async.transaction import AsyncOptimisticTransaction
+    from kvclient._async.txn import AsyncTxn
+    from kvclient._async.watch import AsyncWatch
+    from kvclient._sync.batch import Batch
+    from kvclient._sync.client import Client
+    from kvclient._sync.election import Election
+    from kvclient._sync.lease import Lease, LossEvent
+    from kvclient._sync.lock import Lock
+    from kvclient._sync.mirror import Mirror
+    from kvclient._sync.session import Session
+    from kvclient._sync.transaction import OptimisticTransaction
+    from kvclient._sync.txn import Txn
+    from kvclient._sync.watch import Watch
+
+_LAZY = {
+    "AsyncBatch": "_async.batch",
+    "AsyncClient": "_async.client",
+    "AsyncElection": "_async.election",
+    "AsyncLease": "_async.lease",
+    "AsyncLossEvent": "_async.lease",
+    "AsyncLock": "_async.lock",
+    "AsyncMirror": "_async.mirror",
+    "AsyncSession": "_async.session",
+    "AsyncOptimisticTransaction": "_async.transaction",
+    "AsyncTxn": "_async.txn",
+    "AsyncWatch": "_async.watch",
+    "Batch": "_sync.batch",
+    "Client": "_sync.client",
+    "Election": "_sync.election",
+    "Lease": "_sync.lease",
+    "LossEvent": "_sync.lease",
+    "Lock": "_sync.lock",
+    "Mirror": "_sync.mirror",
+    "Session": "_sync.session",
+    "OptimisticTransaction": "_sync.transaction",
+    "Txn": "_sync.txn",
+    "Watch": "_sync.watch",
+}
+"""The module of each class that is imported at its first use, because most programs use only one client."""
 
 __version__ = "0.1.0"
 
@@ -189,6 +220,19 @@ __all__ = [
 ]
 
 
+if not TYPE_CHECKING:  # A type checker would otherwise accept any misspelled name.
+
+    def __getattr__(name: str) -> object:
+        if name not in _LAZY:
+            raise AttributeError(f"module 'kvclient' has no attribute {name!r}")
+        found = globals()[name] = getattr(import_module(f"kvclient.{_LAZY[name]}"), name)
+        return found
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *_LAZY})
+
+
 def connect(
     uri: str, *, credentials: Credentials | None = None, tracer_provider: TracerProvider | None = None
 ) -> AsyncClient:
@@ -215,6 +259,8 @@ def connect(
         async with kvclient.connect("kv://127.0.0.1:7401") as kv:
             await kv.put("greeting", "hello")
     """
+    from kvclient._async.client import AsyncClient
+
     return AsyncClient(parse_uri(uri, credentials), tracer_provider)
 
 
@@ -242,4 +288,6 @@ def connect_sync(
         with kvclient.connect_sync("kv://127.0.0.1:7401") as kv:
             kv.put("greeting", "hello")
     """
+    from kvclient._sync.client import Client
+
     return Client(parse_uri(uri, credentials), tracer_provider)

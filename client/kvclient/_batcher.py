@@ -6,31 +6,36 @@ slot sends all of them as one batch. So a single caller never waits, many caller
 RPC, and no timer is needed. `_concurrency_limit` bounds the queue. This module does no I/O and no locking.
 
 Invariants:
-- At most `max_inflight` RPCs are in flight, and all slots are taken while an operation is queued.
+- At most `max_inflight` RPCs are in flight, apart from those that began before a `release_all`.
+- All slots are taken while an operation is queued.
 - A batch stays within `OPERATIONS_MAX` and `SIZE_BYTES_MAX`.
 
 A signal handler may raise an exception between any two steps. A slot therefore belongs to the first call of
-its batch, releasing it is idempotent, and `reclaim` frees the slots whose deadline has passed.
+its batch, and releasing it is idempotent. An interrupted caller may have left any slot without an RPC, so it
+calls `release_all`. If it is interrupted again, `reclaim` frees the slots whose deadline has passed.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
 from kvclient._requests import GET, Call
 from kvclient.errors import KvError
 
-OPERATIONS_MAX = 1_024
+OPERATIONS_MAX: Final = 1_024
 """The protocol's limit on the operations of one batch."""
-SIZE_BYTES_MAX = 3 * 1024 * 1024
+SIZE_BYTES_MAX: Final = 3 * 1024 * 1024
 """The limit on a batch's request and on its expected response. The protocol allows 4 MiB."""
 
-RECLAIM_S = 1.0
+RECLAIM_S: Final = 1.0
 """The time after its deadline at which an RPC's slot counts as leaked."""
 
-QUEUED, SENT, DONE, WITHDRAWN = range(4)
+QUEUED: Final = 0
+SENT: Final = 1
+DONE: Final = 2
+WITHDRAWN: Final = 3
 
 
 class QueuedCall:
@@ -71,6 +76,14 @@ class Batcher:
         """The number of waiting operations."""
         return self._live
 
+    def try_send_alone(self, queued: QueuedCall) -> bool:
+        """Give an operation a slot of its own if one is free and the queue is empty. Return True if so."""
+        if self._queue or len(self._slots) >= self._max_inflight:
+            return False
+        queued.state = SENT
+        self._slots[queued] = None
+        return True
+
     def offer(self, calls: Sequence[QueuedCall]) -> list[list[QueuedCall]]:
         """Queue operations. Return the batches to send now, each of which has taken a slot."""
         self._queue.extend(calls)
@@ -80,8 +93,12 @@ class Batcher:
     def release(self, first: QueuedCall) -> list[list[QueuedCall]]:
         """Free the slot of the batch that starts with `first`. Return the batches to send now."""
         self._slots.pop(first, None)
-        if first.state == QUEUED:  # Its caller was interrupted during `offer`.
-            self.withdraw(first)
+        return self._fill()
+
+    def release_all(self) -> list[list[QueuedCall]]:
+        """Free all slots, whether or not their RPCs have ended. Return the batches to send now."""
+        self._slots.clear()
+        self._live = len([queued for queued in self._queue if queued.state == QUEUED])
         return self._fill()
 
     def reclaim(self, now: float) -> list[list[QueuedCall]]:
@@ -111,10 +128,10 @@ class Batcher:
 
     def on_value(self, size_bytes: int) -> None:
         """Record the size of a value that a get has returned."""
-        self._value_size_bytes = max(size_bytes, self._value_size_bytes * 0.98, 256)
+        self._value_size_bytes = max(float(size_bytes), max(self._value_size_bytes * 0.98, 256.0))
 
     def _fill(self) -> list[list[QueuedCall]]:
-        batches = []
+        batches: list[list[QueuedCall]] = []
         while self._queue and len(self._slots) < self._max_inflight:
             batch = self._next_batch()
             if batch:
@@ -133,7 +150,7 @@ class Batcher:
             queued = self._queue[0]
             if queued.state == QUEUED:
                 size += queued.call.size_bytes
-                response_size += self._value_size_bytes if queued.call.method is GET else 64
+                response_size += self._value_size_bytes if queued.call.method is GET else 64.0
                 if batch and (size > SIZE_BYTES_MAX or response_size > SIZE_BYTES_MAX):
                     break
                 queued.state = SENT

@@ -22,21 +22,22 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
 from kvclient._requests import GET_RESERVED, Call
 from kvclient._routing import STALLED_S_MIN
 
-LIMIT_MAX = 1_024
+LIMIT_MAX: Final = 1_024
 """This allows batches of a few hundred per node. Larger ones save little and risk timeouts."""
-LIMIT_INITIAL = 256
-LIMIT_MIN = 64
-SLOW_SHARE = 1 / 8
+LIMIT_INITIAL: Final = 256
+LIMIT_MIN: Final = 64
+SLOW_SHARE: Final = 1 / 8
 """A response is slow if it takes more than this share of the timeout. A first attempt gets a third."""
-BACKING_OFF_MAX = 4_096
+BACKING_OFF_MAX: Final = 4_096
 """The limit on uncounted retrying operations. A new leader completes this many within a second or two."""
-RECLAIM_S = 1.0
+RECLAIM_S: Final = 1.0
 """The time after its deadline at which a permit counts as leaked."""
+NO_DEADLINE: Final = math.inf
 
 
 class Permit:
@@ -89,11 +90,17 @@ class AdaptiveLimit:
         """The number of queued permits, including those whose callers have left."""
         return len(self._waiting)
 
+    def try_admit(self, permit: Permit, now: float) -> bool:
+        """Admit a permit if it fits and no other one waits. Return False if it has to `enter`."""
+        self._reclaim(now)
+        if self._waiting or not self._has_room(permit):
+            return False
+        self._admit(permit, now)
+        return True
+
     def enter(self, permit: Permit, now: float) -> bool:
         """Queue a permit. Return False if the queue is too long for `admit` to reach it now."""
-        while self._permits and (first := next(iter(self._permits))).deadline + RECLAIM_S < now:
-            # The permit has leaked, because a signal handler raised before its caller could release it.
-            self.leave(first)
+        self._reclaim(now)
         if permit.calls and permit.calls[0].continues_txn:
             self._waiting.appendleft(permit)
             return True
@@ -105,14 +112,9 @@ class AdaptiveLimit:
         admitted = []
         while self._waiting and (self._waiting[0].is_done or self._has_room(self._waiting[0])):
             permit = self._waiting.popleft()
-            if permit.is_done:
-                continue
-            if permit.deadline == math.inf:
-                permit.set_deadline(now + self._timeout)
-            self._permits[permit] = None
-            permit.is_admitted = True
-            self.in_flight += permit.size
-            admitted.append(permit)
+            if not permit.is_done:
+                self._admit(permit, now)
+                admitted.append(permit)
         return admitted
 
     def leave(self, permit: Permit) -> None:
@@ -153,6 +155,21 @@ class AdaptiveLimit:
         if sent > self._lowered_at:
             self.limit = max(LIMIT_MIN, self.limit // 2)
             self._lowered_at = now
+
+    def _admit(self, permit: Permit, now: float) -> None:
+        if permit.deadline == NO_DEADLINE:
+            permit.set_deadline(now + self._timeout)
+        self._permits[permit] = None
+        permit.is_admitted = True
+        self.in_flight += permit.size
+
+    def _reclaim(self, now: float) -> None:
+        """Release the permits that have leaked, because a signal handler raised before their release."""
+        while self._permits:
+            first = next(iter(self._permits))
+            if first.deadline + RECLAIM_S >= now:
+                return
+            self.leave(first)
 
     def _has_room(self, permit: Permit) -> bool:
         return not self.in_flight or not permit.size or self.in_flight + permit.size <= self.limit

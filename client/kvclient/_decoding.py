@@ -33,6 +33,7 @@ from kvclient.types import (
 T = TypeVar("T")
 
 _ROLES = {int(role): role for role in ReplicaRole}
+_NO_ROLE = ReplicaRole.UNSPECIFIED  # Looking up an enum member costs as much as decoding a field.
 _STATES = {int(state): state for state in WriteState}
 _REASONS = {int(reason): reason for reason in SupersededReason}
 _CONSISTENCIES = {int(consistency): consistency for consistency in Consistency}
@@ -65,13 +66,15 @@ _served = _fast_constructor(Served)
 _value = _fast_constructor(Value)
 _key_value = _fast_constructor(KeyValue)
 _put_result = _fast_constructor(PutResult)
+_delete_result = _fast_constructor(DeleteResult)
+_increment_result = _fast_constructor(IncrementResult)
 _change = _fast_constructor(Change)
 _latency = _fast_constructor(DeliveryLatency)
 
 
 def served_from(pb: kv_pb2.Served) -> Served:
     staleness = pb.staleness_ms / 1e3 if pb.HasField("staleness_ms") else None
-    role = _ROLES.get(pb.role, ReplicaRole.UNSPECIFIED)
+    role = _ROLES.get(pb.role, _NO_ROLE)
     return _served(
         pb.node, role, _CONSISTENCIES.get(pb.consistency), pb.shard, pb.revision, pb.hlc, staleness
     )
@@ -119,23 +122,15 @@ def put_result_from(pb: kv_pb2.PutResponse) -> PutResult:
 
 
 def delete_result_from(pb: kv_pb2.DeleteResponse) -> DeleteResult:
-    return DeleteResult(
-        found=None if pb.operation_id else pb.found,
-        revision=pb.revision,
-        operation_id=pb.operation_id,
-        acks=pb.acks,
-        served=served_from(pb.served),
-    )
+    operation_id = pb.operation_id
+    found = None if operation_id else pb.found
+    return _delete_result(found, pb.revision, operation_id, pb.acks, served_from(pb.served))
 
 
 def increment_result_from(pb: kv_pb2.IncrementResponse) -> IncrementResult:
-    return IncrementResult(
-        value=pb.value if pb.HasField("value") else None,
-        out_of_bounds=pb.out_of_bounds,
-        revision=pb.revision,
-        operation_id=pb.operation_id,
-        acks=pb.acks,
-        served=served_from(pb.served),
+    value = pb.value if pb.HasField("value") else None
+    return _increment_result(
+        value, pb.out_of_bounds, pb.revision, pb.operation_id, pb.acks, served_from(pb.served)
     )
 
 

@@ -9,27 +9,29 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from dataclasses import dataclass
+from typing import Final
 
-SMOOTHING = 0.2
+SMOOTHING: Final = 0.2
 """The weight of a new sample in the exponentially weighted moving average of the latency."""
-EXPLORATION = 1 / 64
+EXPLORATION: Final = 1 / 64
 """The share of choices that are random, so that the client notices when a slow node becomes fast again."""
-AVOID_S_MIN = 0.1
-AVOID_S_MAX = 2.0
+AVOID_S_MIN: Final = 0.1
+AVOID_S_MAX: Final = 2.0
 
 
-@dataclass(slots=True, eq=False)
 class NodeHealth:
     """The health of one node."""
 
-    is_usable: bool = True
-    latency_s: float = 0.0
-    """The average latency of local reads. It is 0 until measured, so that a new node is tried."""
-    failures: int = 0
-    """The number of consecutive failures since the last successful operation."""
-    probe_at: float = 0.0
-    """The time at which an unusable node is due for a probe."""
+    __slots__ = ("failures", "is_usable", "latency_s", "probe_at")
+
+    def __init__(self) -> None:
+        self.is_usable = True
+        self.latency_s = 0.0
+        """The average latency of local reads. It is 0 until measured, so that a new node is tried."""
+        self.failures = 0
+        """The number of consecutive failures since the last successful operation."""
+        self.probe_at = 0.0
+        """The time at which an unusable node is due for a probe."""
 
     def on_response(self) -> None:
         """Record a successful operation."""

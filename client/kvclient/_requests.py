@@ -19,6 +19,8 @@ from kvclient.types import Consistency, ConsistencyLike, Duration, StrOrBytes
 from kvcommon.hashing import anchor_key
 
 _STRONG = Consistency.STRONG  # Looking up an enum member costs as much as reading a clock.
+_EVENTUAL = Consistency.EVENTUAL
+_BOUNDED = Consistency.BOUNDED
 
 KEY_SIZE_BYTES_MAX = 400
 VALUE_SIZE_BYTES_MAX = 1024 * 1024
@@ -154,7 +156,7 @@ class Call:
 def get_call(key: StrOrBytes, consistency: Consistency, max_staleness: Duration | None) -> Call:
     raw = key_bytes(key)
     request = kv_pb2.GetRequest(key=raw, consistency=int(consistency))  # type: ignore[arg-type]
-    if max_staleness is not None or consistency is Consistency.BOUNDED:
+    if max_staleness is not None or consistency is _BOUNDED:
         request.max_staleness_ms = staleness_ms(consistency, max_staleness)
     return Call(GET, request, raw, consistency, len(raw) + 64)
 
@@ -489,7 +491,7 @@ def _bytes(field: str, data: StrOrBytes) -> bytes:
 def _set_write_options(
     request: Any, consistency: Consistency, if_revision: int | None, acks: int | None
 ) -> None:
-    if consistency not in (Consistency.STRONG, Consistency.EVENTUAL):
+    if consistency is not _STRONG and consistency is not _EVENTUAL:
         raise invalid(
             "consistency", f"{consistency.name.lower()} is for reads; writes are strong or eventual"
         )

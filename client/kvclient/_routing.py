@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
+from typing import Final
 
 from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
 from kvclient._health import Health
@@ -20,17 +21,18 @@ from kvclient.errors import KvError
 from kvcommon.hashing import KEY_HASH, shard_of
 from kvcommon.status import CONNECT_FAILED, CONNECTION_LOST
 
-UNHEALTHY_REASONS = frozenset(
+UNHEALTHY_REASONS: Final = frozenset(
     (CONNECT_FAILED, CONNECTION_LOST, "UNAVAILABLE", "NOT_A_MEMBER", "DEADLINE_EXCEEDED", "CORRUPT")
 )
 """The failures that indicate a problem of the node and not of the operation."""
-REFRESH_REASONS = UNHEALTHY_REASONS | frozenset(
+REFRESH_REASONS: Final = UNHEALTHY_REASONS | frozenset(
     ("NO_LEADER", "NOT_LEADER", "WRONG_SHARD", "OUTCOME_UNKNOWN", "SESSION_LOST")
 )
 """The failures that indicate that the map may be outdated."""
-STALLED_S_MIN = 0.25
+STALLED_S_MIN: Final = 0.25
 """A timeout shorter than this does not count against the node."""
-_DOWN = (message_pb2.NODE_STATE_FAILED, message_pb2.NODE_STATE_INACTIVE)
+_DOWN: Final = (message_pb2.NODE_STATE_FAILED, message_pb2.NODE_STATE_INACTIVE)
+_ROLE_LEADER: Final[int] = kv_pb2.ROLE_LEADER
 
 
 def reason_of(error: KvError) -> str:
@@ -150,18 +152,20 @@ class Router:
     def on_served(self, served: kv_pb2.Served) -> bool:
         """Update a shard's leader from a response. Return True if the map should be refreshed."""
         shard_map = self.map
-        if shard_map is None or served.shard >= len(shard_map.leaders) or not served.node:
+        shard: int = served.shard
+        if shard_map is None or shard >= len(shard_map.leaders):
             return False
-        address = shard_map.address_of.get(served.node)
+        node: str = served.node
+        address = shard_map.address_of.get(node)
         if address is None:
+            return bool(node)
+        role: int = served.role
+        if role == _ROLE_LEADER:
+            shard_map.leaders[shard] = address
+        elif shard_map.leaders[shard] == address and role != kv_pb2.ROLE_UNSPECIFIED:
+            shard_map.leaders[shard] = None
             return True
-        leader = shard_map.leaders[served.shard]
-        if served.role == kv_pb2.ROLE_LEADER:
-            shard_map.leaders[served.shard] = address
-        elif leader == address and served.role != kv_pb2.ROLE_UNSPECIFIED:
-            shard_map.leaders[served.shard] = None
-            return True
-        return served.epoch > shard_map.epoch
+        return bool(served.epoch > shard_map.epoch)
 
     def on_error(self, call: Call, node: str, error: KvError, now: float, waited_s: float) -> bool:
         """Record a failure after `waited_s` seconds. Return True if the map should be refreshed."""

@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from kvclient._backend import channels
-from kvwire.core.protocol import KEEPALIVE_GRACE_SECONDS
+from kvwire.core.keepalive import KEEPALIVE_GRACE_SECONDS
 from tests.wire import frames as h2
 from tests.wire import raw
 from tests.wire.clock import VirtualClock, takes

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvwire.core.protocol import KEEPALIVE_GRACE_SECONDS
+from kvwire.core.keepalive import KEEPALIVE_GRACE_SECONDS
 from tests.wire import frames as h2
 from tests.wire import raw
 from tests.wire.clock import takes

@@ -61,7 +61,8 @@ class Executor:
         calls = (call,)
         permit = Permit(calls, until)
         try:
-            await self.limiter.acquire(permit)
+            if _backend.DEFERS_ADMISSION or not self.limiter.try_acquire(permit):
+                await self.limiter.acquire(permit)
             await self._run_attempts(calls, self.pool, permit, is_batch=False)
             if isinstance(call.result, KvError):
                 raise call.result
@@ -156,9 +157,14 @@ class Executor:
                     await _backend.sleep(backoff)
                 pending = retried
                 attempt += 1
+        except BaseException:
+            if _backend.IS_INTERRUPTIBLE:
+                pool.on_interrupted()
+            raise
         finally:
             for call in calls:
-                self._request_ids.end(call)
+                if call.executes_once:
+                    self._request_ids.end(call)
 
     def _route(self, call: Call, attempt: int, now: float) -> None:
         """Set the node and the deadline of the next attempt, and probe the failed nodes that are due."""

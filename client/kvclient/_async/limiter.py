@@ -25,6 +25,12 @@ class Limiter:
         """The number of operations that one permit should cover at most."""
         return self._limit.limit
 
+    def try_acquire(self, permit: Permit) -> bool:
+        """Admit `permit` if it need not wait. Otherwise return False, and the caller must `acquire` it."""
+        now = time.monotonic()
+        with self._mutex:
+            return self._limit.try_admit(permit, now)
+
     async def acquire(self, permit: Permit) -> None:
         """Wait until `permit` is admitted or its deadline passes. `release` must follow in either case."""
         now = time.monotonic()

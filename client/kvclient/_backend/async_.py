@@ -20,6 +20,7 @@ import grpc
 import grpc.aio
 
 from kvclient._backend.channels import OPTIONS, ChannelClosed, not_iterable, usable_transport
+from kvclient._backend.null_mutex import NullMutex
 from kvclient._requests import invalid
 from kvclient._tracing import Metadata
 from kvclient.errors import InvalidArgument
@@ -30,35 +31,21 @@ from kvcommon.transport import async_channel
 from kvcommon.watch_stream import AsyncWatchStream
 
 Channel = grpc.aio.Channel
+Mutex = NullMutex
 WatchStream = AsyncWatchStream
 OnDone = Callable[[Any, Exception | None], None]
 _Item = tuple[StrOrBytes, Any] | tuple[StrOrBytes, Any, Any]
 Pairs = Mapping[Any, Any] | Iterable[_Item] | AsyncIterable[_Item]
 """The items that `put_many` accepts."""
 
+DEFERS_ADMISSION = True
+"""True, because every operation waits for a `Deferred` before its timeout starts."""
+IS_INTERRUPTIBLE = False
+"""False, because a task is cancelled only where it waits."""
 WAKEUP_CHECK_S = math.inf
 """The interval at which waiters check for a lost wake-up. On asyncio none is ever lost."""
 SHORT_S = 0.25
 """A shorter wait gets its own timer, because the 10 ms resolution of `TimerWheel` would be too coarse."""
-
-
-class Mutex:
-    """A lock that does nothing, because asyncio never interrupts code between two awaits."""
-
-    __slots__ = ()
-
-    def __enter__(self) -> None:
-        return None
-
-    def __exit__(self, *_: object) -> None:
-        return None
-
-    def acquire(self, timeout: float) -> bool:
-        """Return True, because the lock is always free."""
-        return True
-
-    def release(self) -> None:
-        """Do nothing."""
 
 
 class LoopBinding:

@@ -34,6 +34,10 @@ OnDone = Callable[[Any, Exception | None], None]
 Pairs = Mapping[Any, Any] | Iterable[tuple[StrOrBytes, Any] | tuple[StrOrBytes, Any, Any]]
 """The items that `put_many` accepts."""
 
+DEFERS_ADMISSION = False
+"""False, because threads have no loop iteration to wait for."""
+IS_INTERRUPTIBLE = True
+"""True, because a signal handler can raise an exception between any two steps."""
 WAKEUP_CHECK_S = 5.0
 """The interval at which waiters check for a wake-up that was lost because a signal handler raised."""
 

@@ -61,12 +61,11 @@ class Connection:
         queued = QueuedCall(call)
         try:
             with self._mutex:
-                batches = self._batcher.offer((queued,))
-                is_alone = batches == [[queued]]
-                if not is_alone:
+                if not self._batcher.try_send_alone(queued):
                     queued.queued_at = time.monotonic()
                     queued.future = _backend.Future(self._timers)
-            if is_alone:  # A slot was free and the queue was empty, so no batching is needed.
+                    batches = self._batcher.offer([queued])
+            if queued.future is None:
                 return self._send_alone(call)
             if batches:
                 self._send(batches)
@@ -95,7 +94,7 @@ class Connection:
         try:
             queued.future.wait(queued.call.attempt_deadline)
         finally:
-            withdrawn = self.abandon(queued)
+            withdrawn = queued.state != DONE and self.abandon(queued)
         if queued.state != DONE:
             self._reclaim()
             call = queued.call
@@ -114,6 +113,12 @@ class Connection:
         if is_withdrawn:
             queued.call.queued_s += time.monotonic() - queued.queued_at
         return is_withdrawn
+
+    def on_interrupted(self) -> None:
+        """Free the slots, because an interrupted caller may have left one without an RPC."""
+        with self._mutex:
+            batches = self._batcher.release_all()
+        self._send(batches)
 
     def fetch_topology(self, timeout: float, on_topology: Callable[[Any, KvError | None], None]) -> None:
         """Request the cluster map in the background, then call `on_topology` with the map or an error."""
@@ -248,8 +253,7 @@ class Connection:
     def _wake(self, queued: QueuedCall) -> None:
         """Mark an operation as done and wake its caller."""
         queued.state = DONE
-        if queued.future is not None:  # It is None if the caller was interrupted before it could wait.
-            queued.future.set()
+        queued.future.set()
 
     def _fail(self, batch: list[QueuedCall], error: KvError) -> None:
         self._release(batch[0])

@@ -33,6 +33,11 @@ class ConnectionPool:
                 self.connections[node] = Connection(node, self._uri, self._health.of(node), self.background)
             return self.connections[node]
 
+    def on_interrupted(self) -> None:
+        """Repair the connections after an exception from a signal handler."""
+        for connection in list(self.connections.values()):
+            connection.on_interrupted()
+
     def detach(self) -> list[Connection]:
         """Refuse further use, and return the connections without closing them."""
         with self._mutex:

@@ -1,10 +1,12 @@
-"""A blocking channel for threaded code, which runs an asyncio `Channel` on a background thread.
+"""A blocking channel for threaded code.
 
-It implements the part of `grpc.Channel` that generated stubs need for unary and bidirectional calls.
+It implements the part of `grpc.Channel` that generated stubs need for unary and bidirectional calls. An
+asyncio `Channel` on a background thread opens the connections, and runs the streams and the futures. A thread
+that waits for a unary call makes the call itself if `kvwire.client.direct` has an idle connection.
 
 Invariants:
-- A caller's thread never touches a connection, so an exception from a signal handler cannot leave one in a
-  broken state.
+- A caller's thread never touches a connection that carries other calls, so an exception from a signal handler
+  affects only the interrupted call.
 - A caller waits at most `DEADLINE_SLACK_S` past its deadline, whatever the channel's thread does.
 """
 
@@ -13,6 +15,8 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import math
+import select
 import threading
 import time
 import weakref
@@ -23,14 +27,58 @@ from typing import Any, Self
 import grpc
 import grpc.aio
 
-from kvwire.client.channel import Channel
-from kvwire.client.loop_thread import LoopThread
+from kvwire.client.call import NO_RESPONSE, decoding_failed, rpc_error
+from kvwire.client.channel import Channel, Target
+from kvwire.client.connection import ClientConnection
+from kvwire.client.direct import IDLE_CHECK_S, DirectCall, DirectConnection, DirectPool
+from kvwire.client.loop_thread import LoopThread, is_gevent_active
+from kvwire.client.stream import Status
+from kvwire.core.codes import OK, UNIMPLEMENTED
+from kvwire.core.compression import IDENTITY
 
 DEADLINE_SLACK_S = 1.0
 
 
 def _error(code: grpc.StatusCode, details: str) -> grpc.RpcError:
     return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), details)
+
+
+class _Shared:
+    """The state that the callers share with the channel's thread.
+
+    It does not refer to the `BlockingChannel`, so the thread does not keep that from being garbage collected.
+    """
+
+    def __init__(self, channel: Channel) -> None:
+        self.channel = channel
+        self.pool = DirectPool(self._on_lost)
+        # Under gevent the channel's thread is a greenlet, so a direct call would save no switch of threads.
+        self._allows_direct = (
+            hasattr(select, "poll") and not is_gevent_active() and channel.default_encoding == IDENTITY
+        )
+        self._timer: asyncio.TimerHandle | None = None
+        self.thread = LoopThread(on_stop=self._close)
+
+    def maybe_hand_over(self) -> None:
+        """Move the loop's connection to the pool if it is unused and the pool needs one. Runs on the loop."""
+        if self._allows_direct and self.pool.wants_connection() and (detached := self.channel.detach()):
+            self.pool.add(DirectConnection(detached, self.channel.options))
+            if self._timer is None:
+                self._timer = self.channel.loop.call_later(IDLE_CHECK_S, self._check_idle)
+
+    def _check_idle(self) -> None:
+        self._timer = (
+            self.channel.loop.call_later(IDLE_CHECK_S, self._check_idle) if self.pool.count() else None
+        )
+        self.pool.check_idle()
+
+    def _on_lost(self, connection: ClientConnection) -> None:
+        with contextlib.suppress(ValueError):
+            self.thread.call_soon(self.channel.on_detached_lost, connection)
+
+    async def _close(self) -> None:
+        self.pool.close()
+        await self.channel.close()
 
 
 class BlockingChannel:
@@ -46,7 +94,8 @@ class BlockingChannel:
 
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
-        self.thread = LoopThread(on_stop=channel.close)
+        self.shared = _Shared(channel)
+        self.thread = self.shared.thread
         weakref.finalize(self, self.thread.stop).atexit = False
 
     def __enter__(self) -> Self:
@@ -64,7 +113,7 @@ class BlockingChannel:
         return partial(ResponseStream, self, self._channel.stream_stream(method, **codecs))
 
     def close(self) -> None:
-        """Cancel the calls in flight, close the connection and end the channel's thread."""
+        """Cancel the calls in flight, close the connections and end the channel's thread."""
         self.thread.stop()
         self.thread.join(DEADLINE_SLACK_S)
 
@@ -75,14 +124,30 @@ grpc.Channel.register(BlockingChannel)
 class UnaryMethod:
     """Makes unary calls, like `grpc.UnaryUnaryMultiCallable`."""
 
-    def __init__(self, channel: BlockingChannel, method: Any) -> None:
+    def __init__(self, channel: BlockingChannel, method: Target) -> None:
         self._channel = channel
+        self._shared = channel.shared
         self._method = method
+        self._size_max = channel.shared.channel.options.send_size_max or math.inf
 
-    def __call__(self, request: Any, timeout: float | None = None, **options: Any) -> Any:
+    def __call__(
+        self, request: Any, timeout: float | None = None, metadata: Any = None, **options: Any
+    ) -> Any:
         """Make a call and return its response. `timeout` is in seconds."""
-        future = self.future(request, timeout, **options)
+        shared = self._shared
+        deadline = None if timeout is None else time.monotonic() + timeout
+        if shared.pool.has_idle and not options and shared.thread.is_serving():
+            data = self._method.serialized(request)
+            call = DirectCall(math.inf if deadline is None else deadline)
+            if (
+                len(data) <= self._size_max
+                and shared.pool.run(call, self._method.headers(timeout, metadata), data)
+                and not call.is_unprocessed
+            ):
+                return self._response_of(call)
+        future = CallFuture(self._channel, deadline, hands_over=True)
         try:
+            shared.thread.call_soon(future.start, self._method, request, {"metadata": metadata, **options})
             return future.result()
         finally:
             future.cancel()
@@ -93,17 +158,40 @@ class UnaryMethod:
         self._channel.thread.call_soon(future.start, self._method, request, options)
         return future
 
+    def _response_of(self, call: DirectCall) -> Any:
+        """Return the response of a direct call that has ended, or raise its error."""
+        status = call.status
+        stream = call.stream
+        assert status is not None
+        assert stream is not None
+        call.stream = None  # The stream refers to the call, which would be a reference cycle.
+        if status.code != OK:
+            raise rpc_error(status, call.initial)
+        if call.response is None:
+            raise rpc_error(Status(UNIMPLEMENTED, NO_RESPONSE, status.trailers), call.initial)
+        try:
+            return self._method.deserialized(stream.decompress(*call.response))
+        except Exception:
+            # Only a second attempt shows whether the response or a signal handler has caused the exception.
+            try:
+                self._method.deserialized(stream.decompress(*call.response))
+            except Exception as error:
+                raise rpc_error(decoding_failed(error), call.initial) from None
+            raise
+
 
 class CallFuture:
     """The outcome of a unary call, like `grpc.Future`.
 
-    Its callbacks run on the channel's thread and must not block.
+    Its callbacks run on the channel's thread and must not block. With `hands_over`, the connection moves to
+    the pool of direct connections after a successful call.
     """
 
-    __slots__ = ("_call", "_callbacks", "_channel", "_deadline", "_outcome", "_pending")
+    __slots__ = ("_call", "_callbacks", "_channel", "_deadline", "_hands_over", "_outcome", "_pending")
 
-    def __init__(self, channel: BlockingChannel, deadline: float | None) -> None:
+    def __init__(self, channel: BlockingChannel, deadline: float | None, hands_over: bool = False) -> None:
         self._channel = channel
+        self._hands_over = hands_over
         self._deadline = deadline
         self._call: Any = None
         self._outcome: tuple[Any, Exception | None] | None = None
@@ -161,7 +249,18 @@ class CallFuture:
 
     def _on_done(self, call: Any) -> None:
         self._call = None
-        self._finish(call.response, call.failure)
+        if self._hands_over and call.failure is None:
+            # The connection is still parsing the response, so it cannot move yet.
+            asyncio.get_running_loop().call_soon(self._hand_over, call.response)
+        else:
+            self._finish(call.response, call.failure)
+
+    def _hand_over(self, response: Any) -> None:
+        """Wake the caller only after the move, or its next call would open a second connection."""
+        try:
+            self._channel.shared.maybe_hand_over()
+        finally:
+            self._finish(response, None)
 
     def _finish(self, response: Any, error: Exception | None) -> None:
         self._outcome = (response, error)

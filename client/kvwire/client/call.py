@@ -16,13 +16,19 @@ from typing import TYPE_CHECKING, Any
 import grpc
 import grpc.aio
 
-from kvwire.client.stream import DEADLINE_PASSED, ClientStream, Status, WeakCallStream, rejection_status
+from kvwire.client.stream import (
+    CANCELLED_LOCALLY,
+    DEADLINE_PASSED,
+    ClientStream,
+    Status,
+    WeakCallStream,
+    rejection_status,
+)
 from kvwire.core import compression, frames, limits
 from kvwire.core.codes import CANCELLED, INTERNAL, OK, RESOURCE_EXHAUSTED, UNIMPLEMENTED
-from kvwire.core.frames import DATA, END_HEADERS, END_STREAM, HEADERS
 from kvwire.core.headers import ResponseHeaders
 from kvwire.core.message_queue import MessageQueue
-from kvwire.core.stream import PREFIX_SIZE, MessageRejected, framed
+from kvwire.core.stream import MessageRejected
 
 if TYPE_CHECKING:
     from kvwire.client.channel import Channel, Target
@@ -31,9 +37,9 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 CODES = {code.value[0]: code for code in grpc.StatusCode}
-CANCELLED_LOCALLY = Status(CANCELLED, "Locally cancelled by application!")
 GARBAGE_COLLECTED = Status(CANCELLED, "Cancelled upon garbage collection!")
 FINISHED = "RPC already finished."
+NO_RESPONSE = "the server sent no response"
 HALF_CLOSED = 'RPC is half closed after calling "done_writing".'
 MIXED_STYLES = "The iterator and read/write APIs may not be mixed on a single RPC."
 RETRIES_MAX = 1
@@ -253,13 +259,19 @@ class Call(grpc.aio.Call):
             raise self._error(status)
 
     def _error(self, status: Status) -> grpc.aio.AioRpcError:
-        initial = metadata_of(self._initial)
-        trailing = metadata_of(status.trailers)
-        return grpc.aio.AioRpcError(CODES[status.code], initial, trailing, status.details, _describe(status))
+        return rpc_error(status, self._initial)
 
     def __repr__(self) -> str:
         state = "in flight" if self._status is None else f"ended with {_describe(self._status)}"
         return f"<{type(self).__name__} to {self._target.path}, {state}>"
+
+
+def rpc_error(status: Status, initial: ResponseHeaders | None = None) -> grpc.aio.AioRpcError:
+    """Return the exception for a call that has failed with `status`, after the response headers `initial`."""
+    trailing = metadata_of(status.trailers)
+    return grpc.aio.AioRpcError(
+        CODES[status.code], metadata_of(initial), trailing, status.details, _describe(status)
+    )
 
 
 def _describe(status: Status) -> str:
@@ -276,7 +288,8 @@ def _too_large(size: int, size_max: int) -> Status:
     return Status(RESOURCE_EXHAUSTED, f"CLIENT: Sent message larger than max ({size} vs. {size_max})")
 
 
-def _decoding_failed(error: Exception) -> Status:
+def decoding_failed(error: Exception) -> Status:
+    """Return the status for a response that could not be decompressed or deserialized."""
     if isinstance(error, MessageRejected):
         return rejection_status(error)
     return Status(INTERNAL, f"Failed to deserialize response: {error}")
@@ -302,32 +315,8 @@ class _OneRequest(Call):
             self._compressed = 1
 
     def begin(self, connection: ClientConnection) -> None:
-        """Open the stream and send the headers and the request, in a single buffer if possible."""
-        block = self._block
-        message = self._message
-        stream = self._open(connection)
-        size = len(message) + PREFIX_SIZE
-        frame_size_max = connection.frame_size_max
-        if (
-            size <= connection.send_window
-            and size <= stream.send_window
-            and size <= frame_size_max
-            and len(block) <= frame_size_max
-            and connection.is_writable
-            and connection.table_size_sent
-        ):
-            stream.send_window -= size
-            connection.send_window -= size
-            stream.local_ended = True
-            connection.put(
-                frames.frame_header(HEADERS, END_HEADERS, stream.id, len(block))
-                + block
-                + frames.frame_header(DATA, END_STREAM, stream.id, size)
-                + framed(message, self._compressed)
-            )
-        else:
-            connection.put(connection.header_frames(stream.id, block, 0))
-            stream.send(message, self._compressed, ends=True)
+        """Open the stream and send the headers and the request."""
+        self._open(connection).send_request(self._block, self._message, self._compressed)
         if self._waiters is not None:
             self._wake()
 
@@ -502,7 +491,7 @@ class _OneResponse(Call):
         """End the call, and deserialize the response if the status is OK."""
         if status.code == OK:
             if self._raw_response is None:
-                status = Status(UNIMPLEMENTED, "the server sent no response", status.trailers)
+                status = Status(UNIMPLEMENTED, NO_RESPONSE, status.trailers)
             else:
                 stream = self._stream
                 (compressed, message) = self._raw_response
@@ -511,7 +500,7 @@ class _OneResponse(Call):
                         message = stream.decompress(compressed, message)
                     self._response = self._target.deserialized(message)
                 except Exception as error:
-                    status = _decoding_failed(error)
+                    status = decoding_failed(error)
         self.end(status)
 
     def _on_end(self) -> None:
@@ -633,7 +622,7 @@ class _ManyResponses(Call):
         try:
             return self._target.deserialized(stream.decompress(compressed, message))
         except Exception as error:
-            status = _decoding_failed(error)
+            status = decoding_failed(error)
             self.end(status)
             raise self._error(status) from error
 

@@ -14,14 +14,15 @@ import grpc
 import grpc.aio
 
 from kvwire.client.call import Call, StreamStreamCall, StreamUnaryCall, UnaryStreamCall, UnaryUnaryCall
+from kvwire.client.connection import ClientConnection
 from kvwire.client.stream import Status
-from kvwire.client.subchannel import IDLE, SHUTDOWN, TRANSIENT_FAILURE, Subchannel
+from kvwire.client.subchannel import IDLE, SHUTDOWN, TRANSIENT_FAILURE, Detached, Subchannel
 from kvwire.core import addresses
 from kvwire.core.codes import UNAVAILABLE
 from kvwire.core.compression import ACCEPTED, IDENTITY, encoding_of
 from kvwire.core.credentials import ChannelCredentials
 from kvwire.core.hpack import encode
-from kvwire.core.metadata import encode_metadata, encode_timeout
+from kvwire.core.metadata import encode_metadata, timeout_field
 from kvwire.core.options import Options
 
 USER_AGENT = "grpc-python-kvwire/1"
@@ -54,11 +55,7 @@ class Target:
             raise ValueError("kvwire does not support call credentials; pass them as metadata instead")
         channel = self._channel
         channel.ensure_open()
-        block = self._block
-        if timeout is not None:
-            block += encode(b"grpc-timeout", encode_timeout(timeout))
-        if metadata:
-            block += encode_metadata(metadata)
+        block = self.headers(timeout, metadata)
         encoding = channel.default_encoding if compression is None else encoding_of(compression)
         if encoding != IDENTITY:
             block += encode(b"grpc-encoding", encoding)
@@ -66,6 +63,15 @@ class Target:
         if not call.done():
             channel.start(call)
         return call
+
+    def headers(self, timeout: float | None, metadata: Any) -> bytes:
+        """Encode the header block of a call. Raises ValueError for invalid metadata."""
+        block = self._block
+        if timeout is not None:
+            block += timeout_field(timeout)
+        if metadata:
+            block += encode_metadata(metadata)
+        return block
 
     def serialized(self, request: Any) -> bytes:
         """Serialize a request. Raises TypeError if the result is not bytes, and any serializer error."""
@@ -192,6 +198,14 @@ class Channel(grpc.aio.Channel):
     def withdraw(self, call: Call) -> None:
         """Remove an ended call from the queue."""
         self._waiting.pop(call, None)
+
+    def detach(self) -> Detached | None:
+        """Give up the channel's connection if it is ready and no call needs it. Otherwise return None."""
+        return None if self._subchannel is None or self._waiting else self._subchannel.detach()
+
+    def on_detached_lost(self, connection: ClientConnection) -> None:
+        """Learn from the end of a connection that `detach` has returned."""
+        self._open().on_detached_lost(connection)
 
     def _start_waiting(self) -> None:
         waiting = self._waiting

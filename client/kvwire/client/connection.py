@@ -100,6 +100,13 @@ class ClientConnection(Connection["ClientStream"]):
         """Close the connection, adding the server's GOAWAY message to the reason."""
         super().terminate(f"{reason} ({self.goaway_reason})" if self.goaway_reason else reason)
 
+    def detach(self) -> None:
+        """Drop the callbacks into the event loop, because another thread takes over the connection."""
+        self._on_change = noop
+        self.on_output_ready = noop
+        self.on_output_full = noop
+        self.scheduler.on_yield = None
+
     def release(self) -> None:
         """Also drop the callback that refers to the subchannel."""
         super().release()

@@ -88,6 +88,10 @@ class LoopThread:
         _running.add(self)
         threading.Thread(target=self._run, name="kvwire channel", daemon=True).start()
 
+    def is_serving(self) -> bool:
+        """Return False after `stop`, and in a forked child."""
+        return not self._is_stopped and self._pid == os.getpid()
+
     def call_soon(self, callback: Callable[..., None], *arguments: Any) -> None:
         """Schedule a callback on the loop. Raises `ValueError` after `stop`, and in a forked child."""
         if self._pid == os.getpid():

@@ -16,13 +16,15 @@ from kvwire.core.codes import (
     UNAVAILABLE,
     UNKNOWN,
 )
+from kvwire.core.frames import DATA, END_HEADERS, END_STREAM, HEADERS
 from kvwire.core.headers import HTTP_STATUS_CODES, ResponseHeaders, is_grpc
 from kvwire.core.hpack import HeadersTooLarge
-from kvwire.core.stream import MessageRejected, Stream
+from kvwire.core.stream import PREFIX_SIZE, MessageRejected, Stream, framed
 
 if TYPE_CHECKING:
     from kvwire.client.call import Call
     from kvwire.client.connection import ClientConnection
+    from kvwire.client.direct import DirectCall
 
 
 RESET_CODES: Final = {
@@ -43,6 +45,7 @@ class Status(NamedTuple):
 
 
 DEADLINE_PASSED: Final = Status(DEADLINE_EXCEEDED, "Deadline Exceeded")
+CANCELLED_LOCALLY: Final = Status(CANCELLED, "Locally cancelled by application!")
 
 
 class ClientStream(Stream["ClientConnection"]):
@@ -50,18 +53,44 @@ class ClientStream(Stream["ClientConnection"]):
 
     __slots__ = ("_call", "initial")
 
-    def __init__(self, connection: ClientConnection, call: Call, message_size_max: int) -> None:
+    def __init__(self, connection: ClientConnection, call: Call | DirectCall, message_size_max: int) -> None:
         super().__init__(connection, connection.next_id(), message_size_max)
         connection.streams[self.id] = self
-        self._call: Call | None = call
+        self._call: Call | DirectCall | None = call
         self.initial: ResponseHeaders | None = None
 
     @property
-    def call(self) -> Call | None:
+    def call(self) -> Call | DirectCall | None:
         """The call that this stream belongs to, or None if the call has been garbage collected."""
         # A subclass cannot override a plain attribute with a property under mypyc
         # (findings/mypyc_property_over_attribute.sh).
         return self._call
+
+    def send_request(self, block: bytes, message: bytes, compressed: int) -> None:
+        """Send the header block and the only request, in a single buffer if possible."""
+        connection = self.connection
+        size = len(message) + PREFIX_SIZE
+        frame_size_max = connection.frame_size_max
+        if (
+            size <= connection.send_window
+            and size <= self.send_window
+            and size <= frame_size_max
+            and len(block) <= frame_size_max
+            and connection.is_writable
+            and connection.table_size_sent
+        ):
+            self.send_window -= size
+            connection.send_window -= size
+            self.local_ended = True
+            connection.put(
+                frames.frame_header(HEADERS, END_HEADERS, self.id, len(block))
+                + block
+                + frames.frame_header(DATA, END_STREAM, self.id, size)
+                + framed(message, compressed)
+            )
+        else:
+            connection.put(connection.header_frames(self.id, block, 0))
+            self.send(message, compressed, ends=True)
 
     def decompress(self, compressed: int, message: bytes) -> bytes:
         """Decompress a response message if it is compressed. Raises `MessageRejected`."""

@@ -14,10 +14,11 @@ import functools
 import logging
 import os
 import random
+import socket
 import ssl
 import traceback
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import grpc
 
@@ -25,7 +26,9 @@ from kvwire.client.connection import ClientConnection
 from kvwire.client.happy_eyeballs import first_success
 from kvwire.client.read_buffer import ReadBuffer
 from kvwire.core.addresses import Address, resolve
+from kvwire.core.callbacks import noop
 from kvwire.core.credentials import ALPN, ChannelCredentials
+from kvwire.core.keepalive import KEEPALIVE_TIMED_OUT, Keepalive
 from kvwire.core.options import Options
 from kvwire.core.protocol import H2Protocol
 from kvwire.core.tls import Tls
@@ -50,6 +53,16 @@ BACKOFF_JITTER = 0.2
 
 class ClientTls(Tls, ReadBuffer):
     """The TLS layer of a client connection."""
+
+
+class Detached(NamedTuple):
+    """An established connection without calls, which the event loop no longer reads or writes."""
+
+    socket: socket.socket
+    tls: Tls | None
+    connection: ClientConnection
+    keepalive: Keepalive
+    keepalive_interval: float
 
 
 class ClientProtocol(H2Protocol, ReadBuffer):
@@ -82,6 +95,32 @@ class ClientProtocol(H2Protocol, ReadBuffer):
         if isinstance(transport, Tls):
             return OSError(CLOSED_AFTER_HANDSHAKE)
         return ConnectionResetError(errno.ECONNRESET, "closed")
+
+    def detach(self, keepalive_interval: float) -> Detached | None:
+        """Take the connection off the event loop. Return None if it has calls or unfinished I/O."""
+        connection = self.connection
+        transport = self.transport
+        self.flush()
+        if transport is None or transport.is_closing() or transport.get_write_buffer_size():
+            return None
+        if connection.streams or self._is_reading_paused:
+            return None
+        try:
+            duplicate = transport.get_extra_info("socket").dup()
+        except OSError:  # The process has no spare file descriptor.
+            return None
+        tls = transport if isinstance(transport, Tls) else None
+        if tls is not None:
+            transport = tls.detach()
+        # The transport closes its own descriptor, and the duplicate keeps the connection open.
+        transport.set_protocol(asyncio.Protocol())
+        transport.abort()
+        self.transport = None
+        self.cancel_keepalive_timer()
+        connection.detach()
+        self._on_made = noop
+        self._on_lost = noop
+        return Detached(duplicate, tls, connection, self.keepalive, keepalive_interval)
 
     def set_keepalive_timer(self, callback: Callable[[ClientProtocol], None], after: float) -> None:
         """Schedule `callback(self)` in `after` seconds, replacing any earlier timer."""
@@ -154,6 +193,26 @@ class Subchannel:
         if self.state is IDLE:
             self._set(CONNECTING)
             self._begin_attempt()
+
+    def detach(self) -> Detached | None:
+        """Give up the connection if it is ready and unused. The next call then opens a new one."""
+        protocol = self._protocol
+        if protocol is None or self.connection is None:
+            return None
+        detached = protocol.detach(self._keepalive_interval)
+        if detached is not None:
+            del self._protocols[protocol]
+            self._retire(detached.connection)
+        return detached
+
+    def on_detached_lost(self, connection: ClientConnection) -> None:
+        """Learn from the end of a connection that `detach` has returned."""
+        if "too_many_pings" in connection.goaway_reason:
+            self._keepalive_interval *= 2
+        protocol = self._protocol
+        if connection.closed == KEEPALIVE_TIMED_OUT and protocol and not protocol.connection.streams:
+            # This connection takes the same route, and would delay a retry by another timeout.
+            protocol.abort(KEEPALIVE_TIMED_OUT)
 
     def calls(self) -> list[Any]:
         """Return the calls in flight on all connections, including draining ones."""

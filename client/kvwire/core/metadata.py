@@ -124,6 +124,12 @@ def encode_timeout(seconds: float) -> bytes:
     return b"%dS" % min(99_999_999, int(seconds))
 
 
+def timeout_field(seconds: float) -> bytes:
+    """Encode the `grpc-timeout` header as an HPACK field."""
+    value = encode_timeout(seconds)
+    return b"\x00\x0cgrpc-timeout" + integer(len(value), 7) + value
+
+
 def decode_timeout(value: bytes) -> float | None:
     """Parse a `grpc-timeout` value into seconds. Return None if it is malformed."""
     match = _TIMEOUT.fullmatch(value)

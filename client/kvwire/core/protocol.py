@@ -14,10 +14,8 @@ from typing import Any, cast
 from kvwire.core import limits
 from kvwire.core.callbacks import noop
 from kvwire.core.connection import Connection
+from kvwire.core.keepalive import KEEPALIVE_TIMED_OUT, Keepalive
 
-KEEPALIVE_PAYLOAD = b"kvwire/k"
-"""The payload of keepalive PING frames."""
-KEEPALIVE_GRACE_SECONDS = 0.1
 GOAWAY_LINGER_SECONDS = 1.0
 """The time that a peer has to read the GOAWAY frame after a connection error."""
 
@@ -50,8 +48,7 @@ class H2Protocol(asyncio.Protocol):
         self._is_reading_paused = False
         self._is_half_closed = False
         self._write_buffer_size = 0
-        self._pinged_at: float | None = None
-        self._is_final_check = False
+        self.keepalive = Keepalive(connection, self.made_at)
         connection.on_output_ready = self._schedule_flush
         connection.on_output_full = self.flush
         connection.scheduler.on_yield = self._schedule_send
@@ -217,25 +214,10 @@ class H2Protocol(asyncio.Protocol):
 
         Return the seconds until the next call.
         """
-        connection = self.connection
-        if not connection.settings_received:
+        if not self.connection.settings_received:
             return interval  # The handshake has its own timeout.
-        if self._pinged_at is not None:
-            if connection.received_at >= self._pinged_at:
-                self._pinged_at = None
-                self._is_final_check = False
-            elif now - self._pinged_at >= timeout:
-                if self._is_final_check:
-                    self.abort("keepalive watchdog timeout: the peer did not answer a ping in time")
-                    return interval
-                # This process may have been stalled, so read any pending input before aborting.
-                self._is_final_check = True
-                return min(timeout, KEEPALIVE_GRACE_SECONDS)
-            else:
-                return self._pinged_at + timeout - now
-        idle = now - max(connection.received_at, self.made_at)
-        if idle >= interval:
-            self._pinged_at = now
-            connection.ping(KEEPALIVE_PAYLOAD)
-            return timeout
-        return interval - idle
+        after = self.keepalive.check(now, interval, timeout)
+        if after is None:
+            self.abort(KEEPALIVE_TIMED_OUT)
+            return interval
+        return after

@@ -123,23 +123,11 @@ class Tls(asyncio.Protocol, asyncio.Transport):
         if data and not self._socket.is_closing():
             self._socket.write(data)
 
-    # ---- `asyncio.Protocol` --------------------------------------------------------------------------------
+    # ---- records, without I/O ------------------------------------------------------------------------------
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Store the socket's transport."""
-        self._socket = cast(asyncio.Transport, transport)
-
-    def data_received(self, data: bytes) -> None:
-        """Decrypt the complete records and pass them on. An invalid record aborts the connection."""
-        protocol = self._protocol
+    def decrypt(self, data: bytes) -> tuple[bytes, bool]:
+        """Return the plaintext of the complete records, and False after close_notify. Raises `SSLError`."""
         incoming = self._incoming
-        if self._has_ended:
-            return
-        if protocol is None:
-            self._early += data
-            self._socket.pause_reading()
-            self._socket_event.set()
-            return
         incoming.write(data)
         parts = []
         is_open = True
@@ -149,6 +137,38 @@ class Tls(asyncio.Protocol, asyncio.Transport):
                 is_open = bool(part)
         except ssl.SSLWantReadError:
             pass
+        return b"".join(parts), is_open
+
+    def encrypt(self, data: bytes | bytearray | memoryview) -> bytes:
+        """Return the records for `data`, after any TLS-level replies that are due. Raises `SSLError`."""
+        written = self._tls.write(data)
+        while written < len(data):
+            written += self._tls.write(memoryview(data)[written:])
+        return self._outgoing.read()
+
+    def detach(self) -> asyncio.Transport:
+        """Return the socket's transport. Only `encrypt` and `decrypt` may be used afterwards."""
+        self._protocol = None
+        return self._socket
+
+    # ---- `asyncio.Protocol` --------------------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Store the socket's transport."""
+        self._socket = cast(asyncio.Transport, transport)
+
+    def data_received(self, data: bytes) -> None:
+        """Decrypt the complete records and pass them on. An invalid record aborts the connection."""
+        protocol = self._protocol
+        if self._has_ended:
+            return
+        if protocol is None:
+            self._early += data
+            self._socket.pause_reading()
+            self._socket_event.set()
+            return
+        try:
+            plaintext, is_open = self.decrypt(data)
         except ssl.SSLError as error:
             self._error = error
             self.abort()
@@ -157,7 +177,7 @@ class Tls(asyncio.Protocol, asyncio.Transport):
         if self._outgoing.pending > RECORD_SIZE_BYTES_MAX:
             self.abort()
             return
-        if plaintext := b"".join(parts):
+        if plaintext:
             protocol.data_received(plaintext)
         if not is_open:
             protocol.eof_received()
@@ -192,13 +212,13 @@ class Tls(asyncio.Protocol, asyncio.Transport):
     def write(self, data: bytes | bytearray | memoryview) -> None:
         """Encrypt `data` and write it to the socket. This layer buffers no output."""
         try:
-            written = self._tls.write(data)
-            while written < len(data):
-                written += self._tls.write(memoryview(data)[written:])
+            encrypted = self.encrypt(data)
         except ssl.SSLError as error:
             self._error = error
             self.abort()
-        self._send()
+            return
+        if not self._socket.is_closing():
+            self._socket.write(encrypted)
 
     def _send_close_notify(self) -> None:
         if not self._has_ended:

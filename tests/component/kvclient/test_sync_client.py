@@ -7,7 +7,6 @@ import linecache
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from types import FrameType
 from typing import Any
 
@@ -249,30 +248,25 @@ def interrupted_at(line: int, operate: Callable[[], Any]) -> bool:
 
 
 def test_sync_client_stays_usable_after_an_interruption_at_any_line(running: Running) -> None:
-    """A time limit or Ctrl-C can raise between any two lines, which must not block later operations."""
+    """A time limit or Ctrl-C can raise between any two lines, which must not leave a slot taken."""
     cluster, _ = running
     with kvclient.connect_sync(f"kv://{cluster.endpoints}?timeout=60&max_inflight=1") as kv:
+        connections = kv._context.executor.pool.connections.values()
 
-        def try_put() -> bool:
-            # The first attempt that times out reclaims a leaked slot, so the timeout is short and may expire.
-            with suppress(errors.DeadlineExceeded, errors.OutcomeUnknown):
-                return bool(kv.put("k", "1", timeout=1))
-            return False
+        def write() -> None:
+            kv.put("k", "1")
+            kv.batch().put("k", "2").get("other").run()
 
         def is_idle() -> bool:
-            connections = kv._context.executor.pool.connections.values()
-            # A timeout moves the puts to another node, so no put may reclaim a slot of the previous node.
-            for connection in connections:
-                connection._reclaim()
             return not any(each._batcher.in_flight or each._batcher.queued for each in connections)
 
-        kv.put("k", "0")
+        write()
         line = 1
-        while interrupted_at(line, try_put):
-            until(try_put, what=f"a put after an interruption at line {line}")
+        while interrupted_at(line, write):
+            until(is_idle, what=f"free slots after an interruption at line {line}")
+            kv.put("k", "3")
             line += 1
-        assert line > 50
-        until(lambda: try_put() and is_idle(), what="a client without calls in flight")
+        assert line > 100
 
 
 def test_sync_client_transaction_applies_deletes_and_increments_at_commit(running: Running) -> None:

@@ -28,8 +28,8 @@ except SystemExit as left:
 """
 """Runs a kvctl command whose cluster is unavailable."""
 UNUSED_BY_KEY_COMMANDS = (
-    "aiohttp cryptography duckdb hdrh hypothesis kvnode lmdb opentelemetry.sdk prometheus_client psutil "
-    "pygments rich.console structlog uvloop yaml"
+    "aiohttp cryptography duckdb hdrh hypothesis kvclient._async kvnode lmdb opentelemetry.sdk "
+    "prometheus_client psutil pygments rich.console structlog uvloop yaml"
 )
 
 

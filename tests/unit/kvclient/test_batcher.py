@@ -72,7 +72,7 @@ def test_read_batches_shrink_after_a_large_value() -> None:
 def test_interrupted_caller_does_not_leak_a_slot() -> None:
     """A signal handler can raise between any two steps.
 
-    A slot that is never released is reclaimed, and releasing a call that is still queued withdraws it.
+    A slot that is never released is reclaimed after its deadline, or at once by `release_all`.
     """
     batcher = Batcher(max_inflight=1)
     lost = queued_call()
@@ -84,8 +84,8 @@ def test_interrupted_caller_does_not_leak_a_slot() -> None:
     assert batcher.reclaim(5.1 + RECLAIM_S) == [[following]]
     queued = queued_call()
     batcher.offer([queued])
-    assert batcher.release(queued) == []
-    assert (queued.state, batcher.queued) == (WITHDRAWN, 0)
+    assert batcher.release_all() == [[queued]]
+    assert (batcher.in_flight, batcher.queued) == (1, 0)
 
 
 @given(

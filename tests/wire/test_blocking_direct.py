@@ -1,0 +1,225 @@
+"""Tests of the calls that a thread makes itself, on a connection from the channel's thread."""
+
+from __future__ import annotations
+
+import asyncio
+import linecache
+import sys
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from types import FrameType
+from typing import Any
+
+import grpc
+import pytest
+
+import kvwire
+from kvwire.client import direct
+from kvwire.client.loop_thread import LoopThread
+from tests.support.harness import until
+from tests.wire.certificates import SERVER_NAME, Authority, authority
+from tests.wire.clock import GUARD_S_REAL
+from tests.wire.test_blocking_channel import code_of
+from tests.wire.test_keepalive_sdk import Nat
+
+pytestmark = pytest.mark.usefixtures("real_clock")
+UNLIMITED = (("grpc.max_receive_message_length", -1),)
+
+
+class Server:
+    """A kvwire server on its own thread. Its methods echo, fail, or wait until the call is cancelled."""
+
+    def __init__(self, issuer: Authority | None) -> None:
+        self.authority = issuer
+        self.began = threading.Event()
+        self.cancelled = threading.Event()
+        self.port = 0
+        self.thread = LoopThread(on_stop=self.stop)
+        self.run(self.start())
+
+    def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Run a coroutine on the server's thread and return its result."""
+        return self.thread.submit(coroutine).result(GUARD_S_REAL)
+
+    async def start(self) -> None:
+        """Listen on the previous port, if there was one."""
+        methods = {"Echo": self._echo, "Refuse": self._refuse, "Wait": self._wait}
+        handlers = {name: grpc.unary_unary_rpc_method_handler(method) for name, method in methods.items()}
+        self.server = kvwire.server(
+            handlers=[grpc.method_handlers_generic_handler("t.T", handlers)], options=UNLIMITED
+        )
+        address = f"127.0.0.1:{self.port}"
+        if self.authority is None:
+            self.port = self.server.add_insecure_port(address)
+        else:
+            credentials = kvwire.ssl_server_credentials([self.authority.server])
+            self.port = self.server.add_secure_port(address, credentials)
+        await self.server.start()
+
+    async def stop(self) -> None:
+        """Close all connections at once."""
+        await self.server.stop(None)
+
+    def connect(self, *options: tuple[str, Any], port: int = 0) -> kvwire.BlockingChannel:
+        """Return a channel that has made one call, so that its connection has been handed over."""
+        target = f"127.0.0.1:{port or self.port}"
+        options += (*UNLIMITED, ("grpc.ssl_target_name_override", SERVER_NAME))
+        if self.authority is None:
+            channel = kvwire.BlockingChannel(kvwire.insecure_channel(target, options))
+        else:
+            credentials = kvwire.ssl_channel_credentials(self.authority.root)
+            channel = kvwire.BlockingChannel(kvwire.secure_channel(target, credentials, options))
+        channel.unary_unary("/t.T/Echo")(b"")
+        assert channel.shared.pool.has_idle
+        return channel
+
+    async def _echo(self, request: bytes, context: Any) -> bytes:
+        return request
+
+    async def _refuse(self, request: bytes, context: Any) -> None:
+        context.set_trailing_metadata(tuple(context.invocation_metadata())[-1:])
+        await context.abort(grpc.StatusCode.NOT_FOUND, "no")
+
+    async def _wait(self, request: bytes, context: Any) -> None:
+        self.began.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            self.cancelled.set()
+
+
+@pytest.fixture(params=["plaintext", "tls"])
+def server(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
+    # A call that arrives during the check of idle connections would go through the channel's thread.
+    monkeypatch.setattr(direct, "IDLE_CHECK_S", float("inf"))
+    made = Server(authority() if request.param == "tls" else None)
+    yield made
+    made.thread.stop()
+    made.thread.join(GUARD_S_REAL)
+
+
+@contextmanager
+def stalled(channel: kvwire.BlockingChannel) -> Iterator[None]:
+    """Block the channel's thread, so that only direct calls can complete."""
+    resume = threading.Event()
+    channel.thread.call_soon(resume.wait)
+    try:
+        yield
+    finally:
+        resume.set()
+
+
+def test_calls_need_neither_the_channel_thread_nor_another_connection(server: Server) -> None:
+    """The large message exceeds the flow-control windows and the socket buffers."""
+    with server.connect() as channel, stalled(channel):
+        for request in (b"", b"small", bytes(range(256)) * 50_000):
+            assert channel.unary_unary("/t.T/Echo")(request, timeout=GUARD_S_REAL) == request
+        with pytest.raises(grpc.aio.AioRpcError) as caught:
+            channel.unary_unary("/t.T/Refuse")(b"", timeout=GUARD_S_REAL, metadata=(("why", "because"),))
+        error = caught.value
+        assert (error.code(), error.details()) == (grpc.StatusCode.NOT_FOUND, "no")
+        assert list(error.trailing_metadata()) == [("why", "because")]
+        garbled = channel.unary_unary("/t.T/Echo", response_deserializer=int)
+        assert code_of(lambda: garbled(b"x", timeout=GUARD_S_REAL)) is grpc.StatusCode.INTERNAL
+        assert server.server.connections == 1
+
+
+def test_connection_is_reused_after_a_deadline(server: Server) -> None:
+    with server.connect() as channel, stalled(channel):
+        wait = channel.unary_unary("/t.T/Wait")
+        assert code_of(lambda: wait(b"", timeout=0.05)) is grpc.StatusCode.DEADLINE_EXCEEDED
+        assert channel.unary_unary("/t.T/Echo")(b"x", timeout=GUARD_S_REAL) == b"x"
+
+
+def test_close_ends_a_direct_call_on_both_sides(server: Server) -> None:
+    with server.connect() as channel, ThreadPoolExecutor(1) as threads:
+        wait = channel.unary_unary("/t.T/Wait")
+        call = threads.submit(wait, b"", GUARD_S_REAL)
+        assert server.began.wait(GUARD_S_REAL)
+        channel.close()
+        assert code_of(call.result) is grpc.StatusCode.CANCELLED
+        assert server.cancelled.wait(GUARD_S_REAL)
+        with pytest.raises(ValueError, match="closed channel"):
+            wait(b"")
+
+
+def test_request_is_not_sent_on_a_connection_that_the_server_has_closed(server: Server) -> None:
+    """The call would fail, and the caller could not know that the request had no effect."""
+    with server.connect() as channel:
+        server.run(server.stop())
+        until(lambda: not server.server.connections)
+        server.run(server.start())
+        assert channel.unary_unary("/t.T/Echo")(b"x", timeout=GUARD_S_REAL) == b"x"
+
+
+def test_idle_connection_obeys_goaway(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(direct, "IDLE_CHECK_S", 0.0)
+    with server.connect():
+        server.thread.call_soon(server.server.evict, lambda _: True, 10 * GUARD_S_REAL)
+        until(lambda: not server.server.connections)
+
+
+@pytest.mark.parametrize("timeout", [None, 0.02], ids=["one long call", "many short calls"])
+def test_keepalive_drops_all_connections_to_a_silent_server(server: Server, timeout: float | None) -> None:
+    """The channel has a direct connection and one on its thread. A retry must not wait for the second."""
+    nat = Nat(server.port)
+    listening = server.run(asyncio.start_server(nat.connect, "127.0.0.1", 0))
+    keepalive = (("grpc.keepalive_time_ms", 100), ("grpc.keepalive_timeout_ms", 1_000))
+    try:
+        with server.connect(*keepalive, port=listening.sockets[0].getsockname()[1]) as channel:
+            echo = channel.unary_unary("/t.T/Echo")
+            echo.future(b"").result()
+            server.thread.call_soon(nat.forget)
+            server.run(asyncio.sleep(0))
+            until(lambda: code_of(lambda: echo(b"", timeout)) is grpc.StatusCode.UNAVAILABLE)
+            assert echo(b"x", GUARD_S_REAL) == b"x"
+    finally:
+        server.thread.call_soon(listening.close)
+        server.run(nat.close())
+
+
+def interrupted_at(line: int, call: Callable[[], Any]) -> bool:
+    """Raise `TimeoutError` before the `line`-th line that `call` executes in kvwire, as an alarm might.
+
+    Return False if `call` executes fewer lines. No signal arrives between the end of a `with` block and the
+    release of its lock, so those lines are skipped.
+    """
+    left = line
+
+    def trace(frame: FrameType, event: str, _: object) -> Any:
+        nonlocal left
+        path = frame.f_code.co_filename
+        if "/kvwire/" not in path or frame.f_code.co_name == "__del__":
+            return None
+        if event == "line" and "with self._" not in linecache.getline(path, frame.f_lineno):
+            left -= 1
+            if left == 0:
+                raise TimeoutError
+        return trace
+
+    before = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        call()
+    except TimeoutError:
+        return True
+    finally:
+        sys.settrace(before)
+    assert left > 0, f"the exception at line {line} did not reach the caller"
+    return False
+
+
+@pytest.mark.parametrize("server", ["plaintext", pytest.param("tls", marks=pytest.mark.slow)], indirect=True)
+def test_interruption_at_any_line_reaches_the_caller_and_affects_no_other_call(server: Server) -> None:
+    """`TimeoutError` is an `OSError`, so it could be mistaken for an error of the socket."""
+    with server.connect() as channel:
+        echo = channel.unary_unary("/t.T/Echo")
+        line = 1
+        while interrupted_at(line, lambda: echo(b"interrupted", GUARD_S_REAL)):
+            assert echo(b"%d" % line, GUARD_S_REAL) == b"%d" % line
+            assert channel.shared.pool.has_idle
+            line += 1
+        assert line > 50
+        until(lambda: server.server.connections <= 2, what="the interrupted connections to be closed")
