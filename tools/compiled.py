@@ -187,6 +187,9 @@ def extensions(package: str) -> list[Any]:
         # The extra include directory works around findings/mypyc_group_in_a_package.sh.
         extension.include_dirs = [*extension.include_dirs, f"{BUILD}/{extension.name.split('.')[0]}"]
         extension.extra_compile_args = [*extension.extra_compile_args, "-fvisibility=hidden", "-fno-plt"]
+        if extension.name.startswith("kvclient."):
+            # This library calls kvcommon's, and mypyc defines the table for that in each of its C files.
+            extension.extra_compile_args.append("-fcommon")
     return modules
 
 

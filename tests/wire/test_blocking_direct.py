@@ -35,7 +35,6 @@ class Server:
         self.authority = issuer
         self.began = threading.Event()
         self.cancelled = threading.Event()
-        self.port = 0
         self.thread = LoopThread(on_stop=self.stop)
         self.run(self.start())
 
@@ -44,13 +43,13 @@ class Server:
         return self.thread.submit(coroutine).result(GUARD_S_REAL)
 
     async def start(self) -> None:
-        """Listen on the previous port, if there was one."""
+        """Listen on a free port."""
         methods = {"Echo": self._echo, "Refuse": self._refuse, "Wait": self._wait}
         handlers = {name: grpc.unary_unary_rpc_method_handler(method) for name, method in methods.items()}
         self.server = kvwire.server(
             handlers=[grpc.method_handlers_generic_handler("t.T", handlers)], options=UNLIMITED
         )
-        address = f"127.0.0.1:{self.port}"
+        address = "127.0.0.1:0"
         if self.authority is None:
             self.port = self.server.add_insecure_port(address)
         else:
@@ -148,17 +147,18 @@ def test_close_ends_a_direct_call_on_both_sides(server: Server) -> None:
 def test_request_is_not_sent_on_a_connection_that_the_server_has_closed(server: Server) -> None:
     """The call would fail, and the caller could not know that the request had no effect."""
     with server.connect() as channel:
-        server.run(server.stop())
+        (protocol,) = server.server._protocols
+        server.thread.call_soon(protocol.abort, "a crash sends no GOAWAY")
         until(lambda: not server.server.connections)
-        server.run(server.start())
         assert channel.unary_unary("/t.T/Echo")(b"x", timeout=GUARD_S_REAL) == b"x"
 
 
 def test_idle_connection_obeys_goaway(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(direct, "IDLE_CHECK_S", 0.0)
-    with server.connect():
+    with server.connect() as channel:
+        (connection,) = channel.shared.pool._idle
+        monkeypatch.setattr(direct, "IDLE_CHECK_S", 0.0)
         server.thread.call_soon(server.server.evict, lambda _: True, 10 * GUARD_S_REAL)
-        until(lambda: not server.server.connections)
+        until(lambda: not connection.is_open)
 
 
 @pytest.mark.parametrize("timeout", [None, 0.02], ids=["one long call", "many short calls"])
