@@ -200,7 +200,7 @@ class Channel(grpc.aio.Channel):
         self._waiting.pop(call, None)
 
     def detach(self) -> Detached | None:
-        """Give up the channel's connection if it is ready and no call needs it. Otherwise return None."""
+        """Release the channel's connection if it is ready and no call needs it. Otherwise return None."""
         return None if self._subchannel is None or self._waiting else self._subchannel.detach()
 
     def on_detached_lost(self, connection: ClientConnection) -> None:

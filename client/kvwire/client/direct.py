@@ -181,7 +181,7 @@ class DirectConnection(ReadBuffer):
             connection.terminate("the peer closed the connection")
 
     def _keep_alive(self, now: float) -> float:
-        """Ping or give up a silent server. Return the seconds until the next check."""
+        """Ping a silent server, or abort the connection. Return the seconds until the next check."""
         after = self._keepalive.check(now, self._keepalive_interval, self._options.keepalive_timeout)
         if after is None:
             self.connection.terminate(KEEPALIVE_TIMED_OUT)

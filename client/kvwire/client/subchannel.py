@@ -195,7 +195,7 @@ class Subchannel:
             self._begin_attempt()
 
     def detach(self) -> Detached | None:
-        """Give up the connection if it is ready and unused. The next call then opens a new one."""
+        """Release the connection if it is ready and unused. The next call then opens a new one."""
         protocol = self._protocol
         if protocol is None or self.connection is None:
             return None

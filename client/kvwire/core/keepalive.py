@@ -1,4 +1,4 @@
-"""Decides when to ping a silent peer and when to give it up (gRFC A8). It does no I/O and reads no clock."""
+"""Decides when to ping a silent peer and when to abort (gRFC A8). It does no I/O and reads no clock."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Keepalive:
             elif now - self._pinged_at >= timeout:
                 if self._is_final_check:
                     return None
-                # This process may have been stalled, so read any pending input before giving up.
+                # This process may have been stalled, so read any pending input before aborting.
                 self._is_final_check = True
                 return min(timeout, KEEPALIVE_GRACE_SECONDS)
             else:
