@@ -26,6 +26,7 @@ from kvnode.runtime.request_context import RequestContext
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.steps import KEY, advance, future_session, outcome
 from tests.sim.workloads.revocation import PREFIX, SESSION, Admin
+from tests.support.node_services import dispatch
 
 PUT = kv_pb2.PutRequest(key=b"other", value=b"v")
 
@@ -412,7 +413,7 @@ async def test_deposed_leader_does_not_report_a_newer_lease_as_ended(
     old = cluster.node("n1")
     assert old.replicas[0].is_leader
     renewal = asyncio.ensure_future(
-        old.kv.renew(kv_pb2.RenewRequest(leases=[lease]), RequestContext(old.loop.time() + 5))
+        dispatch(old.kv, kv_pb2.RenewRequest(leases=[lease]), RequestContext(old.loop.time() + 5))
     )
     await asyncio.sleep(0.1)
     cluster.network.heal()
@@ -476,7 +477,7 @@ async def test_renewal_counts_against_its_caller_until_all_shards_have_responded
     def fail(*_: object) -> None:
         raise Unavailable("the leader fails")
 
-    monkeypatch.setattr(cluster.node("n3").kv, "renew", fail)
+    monkeypatch.setattr(cluster.node("n3").kv._leases.router, "renew", fail)
     cluster.network.slow("n1", "n2", 200)
     first = stub.Renew(request, timeout=5)
     await asyncio.sleep(0.1)

@@ -111,7 +111,10 @@ async def test_restarted_node_finds_peers_that_moved_while_it_was_down(
 async def test_stale_configuration_does_not_replace_a_working_address(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """n1 tries the configured address only while n2 is down, and never forwards a request to it."""
+    """n1 tries the configured address only while n2 is down, and sends no client's request to it.
+
+    A relay stream carries no calls until a member of the cluster has answered its first message.
+    """
     cluster.listed = {"n1": {**cluster.network.addresses, "n2": NEW["n2"]}}
     restart(cluster, {"n1": OLD["n1"]})
     node = cluster.node("n1")
@@ -120,8 +123,14 @@ async def test_stale_configuration_does_not_replace_a_working_address(
         assert node.membership.addresses.of("n2") == OLD["n2"]
     cluster.nodes["n2"].kill()
     await cluster.until(lambda: node.membership.addresses.of("n2") == NEW["n2"])
-    with pytest.raises(PeerUnreachable, match="is unreachable at its address in the cluster map"):
-        await node.peers.transport.forward("n2", kv_pb2.PutRequest(key=b"key"), 1.0, 1)
+    with pytest.raises(Unavailable, match="is unreachable at its address in the cluster map"):
+        node.peers.transport.watch("n2", lambda *_: None, lambda *_: None)
+    outcome: asyncio.Future[object] = cluster.loop.create_future()
+    put = kv_pb2.PutRequest(key=b"key").SerializeToString()
+    node.peers.relay.call("n2", "Put", put, node.loop.time() + 1.0, outcome.set_result, hops=1)
+    error = await outcome
+    assert isinstance(error, PeerUnreachable)
+    assert error.refused
     cluster.nodes["n2"].start()
     await settle(cluster)
     assert node.map.epoch == 1

@@ -19,6 +19,7 @@ from kvnode.shard.row_layout import META
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.workloads.backups import backup_stub, read_backup
 from tests.sim.workloads.txn import spread
+from tests.support.node_services import dispatch
 
 
 @on_simulated_cluster()
@@ -30,7 +31,7 @@ async def test_readded_replica_does_not_reuse_a_sequence_number(
     replica_manager = node.membership.replica_manager
     context = RequestContext(cluster.loop.now + 60)
     put = kv_pb2.PutRequest(key=b"k", value=b"v", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
-    first = await node.kv.put(put, context)
+    first = await dispatch(node.kv, put, context)
     await cluster.until(lambda: not node.replicas[0].pending_writes.size)
     cluster.cut_off("n3")
     for _ in range(2):  # The second pass removes a replica that has not yet learned its last sequence number.
@@ -38,9 +39,12 @@ async def test_readded_replica_does_not_reuse_a_sequence_number(
         await cluster.until(lambda: 0 in node.replicas or replica_manager.add_replica(0, ("n1", "n2", "n3")))
         node.core.replica_set.maybe_serve(node.replicas[0])
         with pytest.raises(Unavailable, match="has moved back"):
-            await node.kv.put(put, context)
+            await dispatch(node.kv, put, context)
     node.replicas[0].pending_writes.on_sequenced(node.me, 1)
-    assert (first.operation_id, (await node.kv.put(put, context)).operation_id) == ("0.n3.1.1", "0.n3.1.2")
+    assert (first.operation_id, (await dispatch(node.kv, put, context)).operation_id) == (
+        "0.n3.1.1",
+        "0.n3.1.2",
+    )
 
 
 @on_simulated_cluster(shards=2)
@@ -52,7 +56,7 @@ async def test_range_fails_with_a_retryable_error_when_its_replica_is_removed(
     node.replicas[1].awaits_repair = True
     await kv.put_many({f"k{number}": "v" for number in range(20)})
     reading = asyncio.ensure_future(
-        node.kv.range(kv_pb2.RangeRequest(prefix=b"k"), RequestContext(cluster.loop.now + 60))
+        dispatch(node.kv, kv_pb2.RangeRequest(prefix=b"k"), RequestContext(cluster.loop.now + 60))
     )
     await asyncio.sleep(0.02)
     assert not reading.done()
@@ -72,8 +76,10 @@ async def test_flush_during_replica_removal_keeps_pending_writes_not_yet_handed_
     context = RequestContext(cluster.loop.now + 60)
     cluster.cut_off("n3")
     for key in (b"a", b"b", b"c"):
-        await node.kv.put(
-            kv_pb2.PutRequest(key=key, value=bytes(600_000), consistency=kv_pb2.CONSISTENCY_EVENTUAL), context
+        await dispatch(
+            node.kv,
+            kv_pb2.PutRequest(key=key, value=bytes(600_000), consistency=kv_pb2.CONSISTENCY_EVENTUAL),
+            context,
         )
     node.membership.replica_manager.remove_replica(0)
     await asyncio.sleep(1)

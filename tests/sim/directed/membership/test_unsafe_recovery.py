@@ -22,6 +22,7 @@ from tests.sim.loop import SimulatedLoop, run
 from tests.support.cluster_map import GENERATION
 from tests.support.in_memory_cluster import SHARDS, InMemoryCluster
 from tests.support.memory_store import MemoryStore
+from tests.support.node_services import dispatch
 
 KEYS = [f"key-{number}".encode() for number in range(20)]
 NEW_GENERATION = 8
@@ -60,7 +61,7 @@ async def wait_until_leader(node: Node) -> None:
 
 async def get(node: Node, key: bytes) -> bytes:
     """Return the value of `key` from a strong read."""
-    response = await node.kv.get(kv_pb2.GetRequest(key=key), RequestContext(node.loop.time() + 5.0))
+    response = await dispatch(node.kv, kv_pb2.GetRequest(key=key), RequestContext(node.loop.time() + 5.0))
     return bytes(response.value)
 
 

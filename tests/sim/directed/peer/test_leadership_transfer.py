@@ -15,6 +15,7 @@ from kvnode.protocol.raft import leader
 from kvnode.routing.local_replicas import OUTCOME_WAIT_MAX
 from kvnode.runtime.request_context import RequestContext
 from tests.support.in_memory_cluster import SHARDS, InMemoryCluster, on_in_memory_cluster
+from tests.support.node_services import dispatch
 
 ACTIVE = message_pb2.NODE_STATE_ACTIVE
 RECOVERING = message_pb2.NODE_STATE_RECOVERING
@@ -176,7 +177,7 @@ async def test_waiting_reads_fail_immediately_when_the_node_stops_serving(
     ]
 
     def start_reads() -> list[asyncio.Task[Any]]:
-        return [asyncio.create_task(n2.kv.get(read, RequestContext(deadline))) for read in reads]
+        return [asyncio.create_task(dispatch(n2.kv, read, RequestContext(deadline))) for read in reads]
 
     waiting = start_reads()
     await asyncio.sleep(0.5)

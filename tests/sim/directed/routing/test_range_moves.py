@@ -13,6 +13,7 @@ from kvnode.membership.replica_manager import KEEP_NO_ROWS
 from kvnode.routing import range_page
 from kvnode.runtime.request_context import RequestContext
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.support.node_services import dispatch
 
 KEYS = 200
 
@@ -29,8 +30,8 @@ async def test_count_fails_when_a_shard_moves_away(
     node.storage.flusher.interval = 0.1
     await asyncio.sleep(1)  # The rows are flushed to the store.
     request = kv_pb2.RangeRequest(prefix=b"k", count_only=True, consistency=kv_pb2.CONSISTENCY_EVENTUAL)
-    assert (await node.kv.range(request, RequestContext(node.loop.time() + 5))).count == KEYS
-    counting = asyncio.ensure_future(node.kv.range(request, RequestContext(node.loop.time() + 5)))
+    assert (await dispatch(node.kv, request, RequestContext(node.loop.time() + 5))).count == KEYS
+    counting = asyncio.ensure_future(dispatch(node.kv, request, RequestContext(node.loop.time() + 5)))
     for _ in range(10):
         await asyncio.sleep(0)
     node.membership.replica_manager.remove_replica(shard)

@@ -46,7 +46,7 @@ async def test_attempt_that_writes_nothing_releases_its_reservation(
     cluster: SimulatedCluster, kv: AsyncClient, fails: bool
 ) -> None:
     """The next transaction in the key's queue does not have to wait for the reservation to expire."""
-    turns = cluster.node("n1").serving.local.contention
+    turns = cluster.node("n1").kv.services.contention
     held: list[bool] = []
 
     async def body(transaction: AsyncOptimisticTransaction) -> None:

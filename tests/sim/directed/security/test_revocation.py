@@ -9,7 +9,7 @@ import pytest
 
 from kvapi.v1 import access_pb2, access_pb2_grpc, backup_pb2, kv_pb2, kv_pb2_grpc, members_pb2
 from kvclient import AsyncClient
-from kvnode.observability.rpc import ACCESS_EPOCH, HOPS
+from kvnode.codec.messages import RelayCall, RelayRequest, RelayResponse
 from kvnode.protocol.placement.cluster_map import successor
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.runtime.request_context import RequestContext
@@ -17,6 +17,7 @@ from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.steps import KEY, advance, future_session, outcome
 from tests.sim.workloads.backups import backup_stub
 from tests.sim.workloads.revocation import PREFIX, SESSION, Admin, Token
+from tests.support.node_services import PEER
 
 REVOCATIONS = {
     "token": "UNAUTHENTICATED",
@@ -284,20 +285,34 @@ async def test_strong_read_is_not_served_under_older_rules_than_its_quorum_knows
 
 
 @on_simulated_cluster()
-async def test_forwarded_read_is_not_answered_under_older_rules(
+async def test_forwarded_request_is_not_served_under_older_rules(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The serving node does not know the user, so the entry node has to authorize the read again."""
+    """The serving node does not know the user, so the entry node has to authorize the request again."""
     admin = Admin(cluster)
     token = await admin.add_user("app", read=[PREFIX])
     request = kv_pb2.GetRequest(key=KEY, consistency=SESSION, session=await future_session(cluster))
-    forwarded = ((HOPS, "1"), (ACCESS_EPOCH, str(cluster.node("n1").map.access.epoch)))
-    waiting = cluster.stub("n1").Get(request, metadata=forwarded, timeout=20)
+    epoch = cluster.node("n1").map.access.epoch
+    responses: list[RelayResponse] = []
+    stream = cluster.node("n1").peer_handler.open_relay(PEER, responses.append, lambda error: None)
+
+    def forward(number: int, method: str, message: Any) -> None:
+        call = RelayCall(
+            id=number, method=method, request=message.SerializeToString(), timeout_us=20_000_000, hops=1
+        )
+        relayed = RelayRequest(calls=[call], access_epoch=epoch)
+        stream.on_request(cluster.node("n2").peers.headers.add_header("n1", relayed))
+
+    forward(1, "Get", request)
     await cluster.until(lambda: cluster.node("n1").kv.in_flight)
     await admin.change(revoke_token=token.id)
     await advance(kv)
-    late = cluster.stub("n1").Get(request, metadata=forwarded, timeout=20)
-    assert [await outcome(waiting), await outcome(late)] == ["UNAVAILABLE", "UNAVAILABLE"]
+    forward(2, "Get", request)
+    forward(3, "Put", kv_pb2.PutRequest(key=KEY, value=b"late"))
+    await cluster.until(lambda: sum(len(response.results) for response in responses) == 3)
+    errors = [result.error for response in responses for result in response.results]
+    assert [error and error.reason for error in errors] == 3 * ["UNAVAILABLE"]
+    assert (await kv.get(KEY)).value == b"new"
 
 
 @on_simulated_cluster()
