@@ -60,7 +60,18 @@ class ShardRead(Operation):
         # The leader cannot forward the read, so it waits for all of the remaining time.
         share = SESSION_WAIT_SHARE if self.context.may_forward and not replica.is_leader else 1.0
         until = now + (self.deadline - now) * share
+        self.park_until_next_task()
         self.wait(partial(self.services.local.wait_for_session, replica, self.read.seen, until, self.context))
+
+    def park_until_next_task(self) -> None:
+        """Count a forwarded read as parked until the task that is created next takes its first step.
+
+        All calls of a peer's message start before any of their tasks runs, and the peer does not limit the
+        reads that may wait. They would otherwise exceed the admission limit before they are parked.
+        """
+        if self.context.hops:
+            self.context.long_wait.park()
+            self.services.driver.loop.call_soon(self.context.long_wait.unpark)
 
     def on_result(self, replica: Replica, result: Any) -> None:
         """Plan again with the read index."""
@@ -111,6 +122,7 @@ class Get(ShardRead):
             served = self.services.responses.served(replica, STRONG, request.session)
             self.finish(GetResponse(served=served).encode())
         elif contention.applies_to(request.key, turn):
+            self.park_until_next_task()
             self.wait(partial(contention.acquire, replica, request.key, turn, self.context), self._pass_queue)
         else:
             self._pass_queue(None)
