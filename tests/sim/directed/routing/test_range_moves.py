@@ -18,7 +18,7 @@ from tests.support.node_services import dispatch
 KEYS = 200
 
 
-@pytest.mark.parametrize("shard", [0, 1], ids=["the shard being counted", "the next shard"])
+@pytest.mark.parametrize("shard", [1, 0], ids=["the shard being counted", "the next shard"])
 @on_simulated_cluster(shards=2)
 async def test_count_fails_when_a_shard_moves_away(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch, shard: int
