@@ -9,7 +9,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from kvapi.v1 import cluster_pb2, kv_pb2, members_pb2
-from kvclient import AsyncClient
+from kvclient import AsyncClient, errors
 from kvctl.commands.health import evaluate_health
 from kvnode.codec.messages import HeartbeatRequest
 from kvnode.errors import InvalidRequest, StaleDataDir, Unavailable
@@ -123,7 +123,7 @@ async def test_stale_configuration_does_not_replace_a_working_address(
         assert node.membership.addresses.of("n2") == OLD["n2"]
     cluster.nodes["n2"].kill()
     await cluster.until(lambda: node.membership.addresses.of("n2") == NEW["n2"])
-    with pytest.raises(Unavailable, match="is unreachable at its address in the cluster map"):
+    with pytest.raises(errors.Unavailable, match="is unreachable at its address in the cluster map"):
         node.peers.transport.watch("n2", lambda *_: None, lambda *_: None)
     outcome: asyncio.Future[object] = cluster.loop.create_future()
     put = kv_pb2.PutRequest(key=b"key").SerializeToString()

@@ -7,6 +7,7 @@ import math
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
+from kvnode.codec.messages import ResolveRequest
 from kvnode.metrics.definitions import DURATION_BOUNDS_US, FAMILIES, UNITS
 from kvnode.runtime.request_context import RequestContext
 from kvnode.server import build_metrics
@@ -247,8 +248,11 @@ async def test_transaction_locks_are_counted_on_the_shard_leader(nodes: InMemory
     keys = {shard_map.shard_of(key): key for key in (b"k%d" % number for number in range(40))}
     first = keys[0]
     second = keys[1]
-    for node in nodes.nodes.values():
-        node.serving.two_phase.coordinators.resolve = lambda machine, actions: None  # type: ignore[method-assign]
+    leaders = nodes.leader(0).serving.two_phase.coordinators.leaders
+    send = leaders.send
+    leaders.send = lambda node, request, *rest: (
+        nodes.loop.create_future() if isinstance(request, ResolveRequest) else send(node, request, *rest)
+    )
     operations = [
         kv_pb2.BatchOperation(put=kv_pb2.PutRequest(key=key, value=b"v")) for key in (first, second)
     ]
