@@ -196,7 +196,5 @@ class Revocations:
     async def _read(self, node: str, request: kv_pb2.GetRequest, token: Token, exempt: list[str]) -> None:
         with contextlib.suppress(grpc.RpcError):
             response = await self._stubs[node].Get(request, metadata=token.metadata, timeout=3)
-            # The simulated network forwards requests without the access epoch, which a real node checks.
-            is_checked = request.consistency == SESSION or response.served.node == node
-            if response.value.startswith(b"secret") and node not in exempt and is_checked:
+            if response.value.startswith(b"secret") and node not in exempt:
                 self._world.violate(REVOKED_RIGHTS, f"{node} answered token {token.id}: {request}")
