@@ -179,7 +179,7 @@ def test_each_call_reaches_the_crash_points_of_its_method() -> None:
 
 @on_simulated_cluster()
 async def test_state_of_a_request_is_reported_until_it_ends(
-    cluster: SimulatedCluster, _: AsyncClient
+    cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     def kept() -> set[str]:
         return {what for what, count in request_state(cluster.node("n2")).items() if count}

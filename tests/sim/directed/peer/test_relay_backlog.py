@@ -17,7 +17,7 @@ from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 @on_simulated_cluster()
 async def test_forwarding_resumes_after_a_whole_backlog_was_dropped(
-    cluster: SimulatedCluster, _: AsyncClient, monkeypatch: pytest.MonkeyPatch
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An injected partition drops messages without ending their stream, so the peer never reports them."""
     monkeypatch.setattr(limits, "RELAY_BACKLOG_SIZE_BYTES_MAX", 1_000)
