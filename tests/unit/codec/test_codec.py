@@ -6,6 +6,7 @@ If they disagreed, a node could read another request than the client has sent, o
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 from typing import Any
 
 import pytest
@@ -95,7 +96,13 @@ def with_one_field(name: str, values: slice) -> Iterator[Any]:
     """Yield library messages in which one field is set, to each of the selected edge cases."""
     kind = library_class(name)
     for field in kind.DESCRIPTOR.fields:
-        for value in VALUES[field.type][values] if field.message_type is None else [{}]:
+        if field.message_type is None:
+            cases = VALUES[field.type]
+        elif field.message_type.name in CLASSES:
+            cases = [{}, *islice(with_one_field(field.message_type.name, slice(-1, None)), 1)]
+        else:
+            cases = [{}]
+        for value in cases[values]:
             yield kind(**{field.name: [value, value] if field.is_repeated else value})
 
 

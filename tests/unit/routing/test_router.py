@@ -231,6 +231,7 @@ async def test_stale_leader_confirms_with_a_quorum_for_a_bounded_read(
     assert found.served.node == "1"
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize(("shards", "reads"), [(1, 1), (2, 4)])
 async def test_bounded_range_with_a_bound_below_the_round_trip_time_terminates(
     shards: int, reads: int, monkeypatch: pytest.MonkeyPatch
