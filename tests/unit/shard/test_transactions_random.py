@@ -15,6 +15,7 @@ from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.shard.client_sessions import TxnResult, WriteResult
 from kvnode.shard.transaction_table import Locked, Vote
 from kvnode.types import Txn
+from tests.support.messages import to_library
 from tests.support.state_machine import (
     NOW,
     Compare,
@@ -208,7 +209,7 @@ def run_branch(state: dict[bytes, bytes], operations: Any) -> list[object]:
 def model_results(results: Any) -> list[object]:
     """Convert the shard's results to the format of `run_branch`."""
     answers: list[object] = []
-    for result in results:
+    for result in map(to_library, results):
         if result.HasField("get"):
             answers.append(result.get.value if result.get.found else None)
         elif result.HasField("range"):
