@@ -54,7 +54,10 @@ class RelayedMethods:
     def _read_index(self, call: RelayedCall, message: bytes) -> None:
         request: ReadIndexRequest = _parse(ReadIndexRequest.decode, message)
         _start(
-            ConfirmReadIndex(self._kv.services, RequestContext(self._deadline_of(call)), request.shard), call
+            ConfirmReadIndex(
+                self._kv.services, RequestContext(self._deadline_of(call)), call.sender, request
+            ),
+            call,
         )
 
     def _two_phase_commit(self, decode: Callable[[bytes], Any], call: RelayedCall, message: bytes) -> None:

@@ -4257,12 +4257,13 @@ class PreparedTransaction(Message):
 class ReadIndexRequest(Message):
     """The message `kvapi.v1.ReadIndexRequest`."""
 
-    __slots__ = ("message", "shard")
+    __slots__ = ("message", "shard", "term")
     MESSAGE_FIELD: Final = 1
 
-    def __init__(self, *, message: message_pb2.Message | None = None, shard: int = 0) -> None:
+    def __init__(self, *, message: message_pb2.Message | None = None, shard: int = 0, term: int = 0) -> None:
         self.message = message
         self.shard = shard
+        self.term = term
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -4270,6 +4271,8 @@ class ReadIndexRequest(Message):
             protobuf.write_blob(out, 1, self.message.SerializeToString())
         if self.shard:
             protobuf.write_uint32(out, 2, self.shard)
+        if self.term:
+            protobuf.write_uint64(out, 3, self.term)
         return out.getvalue()
 
     @staticmethod
@@ -4291,6 +4294,8 @@ class ReadIndexRequest(Message):
                 decoded.message = message_pb2.Message.FromString(reader.blob())
             elif tag == 16:
                 decoded.shard = reader.uint32()
+            elif tag == 24:
+                decoded.term = reader.uint64()
             else:
                 raise UnusualEncoding
         reader.leave(end)

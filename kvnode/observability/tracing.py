@@ -1,8 +1,8 @@
 """Samples and exports OpenTelemetry traces, and propagates W3C Trace Context in gRPC metadata.
 
 Exporting never blocks a request: a background thread sends spans in batches, and drops them if it cannot keep
-up. The originator of a trace decides whether it is sampled. An unsampled request still carries its trace id,
-so that the logs of all nodes can be correlated.
+up. The originator of a trace decides whether it is sampled. An unsampled request gets a trace id when it
+calls another node or is logged, so that the logs of all nodes can be correlated.
 """
 
 from __future__ import annotations

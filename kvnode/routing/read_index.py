@@ -1,7 +1,7 @@
 """Gets the read index for linearizable reads on any replica (Ongaro 2014, section 6.4).
 
 Invariant 3: the index is requested after the read has arrived. The reads of a follower therefore share a call
-to the leader only until that call is sent.
+to the leader only until that call is sent, and only if the follower is still in the term that it states.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ class _SharedCall:
     def __init__(self, owner: ReadIndexes, replica: Replica, leader: NodeName) -> None:
         self.replica = replica
         self.leader = leader
+        self.term = replica.raft.term
         self.waiters: list[Any] = []
         self.call: PeerCall | None = None
         self._owner = owner
@@ -72,9 +73,10 @@ class ReadIndexes:
             or call.is_sent
             or shared.replica is not replica
             or shared.leader != leader
+            or shared.term != replica.raft.term
         ):
             shared = _SharedCall(self, replica, leader)
-            request = ReadIndexRequest(shard=shard).encode()
+            request = ReadIndexRequest(shard=shard, term=shared.term).encode()
             shared.call = self._relay.call(leader, "ReadIndex", request, deadline, shared.on_outcome)
             self._latest[shard] = shared
         else:

@@ -5,14 +5,15 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Final
 
-from kvnode.codec.messages import GetRequest, GetResponse, ReadIndexResponse, Turn
+from kvnode.codec.messages import GetRequest, GetResponse, ReadIndexRequest, ReadIndexResponse, Turn
 from kvnode.errors import KvnodeError, NoLeader, NotLeader, StaleShardMap
+from kvnode.protocol.raft import leader
 from kvnode.routing.operation import Operation, Services
 from kvnode.routing.planner import Forward, GetReadIndex, Read, Serve, WaitForLeader, WaitForWriter
 from kvnode.routing.responses import add_text
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.replica import Replica
-from kvnode.types import SESSION, STRONG, NodeName, Shard
+from kvnode.types import SESSION, STRONG, NodeName
 
 SESSION_WAIT_SHARE: Final = 0.5
 """The fraction of the remaining time that a replica waits to catch up with a session before it forwards."""
@@ -145,20 +146,28 @@ class Get(ShardRead):
 class ConfirmReadIndex(Operation):
     """Serves a follower's call of `Replication.ReadIndex` on the leader. The result is the response."""
 
-    def __init__(self, services: Services, context: RequestContext, shard: Shard) -> None:
+    def __init__(
+        self, services: Services, context: RequestContext, follower: NodeName, request: ReadIndexRequest
+    ) -> None:
         super().__init__(services, context)
-        self._shard = shard
+        self._follower = follower
+        self._request = request
 
     def advance(self) -> None:
-        """Start a read on the local replica."""
-        shard = self._shard
+        """Respond at once if the request confirms the leadership, and otherwise start a round."""
+        shard = self._request.shard
         me = self.services.forwarder.me
         replica = self.services.driver.replicas.get(shard)
         if replica is None:
             raise StaleShardMap(f"{me} has no replica of shard {shard}", shard=shard)
         if not replica.is_leader:
             raise NotLeader(f"shard {shard}: {me} is not the leader", shard=shard, leader="")
-        self.get_read_index(replica, me)
+        index = leader.read_index_for(replica.raft, self._follower, self._request.term)
+        # Invariant 2: an entry that this replica has applied is on its own disk.
+        if index is not None and index <= replica.applied:
+            self.on_result(replica, index)
+        else:
+            self.get_read_index(replica, me)
 
     def on_result(self, replica: Replica, result: Any) -> None:
         """Respond with the index."""

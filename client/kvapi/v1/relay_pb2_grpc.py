@@ -51,6 +51,7 @@ class RelayServicer(object):
 
         The caller sends no calls until an empty request has been answered, so a stream that fails earlier has had
         no effect. The peer ends a stream with OK only after it has sent the result of every call that it started.
+        The caller ends a stream by cancelling it, and never by closing its own side.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

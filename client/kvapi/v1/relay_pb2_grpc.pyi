@@ -42,6 +42,7 @@ class RelayStub:
 
     The caller sends no calls until an empty request has been answered, so a stream that fails earlier has had
     no effect. The peer ends a stream with OK only after it has sent the result of every call that it started.
+    The caller ends a stream by cancelling it, and never by closing its own side.
     """
 
 @_typing.type_check_only
@@ -54,6 +55,7 @@ class RelayAsyncStub(RelayStub):
 
     The caller sends no calls until an empty request has been answered, so a stream that fails earlier has had
     no effect. The peer ends a stream with OK only after it has sent the result of every call that it started.
+    The caller ends a stream by cancelling it, and never by closing its own side.
     """
 
 class RelayServicer(metaclass=_abc_1.ABCMeta):
@@ -69,6 +71,7 @@ class RelayServicer(metaclass=_abc_1.ABCMeta):
 
         The caller sends no calls until an empty request has been answered, so a stream that fails earlier has had
         no effect. The peer ends a stream with OK only after it has sent the result of every call that it started.
+        The caller ends a stream by cancelling it, and never by closing its own side.
         """
 
 def add_RelayServicer_to_server(servicer: RelayServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -141,12 +141,14 @@ class InstallSnapshotResponse(_message.Message):
     def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., shard: _Optional[int] = ..., term: _Optional[int] = ..., success: bool = ..., last_index: _Optional[int] = ...) -> None: ...
 
 class ReadIndexRequest(_message.Message):
-    __slots__ = ("message", "shard")
+    __slots__ = ("message", "shard", "term")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     SHARD_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     shard: int
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., shard: _Optional[int] = ...) -> None: ...
+    term: int
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., shard: _Optional[int] = ..., term: _Optional[int] = ...) -> None: ...
 
 class ReadIndexResponse(_message.Message):
     __slots__ = ("message", "index", "term")

@@ -340,6 +340,23 @@ def on_read(r: Raft, token: object, now: Seconds) -> None:
         r.round_wanted = True
 
 
+def read_index_for(r: Raft, follower: NodeName, term: Term) -> Index | None:
+    """Return the read index for a follower if its own request confirms the leadership, or else None.
+
+    The follower was in `term` after its reads had arrived, and this node still leads that term. If the two
+    form a majority, no later term had a leader when the reads arrived. That is all that a round proves
+    (invariant 3).
+
+    A follower that has not been sent the commit index needs a round anyway, because the round carries it.
+    """
+    progress = r.progress.get(follower)
+    if term != r.term or progress is None or not has_committed_in_term(r):
+        return None
+    if not r.configuration.has_won({r.me: True, follower: True}):
+        return None
+    return None if progress.match < r.commit or progress.lacks_commit(r.commit) else r.commit
+
+
 def _is_only_voter(r: Raft) -> bool:
     return len(r.voters) == 1 and r.voters[0] == r.me
 

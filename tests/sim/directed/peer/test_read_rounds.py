@@ -105,3 +105,15 @@ async def test_read_rounds_do_not_displace_the_heartbeats_for_failure_detection(
     await asyncio.gather(keep_reading(), keep_reading())
     full = [peer for peer, request in sent if isinstance(request, HeartbeatRequest) and request.progress]
     assert min(full.count("n2"), full.count("n3")) >= 5
+
+
+@on_simulated_cluster(shards=1)
+async def test_request_of_a_follower_confirms_the_leader_without_a_round(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await make_n2_nearest(cluster)
+    sent = record_requests(cluster, monkeypatch)
+    for _ in range(10):
+        await time_read(cluster, "n2")
+    rounds = {request.round for _, request in sent if isinstance(request, HeartbeatRequest)}
+    assert len(rounds) <= 1

@@ -178,3 +178,42 @@ def test_lease_is_held_again_after_a_transfer_that_sent_no_timeout_now() -> None
     raft.ack("b", 2, sent_at=111.2, now=111.3)
     raft.on_time(111.3)
     assert leader.holds_lease(raft.core, 111.3)
+
+
+def with_commit_at_b(voters: str = "abc") -> DrivenRaft:
+    """Return a leader whose followers all have its first entry, and that has sent "b" the commit index."""
+    raft = new_leader(voters=voters)
+    raft.write()
+    for peer in voters[1:]:
+        next_append(raft, peer)
+        raft.result(peer, 1)
+    raft.progress["b"].heartbeat_commit = 1
+    return raft
+
+
+def test_request_of_a_follower_in_the_same_term_confirms_the_leader() -> None:
+    raft = with_commit_at_b()
+    assert leader.read_index_for(raft.core, "b", raft.term) == 1
+
+
+def test_request_of_a_follower_in_another_term_confirms_nothing() -> None:
+    """A follower in a later term may have elected a leader that has committed more (invariant 3)."""
+    raft = with_commit_at_b()
+    assert leader.read_index_for(raft.core, "b", raft.term + 1) is None
+    assert leader.read_index_for(raft.core, "b", 0) is None
+
+
+def test_request_of_one_follower_among_five_voters_confirms_nothing() -> None:
+    raft = with_commit_at_b("abcde")
+    assert leader.read_index_for(raft.core, "b", raft.term) is None
+
+
+def test_request_of_a_follower_confirms_nothing_before_the_first_commit_of_the_term() -> None:
+    raft = new_leader((1, 1), term=1, commit=1)
+    raft.progress["b"].match = raft.progress["b"].heartbeat_commit = 1
+    assert leader.read_index_for(raft.core, "b", raft.term) is None
+
+
+def test_follower_without_the_commit_index_gets_it_through_a_round() -> None:
+    raft = with_commit_at_b()
+    assert leader.read_index_for(raft.core, "c", raft.term) is None
