@@ -148,24 +148,24 @@ async def test_forwarded_transaction_is_one_trace_across_all_its_nodes(cluster: 
     async with harness.connect_node(cluster.node(entry).address) as node:
         await node.kv.Txn(txn, timeout=30, metadata=(("traceparent", f"00-{trace_id}-{PARENT}-01"),))
 
+    def steps(root: Node, name: str) -> set[str]:
+        """Return the nodes that have run a step. Its span is a child of the stage with the same name."""
+        stages = [node for node in root.walk() if node.span.name == name]
+        return {
+            child.span.instance for stage in stages for child in stage.children if child.span.name == name
+        }
+
     def complete_root() -> Node | None:
         spans = [span for span in spans_of(cluster) if span.trace_id == trace_id]
         roots = build(spans).roots if spans else []
-        prepared = {span.instance for span in spans if span.name == "kvapi.v1.TwoPhaseCommit/Prepare"}
-        is_decided = any(span.name == "kvapi.v1.TwoPhaseCommit/Decide" for span in spans)
-        return roots[0] if len(roots) == 1 and is_decided and prepared == set(others) else None
+        is_complete = len(roots) == 1 and steps(roots[0], "prepare") == set(others)
+        return roots[0] if is_complete and steps(roots[0], "decide") else None
 
     root = await asyncio.to_thread(harness.until, complete_root, what="a whole trace of a transaction")
     assert (root.span.instance, root.span.parent_id) == (entry, PARENT)
     coordinator = descendants(descendants(root)["forward"])["kvapi.v1.KV/Txn"]
     assert coordinator.span.instance in others
-    stages = {child.span.name: child for child in coordinator.children}
-    assert {
-        child.span.instance
-        for child in stages["prepare"].walk()
-        if child.span.name == "kvapi.v1.TwoPhaseCommit/Prepare"
-    } == set(others)
-    assert "kvapi.v1.TwoPhaseCommit/Decide" in descendants(stages["decide"])
+    assert steps(coordinator, "decide") == {coordinator.span.instance}
 
 
 async def test_eventual_write_is_linked_to_its_later_convergence_on_every_node(cluster: Playground) -> None:
