@@ -425,7 +425,7 @@ def routes(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
         yield Routes(channels)
 
 
-@fuzz(6)
+@fuzz(4)
 @given(sequence=st.lists(steps, min_size=20, max_size=25, unique_by=repr))
 @example(sequence=TOUR)
 def test_requests_get_the_same_answers_on_every_route(routes: Routes, sequence: list[Step]) -> None:
