@@ -105,7 +105,8 @@ class _Request:
         self._runner = runner
         self._name = name
         self._parent = parent
-        self._span = None if parent is None else child_of(parent)
+        # A request without a name has no span of its own, so the shard's span is a child of `parent`.
+        self._span = child_of(parent) if parent is not None and name else parent
         self._began = runner.timeline.now()
         self.call: LeaderCall = runner.owner.leaders.call(
             ask.shard, ask.request, until, self._on_answer, self._span
