@@ -318,7 +318,8 @@ async def relay_of(secure: SecureCluster, who: str) -> AsyncIterator[RelayStream
         stubs = harness.NodeStubs(channel, None, cluster_pb2_grpc.ClusterStub(channel))
         header = await peer_header(stubs, "n2", "n1")
     token = secure.who[who].token
-    async with async_channel("grpcio", address, (), replace(secure.who[who], token="")) as channel:
+    # If the node rejects the stream during a write, grpcio's client replaces the status with its own.
+    async with async_channel("kvwire", address, (), replace(secure.who[who], token="")) as channel:
         yield RelayStream(channel, header, [("authorization", f"Bearer {token}")] if token else [])
 
 

@@ -148,24 +148,26 @@ async def test_forwarded_transaction_is_one_trace_across_all_its_nodes(cluster: 
     async with harness.connect_node(cluster.node(entry).address) as node:
         await node.kv.Txn(txn, timeout=30, metadata=(("traceparent", f"00-{trace_id}-{PARENT}-01"),))
 
-    def steps(root: Node, name: str) -> set[str]:
-        """Return the nodes that have run a step. Its span is a child of the stage with the same name."""
-        stages = [node for node in root.walk() if node.span.name == name]
+    def complete_root() -> Node | None:
+        """Return the root once the last step has arrived and every span has found its parent."""
+        spans = [span for span in spans_of(cluster) if span.trace_id == trace_id]
+        roots = build(spans).roots if any(span.name == "resolve" for span in spans) else []
+        return roots[0] if len(roots) == 1 and roots[0].span.instance == entry else None
+
+    def nodes_that_ran(step: str, parent: Node) -> set[str]:
+        """Return the nodes that have a span of this name with a stage `apply`."""
+        named = [node for node in parent.walk() if node.span.name == step]
         return {
-            child.span.instance for stage in stages for child in stage.children if child.span.name == name
+            child.span.instance for node in named for child in node.children if child.span.name == "apply"
         }
 
-    def complete_root() -> Node | None:
-        spans = [span for span in spans_of(cluster) if span.trace_id == trace_id]
-        roots = build(spans).roots if spans else []
-        is_complete = len(roots) == 1 and steps(roots[0], "prepare") == set(others)
-        return roots[0] if is_complete and steps(roots[0], "decide") else None
-
     root = await asyncio.to_thread(harness.until, complete_root, what="a whole trace of a transaction")
-    assert (root.span.instance, root.span.parent_id) == (entry, PARENT)
-    coordinator = descendants(descendants(root)["forward"])["kvapi.v1.KV/Txn"]
-    assert coordinator.span.instance in others
-    assert steps(coordinator, "decide") == {coordinator.span.instance}
+    assert root.span.parent_id == PARENT
+    (forward,) = (child for child in root.children if child.span.name == "forward")
+    coordinator = descendants(forward)["kvapi.v1.KV/Txn"]
+    assert nodes_that_ran("prepare", coordinator) == set(others)
+    assert nodes_that_ran("decide", coordinator) == {coordinator.span.instance}
+    assert nodes_that_ran("resolve", coordinator) == set(others) - {coordinator.span.instance}
 
 
 async def test_eventual_write_is_linked_to_its_later_convergence_on_every_node(cluster: Playground) -> None:
