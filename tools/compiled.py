@@ -29,6 +29,11 @@ OPT_LEVEL = "KVNODE_OPT_LEVEL"
 """The environment variable for the C compiler's optimization level, which defaults to 2."""
 
 CLIENT = (
+    "kvclient/_backend/null_mutex.py",
+    "kvclient/_batcher.py",
+    "kvclient/_concurrency_limit.py",
+    "kvclient/_health.py",
+    "kvclient/_routing.py",
     "kvcommon/hashing.py",
     "kvcommon/histogram.py",
     "kvwire/client/connection.py",
@@ -210,6 +215,9 @@ def extensions(package: str) -> list[Any]:
         # The extra include directory works around findings/mypyc_group_in_a_package.sh.
         extension.include_dirs = [*extension.include_dirs, f"{BUILD}/{extension.name.split('.')[0]}"]
         extension.extra_compile_args = [*extension.extra_compile_args, "-fvisibility=hidden", "-fno-plt"]
+        if extension.name.startswith("kvclient."):
+            # This library calls kvcommon's, and mypyc defines the table for that in each of its C files.
+            extension.extra_compile_args.append("-fcommon")
     return modules
 
 
