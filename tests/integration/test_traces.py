@@ -149,23 +149,25 @@ async def test_forwarded_transaction_is_one_trace_across_all_its_nodes(cluster: 
         await node.kv.Txn(txn, timeout=30, metadata=(("traceparent", f"00-{trace_id}-{PARENT}-01"),))
 
     def complete_root() -> Node | None:
+        """Return the root once the last step has arrived and every span has found its parent."""
         spans = [span for span in spans_of(cluster) if span.trace_id == trace_id]
-        roots = build(spans).roots if spans else []
-        prepared = {span.instance for span in spans if span.name == "kvapi.v1.TwoPhaseCommit/Prepare"}
-        is_decided = any(span.name == "kvapi.v1.TwoPhaseCommit/Decide" for span in spans)
-        return roots[0] if len(roots) == 1 and is_decided and prepared == set(others) else None
+        roots = build(spans).roots if any(span.name == "resolve" for span in spans) else []
+        return roots[0] if len(roots) == 1 and roots[0].span.instance == entry else None
+
+    def nodes_that_ran(step: str, parent: Node) -> set[str]:
+        """Return the nodes that have a span of this name with a stage `apply`."""
+        named = [node for node in parent.walk() if node.span.name == step]
+        return {
+            child.span.instance for node in named for child in node.children if child.span.name == "apply"
+        }
 
     root = await asyncio.to_thread(harness.until, complete_root, what="a whole trace of a transaction")
-    assert (root.span.instance, root.span.parent_id) == (entry, PARENT)
-    coordinator = descendants(descendants(root)["forward"])["kvapi.v1.KV/Txn"]
-    assert coordinator.span.instance in others
-    stages = {child.span.name: child for child in coordinator.children}
-    assert {
-        child.span.instance
-        for child in stages["prepare"].walk()
-        if child.span.name == "kvapi.v1.TwoPhaseCommit/Prepare"
-    } == set(others)
-    assert "kvapi.v1.TwoPhaseCommit/Decide" in descendants(stages["decide"])
+    assert root.span.parent_id == PARENT
+    (forward,) = (child for child in root.children if child.span.name == "forward")
+    coordinator = descendants(forward)["kvapi.v1.KV/Txn"]
+    assert nodes_that_ran("prepare", coordinator) == set(others)
+    assert nodes_that_ran("decide", coordinator) == {coordinator.span.instance}
+    assert nodes_that_ran("resolve", coordinator) == set(others) - {coordinator.span.instance}
 
 
 async def test_eventual_write_is_linked_to_its_later_convergence_on_every_node(cluster: Playground) -> None:
