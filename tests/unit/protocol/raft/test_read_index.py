@@ -216,4 +216,5 @@ def test_request_of_a_follower_confirms_nothing_before_the_first_commit_of_the_t
 
 def test_follower_without_the_commit_index_gets_it_through_a_round() -> None:
     raft = with_commit_at_b()
+    raft.progress["c"].commit_sent = 0
     assert leader.read_index_for(raft.core, "c", raft.term) is None
