@@ -218,6 +218,9 @@ def log_to(world: World) -> None:
         world.note(group.name if group else "", f"{method}: {fields.get('event')} {text}")
         if isinstance(error, BaseException) and not isinstance(error, (DiskFailed, PowerCut)):
             world.note("", repr(error))
+            # An operation turns such an exception into INTERNAL, which a client would take for a failed call.
+            if fields.get("event") == "unexpected exception in a request":
+                world.violate("no request raises an unexpected exception", repr(error), error)
         raise structlog.DropEvent
 
     reset_loggers()
