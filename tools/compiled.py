@@ -216,7 +216,7 @@ def extensions(package: str) -> list[Any]:
         extension.include_dirs = [*extension.include_dirs, f"{BUILD}/{extension.name.split('.')[0]}"]
         extension.extra_compile_args = [*extension.extra_compile_args, "-fvisibility=hidden", "-fno-plt"]
         if extension.name.startswith("kvclient."):
-            # This library calls kvcommon's, and mypyc defines the table for that in each of its C files.
+            # This library calls kvcommon's, so it has to work around findings/mypyc_group_calls_group.sh.
             extension.extra_compile_args.append("-fcommon")
     return modules
 

@@ -197,7 +197,7 @@ class Rows:
     def __iter__(self) -> Rows:
         return self
 
-    def __next__(self) -> Any:  # With the result type `Row`, mypyc 2.4.1 generates invalid C.
+    def __next__(self) -> Any:  # The result is a `Row`. See findings/mypyc_next_returns_tuple.sh.
         try:
             items = self._items
             if items is None:
