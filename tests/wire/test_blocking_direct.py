@@ -4,20 +4,32 @@ from __future__ import annotations
 
 import asyncio
 import linecache
+import os
+import select
+import signal
+import socket
 import sys
 import threading
+import time
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-from types import FrameType
+from contextlib import contextmanager, suppress
+from types import FrameType, SimpleNamespace
 from typing import Any
 
 import grpc
 import pytest
 
 import kvwire
+from kvclient._backend import sync
+from kvclient._backend.channels import ChannelClosed
+from kvcommon.credentials import NO_CREDENTIALS
 from kvwire.client import direct
+from kvwire.client.connection import ClientConnection
 from kvwire.client.loop_thread import LoopThread
+from kvwire.client.subchannel import ClientProtocol
+from kvwire.core import frames
+from kvwire.core.callbacks import noop
 from tests.support.harness import until
 from tests.wire.certificates import SERVER_NAME, Authority, authority
 from tests.wire.clock import GUARD_S_REAL
@@ -100,10 +112,10 @@ def server(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> I
 
 
 @contextmanager
-def stalled(channel: kvwire.BlockingChannel) -> Iterator[None]:
-    """Block the channel's thread, so that only direct calls can complete."""
+def stalled(owner: kvwire.BlockingChannel | Server) -> Iterator[None]:
+    """Block the thread of a server or a channel. On such a channel, only direct calls can complete."""
     resume = threading.Event()
-    channel.thread.call_soon(resume.wait)
+    owner.thread.call_soon(resume.wait)
     try:
         yield
     finally:
@@ -178,6 +190,208 @@ def test_keepalive_drops_all_connections_to_a_silent_server(server: Server, time
     finally:
         server.thread.call_soon(listening.close)
         server.run(nat.close())
+
+
+def fill_pool(channel: kvwire.BlockingChannel, size: int) -> None:
+    """Make the channel's thread hand over connections until `size` are idle."""
+    idle = channel.shared.pool._idle
+    held = [idle.pop()]
+    while len(held) < size:
+        channel.unary_unary("/t.T/Echo")(b"", GUARD_S_REAL)
+        held.append(idle.pop())
+    idle.extend(held)
+
+
+def on_wait(channel: kvwire.BlockingChannel, handler: Callable[[], None]) -> None:
+    """Run `handler` once, as a signal would, when the next direct call starts to wait for its response."""
+    (connection,) = channel.shared.pool._idle
+    real = connection._poll
+
+    def poll(timeout_ms: float) -> Any:
+        if timeout_ms:
+            connection._poll = real
+            handler()
+        return real.poll(timeout_ms)
+
+    stand_in: Any = SimpleNamespace(poll=poll, modify=real.modify)
+    connection._poll = stand_in
+
+
+def raise_value_error(*_: object, **__: object) -> None:
+    raise ValueError("from a signal handler")
+
+
+def test_sdk_does_not_mistake_a_value_error_for_a_closed_channel(server: Server) -> None:
+    """The request has been sent, and `ChannelClosed` would report a definite failure."""
+    with server.connect() as channel:
+        on_wait(channel, raise_value_error)
+        with pytest.raises(ValueError, match="signal handler"):
+            sync.invoke(channel.unary_unary("/t.T/Echo"), b"", GUARD_S_REAL, None)
+    with pytest.raises(ValueError, match="signal handler"):
+        sync.Background().call(SimpleNamespace(future=raise_value_error), b"", None, None, lambda *_: None)
+
+
+def test_stream_does_not_mistake_a_value_error_for_a_closed_channel(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with server.connect() as channel:
+        stream = channel.stream_stream("/t.T/Wait")(iter([b""]))
+        assert server.began.wait(GUARD_S_REAL)
+
+        def submit(coroutine: Coroutine[Any, Any, Any]) -> None:
+            coroutine.close()
+            raise_value_error()
+
+        monkeypatch.setattr(channel.thread, "submit", submit)
+        for step in (stream.__next__, stream.cancel):
+            with pytest.raises(ValueError, match="signal handler"):
+                step()
+
+
+@pytest.mark.parametrize("transport", ["kvwire", "grpcio"])
+def test_sdk_recognizes_a_closed_channel(transport: str) -> None:
+    channel = sync.open_channel("127.0.0.1:1", transport, NO_CREDENTIALS)
+    method = channel.unary_unary("/t.T/Echo", request_serializer=bytes, response_deserializer=bytes)
+    channel.close()
+    with pytest.raises(ChannelClosed) as caught:
+        sync.invoke(method, b"", GUARD_S_REAL, None)
+    errors: list[Any] = [caught.value]
+    sync.Background().call(method, b"", GUARD_S_REAL, None, lambda _, error: errors.append(error))
+    assert [error.sent for error in errors] == [False, False]
+
+
+@pytest.mark.parametrize("first", ["direct", "future"])
+def test_host_reboot_fails_only_one_call(server: Server, first: str) -> None:
+    """The host has forgotten all connections, and drops each one only when the client sends on it."""
+
+    async def reboot() -> None:
+        for protocol in server.server._protocols:
+            protocol._receive = lambda *_, lost=protocol: lost.abort("unknown connection")  # type: ignore[misc]
+
+    with server.connect() as channel:
+        echo = channel.unary_unary("/t.T/Echo")
+        fill_pool(channel, 3)
+        echo.future(b"").result()
+        server.run(reboot())
+        call = echo if first == "direct" else lambda *arguments: echo.future(*arguments).result()
+        assert code_of(lambda: call(b"", GUARD_S_REAL)) is grpc.StatusCode.UNAVAILABLE
+        assert echo(b"x", GUARD_S_REAL) == b"x"
+
+
+@pytest.fixture
+def sigpipes() -> Iterator[list[int]]:
+    """Record the signals that would end a program that has restored the default action of SIGPIPE."""
+    received: list[int] = []
+    before = signal.signal(signal.SIGPIPE, lambda number, _: received.append(number))
+    yield received
+    signal.signal(signal.SIGPIPE, before)
+
+
+def test_direct_call_on_a_dead_socket_raises_no_sigpipe(server: Server, sigpipes: list[int]) -> None:
+    with server.connect() as channel, stalled(server):
+        channel.shared.pool._idle[0]._socket.shutdown(socket.SHUT_WR)
+        echo = channel.unary_unary("/t.T/Echo")
+        assert code_of(lambda: echo(b"", GUARD_S_REAL)) is grpc.StatusCode.UNAVAILABLE
+    assert not sigpipes
+
+
+def test_channel_thread_raises_no_sigpipe(server: Server, sigpipes: list[int]) -> None:
+    async def send() -> None:
+        near, far = socket.socketpair()
+        far.close()
+        with near, pytest.raises(BrokenPipeError):
+            near.send(b"x")
+
+    with server.connect() as channel:
+        channel.thread.submit(send()).result(GUARD_S_REAL)
+    assert not sigpipes
+
+
+def test_keepalive_waits_for_a_slow_upload(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The link carries 10 kB in each simulated second. The peer is silent, so the call fails afterwards."""
+    now = time.monotonic()
+    carried = 0
+    near, far = socket.socketpair()
+    near.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2_048)
+    near.setblocking(False)
+    far.setblocking(False)
+
+    def poll(timeout_ms: float) -> Any:
+        nonlocal now, carried
+        now += 0.1
+        with suppress(BlockingIOError):
+            carried += len(far.recv(1_000))
+        return [(near.fileno(), select.POLLOUT)]
+
+    link: Any = SimpleNamespace(poll=poll, modify=lambda *_: None)
+    keepalive = (("grpc.keepalive_time_ms", 500), ("grpc.keepalive_timeout_ms", 1_500))
+    with server.connect(*keepalive) as channel, far:
+        (connection,) = channel.shared.pool._idle
+        connection._socket.close()
+        connection._socket = near
+        connection._poll = link
+        monkeypatch.setattr(direct, "time", SimpleNamespace(monotonic=lambda: now))
+        with pytest.raises(grpc.RpcError, match="keepalive"):
+            channel.unary_unary("/t.T/Echo")(bytes(60_000))
+        assert carried > 60_000
+
+
+async def test_keepalive_of_the_event_loop_waits_while_the_write_buffer_drains() -> None:
+    loop = asyncio.get_running_loop()
+    protocol = ClientProtocol(loop, ClientConnection(8_192, noop), noop, noop)
+    protocol.keepalive._pinged_at = loop.time() - 100
+    protocol.resume_writing()
+    now = loop.time()
+    assert all(protocol.keepalive.check(now + late, 1, 10) for late in (0, 1))
+    assert not all(protocol.keepalive.check(now + late, 1, 10) for late in (11, 12))
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("child_raises", [True, False], ids=["child raises", "child returns"])
+def test_child_of_a_signal_handler_leaves_the_connection_alone(server: Server, child_raises: bool) -> None:
+    parent = os.getpid()
+
+    def fork() -> None:
+        if child := os.fork():
+            os.waitpid(child, 0)
+        elif child_raises:
+            raise SystemExit
+
+    with server.connect() as channel:
+        echo = channel.unary_unary("/t.T/Echo")
+        on_wait(channel, fork)
+        try:
+            assert echo(b"x", GUARD_S_REAL) == b"x"
+        finally:
+            if os.getpid() != parent:
+                os._exit(0)
+        with stalled(channel):
+            assert echo(b"y", GUARD_S_REAL) == b"y"
+
+
+def test_too_many_pings_on_several_connections_doubles_the_interval_once(server: Server) -> None:
+    async def complain() -> None:
+        for protocol in list(server.server._protocols):
+            protocol.connection.fail(frames.ENHANCE_YOUR_CALM, "too_many_pings", "pings")
+
+    with server.connect(("grpc.keepalive_time_ms", 100_000)) as channel:
+        echo = channel.unary_unary("/t.T/Echo")
+        fill_pool(channel, 3)
+        echo.future(b"").result()
+        server.run(complain())
+        idle = channel.shared.pool._idle
+        until(lambda: len(select.select([each._socket for each in idle], [], [], 0)[0]) == 3)
+        until(lambda: channel.shared.channel.get_state() is grpc.ChannelConnectivity.IDLE)
+        echo(b"", GUARD_S_REAL)
+        assert [each.keepalive_interval for each in idle] == [200]
+
+
+def test_metadata_iterator_survives_the_fallback_to_the_channel_thread(server: Server) -> None:
+    with server.connect() as channel:
+        channel.shared.pool._idle[0].shut_down()
+        with pytest.raises(grpc.aio.AioRpcError) as caught:
+            channel.unary_unary("/t.T/Refuse")(b"", GUARD_S_REAL, iter([("why", "because")]))
+        assert list(caught.value.trailing_metadata()) == [("why", "because")]
 
 
 def interrupted_at(line: int, call: Callable[[], Any]) -> bool:

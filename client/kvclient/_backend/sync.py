@@ -213,7 +213,9 @@ class Background:
         """Start an RPC. `on_done(response, error)` is called exactly once, usually on a transport thread."""
         try:
             future = method.future(request, timeout=timeout, metadata=metadata)
-        except ValueError:
+        except ValueError as error:
+            if not _is_closed_channel(error):
+                raise
             on_done(None, ChannelClosed(sent=False))
             return
         future.add_done_callback(lambda done: on_done(*_result_of(done)))
@@ -265,8 +267,18 @@ def invoke(method: Any, request: Any, timeout: float | None, metadata: Metadata 
     """Make one RPC. Raise `grpc.RpcError` or `ChannelClosed` if it fails."""
     try:
         return method(request, timeout=timeout, metadata=metadata)
-    except ValueError:
+    except ValueError as error:
+        if not _is_closed_channel(error):
+            raise
         raise ChannelClosed(sent=False) from None
+
+
+def _is_closed_channel(error: ValueError) -> bool:
+    """Return True if a transport has refused to start an RPC. grpcio has no exception class for that.
+
+    Any other `ValueError` may come from a signal handler, after the request was sent.
+    """
+    return str(error).startswith("Cannot invoke RPC")
 
 
 def run_body(body: Callable[[Any], Any], transaction: Any) -> Any:

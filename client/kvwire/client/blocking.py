@@ -29,9 +29,8 @@ import grpc.aio
 
 from kvwire.client.call import NO_RESPONSE, decoding_failed, rpc_error
 from kvwire.client.channel import Channel, Target
-from kvwire.client.connection import ClientConnection
 from kvwire.client.direct import IDLE_CHECK_S, DirectCall, DirectConnection, DirectPool
-from kvwire.client.loop_thread import LoopThread, is_gevent_active
+from kvwire.client.loop_thread import LoopThread, Stopped, is_gevent_active
 from kvwire.client.stream import Status
 from kvwire.core.codes import OK, UNIMPLEMENTED
 from kvwire.core.compression import IDENTITY
@@ -51,7 +50,8 @@ class _Shared:
 
     def __init__(self, channel: Channel) -> None:
         self.channel = channel
-        self.pool = DirectPool(self._on_lost)
+        self.pool = DirectPool(self._on_ended)
+        channel.on_connection_lost = self.pool.close_idle
         # Under gevent the channel's thread is a greenlet, so a direct call would save no switch of threads.
         self._allows_direct = (
             hasattr(select, "poll") and not is_gevent_active() and channel.default_encoding == IDENTITY
@@ -72,9 +72,11 @@ class _Shared:
         )
         self.pool.check_idle()
 
-    def _on_lost(self, connection: ClientConnection) -> None:
-        with contextlib.suppress(ValueError):
-            self.thread.call_soon(self.channel.on_detached_lost, connection)
+    def _on_ended(self, direct: DirectConnection) -> None:
+        with contextlib.suppress(Stopped):
+            self.thread.call_soon(
+                self.channel.on_detached_ended, direct.connection, direct.keepalive_interval
+            )
 
     async def _close(self) -> None:
         self.pool.close()
@@ -138,6 +140,7 @@ class UnaryMethod:
         deadline = None if timeout is None else time.monotonic() + timeout
         if shared.pool.has_idle and not options and shared.thread.is_serving():
             data = self._method.serialized(request)
+            metadata = metadata and tuple(metadata)  # The fallback below would find an iterator exhausted.
             call = DirectCall(math.inf if deadline is None else deadline)
             if (
                 len(data) <= self._size_max
@@ -221,7 +224,7 @@ class CallFuture:
     def cancel(self) -> None:
         """Cancel the call unless it has ended."""
         if self._outcome is None:
-            with contextlib.suppress(ValueError):
+            with contextlib.suppress(Stopped):
                 self._channel.thread.call_soon(self._cancel)
 
     def start(self, method: Any, request: Any, options: dict[str, Any]) -> None:
@@ -301,14 +304,16 @@ class ResponseStream:
 
     def cancel(self) -> None:
         """Cancel the call unless it has ended."""
-        with contextlib.suppress(ValueError):
+        with contextlib.suppress(Stopped):
             self._channel.thread.submit(self._cancel())
 
     async def _cancel(self) -> None:
         (await asyncio.wrap_future(self._call)).cancel()
 
     def _send_all(self, requests: Iterator[Any]) -> None:
-        # If the call has ended, its reader gets the reason.
+        # If the call has not started or has ended, its reader gets the reason.
+        if self._call.exception() is not None:
+            return
         with contextlib.suppress(
             grpc.RpcError, asyncio.InvalidStateError, concurrent.futures.InvalidStateError
         ):
@@ -319,6 +324,6 @@ class ResponseStream:
     def _run(self, step: Callable[[Any], Coroutine[Any, Any, Any]]) -> Any:
         try:
             return self._channel.thread.submit(step(self._call.result())).result()
-        except (ValueError, concurrent.futures.CancelledError, asyncio.CancelledError):
+        except (Stopped, concurrent.futures.CancelledError, asyncio.CancelledError):
             details = "the call was cancelled, or its channel was closed"
             raise _error(grpc.StatusCode.CANCELLED, details) from None

@@ -18,6 +18,7 @@ from kvwire.client.connection import ClientConnection
 from kvwire.client.stream import Status
 from kvwire.client.subchannel import IDLE, SHUTDOWN, TRANSIENT_FAILURE, Detached, Subchannel
 from kvwire.core import addresses
+from kvwire.core.callbacks import noop
 from kvwire.core.codes import UNAVAILABLE
 from kvwire.core.compression import ACCEPTED, IDENTITY, encoding_of
 from kvwire.core.credentials import ChannelCredentials
@@ -139,6 +140,8 @@ class Channel(grpc.aio.Channel):
         self._subchannel: Subchannel | None = None
         self.loop: asyncio.AbstractEventLoop
         """The channel's event loop, which is set on first use."""
+        self.on_connection_lost: Callable[[], None] = noop
+        """Called when a connection ends without GOAWAY, before its calls fail. Set it before first use."""
         self._closed = False
         self._closing: asyncio.Task[None] | None = None
 
@@ -177,6 +180,7 @@ class Channel(grpc.aio.Channel):
                 self.options,
                 self._start_waiting,
                 self._fail_waiting,
+                self.on_connection_lost,
             )
         return self._subchannel
 
@@ -203,9 +207,9 @@ class Channel(grpc.aio.Channel):
         """Release the channel's connection if it is ready and no call needs it. Otherwise return None."""
         return None if self._subchannel is None or self._waiting else self._subchannel.detach()
 
-    def on_detached_lost(self, connection: ClientConnection) -> None:
+    def on_detached_ended(self, connection: ClientConnection, keepalive_interval: float) -> None:
         """Learn from the end of a connection that `detach` has returned."""
-        self._open().on_detached_lost(connection)
+        self._open().on_detached_ended(connection, keepalive_interval)
 
     def _start_waiting(self) -> None:
         waiting = self._waiting

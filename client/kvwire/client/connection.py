@@ -24,6 +24,8 @@ class ClientConnection(Connection["ClientStream"]):
         """Create a connection. `on_change` is called when its ability to open streams may have changed."""
         self._next_id = 1
         self._on_change = on_change
+        self.on_lost: Callable[[], None] = noop
+        """Called when the connection ends without GOAWAY, before its calls fail."""
         self.is_going_away = False
         """True if no new streams may be opened, after GOAWAY or when the stream ids are used up."""
         self.goaway_reason = ""
@@ -98,16 +100,20 @@ class ClientConnection(Connection["ClientStream"]):
 
     def terminate(self, reason: str) -> None:
         """Close the connection, adding the server's GOAWAY message to the reason."""
+        if self.closed is None and not self.is_going_away:
+            self.on_lost()
         super().terminate(f"{reason} ({self.goaway_reason})" if self.goaway_reason else reason)
 
     def detach(self) -> None:
         """Drop the callbacks into the event loop, because another thread takes over the connection."""
         self._on_change = noop
+        self.on_lost = noop
         self.on_output_ready = noop
         self.on_output_full = noop
         self.scheduler.on_yield = None
 
     def release(self) -> None:
-        """Also drop the callback that refers to the subchannel."""
+        """Also drop the callbacks that refer to the channel."""
         super().release()
         self._on_change = noop
+        self.on_lost = noop

@@ -9,12 +9,14 @@ Invariants:
 - A connection returns to the pool only as the last step of a call. If a signal handler raises at any earlier
   point, the connection is closed, so its broken state affects no other call.
 - An exception from a signal handler reaches the caller unchanged.
+- If a signal handler forks during a call, the child does not read, write or shut down the socket.
 """
 
 from __future__ import annotations
 
 import contextlib
 import math
+import os
 import select
 import socket
 import ssl
@@ -42,6 +44,8 @@ CATCH_UP_READS_MAX = 16
 """The number of reads between two calls. It keeps a server that never stops sending from holding a thread."""
 POLL_S_MAX = 3_600.0
 """The longest single wait. The timeout of `poll` must fit into 32 bits as milliseconds."""
+SEND_FLAGS = getattr(socket, "MSG_NOSIGNAL", 0)
+"""Prevents SIGPIPE, which ends a program that has restored the signal's default action."""
 
 
 class DirectCall:
@@ -93,9 +97,10 @@ class DirectConnection(ReadBuffer):
 
     def __init__(self, detached: Detached, options: Options) -> None:
         self._socket = detached.socket
+        self._pid = os.getpid()
         self._tls = detached.tls
         self._keepalive = detached.keepalive
-        self._keepalive_interval = detached.keepalive_interval
+        self.keepalive_interval = detached.keepalive_interval
         self._options = options
         self.connection: ClientConnection = detached.connection
         self._unsent: deque[bytes | memoryview] = deque()
@@ -124,7 +129,7 @@ class DirectConnection(ReadBuffer):
         stream.send_request(block, request, 0)
         self._write()
         now = time.monotonic()
-        check_at = now + self._keepalive_interval
+        check_at = now + self.keepalive_interval
         while call.status is None:
             self._exchange(min(call.deadline, check_at, now + POLL_S_MAX) - now)
             if call.status is None:
@@ -157,13 +162,16 @@ class DirectConnection(ReadBuffer):
 
     def close(self) -> None:
         """Close the socket. The server then cancels the call in flight, if there is one."""
-        with self._closing:
-            # A forked child may hold a copy of the descriptor, which would keep the connection open.
-            try:
-                self._socket.shutdown(socket.SHUT_RDWR)
-            except OSError as error:
-                _raise_if_from_signal_handler(error)
+        if self._pid != os.getpid():
             self._socket.close()
+        else:
+            with self._closing:
+                # A forked child may hold a copy of the descriptor, which would keep the connection open.
+                try:
+                    self._socket.shutdown(socket.SHUT_RDWR)
+                except OSError as error:
+                    _raise_if_from_signal_handler(error)
+                self._socket.close()
         self.connection.release()
 
     def data_received(self, data: bytes) -> None:
@@ -182,7 +190,7 @@ class DirectConnection(ReadBuffer):
 
     def _keep_alive(self, now: float) -> float:
         """Ping a silent server, or abort the connection. Return the seconds until the next check."""
-        after = self._keepalive.check(now, self._keepalive_interval, self._options.keepalive_timeout)
+        after = self._keepalive.check(now, self.keepalive_interval, self._options.keepalive_timeout)
         if after is None:
             self.connection.terminate(KEEPALIVE_TIMED_OUT)
             return math.inf
@@ -197,7 +205,7 @@ class DirectConnection(ReadBuffer):
             self._poll.modify(self._socket, select.POLLIN)
         else:
             is_ready = self._poll.poll(max(0.0, timeout) * 1e3)
-        if not is_ready:
+        if not self._may_use_socket() or not is_ready:
             return False
         size = 0
         try:
@@ -216,14 +224,19 @@ class DirectConnection(ReadBuffer):
 
     def _write(self) -> None:
         """Write as much of the connection's output as the socket takes."""
+        if not self._may_use_socket():
+            return
         unsent = self._unsent
+        was_full = bool(unsent)
         parts = self.connection.take_parts()
         try:
             if parts:
                 data = parts[0] if len(parts) == 1 else b"".join(parts)
                 unsent.append(data if self._tls is None else self._tls.encrypt(data))
             while unsent:
-                size = self._socket.send(unsent[0])
+                size = self._socket.send(unsent[0], SEND_FLAGS)
+                if was_full:  # A socket with free space takes bytes even if the peer is dead.
+                    self._keepalive.on_drained(time.monotonic())
                 if size < len(unsent[0]):
                     unsent[0] = memoryview(unsent[0])[size:]
                     return
@@ -232,6 +245,12 @@ class DirectConnection(ReadBuffer):
             pass
         except OSError as error:
             self._on_error(error)
+
+    def _may_use_socket(self) -> bool:
+        """Return False if the connection has ended, as it does in a forked child."""
+        if self._pid != os.getpid():
+            self.connection.terminate("the connection belongs to the parent process")
+        return self.connection.closed is None
 
     def _on_error(self, error: OSError) -> None:
         _raise_if_from_signal_handler(error)
@@ -248,11 +267,11 @@ class DirectPool:
     """The direct connections of one channel. Its lists change only by atomic operations, so it has no lock.
 
     Args:
-        on_lost: Called with each connection that the server has closed or has stopped responding on.
+        on_ended: Called with each connection that has received GOAWAY or has been lost.
     """
 
-    def __init__(self, on_lost: Callable[[ClientConnection], None]) -> None:
-        self._on_lost = on_lost
+    def __init__(self, on_ended: Callable[[DirectConnection], None]) -> None:
+        self._on_ended = on_ended
         self._idle: deque[DirectConnection] = deque()
         """The connections that no thread has borrowed. The most recently used one is last."""
         self._all: list[weakref.ref[DirectConnection]] = []
@@ -294,15 +313,16 @@ class DirectPool:
         if direct.is_usable:
             self._idle.append(direct)
             if self._is_closed:
-                self._close_idle()
+                self.close_idle()
             return
         direct.close()
-        if direct.connection.closed == KEEPALIVE_TIMED_OUT:
-            # The other connections take the same route, and each would delay a retry by another timeout.
-            self._close_idle()
-        self._on_lost(direct.connection)
+        if direct.connection.closed is not None and not direct.connection.is_going_away:
+            # After a reboot of the host or a loss of NAT state, each other connection would fail one call.
+            self.close_idle()
+        self._on_ended(direct)
 
-    def _close_idle(self) -> None:
+    def close_idle(self) -> None:
+        """Close the connections that no thread has borrowed."""
         while (direct := self._borrow()) is not None:
             direct.close()
 
@@ -340,4 +360,4 @@ class DirectPool:
         for reference in self._all:
             if (direct := reference()) is not None:
                 direct.shut_down()
-        self._close_idle()
+        self.close_idle()

@@ -8,6 +8,7 @@ import concurrent.futures
 import contextlib
 import os
 import selectors
+import signal
 import socket
 import sys
 import threading
@@ -16,6 +17,13 @@ from typing import Any
 
 _running: set[LoopThread] = set()
 """Keeps a forked child from finalizing inherited loops, whose file descriptors may have been reused."""
+
+
+class Stopped(ValueError):
+    """The loop takes no more work. The base class and the message are those of a closed grpcio channel."""
+
+    def __str__(self) -> str:
+        return "Cannot invoke RPC on closed channel!"
 
 
 def is_gevent_active() -> bool:
@@ -93,13 +101,13 @@ class LoopThread:
         return not self._is_stopped and self._pid == os.getpid()
 
     def call_soon(self, callback: Callable[..., None], *arguments: Any) -> None:
-        """Schedule a callback on the loop. Raises `ValueError` after `stop`, and in a forked child."""
+        """Schedule a callback on the loop. Raises `Stopped` after `stop`, and in a forked child."""
         if self._pid == os.getpid():
             with self._mutex:
                 if not self._is_stopped:
                     self._loop.call_soon_threadsafe(callback, *arguments)
                     return
-        raise ValueError("Cannot invoke RPC on closed channel!")
+        raise Stopped
 
     def run_callback(self, callback: Callable[..., None], *arguments: Any) -> None:
         """Run a caller's callback from the loop.
@@ -114,18 +122,18 @@ class LoopThread:
     def submit(self, coroutine: Coroutine[Any, Any, Any]) -> concurrent.futures.Future[Any]:
         """Run a coroutine on the loop and return its future.
 
-        Raises `ValueError` after `stop`, and in a forked child.
+        Raises `Stopped` after `stop`, and in a forked child.
         """
         if self._pid == os.getpid():
             with self._mutex:
                 if not self._is_stopped:
                     return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
         coroutine.close()
-        raise ValueError("Cannot invoke RPC on closed channel!")
+        raise Stopped
 
     def stop(self) -> None:
         """Refuse new work, and let the loop end after the work that it has. Does not wait."""
-        with contextlib.suppress(ValueError):
+        with contextlib.suppress(Stopped):
             if self._pid == os.getpid():
                 with self._mutex:
                     self.call_soon(self._request_stop)
@@ -144,6 +152,9 @@ class LoopThread:
             self._stop_requested.set_result(None)
 
     def _run(self) -> None:
+        # asyncio sends without MSG_NOSIGNAL. A greenlet would change the mask of the application's thread.
+        if hasattr(signal, "pthread_sigmask") and not self._uses_gevent:
+            signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGPIPE})
         try:
             self._loop.run_until_complete(self._serve())
         finally:

@@ -28,7 +28,7 @@ from kvwire.client.read_buffer import ReadBuffer
 from kvwire.core.addresses import Address, resolve
 from kvwire.core.callbacks import noop
 from kvwire.core.credentials import ALPN, ChannelCredentials
-from kvwire.core.keepalive import KEEPALIVE_TIMED_OUT, Keepalive
+from kvwire.core.keepalive import Keepalive
 from kvwire.core.options import Options
 from kvwire.core.protocol import H2Protocol
 from kvwire.core.tls import Tls
@@ -74,8 +74,8 @@ class ClientProtocol(H2Protocol, ReadBuffer):
         super().__init__(loop, *arguments)
         self.settled: asyncio.Future[None] = loop.create_future()
         """Resolves when the server's first SETTINGS frame arrives."""
-        self.keepalive_was_throttled = False
-        """True once the keepalive interval has been doubled for this connection's "too_many_pings"."""
+        self.keepalive_interval = 0.0
+        """The subchannel's keepalive interval at the time when this connection became ready."""
         self._keepalive_timer: asyncio.TimerHandle | None = None
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -85,6 +85,11 @@ class ClientProtocol(H2Protocol, ReadBuffer):
         if not self.settled.done():
             self.settled.set_exception(self._handshake_error(error, transport))
             self.settled.exception()  # Mark it as retrieved: the attempt may have been cancelled.
+
+    def resume_writing(self) -> None:
+        """Also count the drained write buffer as a sign of life."""
+        self.keepalive.on_drained(self._loop.time())
+        super().resume_writing()
 
     def _handshake_error(self, error: Exception | None, transport: asyncio.Transport | None) -> OSError:
         # In TLS 1.3, the alert about a client's certificate arrives after the handshake.
@@ -96,7 +101,7 @@ class ClientProtocol(H2Protocol, ReadBuffer):
             return OSError(CLOSED_AFTER_HANDSHAKE)
         return ConnectionResetError(errno.ECONNRESET, "closed")
 
-    def detach(self, keepalive_interval: float) -> Detached | None:
+    def detach(self) -> Detached | None:
         """Take the connection off the event loop. Return None if it has calls or unfinished I/O."""
         connection = self.connection
         transport = self.transport
@@ -120,7 +125,7 @@ class ClientProtocol(H2Protocol, ReadBuffer):
         connection.detach()
         self._on_made = noop
         self._on_lost = noop
-        return Detached(duplicate, tls, connection, self.keepalive, keepalive_interval)
+        return Detached(duplicate, tls, connection, self.keepalive, self.keepalive_interval)
 
     def set_keepalive_timer(self, callback: Callable[[ClientProtocol], None], after: float) -> None:
         """Schedule `callback(self)` in `after` seconds, replacing any earlier timer."""
@@ -144,11 +149,12 @@ class Subchannel:
         options: Options,
         on_ready: Callable[[], None],
         on_failed: Callable[[str], None],
+        on_connection_lost: Callable[[], None],
     ) -> None:
         """Create an idle subchannel.
 
         `on_ready()` is called when queued calls may be able to start, and `on_failed(reason)` when a
-        connection attempt fails.
+        connection attempt fails. `on_connection_lost()` is called when a connection ends without GOAWAY.
         """
         self.state = IDLE
         self.failure_reason = ""
@@ -158,6 +164,7 @@ class Subchannel:
         self._options = options
         self._on_ready = on_ready
         self._on_failed = on_failed
+        self._on_connection_lost = on_connection_lost
         self._protocol: ClientProtocol | None = None
         self._protocols: dict[ClientProtocol, None] = {}
         self._attempt: asyncio.Task[None] | None = None
@@ -199,20 +206,24 @@ class Subchannel:
         protocol = self._protocol
         if protocol is None or self.connection is None:
             return None
-        detached = protocol.detach(self._keepalive_interval)
+        detached = protocol.detach()
         if detached is not None:
             del self._protocols[protocol]
             self._retire(detached.connection)
         return detached
 
-    def on_detached_lost(self, connection: ClientConnection) -> None:
+    def on_detached_ended(self, connection: ClientConnection, keepalive_interval: float) -> None:
         """Learn from the end of a connection that `detach` has returned."""
-        if "too_many_pings" in connection.goaway_reason:
-            self._keepalive_interval *= 2
+        self._maybe_throttle_keepalive(connection, keepalive_interval)
         protocol = self._protocol
-        if connection.closed == KEEPALIVE_TIMED_OUT and protocol and not protocol.connection.streams:
-            # This connection takes the same route, and would delay a retry by another timeout.
-            protocol.abort(KEEPALIVE_TIMED_OUT)
+        if (
+            connection.closed
+            and not connection.is_going_away
+            and protocol
+            and not protocol.connection.streams
+        ):
+            # This connection takes the same route to the same host, so a retry on it would fail too.
+            protocol.abort(connection.closed)
 
     def calls(self) -> list[Any]:
         """Return the calls in flight on all connections, including draining ones."""
@@ -286,6 +297,8 @@ class Subchannel:
             protocol.close()
             return
         self._protocol, self._ready_at = protocol, self._loop.time()
+        protocol.keepalive_interval = self._keepalive_interval
+        protocol.connection.on_lost = self._on_connection_lost
         self._set(READY)
         if self._options.keepalive_enabled:
             protocol.set_keepalive_timer(self._keep_alive, self._keepalive_interval)
@@ -356,9 +369,7 @@ class Subchannel:
             protocol.settled.set_result(None)
             return
         if connection.is_going_away or connection.closed is not None:
-            if "too_many_pings" in connection.goaway_reason and not protocol.keepalive_was_throttled:
-                protocol.keepalive_was_throttled = True
-                self._keepalive_interval *= 2  # gRFC A8 requires this.
+            self._maybe_throttle_keepalive(connection, protocol.keepalive_interval)
             if not connection.streams:
                 protocol.close()
             if self._protocol is protocol:
@@ -384,8 +395,13 @@ class Subchannel:
         else:
             self._fail("the server keeps closing new connections immediately", now + self._backoff())
 
+    def _maybe_throttle_keepalive(self, connection: ClientConnection, interval: float) -> None:
+        """Give later connections twice the interval that the server has rejected (gRFC A8)."""
+        if "too_many_pings" in connection.goaway_reason:
+            self._keepalive_interval = max(self._keepalive_interval, 2 * interval)
+
     def _keep_alive(self, protocol: ClientProtocol) -> None:
-        after = interval = self._keepalive_interval
+        after = interval = protocol.keepalive_interval
         if protocol.connection.streams or self._options.keepalive_without_calls:
             after = protocol.keep_alive(self._loop.time(), interval, self._options.keepalive_timeout)
         if protocol.connection.closed is None:

@@ -19,6 +19,12 @@ class Keepalive:
         self._connection = connection
         self._made_at = made_at
         self._pinged_at: float | None = None
+        self._drained_at = made_at
+        self._is_final_check = False
+
+    def on_drained(self, now: float) -> None:
+        """Restart the timeout, because a full socket has taken more bytes. The ping may be behind them."""
+        self._drained_at = now
         self._is_final_check = False
 
     def check(self, now: float, interval: float, timeout: float) -> float | None:
@@ -28,17 +34,18 @@ class Keepalive:
         """
         connection = self._connection
         if self._pinged_at is not None:
+            expires_at = max(self._pinged_at, self._drained_at) + timeout
             if connection.received_at >= self._pinged_at:
                 self._pinged_at = None
                 self._is_final_check = False
-            elif now - self._pinged_at >= timeout:
+            elif now >= expires_at:
                 if self._is_final_check:
                     return None
                 # This process may have been stalled, so read any pending input before aborting.
                 self._is_final_check = True
                 return min(timeout, KEEPALIVE_GRACE_SECONDS)
             else:
-                return self._pinged_at + timeout - now
+                return expires_at - now
         idle = now - max(connection.received_at, self._made_at)
         if idle >= interval:
             self._pinged_at = now
