@@ -57,7 +57,9 @@ class Server:
     async def start(self) -> None:
         """Listen on a free port."""
         methods = {"Echo": self._echo, "Refuse": self._refuse, "Wait": self._wait}
-        handlers = {name: grpc.unary_unary_rpc_method_handler(method) for name, method in methods.items()}
+        handlers: Any = {
+            name: grpc.unary_unary_rpc_method_handler(method) for name, method in methods.items()
+        }
         self.server = kvwire.server(
             handlers=[grpc.method_handlers_generic_handler("t.T", handlers)], options=UNLIMITED
         )
@@ -115,7 +117,8 @@ def server(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> I
 def stalled(owner: kvwire.BlockingChannel | Server) -> Iterator[None]:
     """Block the thread of a server or a channel. On such a channel, only direct calls can complete."""
     resume = threading.Event()
-    owner.thread.call_soon(resume.wait)
+    wait: Callable[[], Any] = resume.wait
+    owner.thread.call_soon(wait)
     try:
         yield
     finally:
@@ -266,7 +269,7 @@ def test_host_reboot_fails_only_one_call(server: Server, first: str) -> None:
 
     async def reboot() -> None:
         for protocol in server.server._protocols:
-            protocol._receive = lambda *_, lost=protocol: lost.abort("unknown connection")  # type: ignore[misc]
+            protocol._receive = lambda *_, lost=protocol: lost.abort("unknown connection")
 
     with server.connect() as channel:
         echo = channel.unary_unary("/t.T/Echo")
