@@ -21,6 +21,14 @@ class ClientCall(Call):
         super().__init__(headers_of(metadata), peer, deadline)
         self.connection = connection
         self.metadata = metadata
+        self.last_check: Callable[[bytes | KvnodeError], bytes | KvnodeError] | None = None
+        """Authorizes the outcome, and returns what may be sent in its place."""
+
+    def checked(self, outcome: bytes | KvnodeError) -> bytes | KvnodeError:
+        """Return what to send for an outcome. Nothing else may run between this call and the sending."""
+        check = self.last_check
+        self.last_check = None  # It refers back to this call.
+        return outcome if check is None else check(outcome)
 
 
 class WireCall(ClientCall):
@@ -36,16 +44,21 @@ class WireCall(ClientCall):
         self.cancel()
 
     def send_response(self, response: bytes, trailers: Trailers) -> None:
-        """Send the response, in one buffer if there are no trailers."""
-        if trailers:
-            self._call.post(response)
-            self._call.finish(0, "", trailers)
-        else:
-            self._call.respond(response)
+        """Send the response if the caller may see it."""
+        self._send(self.checked(response), trailers)
 
     def send_error(self, error: KvnodeError, trailers: Trailers) -> None:
-        """Send the error's status."""
-        finish(self._call, error, trailers)
+        """Send the error if the caller may see it."""
+        self._send(self.checked(error), trailers)
+
+    def _send(self, outcome: bytes | KvnodeError, trailers: Trailers) -> None:
+        if not isinstance(outcome, bytes):
+            finish(self._call, outcome, trailers)
+        elif trailers:
+            self._call.post(outcome)
+            self._call.finish(0, "", trailers)
+        else:
+            self._call.respond(outcome)
 
     def reject(self, error: KvnodeError, encoded: bytes, should_shed: Callable[[Seconds], bool]) -> None:
         """Fail the call, and shed the next ones on its connection while the overload lasts."""
@@ -64,7 +77,7 @@ class AwaitedCall(ClientCall):
             context.auth_context(), context.invocation_metadata() or (), context.peer(), deadline
         )
         self.outcome: asyncio.Future[tuple[bytes | KvnodeError, Trailers]] = loop.create_future()
-        """The serialized response or the error, and the trailing metadata."""
+        """The serialized response or the error, and the trailing metadata. Pass the first to `checked`."""
 
     def send_response(self, response: bytes, trailers: Trailers) -> None:
         """Wake the handler with the response."""

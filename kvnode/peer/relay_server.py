@@ -48,29 +48,20 @@ class RelayedCall(Call):
 
     def send_response(self, response: bytes, trailers: Trailers) -> None:
         """Add the response to the stream's next message."""
-        try:
-            if self.is_read:
-                self.check_access_rules()
-                _check_size(response)
-        except KvnodeError as error:
-            self.send_error(error, trailers)
-        else:
-            self._session.add_result(RelayResult(id=self._id, response=response), self.is_urgent)
+        # A message above the transport's limit would break the stream for all calls.
+        size_max = limits.PEER_MESSAGE_SIZE_BYTES_MAX - 2 * limits.RELAY_MESSAGE_SIZE_BYTES
+        if self.is_read and len(response) > size_max:
+            problem = f"the response has {len(response)} bytes, but at most {size_max} can be forwarded"
+            self.send_error(InvalidRequest("limit", f"{problem}; read fewer keys, or omit `text`"), trailers)
+            return
+        result = RelayResult(id=self._id, response=response)
+        if self.is_read:
+            self._session.add_read(self, result)
+        self._session.add_result(result, self.is_urgent)
 
     def send_error(self, error: KvnodeError, trailers: Trailers) -> None:
         """Add the error to the stream's next message."""
         self._session.add_result(RelayResult(id=self._id, error=to_operation_error(error)), True)
-
-
-def _check_size(response: bytes) -> None:
-    """Reject a response that would exceed the limit of a message, and so break the stream for all calls."""
-    size_max = limits.PEER_MESSAGE_SIZE_BYTES_MAX - 2 * limits.RELAY_MESSAGE_SIZE_BYTES
-    if len(response) > size_max:
-        raise InvalidRequest(
-            "limit",
-            f"the response has {len(response)} bytes, but at most {size_max} can be forwarded; "
-            "read fewer keys, or read them without text",
-        )
 
 
 Handler = Callable[[RelayedCall, bytes], None]
@@ -108,6 +99,7 @@ class RelaySession:
         self._end = end
         self._calls: dict[int, RelayedCall] = {}
         self._results: list[RelayResult] = []
+        self._reads: list[tuple[RelayedCall, RelayResult]] = []
         self._results_size_bytes = 0
         self._received_bytes = 0
         self._reported_bytes = 0
@@ -167,6 +159,10 @@ class RelaySession:
         except KvnodeError as error:
             call.fail(error)
 
+    def add_read(self, call: RelayedCall, result: RelayResult) -> None:
+        """Check the access rules for a read again when its result is about to be sent."""
+        self._reads.append((call, result))
+
     def add_result(self, result: RelayResult, is_urgent: bool) -> None:
         """Send a call's result with the next message."""
         self._calls.pop(result.id, None)
@@ -212,6 +208,13 @@ class RelaySession:
             self._end(None)
 
     def _send_results(self) -> None:
+        for call, result in self._reads:
+            try:
+                call.check_access_rules()
+            except Unavailable as error:
+                result.response = None
+                result.error = to_operation_error(error)
+        self._reads.clear()
         response = RelayResponse(results=self._results, received_bytes=self._received_bytes)
         self._results = []
         self._results_size_bytes = 0

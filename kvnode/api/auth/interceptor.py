@@ -92,7 +92,9 @@ async def _await_call(guard: KvGuard, message: bytes, context: Any) -> bytes:
     try:
         guard.on_call(call, message)
         outcome, trailers = await call.outcome
+        outcome = call.checked(outcome)  # The rules may have changed while this task was waiting to run.
     finally:
+        call.last_check = None
         call.cancel()
     if isinstance(outcome, KvnodeError):
         await abort(context, outcome, trailers)

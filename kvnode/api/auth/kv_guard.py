@@ -104,6 +104,7 @@ class _AuthorizedCall(Call):
         self._description = describe(request) if is_audited else None
         call.on_cancel = self._on_cancelled
         if caller is not ANONYMOUS:
+            call.last_check = self._check_outcome
             authenticator.active_calls.add(self)
 
     def _authorize_batch(self, request: BatchRequest) -> None:
@@ -134,6 +135,7 @@ class _AuthorizedCall(Call):
             if not self.is_done:
                 self._authorize_again()
         except KvnodeError as error:
+            self._call.last_check = None
             self._call.fail(self._authorizer.audit_denial(error, self.peer))
             self._on_cancelled()
 
@@ -145,27 +147,29 @@ class _AuthorizedCall(Call):
         )
 
     def _on_cancelled(self) -> None:
+        self._call.last_check = None
         self._close("CANCELLED")
         self.cancel()
 
     def send_response(self, response: bytes, trailers: Trailers) -> None:
-        """Send the response if the caller may still see it."""
+        """Pass the response on. The transport has it checked at the moment of sending."""
         self._close("OK")
-        authenticator = self._authenticator
-        try:
-            if self._caller is not ANONYMOUS:
-                if authenticator.map is not self._map or authenticator.wall_clock() >= self.expires:
-                    self._authorize_again()
-                response = self._adjusted(response)
-        except KvnodeError as error:
-            self._call.fail(self._authorizer.audit_denial(error, self.peer))
-        else:
-            self._call.respond(response, trailers)
+        self._call.respond(response, trailers)
 
     def send_error(self, error: KvnodeError, trailers: Trailers) -> None:
-        """Send the error."""
+        """Pass the error on, which is checked too, because it may disclose a revision or a value."""
         self._close(outcome_of(error)[1])
         self._call.fail(error, trailers)
+
+    def _check_outcome(self, outcome: bytes | KvnodeError) -> bytes | KvnodeError:
+        """Return the outcome if the caller may still see it, and otherwise the error to send."""
+        authenticator = self._authenticator
+        try:
+            if authenticator.map is not self._map or authenticator.wall_clock() >= self.expires:
+                self._authorize_again()
+            return self._adjusted(outcome) if isinstance(outcome, bytes) else outcome
+        except KvnodeError as error:
+            return self._authorizer.audit_denial(error, self.peer)
 
     def _adjusted(self, response: bytes) -> bytes:
         """Return the response with the results of the denied parts, or raise the denial of the whole."""

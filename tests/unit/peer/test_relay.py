@@ -383,7 +383,8 @@ async def test_result_for_a_read_waits_for_the_newer_map_of_the_peer(method: str
     assert (peer, epoch, pair.outcomes) == ("b", pair.peer.headers.map.epoch, {b"write": b"done"})
     if ending == "expired":
         await asyncio.sleep(61)
-    if ending == "failed":
+        assert fetched.cancelled()
+    elif ending == "failed":
         fetched.set_exception(PeerUnreachable("no map"))
     else:
         fetched.set_result(None)
