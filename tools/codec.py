@@ -23,7 +23,6 @@ from kvapi.v1 import (
     failure_detection_pb2,
     kv_pb2,
     members_pb2,
-    message_pb2,
     relay_pb2,
     replication_pb2,
     two_phase_commit_pb2,
@@ -66,7 +65,6 @@ LIBRARY: tuple[Any, ...] = (
     kv_pb2.OperationError,
     members_pb2.ClusterCommand,
     members_pb2.ClusterMap,
-    message_pb2.Message,
     replication_pb2.ConfigureCommand,
 )
 """The contained messages that remain library messages, because they are rare or other code shares them."""
@@ -90,7 +88,7 @@ from librt.strings import BytesWriter
 
 from kvapi.v1 import {modules}
 from kvnode.codec import protobuf
-from kvnode.codec.protobuf import Message, Reader, UnusualEncoding
+from kvnode.codec.protobuf import Reader, UnusualEncoding
 '''
 
 VARINT, FIXED64, SIZED = 0, 1, 2
@@ -220,7 +218,7 @@ def class_of(descriptor: Any) -> Iterator[str]:
     """Yield the lines of a message's class."""
     name = descriptor.name
     fields = sorted(map(Field, descriptor.fields), key=lambda field: field.number)
-    yield f"class {name}(Message):"
+    yield f"class {name}(protobuf.Message):"
     yield f'    """The message `{descriptor.full_name}`."""'
     yield f"    __slots__ = {tuple(sorted(field.name for field in fields))!r}"
     for field in fields:

@@ -55,6 +55,7 @@ CLIENT = (
     "kvwire/core/stream.py",
     "kvwire/server/call.py",
     "kvwire/server/connection.py",
+    "kvwire/server/dispatcher.py",
     "kvwire/server/method.py",
     "kvwire/server/request_validation.py",
     "kvwire/server/responses.py",

@@ -23,10 +23,173 @@ from kvapi.v1 import (
     two_phase_commit_pb2,
 )
 from kvnode.codec import protobuf
-from kvnode.codec.protobuf import Message, Reader, UnusualEncoding
+from kvnode.codec.protobuf import Reader, UnusualEncoding
 
 
-class ShardHeartbeat(Message):
+class TraceContext(protobuf.Message):
+    """The message `kvapi.v1.TraceContext`."""
+
+    __slots__ = ("traceparent", "tracestate")
+
+    def __init__(self, *, traceparent: str = "", tracestate: str = "") -> None:
+        self.traceparent = traceparent
+        self.tracestate = tracestate
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.traceparent:
+            protobuf.write_text(out, 1, self.traceparent)
+        if self.tracestate:
+            protobuf.write_text(out, 2, self.tracestate)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> TraceContext:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return TraceContext.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(message_pb2.TraceContext, data)
+        return TraceContext.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> TraceContext:
+        """Read the message that extends to the offset `end`."""
+        decoded = TraceContext()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.traceparent = reader.text()
+            elif tag == 18:
+                decoded.tracestate = reader.text()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class Message(protobuf.Message):
+    """The message `kvapi.v1.Message`."""
+
+    __slots__ = (
+        "cluster_id",
+        "from_incarnation",
+        "from_node",
+        "from_uid",
+        "history",
+        "id",
+        "map_epoch",
+        "protocol_version",
+        "sent_at",
+        "to_node",
+        "trace",
+        "type",
+    )
+    TRACE_FIELD: Final = 6
+
+    def __init__(
+        self,
+        *,
+        id: int = 0,
+        from_node: str = "",
+        to_node: str = "",
+        type: int = 0,
+        sent_at: int = 0,
+        trace: TraceContext | None = None,
+        cluster_id: str = "",
+        protocol_version: int = 0,
+        from_incarnation: int = 0,
+        from_uid: str = "",
+        history: int = 0,
+        map_epoch: int = 0,
+    ) -> None:
+        self.id = id
+        self.from_node = from_node
+        self.to_node = to_node
+        self.type = type
+        self.sent_at = sent_at
+        self.trace = trace
+        self.cluster_id = cluster_id
+        self.protocol_version = protocol_version
+        self.from_incarnation = from_incarnation
+        self.from_uid = from_uid
+        self.history = history
+        self.map_epoch = map_epoch
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.id:
+            protobuf.write_uint64(out, 1, self.id)
+        if self.from_node:
+            protobuf.write_text(out, 2, self.from_node)
+        if self.to_node:
+            protobuf.write_text(out, 3, self.to_node)
+        if self.type:
+            protobuf.write_int32(out, 4, self.type)
+        if self.sent_at:
+            protobuf.write_fixed64(out, 5, self.sent_at)
+        if self.trace is not None:
+            protobuf.write_blob(out, 6, self.trace.encode())
+        if self.cluster_id:
+            protobuf.write_text(out, 7, self.cluster_id)
+        if self.protocol_version:
+            protobuf.write_uint32(out, 8, self.protocol_version)
+        if self.from_incarnation:
+            protobuf.write_uint64(out, 9, self.from_incarnation)
+        if self.from_uid:
+            protobuf.write_text(out, 10, self.from_uid)
+        if self.history:
+            protobuf.write_fixed64(out, 11, self.history)
+        if self.map_epoch:
+            protobuf.write_uint64(out, 30, self.map_epoch)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> Message:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return Message.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(message_pb2.Message, data)
+        return Message.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> Message:
+        """Read the message that extends to the offset `end`."""
+        decoded = Message()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.id = reader.uint64()
+            elif tag == 18:
+                decoded.from_node = reader.text()
+            elif tag == 26:
+                decoded.to_node = reader.text()
+            elif tag == 32:
+                decoded.type = reader.int32()
+            elif tag == 41:
+                decoded.sent_at = reader.fixed64()
+            elif tag == 50 and decoded.trace is None:
+                decoded.trace = TraceContext.read(reader, reader.enter())
+            elif tag == 58:
+                decoded.cluster_id = reader.text()
+            elif tag == 64:
+                decoded.protocol_version = reader.uint32()
+            elif tag == 72:
+                decoded.from_incarnation = reader.uint64()
+            elif tag == 82:
+                decoded.from_uid = reader.text()
+            elif tag == 89:
+                decoded.history = reader.fixed64()
+            elif tag == 240:
+                decoded.map_epoch = reader.uint64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class ShardHeartbeat(protobuf.Message):
     """The message `kvapi.v1.ShardHeartbeat`."""
 
     __slots__ = ("commit", "match", "quorum_age_ms", "shard", "term", "without_lease")
@@ -97,7 +260,7 @@ class ShardHeartbeat(Message):
         return decoded
 
 
-class HeartbeatRequest(Message):
+class HeartbeatRequest(protobuf.Message):
     """The message `kvapi.v1.HeartbeatRequest`."""
 
     __slots__ = (
@@ -119,7 +282,7 @@ class HeartbeatRequest(Message):
     def __init__(
         self,
         *,
-        message: message_pb2.Message | None = None,
+        message: Message | None = None,
         round: int = 0,
         leads: list[ShardHeartbeat] | None = None,
         echo: int = 0,
@@ -144,7 +307,7 @@ class HeartbeatRequest(Message):
     def encode(self) -> bytes:
         out = BytesWriter()
         if self.message is not None:
-            protobuf.write_blob(out, 1, self.message.SerializeToString())
+            protobuf.write_blob(out, 1, self.message.encode())
         if self.round:
             protobuf.write_uint64(out, 2, self.round)
         for leads_item in self.leads:
@@ -180,7 +343,7 @@ class HeartbeatRequest(Message):
         while reader.at < end:
             tag = reader.uint64()
             if tag == 10 and decoded.message is None:
-                decoded.message = message_pb2.Message.FromString(reader.blob())
+                decoded.message = Message.read(reader, reader.enter())
             elif tag == 16:
                 decoded.round = reader.uint64()
             elif tag == 26:
@@ -205,7 +368,7 @@ class HeartbeatRequest(Message):
         return decoded
 
 
-class ShardAck(Message):
+class ShardAck(protobuf.Message):
     """The message `kvapi.v1.ShardAck`."""
 
     __slots__ = ("accepted", "shard", "term")
@@ -252,7 +415,7 @@ class ShardAck(Message):
         return decoded
 
 
-class HeartbeatResponse(Message):
+class HeartbeatResponse(protobuf.Message):
     """The message `kvapi.v1.HeartbeatResponse`."""
 
     __slots__ = (
@@ -275,7 +438,7 @@ class HeartbeatResponse(Message):
     def __init__(
         self,
         *,
-        message: message_pb2.Message | None = None,
+        message: Message | None = None,
         round: int = 0,
         acks: list[ShardAck] | None = None,
         stamp: int = 0,
@@ -300,7 +463,7 @@ class HeartbeatResponse(Message):
     def encode(self) -> bytes:
         out = BytesWriter()
         if self.message is not None:
-            protobuf.write_blob(out, 1, self.message.SerializeToString())
+            protobuf.write_blob(out, 1, self.message.encode())
         if self.round:
             protobuf.write_uint64(out, 2, self.round)
         for acks_item in self.acks:
@@ -336,7 +499,7 @@ class HeartbeatResponse(Message):
         while reader.at < end:
             tag = reader.uint64()
             if tag == 10 and decoded.message is None:
-                decoded.message = message_pb2.Message.FromString(reader.blob())
+                decoded.message = Message.read(reader, reader.enter())
             elif tag == 16:
                 decoded.round = reader.uint64()
             elif tag == 26:
@@ -362,7 +525,7 @@ class HeartbeatResponse(Message):
         return decoded
 
 
-class RequestId(Message):
+class RequestId(protobuf.Message):
     """The message `kvapi.v1.RequestId`."""
 
     __slots__ = ("acknowledged", "sequence", "session", "started")
@@ -416,7 +579,7 @@ class RequestId(Message):
         return decoded
 
 
-class PutRequest(Message):
+class PutRequest(protobuf.Message):
     """The message `kvapi.v1.PutRequest`."""
 
     __slots__ = (
@@ -551,7 +714,7 @@ class PutRequest(Message):
         return decoded
 
 
-class Turn(Message):
+class Turn(protobuf.Message):
     """The message `kvapi.v1.Turn`."""
 
     __slots__ = ("over", "transaction", "wait", "waited_ms", "within_ms")
@@ -616,7 +779,7 @@ class Turn(Message):
         return decoded
 
 
-class GetRequest(Message):
+class GetRequest(protobuf.Message):
     """The message `kvapi.v1.GetRequest`."""
 
     __slots__ = ("consistency", "key", "key_text", "max_staleness_ms", "session", "text", "turn")
@@ -694,7 +857,7 @@ class GetRequest(Message):
         return decoded
 
 
-class DeleteRequest(Message):
+class DeleteRequest(protobuf.Message):
     """The message `kvapi.v1.DeleteRequest`."""
 
     __slots__ = ("acks", "consistency", "if_revision", "key", "key_text", "request", "session", "text")
@@ -778,7 +941,7 @@ class DeleteRequest(Message):
         return decoded
 
 
-class RangeRequest(Message):
+class RangeRequest(protobuf.Message):
     """The message `kvapi.v1.RangeRequest`."""
 
     __slots__ = (
@@ -926,7 +1089,7 @@ class RangeRequest(Message):
         return decoded
 
 
-class IncrementRequest(Message):
+class IncrementRequest(protobuf.Message):
     """The message `kvapi.v1.IncrementRequest`."""
 
     __slots__ = (
@@ -1040,7 +1203,7 @@ class IncrementRequest(Message):
         return decoded
 
 
-class BatchOperation(Message):
+class BatchOperation(protobuf.Message):
     """The message `kvapi.v1.BatchOperation`."""
 
     __slots__ = ("delete", "get", "increment", "put", "range", "traceparent")
@@ -1133,7 +1296,7 @@ class BatchOperation(Message):
         return decoded
 
 
-class BatchRequest(Message):
+class BatchRequest(protobuf.Message):
     """The message `kvapi.v1.BatchRequest`."""
 
     __slots__ = ("operations",)
@@ -1171,7 +1334,7 @@ class BatchRequest(Message):
         return decoded
 
 
-class Served(Message):
+class Served(protobuf.Message):
     """The message `kvapi.v1.Served`."""
 
     __slots__ = (
@@ -1270,7 +1433,7 @@ class Served(Message):
         return decoded
 
 
-class PutResponse(Message):
+class PutResponse(protobuf.Message):
     """The message `kvapi.v1.PutResponse`."""
 
     __slots__ = ("acks", "key", "operation_id", "revision", "served")
@@ -1336,7 +1499,7 @@ class PutResponse(Message):
         return decoded
 
 
-class GetResponse(Message):
+class GetResponse(protobuf.Message):
     """The message `kvapi.v1.GetResponse`."""
 
     __slots__ = (
@@ -1457,7 +1620,7 @@ class GetResponse(Message):
         return decoded
 
 
-class DeleteResponse(Message):
+class DeleteResponse(protobuf.Message):
     """The message `kvapi.v1.DeleteResponse`."""
 
     __slots__ = ("acks", "found", "operation_id", "revision", "served")
@@ -1523,7 +1686,7 @@ class DeleteResponse(Message):
         return decoded
 
 
-class KeyValue(Message):
+class KeyValue(protobuf.Message):
     """The message `kvapi.v1.KeyValue`."""
 
     __slots__ = (
@@ -1677,7 +1840,7 @@ def encode_key_value(
     return out.getvalue()
 
 
-class RangeResponse(Message):
+class RangeResponse(protobuf.Message):
     """The message `kvapi.v1.RangeResponse`."""
 
     __slots__ = ("count", "items", "next_page_token", "reverse", "served")
@@ -1744,7 +1907,7 @@ class RangeResponse(Message):
         return decoded
 
 
-class IncrementResponse(Message):
+class IncrementResponse(protobuf.Message):
     """The message `kvapi.v1.IncrementResponse`."""
 
     __slots__ = ("acks", "operation_id", "out_of_bounds", "revision", "served", "value")
@@ -1816,7 +1979,7 @@ class IncrementResponse(Message):
         return decoded
 
 
-class BatchResult(Message):
+class BatchResult(protobuf.Message):
     """The message `kvapi.v1.BatchResult`."""
 
     __slots__ = ("delete", "error", "get", "increment", "put", "range")
@@ -1912,7 +2075,7 @@ class BatchResult(Message):
         return decoded
 
 
-class BatchResponse(Message):
+class BatchResponse(protobuf.Message):
     """The message `kvapi.v1.BatchResponse`."""
 
     __slots__ = ("results",)
@@ -1950,7 +2113,7 @@ class BatchResponse(Message):
         return decoded
 
 
-class OriginPosition(Message):
+class OriginPosition(protobuf.Message):
     """The message `kvapi.v1.OriginPosition`."""
 
     __slots__ = ("incarnation", "node", "sequence")
@@ -1997,7 +2160,7 @@ class OriginPosition(Message):
         return decoded
 
 
-class SessionPosition(Message):
+class SessionPosition(protobuf.Message):
     """The message `kvapi.v1.SessionPosition`."""
 
     __slots__ = ("generation", "history", "hlc", "ordinal", "origins", "revision", "shard", "synced")
@@ -2081,7 +2244,7 @@ class SessionPosition(Message):
         return decoded
 
 
-class SessionToken(Message):
+class SessionToken(protobuf.Message):
     """The message `kvapi.v1.SessionToken`."""
 
     __slots__ = ("positions",)
@@ -2119,7 +2282,7 @@ class SessionToken(Message):
         return decoded
 
 
-class Compare(Message):
+class Compare(protobuf.Message):
     """The message `kvapi.v1.Compare`."""
 
     __slots__ = ("exists", "key", "key_text", "number", "operator", "revision", "value", "value_text")
@@ -2219,7 +2382,7 @@ class Compare(Message):
         return decoded
 
 
-class TxnRequest(Message):
+class TxnRequest(protobuf.Message):
     """The message `kvapi.v1.TxnRequest`."""
 
     __slots__ = ("compare", "otherwise", "request", "session", "text", "then", "turn")
@@ -2300,7 +2463,7 @@ class TxnRequest(Message):
         return decoded
 
 
-class TxnResponse(Message):
+class TxnResponse(protobuf.Message):
     """The message `kvapi.v1.TxnResponse`."""
 
     __slots__ = ("read_at", "results", "served", "succeeded", "transaction_id")
@@ -2368,7 +2531,7 @@ class TxnResponse(Message):
         return decoded
 
 
-class RelayCall(Message):
+class RelayCall(protobuf.Message):
     """The message `kvapi.v1.RelayCall`."""
 
     __slots__ = ("hops", "id", "method", "request", "timeout_us", "traceparent", "tracestate")
@@ -2445,7 +2608,7 @@ class RelayCall(Message):
         return decoded
 
 
-class RelayRequest(Message):
+class RelayRequest(protobuf.Message):
     """The message `kvapi.v1.RelayRequest`."""
 
     __slots__ = ("access_epoch", "calls", "cancelled", "message", "sent_bytes")
@@ -2455,7 +2618,7 @@ class RelayRequest(Message):
     def __init__(
         self,
         *,
-        message: message_pb2.Message | None = None,
+        message: Message | None = None,
         calls: list[RelayCall] | None = None,
         cancelled: list[int] | None = None,
         access_epoch: int = 0,
@@ -2470,7 +2633,7 @@ class RelayRequest(Message):
     def encode(self) -> bytes:
         out = BytesWriter()
         if self.message is not None:
-            protobuf.write_blob(out, 1, self.message.SerializeToString())
+            protobuf.write_blob(out, 1, self.message.encode())
         for calls_item in self.calls:
             protobuf.write_blob(out, 2, calls_item.encode())
         protobuf.write_packed(out, 3, self.cancelled)
@@ -2496,7 +2659,7 @@ class RelayRequest(Message):
         while reader.at < end:
             tag = reader.uint64()
             if tag == 10 and decoded.message is None:
-                decoded.message = message_pb2.Message.FromString(reader.blob())
+                decoded.message = Message.read(reader, reader.enter())
             elif tag == 18:
                 decoded.calls.append(RelayCall.read(reader, reader.enter()))
             elif tag == 26:
@@ -2511,7 +2674,7 @@ class RelayRequest(Message):
         return decoded
 
 
-class RelayResult(Message):
+class RelayResult(protobuf.Message):
     """The message `kvapi.v1.RelayResult`."""
 
     __slots__ = ("error", "id", "response")
@@ -2569,7 +2732,7 @@ class RelayResult(Message):
         return decoded
 
 
-class RelayResponse(Message):
+class RelayResponse(protobuf.Message):
     """The message `kvapi.v1.RelayResponse`."""
 
     __slots__ = ("message", "received_bytes", "results")
@@ -2579,7 +2742,7 @@ class RelayResponse(Message):
     def __init__(
         self,
         *,
-        message: message_pb2.Message | None = None,
+        message: Message | None = None,
         results: list[RelayResult] | None = None,
         received_bytes: int = 0,
     ) -> None:
@@ -2590,7 +2753,7 @@ class RelayResponse(Message):
     def encode(self) -> bytes:
         out = BytesWriter()
         if self.message is not None:
-            protobuf.write_blob(out, 1, self.message.SerializeToString())
+            protobuf.write_blob(out, 1, self.message.encode())
         for results_item in self.results:
             protobuf.write_blob(out, 2, results_item.encode())
         if self.received_bytes:
@@ -2613,7 +2776,7 @@ class RelayResponse(Message):
         while reader.at < end:
             tag = reader.uint64()
             if tag == 10 and decoded.message is None:
-                decoded.message = message_pb2.Message.FromString(reader.blob())
+                decoded.message = Message.read(reader, reader.enter())
             elif tag == 18:
                 decoded.results.append(RelayResult.read(reader, reader.enter()))
             elif tag == 24:
@@ -2624,7 +2787,7 @@ class RelayResponse(Message):
         return decoded
 
 
-class LogEntry(Message):
+class LogEntry(protobuf.Message):
     """The message `kvapi.v1.LogEntry`."""
 
     __slots__ = ("data", "kind", "term")
@@ -2671,7 +2834,7 @@ class LogEntry(Message):
         return decoded
 
 
-class ShardAppend(Message):
+class ShardAppend(protobuf.Message):
     """The message `kvapi.v1.ShardAppend`."""
 
     __slots__ = ("commit", "entries", "previous_index", "previous_term", "shard", "term")
@@ -2743,23 +2906,21 @@ class ShardAppend(Message):
         return decoded
 
 
-class AppendRequest(Message):
+class AppendRequest(protobuf.Message):
     """The message `kvapi.v1.AppendRequest`."""
 
     __slots__ = ("appends", "message")
     MESSAGE_FIELD: Final = 1
     APPENDS_FIELD: Final = 2
 
-    def __init__(
-        self, *, message: message_pb2.Message | None = None, appends: list[ShardAppend] | None = None
-    ) -> None:
+    def __init__(self, *, message: Message | None = None, appends: list[ShardAppend] | None = None) -> None:
         self.message = message
         self.appends: list[ShardAppend] = [] if appends is None else appends
 
     def encode(self) -> bytes:
         out = BytesWriter()
         if self.message is not None:
-            protobuf.write_blob(out, 1, self.message.SerializeToString())
+            protobuf.write_blob(out, 1, self.message.encode())
         for appends_item in self.appends:
             protobuf.write_blob(out, 2, appends_item.encode())
         return out.getvalue()
@@ -2780,7 +2941,7 @@ class AppendRequest(Message):
         while reader.at < end:
             tag = reader.uint64()
             if tag == 10 and decoded.message is None:
-                decoded.message = message_pb2.Message.FromString(reader.blob())
+                decoded.message = Message.read(reader, reader.enter())
             elif tag == 18:
                 decoded.appends.append(ShardAppend.read(reader, reader.enter()))
             else:
@@ -2789,7 +2950,7 @@ class AppendRequest(Message):
         return decoded
 
 
-class ShardAppendResult(Message):
+class ShardAppendResult(protobuf.Message):
     """The message `kvapi.v1.ShardAppendResult`."""
 
     __slots__ = (
@@ -2909,7 +3070,7 @@ class ShardAppendResult(Message):
         return decoded
 
 
-class AppendTiming(Message):
+class AppendTiming(protobuf.Message):
     """The message `kvapi.v1.AppendTiming`."""
 
     __slots__ = ("fsync_us", "total_us", "wal_queue_us", "wal_write_us")
@@ -2963,7 +3124,7 @@ class AppendTiming(Message):
         return decoded
 
 
-class AppendResponse(Message):
+class AppendResponse(protobuf.Message):
     """The message `kvapi.v1.AppendResponse`."""
 
     __slots__ = ("message", "results", "timing")
@@ -2974,7 +3135,7 @@ class AppendResponse(Message):
     def __init__(
         self,
         *,
-        message: message_pb2.Message | None = None,
+        message: Message | None = None,
         results: list[ShardAppendResult] | None = None,
         timing: AppendTiming | None = None,
     ) -> None:
@@ -2985,7 +3146,7 @@ class AppendResponse(Message):
     def encode(self) -> bytes:
         out = BytesWriter()
         if self.message is not None:
-            protobuf.write_blob(out, 1, self.message.SerializeToString())
+            protobuf.write_blob(out, 1, self.message.encode())
         for results_item in self.results:
             protobuf.write_blob(out, 2, results_item.encode())
         if self.timing is not None:
@@ -3008,7 +3169,7 @@ class AppendResponse(Message):
         while reader.at < end:
             tag = reader.uint64()
             if tag == 10 and decoded.message is None:
-                decoded.message = message_pb2.Message.FromString(reader.blob())
+                decoded.message = Message.read(reader, reader.enter())
             elif tag == 18:
                 decoded.results.append(ShardAppendResult.read(reader, reader.enter()))
             elif tag == 26 and decoded.timing is None:
@@ -3019,7 +3180,7 @@ class AppendResponse(Message):
         return decoded
 
 
-class TermStartCommand(Message):
+class TermStartCommand(protobuf.Message):
     """The message `kvapi.v1.TermStartCommand`."""
 
     __slots__ = ()
@@ -3045,7 +3206,7 @@ class TermStartCommand(Message):
         return decoded
 
 
-class PutCommand(Message):
+class PutCommand(protobuf.Message):
     """The message `kvapi.v1.PutCommand`."""
 
     __slots__ = ("if_revision", "keep_ttl", "key", "lease", "sequential", "ttl_ms", "value")
@@ -3122,7 +3283,7 @@ class PutCommand(Message):
         return decoded
 
 
-class DeleteCommand(Message):
+class DeleteCommand(protobuf.Message):
     """The message `kvapi.v1.DeleteCommand`."""
 
     __slots__ = ("if_revision", "key")
@@ -3164,7 +3325,7 @@ class DeleteCommand(Message):
         return decoded
 
 
-class EventualWrite(Message):
+class EventualWrite(protobuf.Message):
     """The message `kvapi.v1.EventualWrite`."""
 
     __slots__ = (
@@ -3284,7 +3445,7 @@ class EventualWrite(Message):
         return decoded
 
 
-class SequenceCommand(Message):
+class SequenceCommand(protobuf.Message):
     """The message `kvapi.v1.SequenceCommand`."""
 
     __slots__ = ("writes",)
@@ -3322,7 +3483,7 @@ class SequenceCommand(Message):
         return decoded
 
 
-class CollectCommand(Message):
+class CollectCommand(protobuf.Message):
     """The message `kvapi.v1.CollectCommand`."""
 
     __slots__ = ("horizon",)
@@ -3359,7 +3520,7 @@ class CollectCommand(Message):
         return decoded
 
 
-class TransactionPart(Message):
+class TransactionPart(protobuf.Message):
     """The message `kvapi.v1.TransactionPart`."""
 
     __slots__ = ("compare", "otherwise", "then", "traceparent", "writer")
@@ -3427,7 +3588,7 @@ class TransactionPart(Message):
         return decoded
 
 
-class TransactCommand(Message):
+class TransactCommand(protobuf.Message):
     """The message `kvapi.v1.TransactCommand`."""
 
     __slots__ = ("part",)
@@ -3465,7 +3626,7 @@ class TransactCommand(Message):
         return decoded
 
 
-class TransactionId(Message):
+class TransactionId(protobuf.Message):
     """The message `kvapi.v1.TransactionId`."""
 
     __slots__ = ("id", "start")
@@ -3507,7 +3668,7 @@ class TransactionId(Message):
         return decoded
 
 
-class PrepareCommand(Message):
+class PrepareCommand(protobuf.Message):
     """The message `kvapi.v1.PrepareCommand`."""
 
     __slots__ = ("anchor", "part", "participants", "transaction")
@@ -3567,7 +3728,7 @@ class PrepareCommand(Message):
         return decoded
 
 
-class DecideCommand(Message):
+class DecideCommand(protobuf.Message):
     """The message `kvapi.v1.DecideCommand`."""
 
     __slots__ = ("commit", "forget", "response", "succeeded", "transaction")
@@ -3634,7 +3795,7 @@ class DecideCommand(Message):
         return decoded
 
 
-class ResolveCommand(Message):
+class ResolveCommand(protobuf.Message):
     """The message `kvapi.v1.ResolveCommand`."""
 
     __slots__ = ("commit", "committed_at", "succeeded", "transaction")
@@ -3694,7 +3855,7 @@ class ResolveCommand(Message):
         return decoded
 
 
-class ForgetCommand(Message):
+class ForgetCommand(protobuf.Message):
     """The message `kvapi.v1.ForgetCommand`."""
 
     __slots__ = ("transactions",)
@@ -3732,7 +3893,7 @@ class ForgetCommand(Message):
         return decoded
 
 
-class RetireCommand(Message):
+class RetireCommand(protobuf.Message):
     """The message `kvapi.v1.RetireCommand`."""
 
     __slots__ = ("incarnation", "node")
@@ -3774,7 +3935,7 @@ class RetireCommand(Message):
         return decoded
 
 
-class GrantCommand(Message):
+class GrantCommand(protobuf.Message):
     """The message `kvapi.v1.GrantCommand`."""
 
     __slots__ = ("owner", "shard", "ttl_ms")
@@ -3821,7 +3982,7 @@ class GrantCommand(Message):
         return decoded
 
 
-class RevokeCommand(Message):
+class RevokeCommand(protobuf.Message):
     """The message `kvapi.v1.RevokeCommand`."""
 
     __slots__ = ("lease",)
@@ -3858,7 +4019,7 @@ class RevokeCommand(Message):
         return decoded
 
 
-class ExpireCommand(Message):
+class ExpireCommand(protobuf.Message):
     """The message `kvapi.v1.ExpireCommand`."""
 
     __slots__ = ("renew",)
@@ -3894,7 +4055,7 @@ class ExpireCommand(Message):
         return decoded
 
 
-class Command(Message):
+class Command(protobuf.Message):
     """The message `kvapi.v1.Command`."""
 
     __slots__ = (
@@ -4133,7 +4294,7 @@ class Command(Message):
         return decoded
 
 
-class EndedTransaction(Message):
+class EndedTransaction(protobuf.Message):
     """The message `kvapi.v1.EndedTransaction`."""
 
     __slots__ = ("committed", "committed_at", "number", "succeeded", "transaction", "unresolved")
@@ -4204,7 +4365,7 @@ class EndedTransaction(Message):
         return decoded
 
 
-class PreparedTransaction(Message):
+class PreparedTransaction(protobuf.Message):
     """The message `kvapi.v1.PreparedTransaction`."""
 
     __slots__ = ("command", "index", "matched")
@@ -4254,13 +4415,13 @@ class PreparedTransaction(Message):
         return decoded
 
 
-class ReadIndexRequest(Message):
+class ReadIndexRequest(protobuf.Message):
     """The message `kvapi.v1.ReadIndexRequest`."""
 
     __slots__ = ("message", "shard", "term")
     MESSAGE_FIELD: Final = 1
 
-    def __init__(self, *, message: message_pb2.Message | None = None, shard: int = 0, term: int = 0) -> None:
+    def __init__(self, *, message: Message | None = None, shard: int = 0, term: int = 0) -> None:
         self.message = message
         self.shard = shard
         self.term = term
@@ -4268,7 +4429,7 @@ class ReadIndexRequest(Message):
     def encode(self) -> bytes:
         out = BytesWriter()
         if self.message is not None:
-            protobuf.write_blob(out, 1, self.message.SerializeToString())
+            protobuf.write_blob(out, 1, self.message.encode())
         if self.shard:
             protobuf.write_uint32(out, 2, self.shard)
         if self.term:
@@ -4291,7 +4452,7 @@ class ReadIndexRequest(Message):
         while reader.at < end:
             tag = reader.uint64()
             if tag == 10 and decoded.message is None:
-                decoded.message = message_pb2.Message.FromString(reader.blob())
+                decoded.message = Message.read(reader, reader.enter())
             elif tag == 16:
                 decoded.shard = reader.uint32()
             elif tag == 24:
@@ -4302,13 +4463,13 @@ class ReadIndexRequest(Message):
         return decoded
 
 
-class ReadIndexResponse(Message):
+class ReadIndexResponse(protobuf.Message):
     """The message `kvapi.v1.ReadIndexResponse`."""
 
     __slots__ = ("index", "message", "term")
     MESSAGE_FIELD: Final = 1
 
-    def __init__(self, *, message: message_pb2.Message | None = None, index: int = 0, term: int = 0) -> None:
+    def __init__(self, *, message: Message | None = None, index: int = 0, term: int = 0) -> None:
         self.message = message
         self.index = index
         self.term = term
@@ -4316,7 +4477,7 @@ class ReadIndexResponse(Message):
     def encode(self) -> bytes:
         out = BytesWriter()
         if self.message is not None:
-            protobuf.write_blob(out, 1, self.message.SerializeToString())
+            protobuf.write_blob(out, 1, self.message.encode())
         if self.index:
             protobuf.write_uint64(out, 2, self.index)
         if self.term:
@@ -4339,7 +4500,7 @@ class ReadIndexResponse(Message):
         while reader.at < end:
             tag = reader.uint64()
             if tag == 10 and decoded.message is None:
-                decoded.message = message_pb2.Message.FromString(reader.blob())
+                decoded.message = Message.read(reader, reader.enter())
             elif tag == 16:
                 decoded.index = reader.uint64()
             elif tag == 24:
@@ -4350,7 +4511,7 @@ class ReadIndexResponse(Message):
         return decoded
 
 
-class CollectRequest(Message):
+class CollectRequest(protobuf.Message):
     """The message `kvapi.v1.CollectRequest`."""
 
     __slots__ = ("message", "part", "shard")
@@ -4358,11 +4519,7 @@ class CollectRequest(Message):
     PART_FIELD: Final = 3
 
     def __init__(
-        self,
-        *,
-        message: message_pb2.Message | None = None,
-        shard: int = 0,
-        part: TransactionPart | None = None,
+        self, *, message: Message | None = None, shard: int = 0, part: TransactionPart | None = None
     ) -> None:
         self.message = message
         self.shard = shard
@@ -4371,7 +4528,7 @@ class CollectRequest(Message):
     def encode(self) -> bytes:
         out = BytesWriter()
         if self.message is not None:
-            protobuf.write_blob(out, 1, self.message.SerializeToString())
+            protobuf.write_blob(out, 1, self.message.encode())
         if self.shard:
             protobuf.write_uint32(out, 2, self.shard)
         if self.part is not None:
@@ -4394,7 +4551,7 @@ class CollectRequest(Message):
         while reader.at < end:
             tag = reader.uint64()
             if tag == 10 and decoded.message is None:
-                decoded.message = message_pb2.Message.FromString(reader.blob())
+                decoded.message = Message.read(reader, reader.enter())
             elif tag == 16:
                 decoded.shard = reader.uint32()
             elif tag == 26 and decoded.part is None:
@@ -4405,7 +4562,7 @@ class CollectRequest(Message):
         return decoded
 
 
-class CollectResponse(Message):
+class CollectResponse(protobuf.Message):
     """The message `kvapi.v1.CollectResponse`."""
 
     __slots__ = ("fingerprint", "matched", "message", "otherwise", "served", "then")
@@ -4417,7 +4574,7 @@ class CollectResponse(Message):
     def __init__(
         self,
         *,
-        message: message_pb2.Message | None = None,
+        message: Message | None = None,
         matched: bool = False,
         then: list[BatchResult] | None = None,
         otherwise: list[BatchResult] | None = None,
@@ -4434,7 +4591,7 @@ class CollectResponse(Message):
     def encode(self) -> bytes:
         out = BytesWriter()
         if self.message is not None:
-            protobuf.write_blob(out, 1, self.message.SerializeToString())
+            protobuf.write_blob(out, 1, self.message.encode())
         if self.matched:
             protobuf.write_boolean(out, 2, self.matched)
         for then_item in self.then:
@@ -4463,7 +4620,7 @@ class CollectResponse(Message):
         while reader.at < end:
             tag = reader.uint64()
             if tag == 10 and decoded.message is None:
-                decoded.message = message_pb2.Message.FromString(reader.blob())
+                decoded.message = Message.read(reader, reader.enter())
             elif tag == 16:
                 decoded.matched = reader.boolean()
             elif tag == 26:
@@ -4480,7 +4637,7 @@ class CollectResponse(Message):
         return decoded
 
 
-class DecideRequest(Message):
+class DecideRequest(protobuf.Message):
     """The message `kvapi.v1.DecideRequest`."""
 
     __slots__ = ("anchor", "commit", "message", "request", "response", "succeeded", "transaction")
@@ -4492,7 +4649,7 @@ class DecideRequest(Message):
     def __init__(
         self,
         *,
-        message: message_pb2.Message | None = None,
+        message: Message | None = None,
         transaction: TransactionId | None = None,
         anchor: int = 0,
         commit: bool = False,
@@ -4511,7 +4668,7 @@ class DecideRequest(Message):
     def encode(self) -> bytes:
         out = BytesWriter()
         if self.message is not None:
-            protobuf.write_blob(out, 1, self.message.SerializeToString())
+            protobuf.write_blob(out, 1, self.message.encode())
         if self.transaction is not None:
             protobuf.write_blob(out, 2, self.transaction.encode())
         if self.anchor:
@@ -4542,7 +4699,7 @@ class DecideRequest(Message):
         while reader.at < end:
             tag = reader.uint64()
             if tag == 10 and decoded.message is None:
-                decoded.message = message_pb2.Message.FromString(reader.blob())
+                decoded.message = Message.read(reader, reader.enter())
             elif tag == 18 and decoded.transaction is None:
                 decoded.transaction = TransactionId.read(reader, reader.enter())
             elif tag == 24:
@@ -4561,7 +4718,7 @@ class DecideRequest(Message):
         return decoded
 
 
-class DecideResponse(Message):
+class DecideResponse(protobuf.Message):
     """The message `kvapi.v1.DecideResponse`."""
 
     __slots__ = ("committed_at", "executed", "expired_clock", "message", "served", "state", "succeeded")
@@ -4572,7 +4729,7 @@ class DecideResponse(Message):
     def __init__(
         self,
         *,
-        message: message_pb2.Message | None = None,
+        message: Message | None = None,
         state: int = 0,
         succeeded: bool = False,
         committed_at: int = 0,
@@ -4591,7 +4748,7 @@ class DecideResponse(Message):
     def encode(self) -> bytes:
         out = BytesWriter()
         if self.message is not None:
-            protobuf.write_blob(out, 1, self.message.SerializeToString())
+            protobuf.write_blob(out, 1, self.message.encode())
         if self.state:
             protobuf.write_int32(out, 2, self.state)
         if self.succeeded:
@@ -4622,7 +4779,7 @@ class DecideResponse(Message):
         while reader.at < end:
             tag = reader.uint64()
             if tag == 10 and decoded.message is None:
-                decoded.message = message_pb2.Message.FromString(reader.blob())
+                decoded.message = Message.read(reader, reader.enter())
             elif tag == 16:
                 decoded.state = reader.int32()
             elif tag == 24:
@@ -4641,7 +4798,7 @@ class DecideResponse(Message):
         return decoded
 
 
-class PrepareRequest(Message):
+class PrepareRequest(protobuf.Message):
     """The message `kvapi.v1.PrepareRequest`."""
 
     __slots__ = ("anchor", "message", "part", "participants", "shard", "transaction", "turn")
@@ -4652,7 +4809,7 @@ class PrepareRequest(Message):
     def __init__(
         self,
         *,
-        message: message_pb2.Message | None = None,
+        message: Message | None = None,
         transaction: TransactionId | None = None,
         shard: int = 0,
         anchor: int = 0,
@@ -4671,7 +4828,7 @@ class PrepareRequest(Message):
     def encode(self) -> bytes:
         out = BytesWriter()
         if self.message is not None:
-            protobuf.write_blob(out, 1, self.message.SerializeToString())
+            protobuf.write_blob(out, 1, self.message.encode())
         if self.transaction is not None:
             protobuf.write_blob(out, 2, self.transaction.encode())
         if self.shard:
@@ -4701,7 +4858,7 @@ class PrepareRequest(Message):
         while reader.at < end:
             tag = reader.uint64()
             if tag == 10 and decoded.message is None:
-                decoded.message = message_pb2.Message.FromString(reader.blob())
+                decoded.message = Message.read(reader, reader.enter())
             elif tag == 18 and decoded.transaction is None:
                 decoded.transaction = TransactionId.read(reader, reader.enter())
             elif tag == 24:
@@ -4720,7 +4877,7 @@ class PrepareRequest(Message):
         return decoded
 
 
-class PrepareResponse(Message):
+class PrepareResponse(protobuf.Message):
     """The message `kvapi.v1.PrepareResponse`."""
 
     __slots__ = ("horizon", "index", "matched", "message", "otherwise", "served", "state", "then", "why")
@@ -4732,7 +4889,7 @@ class PrepareResponse(Message):
     def __init__(
         self,
         *,
-        message: message_pb2.Message | None = None,
+        message: Message | None = None,
         state: int = 0,
         why: str = "",
         index: int = 0,
@@ -4755,7 +4912,7 @@ class PrepareResponse(Message):
     def encode(self) -> bytes:
         out = BytesWriter()
         if self.message is not None:
-            protobuf.write_blob(out, 1, self.message.SerializeToString())
+            protobuf.write_blob(out, 1, self.message.encode())
         if self.state:
             protobuf.write_int32(out, 2, self.state)
         if self.why:
@@ -4790,7 +4947,7 @@ class PrepareResponse(Message):
         while reader.at < end:
             tag = reader.uint64()
             if tag == 10 and decoded.message is None:
-                decoded.message = message_pb2.Message.FromString(reader.blob())
+                decoded.message = Message.read(reader, reader.enter())
             elif tag == 16:
                 decoded.state = reader.int32()
             elif tag == 26:
@@ -4813,7 +4970,7 @@ class PrepareResponse(Message):
         return decoded
 
 
-class ResolveRequest(Message):
+class ResolveRequest(protobuf.Message):
     """The message `kvapi.v1.ResolveRequest`."""
 
     __slots__ = ("commit", "committed_at", "message", "shard", "succeeded", "transaction")
@@ -4823,7 +4980,7 @@ class ResolveRequest(Message):
     def __init__(
         self,
         *,
-        message: message_pb2.Message | None = None,
+        message: Message | None = None,
         transaction: TransactionId | None = None,
         shard: int = 0,
         commit: bool = False,
@@ -4840,7 +4997,7 @@ class ResolveRequest(Message):
     def encode(self) -> bytes:
         out = BytesWriter()
         if self.message is not None:
-            protobuf.write_blob(out, 1, self.message.SerializeToString())
+            protobuf.write_blob(out, 1, self.message.encode())
         if self.transaction is not None:
             protobuf.write_blob(out, 2, self.transaction.encode())
         if self.shard:
@@ -4869,7 +5026,7 @@ class ResolveRequest(Message):
         while reader.at < end:
             tag = reader.uint64()
             if tag == 10 and decoded.message is None:
-                decoded.message = message_pb2.Message.FromString(reader.blob())
+                decoded.message = Message.read(reader, reader.enter())
             elif tag == 18 and decoded.transaction is None:
                 decoded.transaction = TransactionId.read(reader, reader.enter())
             elif tag == 24:
@@ -4886,19 +5043,19 @@ class ResolveRequest(Message):
         return decoded
 
 
-class ResolveResponse(Message):
+class ResolveResponse(protobuf.Message):
     """The message `kvapi.v1.ResolveResponse`."""
 
     __slots__ = ("message",)
     MESSAGE_FIELD: Final = 1
 
-    def __init__(self, *, message: message_pb2.Message | None = None) -> None:
+    def __init__(self, *, message: Message | None = None) -> None:
         self.message = message
 
     def encode(self) -> bytes:
         out = BytesWriter()
         if self.message is not None:
-            protobuf.write_blob(out, 1, self.message.SerializeToString())
+            protobuf.write_blob(out, 1, self.message.encode())
         return out.getvalue()
 
     @staticmethod
@@ -4917,14 +5074,14 @@ class ResolveResponse(Message):
         while reader.at < end:
             tag = reader.uint64()
             if tag == 10 and decoded.message is None:
-                decoded.message = message_pb2.Message.FromString(reader.blob())
+                decoded.message = Message.read(reader, reader.enter())
             else:
                 raise UnusualEncoding
         reader.leave(end)
         return decoded
 
 
-class TransactionStatusRequest(Message):
+class TransactionStatusRequest(protobuf.Message):
     """The message `kvapi.v1.TransactionStatusRequest`."""
 
     __slots__ = ("anchor", "message", "push", "transaction")
@@ -4934,7 +5091,7 @@ class TransactionStatusRequest(Message):
     def __init__(
         self,
         *,
-        message: message_pb2.Message | None = None,
+        message: Message | None = None,
         transaction: TransactionId | None = None,
         anchor: int = 0,
         push: bool = False,
@@ -4947,7 +5104,7 @@ class TransactionStatusRequest(Message):
     def encode(self) -> bytes:
         out = BytesWriter()
         if self.message is not None:
-            protobuf.write_blob(out, 1, self.message.SerializeToString())
+            protobuf.write_blob(out, 1, self.message.encode())
         if self.transaction is not None:
             protobuf.write_blob(out, 2, self.transaction.encode())
         if self.anchor:
@@ -4972,7 +5129,7 @@ class TransactionStatusRequest(Message):
         while reader.at < end:
             tag = reader.uint64()
             if tag == 10 and decoded.message is None:
-                decoded.message = message_pb2.Message.FromString(reader.blob())
+                decoded.message = Message.read(reader, reader.enter())
             elif tag == 18 and decoded.transaction is None:
                 decoded.transaction = TransactionId.read(reader, reader.enter())
             elif tag == 24:
@@ -4985,7 +5142,7 @@ class TransactionStatusRequest(Message):
         return decoded
 
 
-class TransactionStatusResponse(Message):
+class TransactionStatusResponse(protobuf.Message):
     """The message `kvapi.v1.TransactionStatusResponse`."""
 
     __slots__ = ("committed_at", "message", "state", "succeeded")
@@ -4994,7 +5151,7 @@ class TransactionStatusResponse(Message):
     def __init__(
         self,
         *,
-        message: message_pb2.Message | None = None,
+        message: Message | None = None,
         state: int = 0,
         succeeded: bool = False,
         committed_at: int = 0,
@@ -5007,7 +5164,7 @@ class TransactionStatusResponse(Message):
     def encode(self) -> bytes:
         out = BytesWriter()
         if self.message is not None:
-            protobuf.write_blob(out, 1, self.message.SerializeToString())
+            protobuf.write_blob(out, 1, self.message.encode())
         if self.state:
             protobuf.write_int32(out, 2, self.state)
         if self.succeeded:
@@ -5032,7 +5189,7 @@ class TransactionStatusResponse(Message):
         while reader.at < end:
             tag = reader.uint64()
             if tag == 10 and decoded.message is None:
-                decoded.message = message_pb2.Message.FromString(reader.blob())
+                decoded.message = Message.read(reader, reader.enter())
             elif tag == 16:
                 decoded.state = reader.int32()
             elif tag == 24:

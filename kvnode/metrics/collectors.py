@@ -69,10 +69,16 @@ Replicas = Mapping[Shard, Replica]
 class WireServer(Protocol):
     """The counters of a gRPC server. Only kvwire's server provides them."""
 
-    in_flight: int
-    calls: int
     connections_opened: int
     refusals: dict[str, int]
+
+    @property
+    def in_flight(self) -> int:
+        """The number of calls that have not ended."""
+
+    @property
+    def calls(self) -> int:
+        """The total number of calls."""
 
     @property
     def connections(self) -> int:

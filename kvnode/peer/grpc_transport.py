@@ -61,6 +61,9 @@ class _Duplex:
     `on_end` receives None if the call has ended with OK.
     """
 
+    post: Callable[[Any], None]
+    """Sends a request without waiting. `start` sets it."""
+
     def __init__(
         self,
         call: Any,
@@ -77,11 +80,8 @@ class _Duplex:
     def start(self) -> None:
         """Begin to deliver responses."""
         self._outgoing: asyncio.Queue[Any] = asyncio.Queue()
+        self.post = self._outgoing.put_nowait
         self._tasks = (self._loop.create_task(self._write()), self._loop.create_task(self._read()))
-
-    def post(self, request: Any) -> None:
-        """Send a request without waiting."""
-        self._outgoing.put_nowait(request)
 
     def cancel(self) -> None:
         """Cancel the call, and drop the callbacks, which refer back to this object."""
@@ -116,12 +116,9 @@ class _WireDuplex(_Duplex):
 
     def start(self) -> None:
         """Begin to deliver responses."""
-        self._call.listen(lambda response: self._on_response(response))
+        self.post = self._call.post
+        self._call.listen(self._on_response)
         self._call.add_done_callback(lambda call: self._on_end(call.failure))
-
-    def post(self, request: Any) -> None:
-        """Send a request without waiting."""
-        self._call.post(request)
 
 
 def _duplex(

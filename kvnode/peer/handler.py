@@ -89,8 +89,9 @@ class PeerHandler(Subsystem):
             self._headers.check_cluster(request)
         else:
             self._headers.check(request)
-        self.fast_handler.validate(header_of(request).from_node, request)
-        traceparent = header_of(request).trace.traceparent
+        header = header_of(request)
+        self.fast_handler.validate(header.from_node, request)
+        traceparent = "" if header.trace is None else header.trace.traceparent
         if traceparent and (span := span_context_of(traceparent)) is not None:
             attach(context_of(span))  # The context ends with the task, so it needs no detach.
         handler: Any = self._handlers.get(type(request))
@@ -100,7 +101,7 @@ class PeerHandler(Subsystem):
         except InvariantViolated as violated:
             self._driver.fatal(violated)
             raise
-        return self._headers.add_header(header_of(request).from_node, answer)
+        return self._headers.add_header(header.from_node, answer)
 
     async def install_snapshot(
         self, requests: AsyncIterator[replication_pb2.InstallSnapshotRequest]

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from kvapi.v1 import members_pb2, message_pb2
+from kvapi.v1 import members_pb2
 from kvnode import cluster_version
-from kvnode.codec.messages import HeartbeatRequest, HeartbeatResponse
+from kvnode.codec import protobuf
+from kvnode.codec.messages import HeartbeatRequest, HeartbeatResponse, Message
 from kvnode.errors import InvalidRequest, Unavailable, WrongCluster
 from kvnode.peer.rpcs import PEER_RPCS
 from kvnode.protocol.placement.cluster_map import ClusterMap
@@ -19,15 +20,19 @@ UID_SIZE_MAX: Final = 128
 OTHER_GENERATION: Final = "other_history"
 """The `WrongCluster` metadata key for the receiver's generation, set if only the generation differs."""
 
-TYPES: Final = {message: rpc.type for rpc in PEER_RPCS.values() for message in (rpc.request, rpc.response)}
+TYPES: Final[dict[type, int]] = {
+    message: rpc.type for rpc in PEER_RPCS.values() for message in (rpc.request, rpc.response)
+}
 """The `MessageType` of each request and response class."""
-_parse_header: Final = message_pb2.Message.FromString
+_NO_BOOT_IDS: Final[list[int]] = []
 
 
-def header_of(message: Any) -> message_pb2.Message:
-    """Return the header of a generated or library message, or an empty header if it has none."""
-    header: message_pb2.Message | None = message.message
-    return message_pb2.Message() if header is None else header
+def header_of(message: Any) -> Message:
+    """Return the header of a generated message, or a copy of a library message's. It may be empty."""
+    header = message.message
+    if isinstance(header, Message):
+        return header
+    return Message() if header is None else Message.decode(header.SerializeToString())
 
 
 class PeerHeaders:
@@ -60,39 +65,35 @@ class PeerHeaders:
     def apply_cluster_map(self, cluster_map: ClusterMap) -> None:
         """Use the members, cluster version and generation of `cluster_map` from now on."""
         self.map = cluster_map
-        self.cluster_version = cluster_map.level
-        self.generation = cluster_map.history
-        self._constant_fields: dict[tuple[NodeName, type], bytes] = {}
-        """The serialized header fields that are constant for a receiver and a message class."""
-        self.uids = {member.name: member.uid for member in cluster_map.members}
+        self.cluster_version: int = cluster_map.level
+        self.generation: int = cluster_map.history
+        self.map_epoch: int = cluster_map.epoch
+        self.access_epoch: int = cluster_map.access.epoch
+        self.uids: dict[NodeName, str] = {member.name: member.uid for member in cluster_map.members}
         """The id of each member's data directory. It is empty for a member that has not joined yet."""
 
     def add_header(self, to: NodeName, message: Any) -> Any:
         """Fill in the header of a request or response for node `to`, and return the message."""
         self._next_id += 1
-        prefix = self._constant_fields.get((to, type(message)))
-        if prefix is None:
-            prefix = self._encode_constant_fields(to, TYPES[type(message)])
-            if to in self.uids:
-                self._constant_fields[to, type(message)] = prefix
-        header = message.message
-        if header is None:
-            header = _parse_header(prefix)
-            message.message = header
+        header = Message(
+            id=self._next_id,
+            from_node=self.me,
+            to_node=to,
+            type=TYPES[type(message)],
+            sent_at=self.clock(),
+            cluster_id=self.cluster_id,
+            protocol_version=self.cluster_version,
+            from_incarnation=self.incarnation,
+            from_uid=self.uid,
+            history=self.generation,
+            map_epoch=self.map_epoch,
+        )
+        if isinstance(message, protobuf.Message):
+            generated: Any = message
+            generated.message = header
         else:
-            header.MergeFromString(prefix)
-        header.id = self._next_id
-        header.sent_at = self.clock()
+            message.message.MergeFromString(header.encode())  # This keeps a trace context.
         return message
-
-    def _encode_constant_fields(self, to: NodeName, kind: message_pb2.MessageType) -> bytes:
-        header = message_pb2.Message(from_node=self.me, to_node=to, type=kind, history=self.generation)
-        header.cluster_id = self.cluster_id
-        header.protocol_version = self.cluster_version
-        header.from_incarnation = self.incarnation
-        header.from_uid = self.uid
-        header.map_epoch = self.map.epoch
-        return header.SerializeToString()
 
     def check_cluster(self, message: Any) -> None:
         """Check that a message belongs to this cluster. The sender does not have to be a member.
@@ -138,7 +139,7 @@ class PeerHeaders:
         """
         header = header_of(message)
         sender = header.from_node
-        known_uid = self.uids.get(sender)
+        known_uid = self.uids.get(sender, "")
         # Fast path: one condition covers everything except the incarnation.
         if (
             known_uid != header.from_uid
@@ -149,9 +150,11 @@ class PeerHeaders:
             or header.protocol_version != self.cluster_version
             or header.cluster_id != self.cluster_id
         ):
-            self._diagnose_mismatch(message, known_uid)
+            self._diagnose_mismatch(message, self.uids.get(sender))
         # A node introduces a new incarnation with the boot ids in its heartbeats.
-        boot_ids = message.lives if isinstance(message, (HeartbeatRequest, HeartbeatResponse)) else ()
+        boot_ids = _NO_BOOT_IDS
+        if isinstance(message, (HeartbeatRequest, HeartbeatResponse)):
+            boot_ids = message.lives
         if (
             boot_ids
             and message.address

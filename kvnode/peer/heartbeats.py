@@ -454,7 +454,7 @@ class Heartbeats:
             if request.echo == self._introduction_stamps.get(sender):
                 self._ever_introduced[sender] = None
             self._introduction_stamps[sender] = response.stamp
-        if 0 < header.map_epoch < self._headers.map.epoch:
+        if 0 < header.map_epoch < self._headers.map_epoch:
             response.map = self._headers.map
         heard_after = self._time_of(request.echo)
         if heard_after is not None and heard_after > now:

@@ -239,7 +239,7 @@ class _Lane:
     def _send(self, request: RelayRequest) -> None:
         if self._stream is not None and not self._has_ended:
             headers = self._relay.headers
-            request.access_epoch = headers.map.access.epoch
+            request.access_epoch = headers.access_epoch
             request.sent_bytes = self._sent_bytes
             self._stream.send(headers.add_header(self.peer, request))
 
@@ -256,8 +256,8 @@ class _Lane:
             self._is_open = True
             self.schedule()
         self._received_bytes = max(self._received_bytes, response.received_bytes)
-        map_epoch: int = header_of(response).map_epoch
-        has_newer_map = map_epoch > headers.map.epoch
+        map_epoch = header_of(response).map_epoch
+        has_newer_map = map_epoch > headers.map_epoch
         for result in response.results:
             call = self._sent.pop(result.id, None)
             if call is None:

@@ -111,8 +111,7 @@ class RelaySession:
     @property
     def access_epoch(self) -> int:
         """The epoch of this node's access rules."""
-        epoch: int = self._headers.map.access.epoch
-        return epoch
+        return self._headers.access_epoch
 
     def is_member(self, name: NodeName) -> bool:
         """Return True if the node is in this node's cluster map."""

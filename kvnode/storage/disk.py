@@ -23,11 +23,11 @@ import fcntl
 import os
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from kvnode.invariant import invariant
 
-SECTOR_SIZE_BYTES = 512
+SECTOR_SIZE_BYTES: Final = 512
 """The smallest unit that disks write atomically. Disks with larger sectors also satisfy the model."""
 BALLAST_NAME = "ballast"
 

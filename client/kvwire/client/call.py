@@ -445,7 +445,8 @@ class _ManyRequests(Call):
         data = self._target.serialized(request)
         stream = self._stream
         if self._status is None:
-            self._buffer_for_retry(data, 0)
+            if self._retry_buffer is not None:
+                self._buffer_for_retry(data, 0)
             if stream is not None:
                 stream.send(data)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from kvwire.core import frames
 from kvwire.core.callbacks import noop
@@ -12,9 +12,10 @@ from kvwire.core.frames import PREFACE
 from kvwire.core.headers import ResponseHeaders
 from kvwire.core.hpack import Field, HeadersTooLarge
 from kvwire.core.memory_quota import MemoryQuota
+from kvwire.core.stream import Stream
 
 if TYPE_CHECKING:
-    from kvwire.client.stream import ClientStream
+    from kvwire.client.stream import ClientStream  # noqa: F401  (The base class names it in a string.)
 
 
 class ClientConnection(Connection["ClientStream"]):
@@ -77,7 +78,7 @@ class ClientConnection(Connection["ClientStream"]):
         super()._on_settings(flags, stream_id, payload)
         self._on_change()
 
-    def remove_stream(self, stream: ClientStream) -> None:
+    def remove_stream(self, stream: Stream[Any]) -> None:
         """Remove a closed stream, and notify the owner if that frees a slot or drains the connection."""
         was_full = len(self.streams) >= self.peer_streams_max
         super().remove_stream(stream)

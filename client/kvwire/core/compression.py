@@ -15,7 +15,7 @@ import grpc
 from kvwire.core.codes import INTERNAL, RESOURCE_EXHAUSTED
 from kvwire.core.stream import MessageRejected
 
-IDENTITY = b"identity"
+IDENTITY: Final = b"identity"
 GZIP = b"gzip"
 DEFLATE = b"deflate"
 _WBITS: Final = {GZIP: 31, DEFLATE: 15}

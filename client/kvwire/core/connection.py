@@ -62,7 +62,7 @@ class Connection(Generic[AnyStream]):
         self, memory: MemoryQuota, metadata_size_max: int, role_settings: tuple[tuple[int, int], ...]
     ) -> None:
         """Create a connection. `role_settings` follow the common ones in the first SETTINGS frame."""
-        self.on_output_ready: Callable[[], None] = noop
+        self.on_output_ready: Callable[[], object] = noop
         """Called when the output buffer stops being empty."""
         self.on_output_full: Callable[[], None] = noop
         """Called when the output buffer is so large that it must be written immediately."""
@@ -500,9 +500,10 @@ class Connection(Generic[AnyStream]):
 
     # ---- closing -------------------------------------------------------------------------------------------
 
-    def remove_stream(self, stream: Any) -> None:
+    def remove_stream(self, stream: Stream[Any]) -> None:
         """Remove a closed stream, and tolerate the frames that the peer may still have in flight for it."""
-        self.streams.pop(stream.id, None)
+        if stream.id in self.streams:
+            del self.streams[stream.id]
         if stream.remote_ended and stream.local_ended:
             return  # Both sides have ended the stream, so no frames are in flight.
         self.rate_limits.expect_late(0 if stream.remote_ended else stream.receive_window)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
+from functools import partial
 from typing import Any, cast
 
 from kvwire.core import limits
@@ -49,7 +50,7 @@ class H2Protocol(asyncio.Protocol):
         self._is_half_closed = False
         self._write_buffer_size = 0
         self.keepalive = Keepalive(connection, self.made_at)
-        connection.on_output_ready = self._schedule_flush
+        connection.on_output_ready = partial(loop.call_soon, self.flush)
         connection.on_output_full = self.flush
         connection.scheduler.on_yield = self._schedule_send
 
@@ -137,9 +138,6 @@ class H2Protocol(asyncio.Protocol):
 
     def _schedule_send(self) -> None:
         self._loop.call_soon(self.connection.scheduler.resume)
-
-    def _schedule_flush(self) -> None:
-        self._loop.call_soon(self.flush)
 
     def flush(self) -> None:
         """Write all buffered output to the transport."""

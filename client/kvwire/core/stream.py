@@ -12,7 +12,6 @@ Subclasses handle events by overriding the `on_*` methods.
 
 from __future__ import annotations
 
-import struct
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
@@ -28,7 +27,6 @@ AnyConnection = TypeVar("AnyConnection", bound="Connection[Any]")
 
 PREFIX_SIZE: Final = 5
 """The size of a message prefix: a 1-byte Compressed-Flag and a 4-byte length."""
-_prefix = struct.Struct(">BI").pack
 HALF_WINDOW: Final = limits.STREAM_WINDOW_BYTES // 2
 CONTENT_LENGTH_MISMATCH: Final = "the length of the DATA frames does not match content-length"
 
@@ -40,6 +38,10 @@ class MessageRejected(Exception):
         super().__init__(details)
         self.code = code
         self.details = details
+
+
+def _prefix(compressed: int, size: int) -> bytes:
+    return (compressed << 32 | size).to_bytes(PREFIX_SIZE, "big")
 
 
 def framed(message: bytes, compressed: int = 0) -> bytes:
@@ -311,7 +313,7 @@ class Stream(Generic[AnyConnection]):
             connection.send_window -= size
             connection.has_sent = True
             head = frames.frame_header(DATA, END_STREAM if ends else 0, self.id, size)
-            connection.put(head + _prefix(compressed, len(message)) + message)
+            connection.put(b"".join([head, _prefix(compressed, len(message)), message]))
             if ends:
                 self.local_ended = True
                 self.on_local_end()

@@ -32,6 +32,7 @@ from kvwire.core.hpack import HeadersTooLarge, encode
 from kvwire.core.message_queue import MessageQueue
 from kvwire.core.stream import PREFIX_SIZE, MessageRejected, Stream
 from kvwire.server import handler
+from kvwire.server.dispatcher import Dispatcher
 from kvwire.server.request_validation import LIMIT_EXCEEDED, Rejection, validate_request
 from kvwire.server.responses import RESPONSE, Shedding, rejection_details, trailers, unary_response_frames
 from kvwire.server.servicer_context import ServicerContext
@@ -50,6 +51,7 @@ class ServerCall(Stream["ServerConnection"]):
     """A server-side stream together with the state of its call and its handler task."""
 
     __slots__ = (
+        "_dispatcher",
         "_is_settled",
         "_timer",
         "callbacks",
@@ -72,9 +74,17 @@ class ServerCall(Stream["ServerConnection"]):
         "writes_since_yield",
     )
 
-    def __init__(self, server: Server, protocol: Any, connection: ServerConnection, stream_id: int) -> None:
+    def __init__(
+        self,
+        server: Server,
+        dispatcher: Dispatcher,
+        protocol: Any,
+        connection: ServerConnection,
+        stream_id: int,
+    ) -> None:
         super().__init__(connection, stream_id, server.options.receive_size_max)
         self.server = server
+        self._dispatcher = dispatcher
         self.protocol = protocol
         self.skip_next_compression = False
         self.writes_since_yield = self.decompressed_size = 0
@@ -88,8 +98,7 @@ class ServerCall(Stream["ServerConnection"]):
         self.drained: asyncio.Future[None] | None = None
         self.initial_metadata = b""
         self.encoding = compression.IDENTITY
-        server.in_flight += 1
-        server.calls += 1
+        dispatcher.open()
 
     # ---- stream events -------------------------------------------------------------------------------------
 
@@ -104,7 +113,7 @@ class ServerCall(Stream["ServerConnection"]):
         if not head.is_validated:
             head.rejection = validate_request(head)
             head.is_validated = True
-        rejection = head.rejection or (LIMIT_EXCEEDED if server.is_full else None)
+        rejection = head.rejection or (LIMIT_EXCEEDED if self._dispatcher.is_full else None)
         if rejection is not None:
             if rejection is LIMIT_EXCEEDED:
                 server.on_limit("calls")
@@ -120,7 +129,7 @@ class ServerCall(Stream["ServerConnection"]):
         if server.default_compression is not None:
             server.compress(self, server.default_compression)
         try:
-            method = server.find(head)
+            method = self._dispatcher.find(head)
         except Exception as error:
             logger.exception("a generic handler failed while looking up method %s", self.path)
             self.finish(UNKNOWN, f"Unexpected {type(error)}: {error}")
@@ -198,7 +207,9 @@ class ServerCall(Stream["ServerConnection"]):
                 self._reject_unknown_method()
         elif self.message is None:
             self._on_end_without_message()
-        elif self.method.inline_handler is None or self.message[0] or not self._run_inline(*self.message):
+        elif (
+            self.method.inline_handler is None or self.message[0] or not self._run_inline(0, self.message[1])
+        ):
             # The handler starts only now, because the request could have been malformed or had a second
             # message.
             self.serve()
@@ -287,7 +298,7 @@ class ServerCall(Stream["ServerConnection"]):
             self.on_writable()
         if self.task is None and self.callbacks is not None:
             self.run_done_callbacks(None)
-        self.server.on_call_closed()
+        self._dispatcher.close()
 
     def add_done_callback(self, callback: Callable[[Any], None]) -> None:
         """Register `callback(context)` to run when the call ends. Without a handler task, it gets None."""
@@ -386,7 +397,7 @@ class ServerCall(Stream["ServerConnection"]):
         connection = self.connection
         if (
             not self.headers_sent
-            and not self.initial_metadata
+            and not len(self.initial_metadata)
             and self.encoding == compression.IDENTITY
             and self._unsent is None
             and size <= self.send_window

@@ -13,7 +13,7 @@ from kvwire.core.frames import PREFACE, ProtocolError
 from kvwire.core.headers import RequestHeaders
 from kvwire.core.hpack import Field, HeadersTooLarge
 from kvwire.core.memory_quota import MemoryQuota
-from kvwire.core.stream import CONTENT_LENGTH_MISMATCH
+from kvwire.core.stream import CONTENT_LENGTH_MISMATCH, Stream
 from kvwire.server.responses import Shedding
 
 SWEEP_SECONDS_MIN: Final = 0.1
@@ -63,7 +63,7 @@ class ServerConnection(Connection["ServerCall"]):
         self.shedding: dict[bytes, Shedding] = {}
         """The active load shedding by method path. See `ServerCall.shed_connection`."""
         self._streams_max = streams_max
-        self._accept = accept
+        self.accept = accept
         self._ping_interval = ping_interval_s_min
         self._pinged_at = float("-inf")
         self._ping_strikes = 0
@@ -122,7 +122,7 @@ class ServerConnection(Connection["ServerCall"]):
                     stream_id, frames.PROTOCOL_ERROR, headers.malformed or CONTENT_LENGTH_MISMATCH
                 )
             elif not (self.shedding and self._maybe_shed(stream_id, headers.path)):
-                stream = self.streams[stream_id] = self._accept(self, stream_id)
+                stream = self.streams[stream_id] = self.accept(self, stream_id)
                 stream.content_left = headers.content_length
                 stream.on_request(headers, ended)
 
@@ -145,7 +145,7 @@ class ServerConnection(Connection["ServerCall"]):
         if stream is not None:
             self.reset_stream(stream_id, frames.ENHANCE_YOUR_CALM, str(error))
         elif self._admit_stream(stream_id):
-            stream = self.streams[stream_id] = self._accept(self, stream_id)
+            stream = self.streams[stream_id] = self.accept(self, stream_id)
             stream.on_request_too_large(error, ended)
 
     def _admit_stream(self, stream_id: int) -> bool:
@@ -194,7 +194,7 @@ class ServerConnection(Connection["ServerCall"]):
     def release(self) -> None:
         """Also drop the callbacks that refer to the server."""
         super().release()
-        self._accept = released
+        self.accept = released
         self.on_drained = noop
 
     def _on_ping_request(self) -> None:
@@ -229,7 +229,7 @@ class ServerConnection(Connection["ServerCall"]):
             if not self.streams:
                 self.on_drained()
 
-    def remove_stream(self, stream: Any) -> None:
+    def remove_stream(self, stream: Stream[Any]) -> None:
         """Remove a closed stream, and call `on_drained` if it was the last one after GOAWAY."""
         super().remove_stream(stream)
         if self.goaway_sent is not None and not self.streams:

@@ -14,12 +14,14 @@ import logging
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent import futures  # Importing ThreadPoolExecutor itself fails after the main thread has ended.
+from functools import partial
 from typing import Any, NamedTuple
 
 import grpc
 import grpc.aio
 
 from kvwire.core import addresses, compression, limits
+from kvwire.core.callbacks import released
 from kvwire.core.credentials import ALPN, ServerCredentials, auth_context
 from kvwire.core.headers import RequestHeaders
 from kvwire.core.memory_quota import MemoryQuota
@@ -28,6 +30,7 @@ from kvwire.core.options import Options
 from kvwire.core.protocol import H2Protocol
 from kvwire.server.call import ServerCall
 from kvwire.server.connection import ServerConnection
+from kvwire.server.dispatcher import Dispatcher
 from kvwire.server.listener import Listener
 from kvwire.server.method import InlineHandler, Method
 from kvwire.server.throttled_log import ThrottledLog
@@ -76,9 +79,10 @@ class Server(grpc.aio.Server):
         response_compression: grpc.Compression | None,
     ) -> None:
         self.options = Options(options)
-        self.in_flight = 0
-        self.calls = self.connections_opened = 0
-        """The total numbers of calls and connections since the server was created."""
+        self._generic: list[grpc.GenericRpcHandler] = list(handlers)
+        self._dispatcher = Dispatcher(calls_max, partial(_find_generic, self._generic))
+        self.connections_opened = 0
+        """The total number of connections since the server was created."""
         self.refusals = dict.fromkeys(limits.LIMIT_NAMES, 0)
         """The number of times that peers exceeded each limit, by the limit's name."""
         self.header_filter: Callable[[ServerCall], bool] | None = None
@@ -88,10 +92,7 @@ class Server(grpc.aio.Server):
 
         At the connection limit, the oldest of them is closed to make room.
         """
-        self._calls_max = calls_max
         self.default_compression = response_compression
-        self._generic: list[grpc.GenericRpcHandler] = list(handlers)
-        self._registered: dict[bytes, Method] = {}
         self._bound: list[tuple[Any, ServerCredentials | None]] = []
         self._listening: list[Listener] = []
         self._violation_log = ThrottledLog()
@@ -122,24 +123,12 @@ class Server(grpc.aio.Server):
     ) -> None:
         """Register the handlers of a service by method name. These have the fastest lookup."""
         for name, handler in method_handlers.items():
-            self._registered[f"/{service_name}/{name}".encode()] = Method(handler)
+            self._dispatcher.methods[f"/{service_name}/{name}".encode()] = Method(handler)
 
     def add_inline_handlers(self, service_name: str, handlers: Mapping[str, InlineHandler]) -> None:
         """Add an `InlineHandler` to methods that are registered by name, to serve calls without a task."""
         for name, handler in handlers.items():
-            self._registered[f"/{service_name}/{name}".encode()].inline_handler = handler
-
-    def find(self, head: RequestHeaders) -> Method | None:
-        """Return the method for a request's path, or None if there is none."""
-        method = self._registered.get(head.path)
-        if method is not None or not self._generic:
-            return method
-        details: Any = CallDetails(head.path.decode("latin-1"), head.metadata)
-        for generic in self._generic:
-            handler = generic.service(details)
-            if handler is not None:
-                return Method(handler)
-        return None
+            self._dispatcher.methods[f"/{service_name}/{name}".encode()].inline_handler = handler
 
     # ---- ports ---------------------------------------------------------------------------------------------
 
@@ -186,16 +175,16 @@ class Server(grpc.aio.Server):
     # ---- connections ---------------------------------------------------------------------------------------
 
     def _connect(self) -> ServerProtocol:
-        protocol: ServerProtocol
         connection = ServerConnection(
             self._memory,
             self.options.metadata_size_max,
             self.options.streams_max,
             self.options.ping_interval_min,
-            lambda connection, stream_id: ServerCall(self, protocol, connection, stream_id),
+            released,
             self.options.ping_strikes_max,
         )
         protocol = ServerProtocol(self.loop, connection, self._on_made, self._on_lost)
+        connection.accept = partial(ServerCall, self, self._dispatcher, protocol)
         connection.on_drained = protocol.half_close
         connection.on_limit = self.on_limit
         return protocol
@@ -255,8 +244,8 @@ class Server(grpc.aio.Server):
             self._violation_log.warning(now, "closed the connection from %s: %s", protocol.peer, violation)
         else:
             logger.debug("the connection from %s ended: %s", protocol.peer, protocol.connection.closed)
-        if self._stopping is not None:
-            self.on_call_closed(0)
+        if self._idle is not None:
+            self._idle.set()
 
     def _check_timeouts(self) -> None:
         now = self.loop.time()
@@ -278,15 +267,14 @@ class Server(grpc.aio.Server):
     # ---- calls ---------------------------------------------------------------------------------------------
 
     @property
-    def is_full(self) -> bool:
-        """True if the calls in flight, including the one that is starting, exceed the limit."""
-        return self._calls_max is not None and self.in_flight > self._calls_max
+    def in_flight(self) -> int:
+        """The number of calls that have not ended."""
+        return self._dispatcher.in_flight
 
-    def on_call_closed(self, count: int = 1) -> None:
-        """Count a call as ended, and wake a pending `stop`."""
-        self.in_flight -= count
-        if self._idle is not None:
-            self._idle.set()
+    @property
+    def calls(self) -> int:
+        """The total number of calls since the server was created."""
+        return self._dispatcher.opened
 
     @property
     def decompression_executor(self) -> futures.Executor:
@@ -320,6 +308,7 @@ class Server(grpc.aio.Server):
         if self._stopping is None:
             self._close_ports()
             self._idle = asyncio.Event()
+            self._dispatcher.on_closed = self._idle.set
             self._stopping = asyncio.get_running_loop().create_task(self._stop(grace))
             for protocol in list(self._protocols):
                 protocol.connection.go_away()
@@ -377,6 +366,16 @@ class Server(grpc.aio.Server):
         except TimeoutError:
             return True
         return False
+
+
+def _find_generic(handlers: list[grpc.GenericRpcHandler], head: RequestHeaders) -> Method | None:
+    """Return the method of the first generic handler that serves a request's path, or None."""
+    details: Any = CallDetails(head.path.decode("latin-1"), head.metadata)
+    for generic in handlers:
+        handler = generic.service(details)
+        if handler is not None:
+            return Method(handler)
+    return None
 
 
 class _Connections:

@@ -15,8 +15,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from kvapi.v1.message_pb2 import Message
-from kvnode.codec.messages import HeartbeatRequest, HeartbeatResponse
+from kvnode.codec.messages import HeartbeatRequest, HeartbeatResponse, Message
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.types import NodeName, Seconds
 

@@ -17,7 +17,7 @@ from kvnode.protocol.raft import leader_history
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION
 from kvnode.protocol.raft.messages import OutgoingRequest
 from kvnode.protocol.raft.progress import Mode, Progress
-from kvnode.protocol.raft.quorum import reached_by_majority
+from kvnode.protocol.raft.quorum import majority, reached_by_majority
 from kvnode.protocol.raft.role import ENTRY_COMMAND, Role
 from kvnode.types import Entry, Index, NodeName, Seconds, Term
 
@@ -352,8 +352,9 @@ def read_index_for(r: Raft, follower: NodeName, term: Term) -> Index | None:
     progress = r.progress.get(follower)
     if term != r.term or progress is None or not has_committed_in_term(r):
         return None
-    if not r.configuration.has_won({r.me: True, follower: True}):
-        return None
+    for side in r.sides:
+        if int(r.me in side) + int(follower in side) < majority(len(side)):
+            return None
     return None if progress.match < r.commit or progress.lacks_commit(r.commit) else r.commit
 
 

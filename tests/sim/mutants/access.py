@@ -28,7 +28,7 @@ MUTANTS = (
         "Only the leader of shard 0 distributes the access rules, so one broken link keeps a revoked token "
         "valid.",
         ("access",),
-        (Change("kvnode.peer.header", "header.map_epoch = self.map.epoch", "pass"),),
+        (Change("kvnode.peer.header", "map_epoch=self.map_epoch,", ""),),
     ),
     Mutant(
         "writes-not-authorized-again",

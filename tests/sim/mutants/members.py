@@ -161,7 +161,7 @@ MUTANTS = (
         (
             Change(
                 HEADER,
-                "        known_uid = self.uids.get(sender)\n",
+                '        known_uid = self.uids.get(sender, "")\n',
                 "        known_uid = self.uids.get(sender, header.from_uid)\n",
             ),
             # Otherwise, the next change of the map makes peers reject the node as an unknown incarnation.

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from kvapi.v1 import election_pb2, fault_pb2, message_pb2, replication_pb2
-from kvnode.codec.messages import AppendRequest, HeartbeatRequest
+from kvapi.v1 import election_pb2, fault_pb2, replication_pb2
+from kvnode.codec.messages import AppendRequest, HeartbeatRequest, Message
 from kvnode.errors import Unavailable
 from kvnode.faults.endpoint import FaultyEndpoint
 from kvnode.faults.links import KEEPALIVE_TIMEOUT, Links
@@ -53,7 +53,7 @@ def make_endpoint(
 def sent_by(sender: str, request: Any, number: int = 0) -> Any:
     """Set the sender and message id in the request's header and return the request."""
     if request.message is None:
-        request.message = message_pb2.Message()
+        request.message = Message()
     request.message.from_node = sender
     request.message.id = number
     return request

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import election_pb2, fault_pb2, message_pb2, replication_pb2
-from kvnode.codec.messages import AppendRequest, HeartbeatRequest
+from kvnode.codec.messages import AppendRequest, HeartbeatRequest, Message
 from kvnode.errors import Conflict
 from kvnode.faults.links import KEEPALIVE_TIMEOUT, Links, OrderedDelays
 from kvnode.faults.transport import FaultyTransport
@@ -175,8 +175,8 @@ def test_jitter_keeps_the_order_of_a_stream(kind: Any) -> None:
         tasks = []
         sent = []
         for number in range(200):
-            header = message_pb2.Message(id=number)
-            for request in (kind(message=header), election_pb2.RequestVoteRequest(message=header)):
+            vote = election_pb2.RequestVoteRequest(message=message_pb2.Message(id=number))
+            for request in (kind(message=Message(id=number)), vote):
                 sent.append(request)
                 tasks.append(loop.create_task(transport.call("n2", request, 5.0)))
             await asyncio.sleep(0.001)

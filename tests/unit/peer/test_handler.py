@@ -9,8 +9,15 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from kvapi.v1 import message_pb2, replication_pb2
-from kvnode.codec.messages import AppendRequest, HeartbeatRequest, LogEntry, ShardAppend, ShardAppendResult
+from kvapi.v1 import replication_pb2
+from kvnode.codec.messages import (
+    AppendRequest,
+    HeartbeatRequest,
+    LogEntry,
+    Message,
+    ShardAppend,
+    ShardAppendResult,
+)
 from kvnode.errors import InvalidRequest
 from kvnode.observability.wal_timings import WalTimings
 from kvnode.peer.fast_handler import REJECTION_LOG_INTERVAL
@@ -31,7 +38,7 @@ async def test_rejections_are_logged_at_most_once_per_interval_per_peer() -> Non
 
     async def send(sender: str) -> None:
         with pytest.raises(InvalidRequest):
-            await handler.handle(HeartbeatRequest(message=message_pb2.Message(from_node=sender)))
+            await handler.handle(HeartbeatRequest(message=Message(from_node=sender)))
 
     with capture_logs() as logs:
         for sender in ("n3", "n3", "n4"):

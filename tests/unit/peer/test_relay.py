@@ -368,6 +368,18 @@ async def test_change_of_the_rules_withholds_the_response_to_a_read_but_not_to_a
     assert type(pair.outcomes[GET]) is (Unavailable if changes_access else bytes)
 
 
+@pytest.mark.interpreted
+@in_virtual_time
+async def test_change_of_the_rules_withholds_a_response_that_is_waiting_for_the_next_message() -> None:
+    pair = RelayPair()
+    served = serve_forwarded(pair)
+    await pair.start(GET, method="Get")
+    served[0].respond(b"secret")
+    pair.peer.advance_map(changes_access=True)
+    await settle()
+    assert type(pair.outcomes[GET]) is Unavailable
+
+
 @pytest.mark.parametrize("method", ["ReadIndex", "Collect"])
 @pytest.mark.parametrize("ending", ["fetched", "failed", "expired"])
 @in_virtual_time

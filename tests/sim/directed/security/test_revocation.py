@@ -9,10 +9,12 @@ import pytest
 
 from kvapi.v1 import access_pb2, access_pb2_grpc, backup_pb2, kv_pb2, kv_pb2_grpc, members_pb2
 from kvclient import AsyncClient
+from kvnode.api.client_calls import AwaitedCall
 from kvnode.codec.messages import RelayCall, RelayRequest, RelayResponse
 from kvnode.protocol.placement.cluster_map import successor
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.runtime.request_context import RequestContext
+from tests.sim import wire
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.steps import KEY, advance, future_session, outcome
 from tests.sim.workloads.backups import backup_stub
@@ -81,6 +83,25 @@ async def test_read_is_not_answered_just_after_its_token_has_expired(
     await cluster.until(lambda: cluster.node("n1").kv.in_flight)
     cluster.nodes["n1"].clock_offset_ms += 2e9
     await kv.put(KEY, "new")
+    assert await outcome(call) == "UNAUTHENTICATED"
+
+
+@pytest.mark.interpreted
+@on_simulated_cluster()
+async def test_read_is_not_answered_if_its_token_expires_before_the_handler_task_wakes(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """On grpcio, other callbacks run between the moment at which a response is ready and its sending."""
+    token = await Admin(cluster).add_user("app", read=[PREFIX])
+    send_response = AwaitedCall.send_response
+
+    def send_and_expire(call: AwaitedCall, response: bytes, trailers: Any) -> None:
+        send_response(call, response, trailers)
+        cluster.nodes["n1"].clock_offset_ms += 2e9
+
+    monkeypatch.setattr(wire, "AWAITED_EVERY", 1)
+    monkeypatch.setattr(AwaitedCall, "send_response", send_and_expire)
+    call = cluster.stub("n1").Get(kv_pb2.GetRequest(key=KEY), metadata=token.metadata, timeout=20)
     assert await outcome(call) == "UNAUTHENTICATED"
 
 

@@ -13,7 +13,6 @@ from kvapi.v1 import (
     election_pb2,
     kv_pb2,
     members_pb2,
-    message_pb2,
     replication_pb2,
     two_phase_commit_pb2,
 )
@@ -23,6 +22,7 @@ from kvnode.codec.messages import (
     AppendResponse,
     HeartbeatRequest,
     HeartbeatResponse,
+    Message,
     ShardAck,
     ShardAppendResult,
     ShardHeartbeat,
@@ -87,7 +87,7 @@ def prepare(key: bytes = KEY, **fields: Any) -> two_phase_commit_pb2.PrepareRequ
 def sent_by(sender: str, request: Any) -> Any:
     """Set the sender in the request's header and return the request."""
     if request.message is None:
-        request.message = message_pb2.Message()
+        request.message = Message()
     request.message.from_node = sender
     return request
 
