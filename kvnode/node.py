@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 
 import structlog
 
@@ -62,7 +62,7 @@ class Node:
             core,
             recovered,
             ticks=lambda: self.lifecycle.ticks,
-            outbox=lambda: self.peers.outbox,
+            outbox=cache(lambda: self.peers.outbox),  # The driver asks for it in every iteration.
             watches=lambda: self.serving.watches,
         )
         self.peers: wiring.Peers = wiring.build_peers(
@@ -102,7 +102,7 @@ class Node:
             OnClusterMap(peers.headers.apply_cluster_map),
             peers.liveness,
             membership.addresses,
-            storage.space,
+            OnTick(storage.space.tick),
             storage.compaction,
             membership.controller,
             membership.split_restore,

@@ -61,7 +61,8 @@ from kvnode.routing.read_index import ReadIndexes
 from kvnode.routing.responses import Responses
 from kvnode.routing.router import Router
 from kvnode.routing.shard_map import ShardMap
-from kvnode.runtime.clock import ClockBoundWriter, NodeClock
+from kvnode.runtime.clock import NodeClock
+from kvnode.runtime.clock_bound import ClockBoundWriter
 from kvnode.runtime.compaction import COMPACTION_SHARE, Compaction
 from kvnode.runtime.deadlines import Deadlines
 from kvnode.runtime.driver import Driver

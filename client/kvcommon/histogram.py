@@ -68,7 +68,9 @@ class Histogram:
         counts = self._counts
         if bucket >= len(counts):
             counts.extend([0] * (bucket + 1 - len(counts)))
-        counts[bucket] += count
+        # mypyc compiles `+=` on a list item to a generic operation.
+        previous = counts[bucket]
+        counts[bucket] = previous + count
 
     def record(self, value_us: int) -> None:
         """Record one duration.

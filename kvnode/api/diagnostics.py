@@ -95,7 +95,8 @@ class DiagnosticsHandlers:
                 "trace_id", f"{request.trace_id[:64]!r} is not a trace id; expected 32 lower-case hex digits"
             )
         self.telemetry.recorder.flush()
-        trace_id = int(request.trace_id, 16) if request.trace_id else 0
         # Encoding thousands of spans would block the event loop, so use a thread.
-        lines = await self.loop.run_in_executor(None, self.telemetry.tracing.latest, trace_id, request.limit)
+        lines = await self.loop.run_in_executor(
+            None, self.telemetry.tracing.latest, request.trace_id, request.limit
+        )
         return observability_pb2.TracesResponse(node=self.me.node, lines=lines)

@@ -83,7 +83,8 @@ class Lessor(Subsystem):
 
     def tick(self) -> None:
         """Propose an entry in each shard that has waiting renewals, due expirations or lease time to log."""
-        for shard in {**self.replicas, **self._next}:
+        led = {shard: replica for shard, replica in self.replicas.items() if replica.is_leader}
+        for shard in {**led, **self._next}:
             with suppress(CorruptRow):  # Skip the shard until the row is repaired.
                 self._step(shard)
 

@@ -106,6 +106,8 @@ class ClusterMapController(Subsystem):
         self._written: asyncio.Future[None] | None = None
         """Done when the latest adopted map is on the disk."""
         self._changing = asyncio.Lock()
+        self._needs_no_moves: tuple[int, list[NodeName]] | None = None
+        """The last map epoch and healthy members for which the rebalancer, a pure function, found no move."""
         self._fetching: defaultdict[NodeName, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def stop(self) -> None:
@@ -152,10 +154,20 @@ class ClusterMapController(Subsystem):
             self._remove_dead_members()
             if self.map.restoring and changes.restored(self.map) is not self.map:
                 self._start_change("restored", self._change_everywhere(changes.restored))
-            if not self._changing.locked() and (moves := next_moves(self.map, self._healthy_members())):
-                self._start_change("moves", self._change(partial(_with_moves, moves=moves)))
+            if not self._changing.locked():
+                self._maybe_start_moves()
         else:
             self._peer_epochs.clear()
+
+    def _maybe_start_moves(self) -> None:
+        healthy = self._healthy_members()
+        inputs = (self.map.epoch, healthy)
+        if inputs == self._needs_no_moves:
+            return
+        if moves := next_moves(self.map, healthy):
+            self._start_change("moves", self._change(partial(_with_moves, moves=moves)))
+        else:
+            self._needs_no_moves = inputs
 
     @property
     def _is_leader(self) -> bool:

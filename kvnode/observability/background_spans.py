@@ -10,11 +10,9 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from opentelemetry.trace import Link
-
 from kvapi.v1 import cluster_pb2, kv_pb2, replication_pb2
+from kvnode.observability.span_context import SpanContext, span_context_of
 from kvnode.observability.telemetry import Telemetry
-from kvnode.observability.tracing import span_context_of
 from kvnode.protocol.raft.leader_history import Leadership
 from kvnode.shard.replica import Replica
 from kvnode.shard.superseded import Settled
@@ -152,6 +150,6 @@ class BackgroundTracer:
             self._spans.background("kvnode.eventual.apply", now - age, now, attributes, links)
 
 
-def _link(traceparent: str) -> Link | None:
-    span = span_context_of(traceparent) if traceparent else None
-    return Link(span) if span is not None and span.trace_flags.sampled else None
+def _link(traceparent: str) -> SpanContext | None:
+    span = span_context_of(traceparent)
+    return span if span is not None and span.is_sampled else None

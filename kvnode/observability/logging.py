@@ -26,10 +26,10 @@ from datetime import UTC, datetime
 from typing import BinaryIO, cast
 
 import structlog
-from opentelemetry import trace
 from structlog.typing import EventDict, FilteringBoundLogger, WrappedLogger
 
 from kvnode.config.settings import Log
+from kvnode.observability.span_context import CURRENT_SPAN
 from kvnode.observability.systemd_journal import is_journal, priority
 
 __all__ = ["FilteringBoundLogger", "configure_logging", "get_logger", "set_level"]
@@ -111,10 +111,10 @@ def set_level(level: str) -> None:
 
 def add_trace(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
     """Add the current trace and span ids to an event, so that the logs of all nodes can be correlated."""
-    context = trace.get_current_span().get_span_context()
-    if context.is_valid:
-        event.setdefault("trace_id", f"{context.trace_id:032x}")
-        event.setdefault("span_id", f"{context.span_id:016x}")
+    span = CURRENT_SPAN.get()
+    if span is not None:
+        event.setdefault("trace_id", span.trace_id)
+        event.setdefault("span_id", span.span_id)
     return event
 
 

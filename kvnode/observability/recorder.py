@@ -11,11 +11,10 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 
-from opentelemetry.trace import SpanContext, TraceFlags
-
 from kvcommon.histogram import Histogram
 from kvnode.config.settings import Tracing as TracingSettings
 from kvnode.observability.slow_log import SlowLog
+from kvnode.observability.span_context import SpanContext
 from kvnode.observability.spans import CONSISTENCIES, Spans
 from kvnode.observability.stages import Clock, Timeline
 from kvnode.observability.token_bucket import TokenBucket
@@ -43,37 +42,62 @@ class Later(Protocol):
     def __call__(self, delay: float, callback: Callable[[], None], /) -> object: ...
 
 
+class _StageLatency:
+    """The histogram of one stage in a series."""
+
+    __slots__ = ("histogram", "is_open", "open_s")
+
+    def __init__(self) -> None:
+        self.histogram = Histogram()
+        self.is_open = False
+        """True while `open_s` sums the visits of one request to this stage, which count as one value."""
+        self.open_s = 0.0
+
+
 class Series:
     """The latency histograms and outcome counts of one combination of operation and consistency."""
 
-    __slots__ = ("_window", "outcomes", "slow_s", "stages", "whole")
+    __slots__ = ("_window", "_window_count", "outcomes", "slow_s", "stages", "whole")
 
     def __init__(self, slow_s: float) -> None:
         self.whole = Histogram()
-        self.stages: dict[str, Histogram] = {}
+        self.stages: dict[str, _StageLatency] = {}
         self.outcomes: dict[str, int] = {}
         self.slow_s = slow_s
         """The threshold in seconds above which a request counts as slow."""
         self._window = Histogram()
+        """The state of `whole` when the current window began."""
+        self._window_count = 0
 
     def record(self, timeline: Timeline, outcome: str, slow_s_max: float) -> float:
         """Record a completed request, and return its duration in seconds."""
         seconds = timeline.ended - timeline.began
         self.whole.record(int(seconds * 1e6))
-        stages = self.stages
-        for stage, spent in timeline.sums().items():
-            histogram = stages.get(stage)
-            if histogram is None:
-                histogram = stages[stage] = Histogram()
-            histogram.record(int(spent * 1e6))
+        self._record_stages(timeline)
         if not timeline.hops:
             # Only the node that first received a request counts its outcome, so that it is not counted twice.
             self.outcomes[outcome] = self.outcomes.get(outcome, 0) + 1
-        if self.whole.count - self._window.count >= WINDOW:
+        self._window_count += 1
+        if self._window_count == WINDOW:
+            self._window_count = 0
             recent = self.whole.since(self._window)
             self.slow_s = min(slow_s_max, recent.percentile(99) / 1e6)
             self._window = self.whole.copy()
         return seconds
+
+    def _record_stages(self, timeline: Timeline) -> None:
+        for stage in timeline.stages:
+            latency = self.stages.get(stage.name)
+            if latency is None:
+                latency = self.stages[stage.name] = _StageLatency()
+            latency.is_open = True
+            latency.open_s += stage.end - stage.start
+        for stage in timeline.stages:
+            latency = self.stages[stage.name]
+            if latency.is_open:
+                latency.histogram.record(int(latency.open_s * 1e6))
+                latency.is_open = False
+                latency.open_s = 0.0
 
 
 class Recorder:
@@ -133,7 +157,7 @@ class Recorder:
         if self._slow_log and (failed or seconds > self._slow_s):
             self._slow_log.log(timeline, outcome, failed)
         span = timeline.span or timeline.parent
-        if span is not None and span.trace_flags & TraceFlags.SAMPLED:
+        if span is not None and span.is_sampled:
             self._keep(timeline, outcome, status, "sampled")
         elif (failed or seconds > series.slow_s) and self.take_tail_sample():
             self._keep(timeline, outcome, status, "failed" if failed else "slow")
@@ -196,8 +220,8 @@ class Recorder:
         found: dict[tuple[str, int, str], Histogram] = {}
         for (operation, consistency), series in self.series.items():
             found[operation, consistency, ""] = series.whole
-            for stage, histogram in series.stages.items():
-                found[operation, consistency, stage] = histogram
+            for stage, latency in series.stages.items():
+                found[operation, consistency, stage] = latency.histogram
         return found
 
     @property

@@ -11,21 +11,19 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from opentelemetry.context import attach
-from opentelemetry.trace import SpanContext
-
 from kvnode.errors import KvnodeError
 from kvnode.observability.outcomes import outcome_of
 from kvnode.observability.recorder import Recorder
-from kvnode.observability.stages import Timeline, server_timing
-from kvnode.observability.tracing import (
+from kvnode.observability.span_context import (
+    CURRENT_SPAN,
     TRACEPARENT,
     TRACESTATE,
-    Tracing,
+    SpanContext,
     child_of,
-    context_of,
     span_context_of,
 )
+from kvnode.observability.stages import Timeline, server_timing
+from kvnode.observability.tracing import Tracing
 
 TIMING: Final = "x-kvnode-timing"
 
@@ -35,25 +33,23 @@ Trailers = tuple[tuple[str, str], ...]
 class Headers:
     """The metadata of a call that concerns tracing and timing."""
 
-    def __init__(
-        self, traceparent: str | bytes = "", tracestate: str | bytes = "", wants_timing: bool = False
-    ) -> None:
+    def __init__(self, traceparent: str = "", tracestate: str = "", wants_timing: bool = False) -> None:
         self.traceparent = traceparent
         self.tracestate = tracestate
         self.wants_timing = wants_timing
 
     def remote_span(self) -> SpanContext | None:
         """Return the caller's span context, or None if it sent no valid one."""
-        return span_context_of(self.traceparent, self.tracestate or None) if self.traceparent else None
+        return span_context_of(self.traceparent, self.tracestate)
 
 
 def headers_of(metadata: Iterable[tuple[str, str | bytes]] | None) -> Headers:
     """Extract the `Headers` from a call's metadata in one pass."""
     headers = Headers()
     for key, value in metadata or ():
-        if key == TRACEPARENT:
+        if key == TRACEPARENT and isinstance(value, str):
             headers.traceparent = value
-        elif key == TRACESTATE:
+        elif key == TRACESTATE and isinstance(value, str):
             headers.tracestate = value
         elif key == TIMING:
             headers.wants_timing = value in ("1", b"1")
@@ -79,7 +75,7 @@ class RpcInstrumentation:
         self, operation: str, consistency: int, batch: Timeline, traceparent: str, number: int
     ) -> Timeline:
         """Start the timeline of a batch operation. With its own `traceparent`, it joins that trace."""
-        remote = span_context_of(traceparent) if traceparent else None
+        remote = span_context_of(traceparent)
         span = None if remote is None else child_of(remote)
         timeline = self._recorder.begin(operation, consistency, span, remote or batch.span)
         timeline.set_attribute("kvnode.batch.index", number)
@@ -104,4 +100,4 @@ def make_current(timeline: Timeline) -> None:
     """Make the request's span current for the rest of this task, so that its logs have the trace id."""
     span = timeline.parent_for_calls()
     if span is not None:
-        attach(context_of(span))  # No detach is needed, because the context ends with the task.
+        CURRENT_SPAN.set(span)  # No reset is needed, because the context ends with the task.

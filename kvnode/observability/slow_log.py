@@ -6,19 +6,19 @@ the number of requests that were suppressed since the previous one.
 
 from __future__ import annotations
 
-from opentelemetry.context import attach, detach
+from typing import Final
 
 from kvnode.observability.logging import get_logger
+from kvnode.observability.span_context import CURRENT_SPAN
 from kvnode.observability.spans import CONSISTENCIES
 from kvnode.observability.stages import Clock, Timeline
-from kvnode.observability.tracing import NOT_SAMPLED, child_of, context_of, root
 from kvnode.types import Seconds
 
 logger = get_logger("requests")
 
-INTERVAL: Seconds = 1.0
+INTERVAL: Final[Seconds] = 1.0
 """The minimum time between two lines with the same outcome."""
-ADMIN_PREFIX = "cluster."
+ADMIN_PREFIX: Final = "cluster."
 """The prefix of admin operations, which are not logged so that they do not crowd out users' requests."""
 
 
@@ -40,13 +40,11 @@ class SlowLog:
             self._last_logged[outcome] = logged_at, suppressed + 1
             return
         self._last_logged[outcome] = now, 0
-        if timeline.span is None:
-            timeline.span = child_of(timeline.parent) if timeline.parent else root(NOT_SAMPLED)
-        token = attach(context_of(timeline.span))
+        token = CURRENT_SPAN.set(timeline.own_span())
         try:
             self._write(timeline, outcome, failed, suppressed)
         finally:
-            detach(token)
+            CURRENT_SPAN.reset(token)
 
     @staticmethod
     def _write(timeline: Timeline, outcome: str, failed: bool, suppressed: int) -> None:

@@ -1,41 +1,36 @@
-"""Builds OpenTelemetry spans after the fact, from request timelines and from background work.
+"""Builds spans after the fact, from request timelines and from background work.
 
-Names and attributes follow the semantic conventions for RPC and databases. This code runs only for selected
-requests, after they have completed. The leader builds the spans of followers' appends from the timings in
-their responses, so a tail-sampled request has as much detail as a head-sampled one.
+Names and attributes follow OpenTelemetry's semantic conventions for RPC and databases. This code runs only
+for selected requests, after they have completed. The leader builds the spans of followers' appends from the
+timings in their responses, so a tail-sampled request has as much detail as a head-sampled one.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from typing import Any
-
-from opentelemetry.sdk.trace import ReadableSpan
-from opentelemetry.sdk.util.instrumentation import InstrumentationScope
-from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode, TraceFlags
+from typing import Any, Final
 
 from kvapi.v1 import kv_pb2
+from kvnode.observability.span_context import SpanContext, child_of, root
 from kvnode.observability.stages import WAL_WRITE, Stage, Timeline
-from kvnode.observability.tracing import Tracing, child_of, root
+from kvnode.observability.tracing import Span, Tracing
 from kvnode.observability.wal_timings import FollowerAppend, WalTimings, WalWrite
 
-LINKS_MAX = 128
+LINKS_MAX: Final = 128
 """The OpenTelemetry SDKs' limit on links per span. Unlinked requests are found by `kvnode.batch.id`."""
-SERVER_ERRORS = frozenset(
+SERVER_ERRORS: Final = frozenset(
     {"UNKNOWN", "DEADLINE_EXCEEDED", "UNIMPLEMENTED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS"}
 )
 """The gRPC statuses that count as server errors in the semantic conventions for gRPC."""
-CLOCK_STEP_NS = 5_000_000
+CLOCK_STEP_NS: Final = 5_000_000
 """The smallest change in the offset between the wall clock and the stage clock that is applied."""
-CONSISTENCIES: dict[int, str] = {
+CONSISTENCIES: Final[dict[int, str]] = {
     kv_pb2.CONSISTENCY_EVENTUAL: "eventual",
     kv_pb2.CONSISTENCY_STRONG: "strong",
     kv_pb2.CONSISTENCY_SESSION: "session",
     kv_pb2.CONSISTENCY_BOUNDED: "bounded",
 }
-_OK = Status()
-_ERROR = Status(StatusCode.ERROR)
 
 
 class Spans:
@@ -53,7 +48,6 @@ class Spans:
         self._wall_ns = wall_ns
         self._failed_nodes = failed_nodes
         """Returns the nodes that this node currently considers FAILED."""
-        self._scope = InstrumentationScope("kvnode", tracing.version)
         self._offset_ns = 0
         """The offset from the stage clock to the wall clock."""
 
@@ -62,14 +56,11 @@ class Spans:
     def request(self, timeline: Timeline, outcome: str, status: str, sampled_by: str) -> None:
         """Emit the spans of a completed request. `sampled_by` is the reason why it was selected."""
         self._update_clock_offset()
-        if timeline.span is None:
-            timeline.span = child_of(timeline.parent) if timeline.parent else root()
-        span = _sampled(timeline.span)
-        attributes = self._attributes(timeline, outcome, status, sampled_by)
-        is_call = timeline.peer is not None
-        spans = [self._stage(span, stage) for stage in timeline.stages()]
-        for name, start, end, call_attributes, call, parent in timeline.parallel_spans or ():
-            spans.append(self._span(name, _sampled(call), parent, start, end, dict(call_attributes)))
+        span = timeline.own_span()
+        spans = [self._stage(span, stage) for stage in timeline.stages]
+        for call in timeline.parallel_spans or []:
+            attributes = dict(call.attributes)
+            spans.append(self._span(call.name, call.span, call.parent, call.start, call.end, attributes))
         if timeline.log_position is not None:
             shard, index = timeline.log_position
             commit = self._times.commit_of(shard, index)
@@ -78,20 +69,14 @@ class Spans:
                 self._append(span, peer, append, commit is not None and commit.by == peer)
                 for peer, append in appends.items()
             ]
+        name = _name(timeline.operation) if timeline.peer is None else method_of(timeline)
+        attributes = self._attributes(timeline, outcome, status, sampled_by)
+        own = self._span(name, span, timeline.parent, timeline.began, timeline.ended, attributes)
+        own.is_server = timeline.peer is not None
+        own.is_error = status in SERVER_ERRORS
         # Emit the request's own span last. Exporters may split a batch, and a reader that finds this span
         # must also find its children.
-        spans.append(
-            self._span(
-                method_of(timeline) if is_call else _name(timeline.operation),
-                span,
-                timeline.parent,
-                timeline.began,
-                timeline.ended,
-                attributes,
-                SpanKind.SERVER if is_call else SpanKind.INTERNAL,
-                _ERROR if status in SERVER_ERRORS else _OK,
-            )
-        )
+        spans.append(own)
         self._tracing.emit(spans)
 
     def _attributes(self, timeline: Timeline, outcome: str, status: str, sampled_by: str) -> dict[str, Any]:
@@ -125,18 +110,19 @@ class Spans:
             attributes["kvnode.nodes.failed"] = list(failed)
         return attributes
 
-    def _stage(self, parent: SpanContext, stage: Stage) -> ReadableSpan:
+    def _stage(self, parent: SpanContext, stage: Stage) -> Span:
         attributes: dict[str, Any] = {"kvnode.stage": stage.name}
-        if isinstance(stage.attributes, WalWrite):
-            attributes |= self._batch(stage.attributes)
-        elif stage.attributes:
-            attributes |= stage.attributes
-        span = _sampled(stage.span) if stage.span else child_of(parent)
+        detail = stage.attributes
+        if isinstance(detail, WalWrite):
+            attributes |= self._batch(detail)
+        elif isinstance(detail, str):
+            attributes["kvnode.quorum.node"] = detail
+        elif detail is not None:
+            attributes |= detail
+        span = stage.span or child_of(parent)
         return self._span(stage.name, span, parent, stage.start, stage.end, attributes)
 
-    def _append(
-        self, parent: SpanContext, peer: str, append: FollowerAppend, is_decisive: bool
-    ) -> ReadableSpan:
+    def _append(self, parent: SpanContext, peer: str, append: FollowerAppend, is_decisive: bool) -> Span:
         round_trip_us = int((append.answered - append.sent) * 1e6)
         attributes = {
             "kvnode.node": peer,
@@ -154,8 +140,7 @@ class Spans:
     def wal_batch(self, write: WalWrite, requests: Sequence[SpanContext]) -> None:
         """Emit the span of a group commit, with links to the traced requests in it."""
         attributes = {"kvnode.stage": WAL_WRITE, "kvnode.batch.requests": len(requests), **self._batch(write)}
-        links = [Link(_sampled(request)) for request in requests[:LINKS_MAX]]
-        self.background("kvnode.wal_batch", write.submitted, write.done, attributes, links)
+        self.background("kvnode.wal_batch", write.submitted, write.done, attributes, requests[:LINKS_MAX])
 
     def _batch(self, write: WalWrite) -> dict[str, Any]:
         return {
@@ -171,14 +156,15 @@ class Spans:
         start: float,
         end: float,
         attributes: dict[str, Any],
-        links: Sequence[Link] = (),
+        links: Sequence[SpanContext] = (),
         *,
         failed: bool = False,
     ) -> None:
         """Emit a span from `start` to `end` on the stage clock, as the root of a new trace."""
         self._update_clock_offset()
-        status = _ERROR if failed else _OK
-        span = self._span(name, root(), None, start, end, attributes, status=status, links=links)
+        span = self._span(name, root(), None, start, end, attributes)
+        span.is_error = failed
+        span.links = links
         self._tracing.emit([span])
 
     def _update_clock_offset(self) -> None:
@@ -198,31 +184,9 @@ class Spans:
         start: float,
         end: float,
         attributes: dict[str, Any],
-        kind: SpanKind = SpanKind.INTERNAL,
-        status: Status = _OK,
-        links: Sequence[Link] = (),
-    ) -> ReadableSpan:
-        return ReadableSpan(
-            name=name,
-            context=span,
-            parent=parent,
-            resource=self._tracing.resource,
-            attributes=attributes,
-            links=links,
-            kind=kind,
-            instrumentation_scope=self._scope,
-            status=status,
-            start_time=self._offset_ns + int(start * 1e9),
-            end_time=self._offset_ns + int(end * 1e9),
-        )
-
-
-def _sampled(span: SpanContext) -> SpanContext:
-    """Return the span context with the sampled flag set, because exporters drop unsampled spans."""
-    if span.trace_flags & TraceFlags.SAMPLED:
-        return span
-    flags = TraceFlags(span.trace_flags | TraceFlags.SAMPLED)
-    return SpanContext(span.trace_id, span.span_id, span.is_remote, flags, span.trace_state)
+    ) -> Span:
+        offset_ns = self._offset_ns
+        return Span(name, span, parent, offset_ns + int(start * 1e9), offset_ns + int(end * 1e9), attributes)
 
 
 def method_of(timeline: Timeline) -> str:

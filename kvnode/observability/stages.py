@@ -8,16 +8,14 @@ histograms and spans.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, Final
 
-from opentelemetry.trace import SpanContext, TraceFlags
-
-from kvnode.observability.tracing import NOT_SAMPLED, child_of, root, traceparent_of
+from kvnode.observability.span_context import NOT_SAMPLED, SpanContext, child_of, root, traceparent_of
 
 if TYPE_CHECKING:
     from kvnode.observability.wal_timings import WalTimings, WalWrite
-    from kvnode.types import Index, Shard
+    from kvnode.types import Index, NodeName, Shard
 
 ADMISSION: Final = "admission"
 """The request is validated and routed."""
@@ -59,27 +57,48 @@ Clock = Callable[[], float]
 Attributes = Mapping[str, Any]
 
 
-class Stage(NamedTuple):
+class Stage:
     """One completed stage of a request, with times in seconds on the stage clock."""
 
-    name: str
-    start: float
-    end: float
-    attributes: Attributes | WalWrite | None
-    """The span attributes or, for `WAL_WRITE`, the batch."""
-    span: SpanContext | None
-    """The stage's span context, if it has already been propagated to other work."""
+    __slots__ = ("attributes", "end", "name", "span", "start")
+
+    def __init__(
+        self,
+        name: str,
+        start: float,
+        end: float,
+        attributes: Attributes | WalWrite | NodeName | None,
+        span: SpanContext | None,
+    ) -> None:
+        self.name = name
+        self.start = start
+        self.end = end
+        self.attributes = attributes
+        """The span attributes. `WAL_WRITE` has its batch instead, and `QUORUM` the node that completed it."""
+        self.span = span
+        """The stage's span context, if it has already been propagated to other work."""
 
 
-class ParallelSpan(NamedTuple):
+class ParallelSpan:
     """A call to another shard or node that ran concurrently with the request's stages."""
 
-    name: str
-    start: float
-    end: float
-    attributes: Attributes
-    span: SpanContext
-    parent: SpanContext
+    __slots__ = ("attributes", "end", "name", "parent", "span", "start")
+
+    def __init__(
+        self,
+        name: str,
+        start: float,
+        end: float,
+        attributes: Attributes,
+        span: SpanContext,
+        parent: SpanContext,
+    ) -> None:
+        self.name = name
+        self.start = start
+        self.end = end
+        self.attributes = attributes
+        self.span = span
+        self.parent = parent
 
 
 class Timeline:
@@ -90,7 +109,6 @@ class Timeline:
         "_clock",
         "_current",
         "_span",
-        "_stages",
         "attributes",
         "began",
         "consistency",
@@ -104,6 +122,7 @@ class Timeline:
         "peer",
         "shard",
         "span",
+        "stages",
     )
 
     def __init__(
@@ -125,10 +144,12 @@ class Timeline:
         self.parent = parent
         self.began = clock()
         self.ended = self.began
+        """The end of the last completed stage, which after `finish` is the end of the request."""
         self._current = ADMISSION
         self._attributes: Attributes | None = None
         self._span: SpanContext | None = None
-        self._stages: list[tuple[str, float, Attributes | WalWrite | None, SpanContext | None]] = []
+        self.stages: list[Stage] = []
+        """The completed stages in order."""
         self.hops = 0
         """The number of times that the request was forwarded before it reached this node."""
         self.shard: int | None = None
@@ -144,10 +165,21 @@ class Timeline:
         self, stage: str, attributes: Attributes | None = None, span: SpanContext | None = None
     ) -> None:
         """End the current stage and begin `stage`."""
-        self._stages.append((self._current, self._clock(), self._attributes, self._span))
+        self._add(self._current, self._clock(), self._attributes, self._span)
         self._current = stage
         self._attributes = attributes
         self._span = span
+
+    def _add(
+        self,
+        name: str,
+        end: float,
+        attributes: Attributes | WalWrite | NodeName | None = None,
+        span: SpanContext | None = None,
+    ) -> None:
+        """Append a completed stage, which begins where the previous one ended."""
+        self.stages.append(Stage(name, self.ended, end, attributes, span))
+        self.ended = end
 
     def record_proposal(self, times: WalTimings, shard: Shard, index: Index) -> None:
         """Split the wait for a proposal into its WAL, quorum and apply stages, and enter `REPLY`.
@@ -155,30 +187,24 @@ class Timeline:
         Call this in the stage `WAL_QUEUE`, when the proposal has succeeded or failed.
         """
         now = self._clock()
-        began = self._stages[-1][1] if self._stages else self.began
         self.shard = shard
         self.log_position = (shard, index)
         write = times.write_of(shard, index)
         commit = times.commit_of(shard, index)
         # If the entry was not committed, its last stage lasts until now.
         committed = now if commit is None else min(commit.at, now)
-        stages = self._stages
-        at = began
         if write is not None:
             # This holds even if the followers committed the entry first, because it is applied only once it
             # is durable on this node.
-            at = min(max(write.submitted, at), now)
-            stages.append((WAL_QUEUE, at, None, None))
+            self._add(WAL_QUEUE, min(max(write.submitted, self.ended), now))
             durable = min(write.done or now, now)
-            if durable > at:
-                at = durable
-                stages.append((WAL_WRITE, at, write, None))
-        if committed > at:
-            at = committed
+            if durable > self.ended:
+                self._add(WAL_WRITE, durable, write)
+        if committed > self.ended:
             waited_for = WAL_QUEUE if write is None and commit is None else QUORUM
-            stages.append((waited_for, at, {"kvnode.quorum.node": commit.by} if commit else None, None))
+            self._add(waited_for, committed, None if commit is None else commit.by)
         if commit is not None:
-            stages.append((APPLY, max(min(times.applied_at(shard, index) or now, now), at), None, None))
+            self._add(APPLY, max(min(times.applied_at(shard, index) or now, now), self.ended))
         self._current = REPLY
         self._attributes = None
         self._span = None
@@ -191,39 +217,26 @@ class Timeline:
         if write is None:
             self.enter(REPLY)
             return
-        began = self._stages[-1][1] if self._stages else self.began
-        submitted = min(max(write.submitted, began), now)
-        self._stages.append((WAL_QUEUE, submitted, None, None))
-        done = max(min(write.done or now, now), submitted)
-        self._stages.append((WAL_WRITE, done, write, None))
+        self._add(WAL_QUEUE, min(max(write.submitted, self.ended), now))
+        self._add(WAL_WRITE, max(min(write.done or now, now), self.ended), write)
         self._current = REPLY
 
     def finish(self) -> None:
         """End the last stage."""
-        self.ended = self._clock()
-        self._stages.append((self._current, self.ended, self._attributes, self._span))
-
-    def stages(self) -> Iterator[Stage]:
-        """Yield the completed stages in order."""
-        start = self.began
-        for name, end, attributes, span in self._stages:
-            yield Stage(name, start, end, attributes, span)
-            start = end
+        self._add(self._current, self._clock(), self._attributes, self._span)
 
     def sums(self) -> dict[str, float]:
         """Return the total seconds spent in each stage."""
         sums: dict[str, float] = {}
-        start = self.began
-        for name, end, _, _ in self._stages:
-            sums[name] = sums.get(name, 0.0) + end - start
-            start = end
+        for stage in self.stages:
+            sums[stage.name] = sums.get(stage.name, 0.0) + stage.end - stage.start
         return sums
 
     @property
     def traceparent(self) -> str:
         """The `traceparent` that links later work to the request. Empty for an unsampled root span."""
         span = self.span or self.parent
-        if span is None or (self.parent is None and not span.trace_flags & TraceFlags.SAMPLED):
+        if span is None or (self.parent is None and not span.is_sampled):
             return ""
         return traceparent_of(span)
 
@@ -231,7 +244,15 @@ class Timeline:
     def sampled_span(self) -> SpanContext | None:
         """The request's span context if it is sampled. Work after the response links to it."""
         span = self.span
-        return span if span is not None and span.trace_flags & TraceFlags.SAMPLED else None
+        return span if span is not None and span.is_sampled else None
+
+    def own_span(self) -> SpanContext:
+        """Return the request's span context, and create it first if the request has none."""
+        span = self.span
+        if span is None:
+            span = root(NOT_SAMPLED) if self.parent is None else child_of(self.parent)
+            self.span = span
+        return span
 
     def parent_for_calls(self) -> SpanContext | None:
         """Return the span context that calls to other nodes continue, or None if tracing is off.

@@ -2,13 +2,13 @@
 
 The driver and the peer clients report these events once per batch, not once per request. When a request
 completes, `Timeline.record_proposal` looks up its entry by shard and index. Only recent events are kept, and
-a missing event merely makes a timeline coarser.
+a missing event merely makes a timeline coarser. Event objects are reused, so a caller must not keep one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from typing import Final
+from collections.abc import Callable, Collection
+from typing import Final, Generic, TypeVar
 
 from kvcommon.histogram import Histogram
 from kvnode.codec.messages import AppendTiming
@@ -37,60 +37,97 @@ class WalWrite:
         """The time when the event loop learned that the batch is durable, or 0 until then."""
 
 
-class IndexTimestamp:
-    """The time when an index was committed or applied. For a commit, `by` completed the quorum."""
-
-    def __init__(self, at: float, by: NodeName = "") -> None:
-        self.at = at
-        self.by = by
-
-
-class FollowerAppend:
-    """The timings of an append with which a follower acknowledged all entries up to an index."""
-
-    def __init__(self, sent: float, answered: float, timing: AppendTiming) -> None:
-        self.sent = sent
-        self.answered = answered
-        self.total_us = timing.total_us
-        self.wal_queue_us = timing.wal_queue_us
-        self.wal_write_us = timing.wal_write_us
-        self.fsync_us = timing.fsync_us
-
-
-class _Ring:
-    """A ring buffer of values keyed by increasing numbers, which evicts the oldest."""
-
-    __slots__ = ("_count", "_numbers", "_values")
+class _Event:
+    """An event that concerns all log indexes, or all sequence numbers, up to `number`."""
 
     def __init__(self) -> None:
-        self._numbers = [0] * EVENTS_KEPT
-        self._values: list[object] = [None] * EVENTS_KEPT
+        self.number = 0
+
+
+class _Submission(_Event):
+    """The WAL batch in which the records up to a number were submitted."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.write: WalWrite | None = None
+
+
+class IndexTimestamp(_Event):
+    """The time when an index was committed or applied. For a commit, `by` completed the quorum."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.at = 0.0
+        self.by: NodeName = ""
+
+
+class FollowerAppend(_Event):
+    """The timings of an append with which a follower acknowledged all entries up to an index."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.sent = 0.0
+        self.answered = 0.0
+        self.total_us = 0
+        self.wal_queue_us = 0
+        self.wal_write_us = 0
+        self.fsync_us = 0
+
+
+E = TypeVar("E", bound=_Event)
+
+
+class _Ring(Generic[E]):
+    """A ring buffer of events with increasing numbers.
+
+    It overwrites its oldest event in place, because freeing an object that has left the CPU's caches costs
+    more than all the rest of recording an event.
+    """
+
+    def __init__(self, new_event: Callable[[], E]) -> None:
+        self._new_event = new_event
+        self._events: list[E] = []
         self._count = 0
-        """The number of values added since the last reset."""
+        """The number of events added since the last reset."""
+        self.last_number = 0
 
-    def add(self, number: int, value: object, *, replace: bool = False) -> None:
-        """Append a value. If `number` repeats the last key, the old value stays unless `replace` is set."""
-        last = (self._count - 1) % EVENTS_KEPT
-        if number == self._numbers[last]:
-            if replace:
-                self._values[last] = value
-            return
-        if number < self._numbers[last]:
-            # A new leader's log may be shorter than the old one's, which invalidates the stored values.
+    def event_for(self, number: int) -> E:
+        """Return the event for the caller to fill in: the last one if it has `number`, or else a new one."""
+        if number < self.last_number:
+            # A new leader's log may be shorter than the old one's, which invalidates the stored events.
             self._count = 0
-        self._numbers[self._count % EVENTS_KEPT] = number
-        self._values[self._count % EVENTS_KEPT] = value
-        self._count += 1
+        if number != self.last_number or self._count == 0:
+            if self._count == len(self._events) and self._count < EVENTS_KEPT:
+                self._events.append(self._new_event())
+            self._count += 1
+            self.last_number = number
+        event = self._events[(self._count - 1) % EVENTS_KEPT]
+        event.number = number
+        return event
 
-    def covering(self, number: int) -> object | None:
-        """Return the value of the smallest key at or above `number`, or None if it is evicted or missing."""
-        found = None
+    def covering(self, number: int) -> E | None:
+        """Return the first event at or above `number`, or None if it is evicted or missing."""
+        if number > self.last_number:
+            return None
+        found: E | None = None
         for at in range(self._count - 1, max(self._count - EVENTS_KEPT, 0) - 1, -1):
-            if self._numbers[at % EVENTS_KEPT] < number:
+            event = self._events[at % EVENTS_KEPT]
+            if event.number < number:
                 return found
-            found = self._values[at % EVENTS_KEPT]
-        # Once the ring is full, the covering key may be one that was evicted.
+            found = event
+        # Once the ring is full, the covering event may be one that was evicted.
         return found if self._count < EVENTS_KEPT else None
+
+
+class _ShardEvents:
+    """The recent events of one shard."""
+
+    def __init__(self) -> None:
+        self.writes = _Ring(_Submission)
+        self.eventual_writes = _Ring(_Submission)
+        self.commits = _Ring(IndexTimestamp)
+        self.applies = _Ring(IndexTimestamp)
+        self.appends: dict[NodeName, _Ring[FollowerAppend]] = {}
 
 
 class WalTimings:
@@ -101,12 +138,7 @@ class WalTimings:
         self.process = process
         """The node's name and incarnation, such as "n1/3"."""
         self._submitted = 0
-        self._writes: dict[Shard, _Ring] = {}
-        self._eventual_writes: dict[Shard, _Ring] = {}
-        self._commits: dict[Shard, _Ring] = {}
-        self._committed: dict[Shard, Index] = {}
-        self._applies: dict[Shard, _Ring] = {}
-        self._appends: dict[tuple[Shard, NodeName], _Ring] = {}
+        self._shards: dict[Shard, _ShardEvents] = {}
         self.writes = 0
         """The number of durable batches."""
         self.write_durations = Histogram()
@@ -118,6 +150,12 @@ class WalTimings:
         """Return a batch id that is unique in the cluster: "node/incarnation/number"."""
         return f"{self.process}/{write.number}"
 
+    def _events_of(self, shard: Shard) -> _ShardEvents:
+        events = self._shards.get(shard)
+        if events is None:
+            events = self._shards[shard] = _ShardEvents()
+        return events
+
     # ---- events --------------------------------------------------------------------------------------------
 
     def on_submit(self, records: int, ends: list[tuple[Shard, Index, int]]) -> WalWrite:
@@ -125,10 +163,11 @@ class WalTimings:
         self._submitted += 1
         write = WalWrite(self._submitted, records, self.clock())
         for shard, index, sequence in ends:
+            events = self._events_of(shard)
             if index:
-                _ring_for(self._writes, shard).add(index, write, replace=True)
+                events.writes.event_for(index).write = write
             if sequence:
-                _ring_for(self._eventual_writes, shard).add(sequence, write, replace=True)
+                events.eventual_writes.event_for(sequence).write = write
         return write
 
     def on_written(self, write: WalWrite) -> None:
@@ -141,62 +180,66 @@ class WalTimings:
 
     def on_commit(self, shard: Shard, index: Index, by: NodeName) -> None:
         """Record the commit index if it has advanced. `by` is the node that completed the quorum."""
-        known = self._committed.get(shard, 0)
-        if index > known:
-            self._committed[shard] = index
-            _ring_for(self._commits, shard).add(index, IndexTimestamp(self.clock(), by))
+        commits = self._events_of(shard).commits
+        if index > commits.last_number:
+            commit = commits.event_for(index)
+            commit.at = self.clock()
+            commit.by = by
 
     def on_apply(self, shard: Shard, index: Index) -> None:
         """Record that all entries up to `index` are applied."""
-        _ring_for(self._applies, shard).add(index, IndexTimestamp(self.clock()))
+        applies = self._events_of(shard).applies
+        if index != applies.last_number:
+            applies.event_for(index).at = self.clock()
 
     def on_append(
         self, shard: Shard, peer: NodeName, index: Index, sent: float, timing: AppendTiming
     ) -> None:
         """Record that a follower has acknowledged all entries up to `index`."""
-        ring = self._appends.get((shard, peer))
+        appends = self._events_of(shard).appends
+        ring = appends.get(peer)
         if ring is None:
-            ring = self._appends[shard, peer] = _Ring()
-        ring.add(index, FollowerAppend(sent, self.clock(), timing))
+            ring = appends[peer] = _Ring(FollowerAppend)
+        if index != ring.last_number:
+            append = ring.event_for(index)
+            append.sent = sent
+            append.answered = self.clock()
+            append.total_us = timing.total_us
+            append.wal_queue_us = timing.wal_queue_us
+            append.wal_write_us = timing.wal_write_us
+            append.fsync_us = timing.fsync_us
 
     def set_peers(self, peers: Collection[NodeName]) -> None:
         """Forget the appends of removed members."""
-        self._appends = {key: ring for key, ring in self._appends.items() if key[1] in peers}
+        for events in self._shards.values():
+            events.appends = {peer: ring for peer, ring in events.appends.items() if peer in peers}
 
     # ---- lookups -------------------------------------------------------------------------------------------
 
     def write_of(self, shard: Shard, index: Index) -> WalWrite | None:
         """Return the WAL batch that contained an entry, if known."""
-        found = self._writes[shard].covering(index) if shard in self._writes else None
-        return found if isinstance(found, WalWrite) else None
+        found = self._events_of(shard).writes.covering(index)
+        return None if found is None else found.write
 
     def eventual_write_of(self, shard: Shard, sequence: int) -> WalWrite | None:
         """Return the WAL batch that contained one of this node's eventual writes, if known."""
-        found = self._eventual_writes[shard].covering(sequence) if shard in self._eventual_writes else None
-        return found if isinstance(found, WalWrite) else None
+        found = self._events_of(shard).eventual_writes.covering(sequence)
+        return None if found is None else found.write
 
     def commit_of(self, shard: Shard, index: Index) -> IndexTimestamp | None:
         """Return the commit of an entry, or None if it is uncommitted or no longer known."""
-        found = self._commits[shard].covering(index) if shard in self._commits else None
-        return found if isinstance(found, IndexTimestamp) else None
+        return self._events_of(shard).commits.covering(index)
 
     def applied_at(self, shard: Shard, index: Index) -> float | None:
         """Return the time when an entry was applied on this node, if known."""
-        found = self._applies[shard].covering(index) if shard in self._applies else None
-        return found.at if isinstance(found, IndexTimestamp) else None
+        found = self._events_of(shard).applies.covering(index)
+        return None if found is None else found.at
 
     def appends_of(self, shard: Shard, index: Index) -> dict[NodeName, FollowerAppend]:
         """Return the known appends of an entry, by follower."""
         found = {}
-        for (ring_shard, peer), ring in self._appends.items():
-            append = ring.covering(index) if ring_shard == shard else None
-            if isinstance(append, FollowerAppend):
+        for peer, ring in self._events_of(shard).appends.items():
+            append = ring.covering(index)
+            if append is not None:
                 found[peer] = append
         return found
-
-
-def _ring_for(rings: dict[Shard, _Ring], shard: Shard) -> _Ring:
-    ring = rings.get(shard)
-    if ring is None:
-        ring = rings[shard] = _Ring()
-    return ring

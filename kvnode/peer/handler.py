@@ -9,13 +9,11 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any
 
-from opentelemetry.context import attach
-
 from kvapi.v1 import election_pb2, failure_detection_pb2, gossip_pb2, members_pb2, replication_pb2
 from kvnode.codec.messages import AppendRequest, AppendResponse, HeartbeatRequest, HeartbeatResponse
 from kvnode.errors import KvnodeError, StaleShardMap, Unavailable
 from kvnode.invariant import InvariantViolated, invariant
-from kvnode.observability.tracing import context_of, span_context_of
+from kvnode.observability.span_context import CURRENT_SPAN, span_context_of
 from kvnode.observability.wal_timings import WalTimings
 from kvnode.peer.fast_handler import FastPeerHandler
 from kvnode.peer.header import PeerHeaders, header_of
@@ -92,7 +90,7 @@ class PeerHandler(Subsystem):
         self.fast_handler.validate(header_of(request).from_node, request)
         traceparent = header_of(request).trace.traceparent
         if traceparent and (span := span_context_of(traceparent)) is not None:
-            attach(context_of(span))  # The context ends with the task, so it needs no detach.
+            CURRENT_SPAN.set(span)  # The context ends with the task, so it needs no reset.
         handler: Any = self._handlers.get(type(request))
         invariant(handler is not None, f"no handler for {type(request).__name__}")
         try:

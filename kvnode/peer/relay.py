@@ -17,13 +17,11 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
-from opentelemetry.trace import SpanContext
-
 from kvnode import limits
 from kvnode.codec.messages import RelayCall, RelayRequest, RelayResponse, RelayResult
 from kvnode.errors import KvnodeError
 from kvnode.grpc_status import from_operation_error
-from kvnode.observability.tracing import traceparent_of
+from kvnode.observability.span_context import SpanContext, traceparent_of
 from kvnode.peer.header import PeerHeaders, header_of
 from kvnode.peer.transport import PeerUnreachable, RelayStream, Transport
 from kvnode.runtime.deadlines import Deadlines, Expiring
@@ -122,8 +120,7 @@ class Relay:
         message = RelayCall(method=method, request=request, hops=hops)
         if span is not None:
             message.traceparent = traceparent_of(span)
-            if span.trace_state:
-                message.tracestate = span.trace_state.to_header()
+            message.tracestate = span.state
         call = PeerCall(lane, message, deadline, callback)
         lane.add(call)
         return call

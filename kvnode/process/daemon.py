@@ -52,6 +52,7 @@ from kvnode.process.sd_notify import SystemdNotifier
 from kvnode.process.status_line import status_line
 from kvnode.process.watchdog import Watchdog, report_replay_progress
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_with, peers_in
+from kvnode.runtime.clock import system_wall_ms
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import ThreadWorker
 from kvnode.security.audit import Audit
@@ -312,7 +313,7 @@ class Process:
             log_worker=ThreadWorker("log", loop),
             store_worker=ThreadWorker("store", loop),
             transport=self._transport,
-            wall_ms=_wall_ms,
+            wall_ms=system_wall_ms,
             rng=random.Random(),
             new_uid=lambda: uuid.uuid4().hex,
             on_fatal=self._on_fatal,
@@ -439,7 +440,3 @@ def _new_generation() -> int:
 
 def _has_terminal() -> bool:
     return sys.stdin is not None and sys.stdin.isatty()
-
-
-def _wall_ms() -> int:
-    return time.time_ns() // 1_000_000

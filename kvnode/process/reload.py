@@ -27,7 +27,7 @@ class Running(NamedTuple):
 
 
 def _apply_tracing(running: Running, config: Config) -> None:
-    running.node.core.telemetry.tracing.settings = config.tracing
+    running.node.core.telemetry.tracing.configure(config.tracing)
     running.node.core.telemetry.recorder.configure(config.tracing)
 
 

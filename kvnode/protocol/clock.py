@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvnode.invariant import invariant
+from kvnode.invariant import InvariantViolated, invariant
 from kvnode.types import Hlc
 
 COUNTER_BITS: Final = 16
@@ -97,11 +97,10 @@ class HybridLogicalClock:
         # below the bound, and only the counter advances.
         reachable_ms = min(wall_ms, physical_ms(self._bound) - BOUND_RESERVE_MS)
         stamp = max(stamp_at(reachable_ms), self._last + 1)
-        invariant(
-            stamp < self._bound,
-            "the clock's bound %s is exhausted: a new bound must be durable first",
-            self._bound,
-        )
+        if stamp >= self._bound:
+            raise InvariantViolated(
+                f"the clock's bound {self._bound} is exhausted: a new bound must be durable first"
+            )
         self._last = stamp
         return stamp
 
@@ -167,6 +166,5 @@ class HybridLogicalClock:
     @staticmethod
     def _check_wall(wall_ms: int) -> None:
         # Leave a margin at the top, so that a bound also fits into 64 bits.
-        invariant(
-            0 <= wall_ms <= WALL_MS_MAX - 2 * BOUND_AHEAD_MS, "wall time %s ms does not fit 48 bits", wall_ms
-        )
+        if not 0 <= wall_ms <= WALL_MS_MAX - 2 * BOUND_AHEAD_MS:
+            raise InvariantViolated(f"wall time {wall_ms} ms does not fit 48 bits")

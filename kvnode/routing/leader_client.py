@@ -13,10 +13,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
-from opentelemetry.trace import SpanContext
-
 from kvnode.errors import DeadlineExpired, KvnodeError, NotLeader, StaleShardMap
-from kvnode.observability.tracing import current, traceparent_of
+from kvnode.observability.span_context import CURRENT_SPAN, SpanContext, traceparent_of
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.two_phase_commit.messages import InDoubt, NotSent
 from kvnode.routing.shard_map import ShardMap
@@ -85,7 +83,7 @@ class LeaderClient:
     def ask(self, shard: Shard, request: Any, until: Seconds) -> asyncio.Future[Any]:
         """Return a future for the outcome of `call`. Cancelling the future cancels the call."""
         future: asyncio.Future[Any] = self.loop.create_future()
-        call = self.call(shard, request, until, partial(_complete, future), current())
+        call = self.call(shard, request, until, partial(_complete, future), CURRENT_SPAN.get())
         future.add_done_callback(lambda _: call.cancel())
         return future
 

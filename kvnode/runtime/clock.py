@@ -1,16 +1,15 @@
-"""Connects the hybrid logical clock to the wall clock, and keeps its upper bound durable in the WAL.
+"""Connects the hybrid logical clock to the wall clock, and makes its first upper bound durable in the WAL.
 
-A restarted node resumes above the last durable bound, so it never issues a timestamp twice.
+A restarted node resumes above the last durable bound, so it never issues a timestamp twice. `clock_bound`
+writes the later bounds.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 
 from kvnode.protocol.clock import HybridLogicalClock
-from kvnode.runtime.driver import Driver
-from kvnode.runtime.event_log import ClusterEventLog
-from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.wal_replay import clock_record
 from kvnode.storage.wal import Wal
 from kvnode.types import Hlc
@@ -41,23 +40,6 @@ class NodeClock:
         return self.hlc.wanted_bound(self._wall_ms())
 
 
-class ClockBoundWriter(Subsystem):
-    """Writes a new bound to the WAL before the clock reaches the current one."""
-
-    def __init__(self, clock: NodeClock, driver: Driver, event_log: ClusterEventLog) -> None:
-        self._clock = clock
-        self._driver = driver
-        self._event_log = event_log
-        self._is_writing = False
-
-    def tick(self) -> None:
-        """Start to write a new bound if one is due."""
-        if not self._is_writing and (bound := self._clock.wanted_bound()) is not None:
-            self._is_writing = True
-            written = self._driver.write_node_record(clock_record(bound))
-            written.add_done_callback(lambda _: self._on_written(bound))
-            self._event_log.record_alive(self._driver.time())  # This record shares the bound's fsync.
-
-    def _on_written(self, bound: Hlc) -> None:
-        self._is_writing = False
-        self._clock.hlc.set_bound(bound)
+def system_wall_ms() -> int:
+    """Return the operating system's wall clock in Unix milliseconds."""
+    return time.time_ns() // 1_000_000

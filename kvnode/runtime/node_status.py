@@ -37,8 +37,10 @@ class NodeStatus:
         if self.is_stopping:
             return NODE_STATE_INACTIVE
         serving = self._serving.values()
-        if any(replica.installing or replica.shard in self._store.corrupt_shards for replica in serving):
-            return NODE_STATE_RECOVERING
+        corrupt_shards = self._store.corrupt_shards
+        for replica in serving:
+            if replica.installing or replica.shard in corrupt_shards:
+                return NODE_STATE_RECOVERING
         if not self._has_caught_up:
             self._has_caught_up = all(replica.caught_up for replica in serving)
         # A node without disk space still serves reads, but clients and leaderships should go elsewhere.

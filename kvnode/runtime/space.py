@@ -7,10 +7,9 @@ of defence: no entry can be written to the WAL.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import structlog
 
@@ -20,7 +19,6 @@ from kvnode.errors import CorruptRow, NoSpace, Overloaded, Unavailable
 from kvnode.protocol.eventual.pending import UNLIMITED
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.runtime.driver import Driver
-from kvnode.runtime.lifecycle import Subsystem
 from kvnode.shard.growth import Growth, adds_data
 from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
@@ -36,18 +34,20 @@ if TYPE_CHECKING:
 
 logger = structlog.get_logger(__name__)
 
-MEASURE_INTERVAL: Seconds = 0.25
-SETTLE_TIME: Seconds = 2.0
+MEASURE_INTERVAL: Final[Seconds] = 0.25
+SETTLE_TIME: Final[Seconds] = 2.0
 """Writes that were admitted before a node became full arrive within this time."""
-REFUSAL_TIME: Seconds = 10.0
+REFUSAL_TIME: Final[Seconds] = 10.0
 """The time for which a node reports that it is stuck after an entry or a snapshot did not fit."""
-OVERRUN_TIME: Seconds = 1.0
+OVERRUN_TIME: Final[Seconds] = 1.0
 """The time for which a replica accepts no entries after one did not fit."""
-STUCK_TIME: Seconds = 5.0
+STUCK_TIME: Final[Seconds] = 5.0
 """The time for which tombstones are kept for a follower that is stuck."""
-FLUSH_SIZE_BYTES_MIN = 16 * 1024
+FLUSH_SIZE_BYTES_MIN: Final = 16 * 1024
 """The minimum size for which a flush is started early."""
-STILL_WORKS = "Writes that add data are rejected until there is room; reads, deletes and expiry still work"
+STILL_WORKS: Final = (
+    "Writes that add data are rejected until there is room; reads, deletes and expiry still work"
+)
 
 
 def mib(size_bytes: int) -> str:
@@ -80,22 +80,31 @@ class FileGrowth:
         return usage.file_bytes > max(limit_bytes + reserve_bytes // 2, base.file_bytes + reserve_bytes // 8)
 
 
-@dataclass(eq=False, repr=False)
-class Space(Subsystem):
-    """Tracks this node's disk space and the space reports of its peers."""
+class Space:
+    """Tracks this node's disk space and the space reports of its peers. The node calls `tick`."""
 
-    _me: NodeName
-    storage: Storage
-    """The storage settings. A configuration reload replaces them."""
-    _disk: Disk
-    _store: Store
-    _log: Wal
-    _driver: Driver
-    _tables: Mapping[Shard, Table]
-    _detector: FailureDetector
-    _proposal_bytes: ProposalBytes
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        me: NodeName,
+        storage: Storage,
+        disk: Disk,
+        store: Store,
+        log: Wal,
+        driver: Driver,
+        tables: Mapping[Shard, Table],
+        detector: FailureDetector,
+        proposal_bytes: ProposalBytes,
+    ) -> None:
+        self._me = me
+        self.storage = storage
+        """The storage settings. A configuration reload replaces them."""
+        self._disk = disk
+        self._store = store
+        self._log = log
+        self._driver = driver
+        self._tables = tables
+        self._detector = detector
+        self._proposal_bytes = proposal_bytes
         self.has_flush_failed = False
         self.is_compacting = False
         self.is_log_pinned = False
@@ -282,7 +291,7 @@ class Space(Subsystem):
 
     # ---- entries from other leaders (`shard.space_budget.Room`) --------------------------------------------
 
-    def entries_to_take(self, shard: Shard, entries: Sequence[LogEntry], committed: int) -> int:
+    def entries_to_take(self, shard: Shard, entries: list[LogEntry], committed: int) -> int:
         """Return how many of a leader's new entries fit. The first `committed` are already committed.
 
         A backlog was admitted without regard to this node's space. The node therefore accepts it in steps,
@@ -490,9 +499,12 @@ class Space(Subsystem):
 
     def _flush_cost_bytes(self) -> int:
         """Estimate the free space that a flush needs. LMDB copies each page it changes, even to delete."""
-        tables = self._tables.values()
-        copied_bytes = min(self.usage.used_bytes, self.usage.page_bytes * sum(map(len, tables)))
-        return copied_bytes + sum(table.size_bytes for table in tables) + self._unflushed_pending_bytes
+        rows = 0
+        size_bytes = self._unflushed_pending_bytes
+        for table in self._tables.values():
+            rows += len(table)
+            size_bytes += table.size_bytes
+        return size_bytes + min(self.usage.used_bytes, self.usage.page_bytes * rows)
 
     def _flush_size_bytes_max(self) -> int:
         room_bytes = max(self.capacity.size_bytes - self.usage.used_bytes, self.capacity.reserve_bytes)

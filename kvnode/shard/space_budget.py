@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Protocol
 
 from kvnode.codec.messages import LogEntry
@@ -12,7 +11,7 @@ from kvnode.types import Shard
 class Room(Protocol):
     """Limits what a node takes from its peers and puts into the log. `runtime.space` implements it."""
 
-    def entries_to_take(self, shard: Shard, entries: Sequence[LogEntry], committed: int) -> int: ...
+    def entries_to_take(self, shard: Shard, entries: list[LogEntry], committed: int) -> int: ...
     def bytes_to_hold(self, shard: Shard) -> int: ...
     def on_held(self, size_bytes: int) -> None: ...
     def bytes_to_sequence(self, shard: Shard) -> int: ...

@@ -16,8 +16,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from opentelemetry.trace import SpanContext
-
 from kvnode import limits
 from kvnode.codec.messages import (
     CollectRequest,
@@ -28,8 +26,8 @@ from kvnode.codec.messages import (
     TxnResponse,
 )
 from kvnode.errors import Conflict, DeadlineExpired, KvnodeError, Overloaded, Unavailable
+from kvnode.observability.span_context import SpanContext, child_of
 from kvnode.observability.stages import BACKOFF, DECIDE, PREPARE, REPLY, SHARD_READS, Timeline
-from kvnode.observability.tracing import child_of
 from kvnode.protocol.two_phase_commit.attempt import Aborted, Attempt, Outcome
 from kvnode.protocol.two_phase_commit.messages import InDoubt, NotSent, ShardRequest
 from kvnode.protocol.two_phase_commit.participant import State

@@ -11,7 +11,6 @@ from functools import partial
 from typing import Any, Final
 
 from google.protobuf.message import DecodeError
-from opentelemetry.trace import SpanContext
 
 from kvnode.codec.messages import (
     CollectRequest,
@@ -29,6 +28,7 @@ from kvnode.codec.messages import (
 from kvnode.errors import Conflict, InvalidRequest, NotLeader, StaleShardMap
 from kvnode.observability.outcomes import outcome_of
 from kvnode.observability.recorder import Recorder
+from kvnode.observability.span_context import SpanContext
 from kvnode.observability.stages import UNTIMED
 from kvnode.peer.relay import Relay
 from kvnode.peer.transport import PeerUnreachable

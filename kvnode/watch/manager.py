@@ -265,8 +265,9 @@ class WatchManager(Subsystem):
                 # Scans pause while a snapshot is installed, so they need to be woken again.
                 for watcher in group.scanning:
                     watcher.wake()
-        self._evict(self.history_size_bytes_max, self._evictable_index)
-        self._evict(2 * self.history_size_bytes_max, lambda shard: self.driver.replicas[shard].applied)
+        if self.history_size_bytes > self.history_size_bytes_max:
+            self._evict(self.history_size_bytes_max, self._evictable_index)
+            self._evict(2 * self.history_size_bytes_max, lambda shard: self.driver.replicas[shard].applied)
 
     def _end_stale(self, group: WatcherGroup) -> None:
         replica = group.replica

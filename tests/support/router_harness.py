@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable
-from types import SimpleNamespace
 from typing import Any
 
 from kvapi.v1 import election_pb2
@@ -23,6 +22,7 @@ from kvnode.codec.messages import (
 )
 from kvnode.concurrency.contention_queue import ContentionQueue
 from kvnode.concurrency.lock_wait_queue import LockWaitQueue
+from kvnode.config.settings import Storage
 from kvnode.errors import KvnodeError
 from kvnode.grpc_status import to_operation_error
 from kvnode.observability.rpc import RpcInstrumentation
@@ -31,6 +31,7 @@ from kvnode.observability.wal_timings import WalTimings
 from kvnode.peer.header import PeerHeaders
 from kvnode.peer.relay import Relay
 from kvnode.peer.transport import OnRelayEnd, OnRelayResponse, PeerUnreachable
+from kvnode.protocol.failure_detection import FailureDetectionSettings, FailureDetector
 from kvnode.protocol.placement.cluster_map import InitialMember, initial_map
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.core import RaftSettings
@@ -48,11 +49,14 @@ from kvnode.runtime.deadlines import Deadlines
 from kvnode.runtime.driver import Driver, Outbox
 from kvnode.runtime.incarnations import Incarnation, IncarnationTracker
 from kvnode.runtime.request_context import RequestContext
+from kvnode.runtime.space import Space
 from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
 from kvnode.storage.memtable import Table
+from kvnode.storage.wal import Wal
 from kvnode.transactions.two_phase_commit import TwoPhaseCommit
 from kvnode.types import HardState, Origin, Txn
+from tests.sim.disk import SimulatedDisk
 from tests.support.memory_store import MemoryStore
 from tests.support.messages import to_library
 from tests.support.node_services import dispatch
@@ -68,6 +72,13 @@ class InstantLog:
 
     def write(self, batch: object) -> None:
         """Discard the batch."""
+
+
+def _ample_space(driver: Driver, proposal_bytes: ProposalBytes) -> Space:
+    """Return the space accounting of an empty disk, which no test fills."""
+    disk = SimulatedDisk(random.Random(0))
+    detector = FailureDetector("1", VOTERS, FailureDetectionSettings(), random.Random(0))
+    return Space("1", Storage(), disk, MemoryStore(), Wal(disk), driver, {}, detector, proposal_bytes)
 
 
 class InlineWorker:
@@ -193,7 +204,7 @@ class RouterHarness:
         log: Any = InstantLog()
         self.driver = make_driver(self.replicas, log, worker, loop, self._fatal, self)
         self.map = ShardMap(1, dict.fromkeys(VOTERS, "h:1"), (VOTERS,) * shards)
-        space: Any = SimpleNamespace(is_restricted=False, is_full=False, headroom_bytes=1 << 60)
+        space = _ample_space(self.driver, proposal_bytes)
         proposer = Proposer("1", self.driver, self._clock, self.map, space, proposal_bytes, lambda: False, {})
         self.deadlines = Deadlines(loop)
         transport: Any = self

@@ -263,8 +263,8 @@ MUTANTS = (
             ),
             Change(
                 "kvnode.protocol.clock",
-                "stamp < self._bound,",
-                "True,",
+                "if stamp >= self._bound:",
+                "if False:",
             ),
         ),
     ),

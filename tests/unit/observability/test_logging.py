@@ -15,12 +15,10 @@ from typing import Any
 
 import pytest
 from grpc._cython import cygrpc
-from opentelemetry import trace
-from opentelemetry.context import attach, detach
 
 from kvnode.config.settings import Log
 from kvnode.observability.logging import configure_logging, get_logger, set_level
-from kvnode.observability.tracing import context_of, span_context_of
+from kvnode.observability.span_context import CURRENT_SPAN, span_context_of
 
 TRACE = "0af7651916cd43dd8448eb211c80319c"
 SPAN = "b7ad6b7169203331"
@@ -74,16 +72,15 @@ def test_log_lines_inside_a_trace_carry_its_ids() -> None:
     configure_logging(Log(), node="n1", stream=stream)
     span = span_context_of(f"00-{TRACE}-{SPAN}-00")
     assert span is not None
-    token = attach(context_of(span))
+    token = CURRENT_SPAN.set(span)
     try:
         get_logger("api").warning("slow")
     finally:
-        detach(token)
+        CURRENT_SPAN.reset(token)
     get_logger("api").warning("idle")
     inside, outside = lines(stream)
     assert (inside["trace_id"], inside["span_id"]) == (TRACE, SPAN)
     assert "trace_id" not in outside
-    assert not trace.get_current_span().get_span_context().is_valid
 
 
 def test_values_without_a_json_type_are_converted() -> None:

@@ -7,17 +7,17 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from opentelemetry.context import Context, attach, detach
 
 from kvapi.v1 import kv_pb2
 from kvnode.codec.messages import AppendTiming
 from kvnode.config.settings import Tracing as Settings
 from kvnode.observability.recorder import SPANS_AFTER_S, SPANS_AT_ONCE, WINDOW
 from kvnode.observability.rpc import Headers, RpcInstrumentation, headers_of, make_current, trailers_of
+from kvnode.observability.span_context import CURRENT_SPAN, SAMPLED, root
 from kvnode.observability.spans import Spans
 from kvnode.observability.stages import FORWARD, REPLY, WAL_QUEUE, Timeline
 from kvnode.observability.telemetry import Telemetry
-from kvnode.observability.tracing import SAMPLED, Tracing, current, root
+from kvnode.observability.tracing import Tracing
 
 STRONG = kv_pb2.CONSISTENCY_STRONG
 TRACE = "0af7651916cd43dd8448eb211c80319c"
@@ -29,9 +29,9 @@ NOT_SAMPLED = f"00-{TRACE}-{PARENT}-00"
 @pytest.fixture(autouse=True)
 def own_context() -> Iterator[None]:
     """Isolate each test's trace context, as a separate task does for each call in production."""
-    token = attach(Context())
+    token = CURRENT_SPAN.set(None)
     yield
-    detach(token)
+    CURRENT_SPAN.reset(token)
 
 
 class Harness:
@@ -133,7 +133,7 @@ def test_call_without_tracing_draws_no_random_ids() -> None:
     timeline = calls.start("put", STRONG, Headers(), PEER)
     assert timeline.span is None
     make_current(timeline)
-    assert current() is None
+    assert CURRENT_SPAN.get() is None
     calls.finish(timeline, None)
     assert telemetry.recorder.outcomes == {("put", STRONG, "OK"): 1}
 
@@ -208,7 +208,7 @@ def test_call_continues_the_callers_trace_with_semantic_convention_attributes() 
     headers = headers_of((("user-agent", "grpcurl"), ("traceparent", f"00-{TRACE}-{PARENT}-01")))
     timeline = harness.instrumentation.start("put", STRONG, headers, PEER)
     make_current(timeline)
-    assert current() == timeline.span
+    assert CURRENT_SPAN.get() == timeline.span
     harness.instrumentation.finish(timeline, None)
     (_, span) = harness.spans()
     assert (span["name"], span["kind"], span["traceId"], span["parentSpanId"]) == (
@@ -238,9 +238,9 @@ def test_call_in_an_unsampled_trace_keeps_the_trace_id_and_emits_no_span() -> No
     headers = Headers(traceparent=NOT_SAMPLED)
     timeline = harness.instrumentation.start("put", STRONG, headers, PEER)
     make_current(timeline)
-    span = current()
+    span = CURRENT_SPAN.get()
     assert span is not None
-    assert f"{span.trace_id:032x}" == TRACE
+    assert span.trace_id == TRACE
     harness.instrumentation.finish(timeline, None)
     assert harness.spans() == []
 
@@ -303,7 +303,7 @@ def test_forward_stage_has_the_span_that_is_passed_to_the_peer() -> None:
     harness.instrumentation.finish(timeline, None)
     stage = next(span for span in harness.spans() if span["name"] == "forward")
     assert during is not None
-    assert stage["spanId"] == f"{during.span_id:016x}"
+    assert stage["spanId"] == during.span_id
     assert attributes(stage) == {"kvnode.stage": "forward", "kvnode.node": "n2"}
 
 
@@ -333,7 +333,7 @@ def test_spans_are_built_in_delayed_bounded_batches() -> None:
         assert not others
         timers.clear()
         callback()
-        return delay, sum("kvnode.sampled_by" in (span.attributes or {}) for span in harness.tracing._latest)
+        return delay, sum("kvnode.sampled_by" in span.attributes for span in harness.tracing._latest)
 
     assert fire() == (SPANS_AFTER_S, SPANS_AT_ONCE)
     assert fire() == (0.0, SPANS_AT_ONCE + 1)
@@ -350,7 +350,7 @@ def test_span_times_follow_wall_clock_steps_but_ignore_jitter() -> None:
 
     def start_ns() -> int:
         spans.background("something", harness.now, harness.now, {})
-        return harness.tracing._latest[-1].start_time or 0
+        return harness.tracing._latest[-1].start_ns
 
     assert start_ns() == wall_ns[0]
     wall_ns[0] += 1_000_000

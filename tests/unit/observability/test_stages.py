@@ -44,7 +44,7 @@ def clock() -> ManualClock:
 def durations(timeline: Timeline) -> dict[str, float]:
     """Return the seconds spent in each stage, after asserting that the stages have no gaps."""
     at = timeline.began
-    for stage in timeline.stages():
+    for stage in timeline.stages:
         assert stage.start == at
         assert stage.end >= at
         at = stage.end
@@ -78,9 +78,9 @@ def test_proposal_that_waits_for_followers_has_every_stage(clock: ManualClock) -
     """The quorum stage names the follower that completed the quorum."""
     timeline = proposal(clock, submitted=3, done=5, committed=9, applied=10)
     assert durations(timeline) == {"admission": 1, WAL_QUEUE: 2, WAL_WRITE: 2, QUORUM: 4, APPLY: 1, REPLY: 3}
-    stages = {stage.name: stage for stage in timeline.stages()}
+    stages = {stage.name: stage for stage in timeline.stages}
     assert stages[WAL_WRITE].attributes is clock.times.write_of(SHARD, INDEX)
-    assert stages[QUORUM].attributes == {"kvnode.quorum.node": "n2"}
+    assert stages[QUORUM].attributes == "n2"
 
 
 def test_proposal_committed_by_followers_waits_for_the_leaders_disk(clock: ManualClock) -> None:
@@ -154,7 +154,7 @@ def test_untimed_timeline_records_nothing(clock: ManualClock) -> None:
     UNTIMED.record_eventual_write(clock.times, SHARD, 1)
     UNTIMED.set_attribute("a", 1)
     assert not UNTIMED.is_recorded
-    assert (list(UNTIMED.stages()), UNTIMED.attributes) == ([], None)
+    assert (UNTIMED.stages, UNTIMED.attributes) == ([], None)
 
 
 # ---- WAL timings ----

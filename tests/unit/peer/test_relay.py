@@ -7,12 +7,12 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from opentelemetry.trace import SpanContext, TraceFlags, TraceState
 
 from kvnode import limits
 from kvnode.api.relayed import RelayedMethods
 from kvnode.codec.messages import GetRequest, PutRequest
 from kvnode.errors import InvalidRequest, NotLeader, Unavailable, WrongCluster
+from kvnode.observability.span_context import SAMPLED, SpanContext
 from kvnode.peer.relay_server import RelayedCall
 from kvnode.peer.transport import PeerUnreachable
 from tests.support.relay_pair import MemoryStream, RelayPair, settle
@@ -79,7 +79,7 @@ async def test_control_call_does_not_queue_behind_data(method: str) -> None:
 async def test_call_carries_its_sender_remaining_time_hops_and_trace() -> None:
     pair = RelayPair()
     pair.transport.opens_paused = True
-    span = SpanContext(5, 6, False, TraceFlags(TraceFlags.SAMPLED), TraceState([("vendor", "x")]))
+    span = SpanContext("5" * 32, "6" * 16, SAMPLED, "vendor=x", is_remote=False)
     pair.relay.call("b", "Put", b"1", 3.0, lambda outcome: None, span, 2)
     await asyncio.sleep(1)
     pair.streams[0].resume()
@@ -88,7 +88,7 @@ async def test_call_carries_its_sender_remaining_time_hops_and_trace() -> None:
     assert (call.sender, call.deadline, call.hops) == ("a", pytest.approx(3.0), 2)
     parent = call.headers.remote_span()
     assert parent is not None
-    assert (parent.trace_id, parent.span_id, parent.trace_state.get("vendor")) == (5, 6, "x")
+    assert (parent.trace_id, parent.span_id, parent.state) == (span.trace_id, span.span_id, "vendor=x")
 
 
 @in_virtual_time
