@@ -12,6 +12,7 @@ from kvnode.membership.replica_manager import ReplicaSet
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.placement.cluster_map import is_move_obsolete, names_in, wanted
 from kvnode.protocol.raft import leader
+from kvnode.protocol.raft.configuration import Configuration
 from kvnode.protocol.raft.reconfiguration import is_reached, next_configuration
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import Subsystem
@@ -37,6 +38,8 @@ class ReplicaMover(Subsystem):
             if replica.is_leader and leader.may_configure(replica.raft):
                 placement = cluster_map.shards[shard]
                 current = replica.raft.configuration
+                if _is_at_rest(placement, current):
+                    continue
                 if (
                     is_move_obsolete(cluster_map, shard)
                     and current.voters == tuple(placement.now.voters)
@@ -86,3 +89,14 @@ class ReplicaMover(Subsystem):
         successor = leader.most_advanced_follower(raft, successors)
         if successor is not None and leader.start_transfer(raft, successor, self.driver.loop.time()):
             self.driver.wake(replica.shard)
+
+
+def _is_at_rest(placement: members_pb2.MapShard, current: Configuration) -> bool:
+    """Return True if the shard is not moving, and has exactly the replicas that the cluster map lists."""
+    now = placement.now
+    return (
+        not placement.HasField("next")
+        and not current.outgoing
+        and current.voters == tuple(now.voters)
+        and current.learners == tuple(now.followers)
+    )

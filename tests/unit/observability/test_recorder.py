@@ -357,3 +357,15 @@ def test_span_times_follow_wall_clock_steps_but_ignore_jitter() -> None:
     assert start_ns() == wall_ns[0] - 1_000_000
     wall_ns[0] += 3_600 * 10**9
     assert start_ns() == wall_ns[0]
+
+
+def test_repeated_stage_counts_as_one_value_per_request() -> None:
+    harness = Harness()
+    for _ in range(2):
+        timeline = harness.recorder.begin("put", STRONG, None)
+        for stage in ("lock_wait", "backoff", "lock_wait"):
+            timeline.enter(stage)
+            harness.now += 0.25
+        harness.recorder.end(timeline)
+    histogram = harness.recorder.latency["put", STRONG, "lock_wait"]
+    assert (histogram.count, histogram.min_us, histogram.max_us) == (2, 500_000, 500_000)
