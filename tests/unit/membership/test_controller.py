@@ -102,3 +102,21 @@ async def test_node_that_joined_and_was_removed_is_no_longer_waiting() -> None:
     map_controller.adopt(joined)
     map_controller.adopt(removed)
     assert not map_controller.join_candidates()
+
+
+async def test_moves_are_planned_again_only_when_the_map_or_the_healthy_members_change(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    planned: list[tuple[int, list[str]]] = []
+    monkeypatch.setattr(
+        "kvnode.membership.controller.next_moves",
+        lambda known, healthy: planned.append((known.epoch, healthy)),
+    )
+    controller = controller_of_n3(Peers(), [])
+    healthy = ["n3"]
+    monkeypatch.setattr(controller, "_healthy_members", healthy.copy)
+    for change in (lambda: None, lambda: healthy.append("n1"), lambda: controller.adopt(successor(MAP))):
+        change()
+        controller._maybe_start_moves()
+        controller._maybe_start_moves()
+    assert planned == [(MAP.epoch, ["n3"]), (MAP.epoch, healthy), (MAP.epoch + 1, healthy)]
