@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 import re
 import sys
 from collections.abc import Container, Sequence
@@ -25,11 +26,23 @@ def _without_flag_types(parameters: list[Any]) -> list[Any]:
     return parameters
 
 
+def _reject_nan(ctx: Any) -> None:
+    """Raise a usage error if a parsed value is NaN, which passes typer's checks of `min` and `max`."""
+    for parameter in ctx.command.params:
+        value = ctx.params.get(parameter.name)
+        if isinstance(value, float) and math.isnan(value):
+            raise typer.BadParameter("nan is not a number.", ctx, parameter)
+
+
 class Group(TyperGroup):
     """A group of commands whose help shows no type for flags."""
 
     def get_params(self, ctx: Any) -> list[Any]:
         return _without_flag_types(super().get_params(ctx))
+
+    def invoke(self, ctx: Any) -> Any:
+        _reject_nan(ctx)
+        return super().invoke(ctx)
 
 
 class Command(TyperCommand):
@@ -37,6 +50,10 @@ class Command(TyperCommand):
 
     def get_params(self, ctx: Any) -> list[Any]:
         return _without_flag_types(super().get_params(ctx))
+
+    def invoke(self, ctx: Any) -> Any:
+        _reject_nan(ctx)
+        return super().invoke(ctx)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         return super().parse_args(ctx, self.escape_negative_numbers(args))

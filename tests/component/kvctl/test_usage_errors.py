@@ -39,6 +39,15 @@ def test_usage_error_is_json_if_json_is_requested(run: Run, arguments: tuple[str
     assert error["message"]
 
 
+@pytest.mark.parametrize(
+    "arguments", [("-t", "nan", "status"), ("health", "--wait", "nan"), ("lease", "list", "-t", "NaN")]
+)
+def test_nan_is_not_accepted_as_a_number(run: Run, arguments: tuple[str, ...]) -> None:
+    result = run(*arguments)
+    assert result.code == 2
+    assert "nan is not a number." in result.err
+
+
 def test_no_arguments_show_the_help(run: Run) -> None:
     """The exit code is that of a usage error."""
     for arguments in ((), ("cluster",)):

@@ -29,7 +29,7 @@ except SystemExit as left:
 """Runs a kvctl command whose cluster is unavailable."""
 UNUSED_BY_KEY_COMMANDS = (
     "aiohttp cryptography duckdb hdrh hypothesis kvclient._async kvnode lmdb opentelemetry.sdk "
-    "prometheus_client psutil pygments rich.console structlog uvloop yaml"
+    "prometheus_client psutil pydantic pygments rich.console structlog uvloop yaml"
 )
 
 
@@ -48,7 +48,8 @@ def imported_by(code: str, *arguments: str) -> set[str]:
         (SDK, "duckdb hdrh kvctl kvnode opentelemetry.sdk prometheus_client pydantic rich typer"),
         (
             ALL_COMMANDS,
-            "duckdb grpc hdrh kvclient kvctl.bench.plan kvctl.report.page kvctl.traces.store rich.console",
+            "duckdb grpc hdrh kvclient kvctl.bench.plan kvctl.report.page kvctl.traces.store pydantic "
+            "rich.console",
         ),
     ],
     ids=["kvnode run", "kvnode entry point", "import kvclient", "all kvctl commands"],
