@@ -272,8 +272,8 @@ def connect_sync(
     Args:
         uri: The addresses of one or more nodes, and optional settings: `kv://host:port,host:port?timeout=5`.
             The setting `timeout` is the default for operations in seconds, `max_inflight` the number of
-            concurrent RPCs per node (default 2), `transport` either "kvwire" (default) or "grpcio", and
-            `credentials` a directory of TLS files.
+            concurrent RPCs per node (by default 2, but up to 8 callers never queue), `transport` either
+            "kvwire" (default) or "grpcio", and `credentials` a directory of TLS files.
         credentials: The certificates and the token for a secure cluster. By default they are read from the
             directory in `uri`, or else from the one in the environment variable KVCLIENT_CREDENTIALS.
         tracer_provider: The OpenTelemetry provider for the client's spans. Defaults to the global one.

@@ -6,7 +6,8 @@ slot sends all of them as one batch. So a single caller never waits, many caller
 RPC, and no timer is needed. `_concurrency_limit` bounds the queue. This module does no I/O and no locking.
 
 Invariants:
-- At most `max_inflight` RPCs are in flight, apart from those that began before a `release_all`.
+- At most `max_inflight` RPCs are in flight, apart from those that began before a `release_all`. Operations
+  with `Call.skips_queue` never reach the batcher and do not count.
 - All slots are taken while an operation is queued.
 - A batch stays within `OPERATIONS_MAX` and `SIZE_BYTES_MAX`.
 

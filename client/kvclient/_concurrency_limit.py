@@ -46,7 +46,16 @@ class Permit:
     `deadline` is monotonic and includes the wait. If it is infinite, the default timeout starts at admission.
     """
 
-    __slots__ = ("calls", "deadline", "future", "is_admitted", "is_backing_off", "is_done", "size")
+    __slots__ = (
+        "calls",
+        "concurrency",
+        "deadline",
+        "future",
+        "is_admitted",
+        "is_backing_off",
+        "is_done",
+        "size",
+    )
 
     def __init__(self, calls: Sequence[Call], deadline: float) -> None:
         self.calls = calls
@@ -58,6 +67,8 @@ class Permit:
             if call.method is not GET_RESERVED:
                 self.size += 1
         self.is_admitted = False
+        self.concurrency = LIMIT_MAX
+        """The number of the client's admitted permits just after the admission of this one."""
         self.is_backing_off = False
         self.is_done = False
         self.future: Any = None
@@ -160,6 +171,7 @@ class AdaptiveLimit:
         if permit.deadline == NO_DEADLINE:
             permit.set_deadline(now + self._timeout)
         self._permits[permit] = None
+        permit.concurrency = len(self._permits)
         permit.is_admitted = True
         self.in_flight += permit.size
 

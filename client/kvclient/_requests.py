@@ -93,6 +93,7 @@ class Call:
         "result",
         "sent",
         "size_bytes",
+        "skips_queue",
         "span",
         "started",
         "strong",
@@ -122,6 +123,8 @@ class Call:
         """True if a retry is safe even after an attempt with an unknown outcome."""
         self.continues_txn = False
         """True if the operation belongs to an open transaction, for which others may be waiting."""
+        self.skips_queue = False
+        """True if the operation gets its own RPC, because the client has too few others to fill a batch."""
         self.request_id: Any = None
         """The `WriteSession` and the sequence number of a running strong write, or None."""
         self.in_doubt = False

@@ -334,8 +334,8 @@ def start_rpc(calls: Sequence[Call], at: float, server: ServerAttributes) -> Rpc
 
 def metadata_of(span: Span | None) -> Metadata | None:
     """Return the W3C Trace Context of `span` or of the current span, or None if there is neither."""
-    context = (span or trace.get_current_span()).get_span_context()
-    if not context.is_valid:
+    span = span or trace.get_current_span()
+    if span is trace.INVALID_SPAN or not (context := span.get_span_context()).is_valid:
         return None
     if context.trace_state:
         return (("traceparent", _traceparent(context)), ("tracestate", context.trace_state.to_header()))

@@ -24,9 +24,10 @@ class ClusterUri(NamedTuple):
     """The "host:port" of some nodes. The client learns the other nodes from them."""
     timeout: float = TIMEOUT_S_DEFAULT
     """The default timeout of an operation in seconds."""
-    max_inflight: int = MAX_INFLIGHT_DEFAULT
+    max_inflight: int | None = None
     """The number of concurrent RPCs per node. Further operations wait and are sent as a batch.
 
+    None means `MAX_INFLIGHT_DEFAULT`, and lets the blocking client exceed it while only a few threads call.
     A higher number lowers the latency for few callers on a fast node, and costs more CPU time per operation.
     """
     transport: str = TRANSPORT_DEFAULT

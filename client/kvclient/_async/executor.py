@@ -54,6 +54,7 @@ class Executor:
         self.topology = TopologyFetcher(router, self.pool, self._request_ids)
         self.limiter = Limiter(uri.timeout)
         self.counters = Counters()
+        self._unbatched_max = _backend.UNBATCHED_MAX if uri.max_inflight is None else 0
 
     async def execute(self, call: Call, until: float) -> Any:
         """Execute one operation and return its response message."""
@@ -63,6 +64,7 @@ class Executor:
         try:
             if _backend.DEFERS_ADMISSION or not self.limiter.try_acquire(permit):
                 await self.limiter.acquire(permit)
+            call.skips_queue = permit.concurrency <= self._unbatched_max
             await self._run_attempts(calls, self.pool, permit, is_batch=False)
             if isinstance(call.result, KvError):
                 raise call.result

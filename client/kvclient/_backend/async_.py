@@ -40,6 +40,8 @@ Pairs = Mapping[Any, Any] | Iterable[_Item] | AsyncIterable[_Item]
 
 DEFERS_ADMISSION = True
 """True, because every operation waits for a `Deferred` before its timeout starts."""
+UNBATCHED_MAX = 0
+"""Zero, because a batch needs no switch of threads, so even a small one is cheaper than separate RPCs."""
 IS_INTERRUPTIBLE = False
 """False, because a task is cancelled only where it waits."""
 WAKEUP_CHECK_S = math.inf

@@ -36,6 +36,11 @@ Pairs = Mapping[Any, Any] | Iterable[tuple[StrOrBytes, Any] | tuple[StrOrBytes, 
 
 DEFERS_ADMISSION = False
 """False, because threads have no loop iteration to wait for."""
+UNBATCHED_MAX = 8
+"""Up to this many concurrent operations each get their own RPC, unless the URI sets `max_inflight`.
+
+Their batches would have one or two operations, which does not repay the switches to the transport's thread.
+"""
 IS_INTERRUPTIBLE = True
 """True, because a signal handler can raise an exception between any two steps."""
 WAKEUP_CHECK_S = 5.0

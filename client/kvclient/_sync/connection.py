@@ -26,7 +26,7 @@ from kvclient._health import NodeHealth
 from kvclient._requests import BATCH, GET, Call, topology_call
 from kvclient._tracing import RpcSpans, ServerAttributes
 from kvclient.errors import ClientClosed, DeadlineExceeded, InternalError, KvError, QueueTimeout
-from kvclient.uri import ClusterUri
+from kvclient.uri import MAX_INFLIGHT_DEFAULT, ClusterUri
 from kvcommon.lease_ids import boot_time
 from kvcommon.status import error_from, failure_of_operation, failure_of_rpc_error, unknown
 
@@ -45,7 +45,7 @@ class Connection:
         self._background = background
         self._mutex = _backend.Mutex()
         self._timers = _backend.TimerWheel()
-        self._batcher = Batcher(settings.max_inflight)
+        self._batcher = Batcher(settings.max_inflight or MAX_INFLIGHT_DEFAULT)
         self._closed = False
         self.channel = _backend.open_channel(address, settings.transport, settings.credentials)
         self._stubs: dict[str, Any] = {
@@ -57,6 +57,8 @@ class Connection:
         """Send one operation and return its response message. Raise `KvError` if it fails."""
         if not call.method.batched:
             call.sent = boot_time()
+            return self._send_alone(call)
+        if call.skips_queue:
             return self._send_alone(call)
         queued = QueuedCall(call)
         try:

@@ -7,6 +7,7 @@ import linecache
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from types import FrameType
 from typing import Any
 
@@ -115,6 +116,27 @@ def test_sync_client_batches_across_threads_without_mixing_up_responses(running:
     assert cluster.calls("Batch") > before
 
 
+def test_sync_client_queues_only_beyond_eight_concurrent_operations() -> None:
+    """The node stalls all RPCs. Eight operations skip the queue, two take its slots, and three wait."""
+    with (
+        running_cluster(nodes=1) as (single, do),
+        kvclient.connect_sync(f"kv://{single.endpoints}?timeout=60") as kv,
+        ThreadPoolExecutor(13) as threads,
+    ):
+        node = single.nodes["n1"]
+        event = asyncio.Event()
+        node.faults.extend(Fault(stall=event) for _ in range(10))
+        batcher = kv._context.executor.pool.get(node.address)._batcher
+        reads = [threads.submit(kv.get, f"k{number}") for number in range(13)]
+        try:
+            until(lambda: node.calls["Get"] + batcher.queued == 13, what="all reads to be sent or queued")
+            assert batcher.queued == 3
+        finally:
+            do(_set(event))
+        assert [read.result() for read in reads] == [None] * 13
+        assert node.batch_sizes == [3]
+
+
 def test_sync_client_retries_rejected_and_lost_writes_and_applies_them_once(running: Running) -> None:
     """As with asyncio, an eventual write with a lost response is not retried."""
     cluster, _ = running
@@ -170,7 +192,10 @@ def test_sync_client_concurrent_transactions_lose_no_increment(running: Running)
 
 def test_sync_client_timeout_in_the_queue_does_not_affect_other_threads() -> None:
     """Two writes queue for a stalled node. One times out with a definite error, and the other succeeds."""
-    with running_cluster(nodes=1) as (single, do), kvclient.connect_sync(single.uri) as kv:
+    with (
+        running_cluster(nodes=1) as (single, do),
+        kvclient.connect_sync(f"kv://{single.endpoints}?max_inflight=2") as kv,
+    ):
         node = single.nodes["n1"]
         event = asyncio.Event()
         node.faults.extend(Fault(stall=event) for _ in range(2))
