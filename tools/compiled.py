@@ -77,6 +77,7 @@ SERVER = (
     "kvnode/backup/shard_snapshot.py",
     "kvnode/codec/messages.py",
     "kvnode/codec/protobuf.py",
+    "kvnode/concurrency/lock_claims.py",
     "kvnode/invariant.py",
     "kvnode/limits.py",
     "kvnode/observability/outcomes.py",

@@ -55,7 +55,7 @@ class ShardSnapshot:
         self.missing = 0 if prefix else state.keys
         """The number of keys not read yet. If it is not 0 at the end, the store has lost rows."""
         self._staged = {
-            (txn, succeeded): (vote.index, effects_of(branch, state))
+            (txn, succeeded): (vote.index, effects_of(branch, state, {}))
             for txn, vote in state.transactions.prepared.items()
             for succeeded, branch in ((True, vote.part.then), (False, vote.part.otherwise))
             if vote.matched or not succeeded

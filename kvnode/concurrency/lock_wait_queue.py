@@ -19,14 +19,14 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
 from kvnode import limits
+from kvnode.concurrency.lock_claims import LockClaims, ShardQueue
 from kvnode.concurrency.wait_estimate import estimate_hold_time
 from kvnode.errors import DeadlineExpired, NoLeader, Overloaded
 from kvnode.observability.stages import ADMISSION, LOCK_WAIT, REPLY
-from kvnode.protocol.two_phase_commit.lock_queue import LockQueue, Waiter
-from kvnode.protocol.two_phase_commit.locks import Interval, Locks, LockTable, wounded_by
+from kvnode.protocol.two_phase_commit.lock_queue import Waiter
+from kvnode.protocol.two_phase_commit.locks import Interval, Locks, wounded_by
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.timeouts import wait_for_change
-from kvnode.runtime.waiters import resolve
 from kvnode.shard.replica import Replica
 from kvnode.shard.waiters import ShardWaiters
 from kvnode.types import Hlc, Index, Seconds, Shard, Txn
@@ -36,57 +36,6 @@ WOUND_AFTER: Seconds = 0.05
 WOUND_AFTER_HOLD_TIMES = 4
 """The same delay as a multiple of the mean hold time, because all transactions take longer on a busy node."""
 HOLD_TIME_WEIGHT = 0.1
-
-
-class _ShardQueue:
-    """The lock queue and claims of one shard. As a `Waiter`, it is notified when locks are released."""
-
-    def __init__(self, replica: Replica) -> None:
-        self.replica = replica
-        self.queue = LockQueue()
-        self.claims = LockTable()
-        """The locks promised to dequeued transactions whose prepares are not applied yet."""
-        self.waiters = limits.SharedLimit("requests are waiting for locks", shard=replica.shard)
-        """The count of queued requests and of reads that wait for a transaction to finish."""
-
-    def conflicts(self, wanted: Locks, me: Txn | None) -> tuple[Txn, ...]:
-        """Return the transactions other than `me` whose locks or claims conflict with `wanted`."""
-        locks = self.replica.machine.transactions.locks
-        claims = self.claims
-        if not locks and not claims:
-            return ()
-        return locks.conflicts(wanted, me) + claims.conflicts(wanted, me)
-
-    def claim(self, me: Txn, wanted: Locks) -> None:
-        """Claim the locks, so that other requests do not propose entries that would fail on them.
-
-        Duplicates of one request may arrive concurrently. They share the claim, and the log deduplicates
-        them.
-        """
-        if me not in self.claims and not self.claims.conflicts(wanted):
-            self.claims.take(me, wanted)
-
-    def wake(self) -> None:
-        """Wake the waiters whose locks are free."""
-        for waiter in self.queue.take_next(lambda wanted, me: not self.conflicts(wanted, me)):
-            if waiter.me is not None:
-                self.claim(waiter.me, waiter.wanted)
-            resolve(waiter.token, None)
-        if len(self.queue) and not self.replica.waiters.is_closed:
-            self.replica.waiters.for_end(self)
-
-    def done(self) -> bool:
-        """Return False, because the queue always wants to be notified. See `runtime.waiters.Waiter`."""
-        return False
-
-    def set_result(self, _: object, /) -> None:
-        """Handle a release of locks."""
-        self.wake()
-
-    def set_exception(self, error: object, /) -> None:
-        """Wake all waiters to recheck their state, because this replica will release no more locks."""
-        for waiter in self.queue:
-            resolve(waiter.token, None)
 
 
 class LockWaitQueue:
@@ -103,7 +52,8 @@ class LockWaitQueue:
         self._loop = loop
         self._clock = clock
         self._check_serving = check_serving
-        self.queues: dict[Shard, _ShardQueue] = {}
+        self.claims = LockClaims()
+        self.queues = self.claims.queues
         self.mean_hold_time: Seconds = 0.0
         """The moving average of the time from a transaction's first lock to its decision."""
         self._best_hold_time: Seconds = 0.0
@@ -147,33 +97,11 @@ class LockWaitQueue:
             if replicas.get(shard) is not shard_queue.replica:
                 del self.queues[shard]
 
-    def _queue_of(self, replica: Replica) -> _ShardQueue:
-        shard_queue = self.queues.get(replica.shard)
-        if shard_queue is None or shard_queue.replica is not replica:
-            shard_queue = _ShardQueue(replica)
-            self.queues[replica.shard] = shard_queue
-        return shard_queue
-
     # ---- strong writes and prepares ------------------------------------------------------------------------
 
     def new_priority(self) -> Txn:
         """Return the wound-wait priority of a request that arrives now and is not a transaction."""
         return Txn(self._clock(), b"")
-
-    def are_free(self, replica: Replica, wanted: Locks) -> bool:
-        """Return True if no lock or claim conflicts with `wanted`."""
-        shard_queue = self.queues.get(replica.shard)
-        if shard_queue is None:
-            return not replica.machine.transactions.locks.conflicts(wanted)
-        return not shard_queue.conflicts(wanted, None)
-
-    def try_claim(self, replica: Replica, wanted: Locks, me: Txn) -> bool:
-        """Claim the locks for a transaction as `until_free` does. Return False if it must wait instead."""
-        shard_queue = self._queue_of(replica)
-        if len(shard_queue.queue) or shard_queue.conflicts(wanted, me):
-            return False
-        shard_queue.claim(me, wanted)
-        return True
 
     async def until_free(
         self, replica: Replica, wanted: Locks, context: RequestContext, age: Txn, me: Txn | None = None
@@ -182,15 +110,19 @@ class LockWaitQueue:
 
         `age` is the request's priority in the queue. `me` is the transaction that wants the locks, if any. It
         may wound younger transactions, and it stops waiting if it is resolved in this shard. After the wait
-        it has a claim on the locks until `release` is called.
+        it has a claim on the locks until `LockClaims.release` is called.
 
         Raises:
             DeadlineExpired: The deadline expired. The message names the lock holder.
             NoLeader: This node is no longer the leader.
             Overloaded: Too many requests are waiting.
         """
-        shard_queue = self._queue_of(replica)
-        if not shard_queue.conflicts(wanted, None) if me is None else self.try_claim(replica, wanted, me):
+        shard_queue = self.claims.queue_of(replica)
+        if (
+            not shard_queue.conflicts(wanted, None)
+            if me is None
+            else self.claims.try_claim(replica, wanted, me)
+        ):
             return
         wound_at = self._loop.time() + max(WOUND_AFTER, WOUND_AFTER_HOLD_TIMES * self.mean_hold_time)
         deadline = context.deadline
@@ -219,13 +151,6 @@ class LockWaitQueue:
                 if await self._wait_in_queue(shard_queue, age, wanted, me, min(until, deadline)):
                     break
         context.timeline.enter(ADMISSION)
-
-    def release(self, replica: Replica, me: Txn) -> None:
-        """Release the transaction's claim, because its prepare was applied or will not be proposed."""
-        shard_queue = self.queues.get(replica.shard)
-        if shard_queue is not None and me in shard_queue.claims:
-            shard_queue.claims.release(me)
-            shard_queue.wake()
 
     # ---- reads ---------------------------------------------------------------------------------------------
 
@@ -289,7 +214,7 @@ class LockWaitQueue:
     # ---- waiting -------------------------------------------------------------------------------------------
 
     async def _wait_in_queue(
-        self, shard_queue: _ShardQueue, age: Txn, wanted: Locks, me: Txn | None, until: Seconds
+        self, shard_queue: ShardQueue, age: Txn, wanted: Locks, me: Txn | None, until: Seconds
     ) -> bool:
         """Wait in the queue for the locks. Return False if `until` passes or the leader changes first."""
         replica = shard_queue.replica
@@ -302,7 +227,7 @@ class LockWaitQueue:
             await wait_for_change(future, until, [replica.waiters], ShardWaiters.for_leader)
         except BaseException:
             if waiter.is_next and me is not None:
-                self.release(replica, me)
+                self.claims.release(replica, me)
             raise
         finally:
             shard_queue.queue.remove(waiter)
@@ -311,11 +236,11 @@ class LockWaitQueue:
     async def _until_release(self, replica: Replica, context: RequestContext) -> None:
         """Wait until a transaction in the shard is resolved, the leader changes, or the deadline expires."""
         kinds = (ShardWaiters.for_end, ShardWaiters.for_leader)
-        with self._admitted(self._queue_of(replica), context):
+        with self._admitted(self.claims.queue_of(replica), context):
             await wait_for_change(self._loop.create_future(), context.deadline, [replica.waiters], *kinds)
 
     @contextmanager
-    def _admitted(self, shard_queue: _ShardQueue, context: RequestContext) -> Iterator[None]:
+    def _admitted(self, shard_queue: ShardQueue, context: RequestContext) -> Iterator[None]:
         """Park the request and count it as a waiter. Raise `Overloaded` if the shard has too many."""
         self._check_serving()
         shard_queue.waiters.acquire(context.user, limits.LOCK_WAITERS_PER_SHARD_MAX)

@@ -128,6 +128,7 @@ class Planner:
         self._map = shard_map
         self._replicas = replicas
         self._locks = locks
+        self._claims = locks.claims
         self._queues = locks.queues
         self._is_healthy = is_healthy
         self._time = time
@@ -168,7 +169,7 @@ class Planner:
         replica = self._replicas[shard]
         if locks_in is not None and (replica.machine.transactions.locks or shard in self._queues):
             wanted = locks_in(replica)
-            if not self._locks.are_free(replica, wanted):
+            if not self._claims.are_free(replica, wanted):
                 return WaitForLock(replica, wanted)
         return Serve(replica)
 

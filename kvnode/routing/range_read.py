@@ -289,7 +289,7 @@ class _QueuedPart(Operation):
     def on_end(self, error: BaseException | None) -> None:
         """Let the transactions behind this read proceed."""
         if self._claim is not None:
-            self.services.locks.release(self._claim[0], self._claim[1])
+            self.services.locks.claims.release(self._claim[0], self._claim[1])
 
 
 def _covered_by(page: Page, wanted: Interval, reverse: bool) -> Interval:

@@ -18,7 +18,6 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterator
-from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from kvapi.v1 import replication_pb2
@@ -78,16 +77,18 @@ Result = WriteResult | CompareFailure | TxnResult
 """A result that is remembered for retries."""
 
 
-@dataclass(slots=True)
 class _Session:
     """The remembered results of one client's writes to this shard."""
 
-    after: Hlc
-    forgotten: int = 0
-    active_at: Hlc = 0
-    active_index: Index = 0
-    size_bytes: int = 0
-    results: dict[int, Result] = field(default_factory=dict)
+    __slots__ = ("active_at", "active_index", "after", "forgotten", "results", "size_bytes")
+
+    def __init__(self, after: Hlc, forgotten: int = 0, active_at: Hlc = 0, active_index: Index = 0) -> None:
+        self.after = after
+        self.forgotten = forgotten
+        self.active_at = active_at
+        self.active_index = active_index
+        self.size_bytes = 0
+        self.results: dict[int, Result] = {}
 
 
 class ClientSessions:
@@ -143,7 +144,7 @@ class ClientSessions:
             session = self._sessions[request.session] = _Session(after=self.horizon)
         self._sessions.move_to_end(request.session)
         self._changed[request.session] = None
-        session.active_at = max(session.active_at, self.time, request.started)
+        session.active_at = max(session.active_at, max(self.time, request.started))
         session.active_index = index
         session.results[request.sequence] = result
         self._grow(session, _size(result))

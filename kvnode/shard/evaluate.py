@@ -40,6 +40,8 @@ GREATER: Final[int] = kv_pb2.COMPARE_OPERATOR_GREATER
 
 Operations = list[BatchOperation]
 Results = list[BatchResult]
+Versions = dict[bytes, Version | None]
+"""The versions of keys that have already been read. None means that the key has no row."""
 
 
 class State(Protocol):
@@ -83,18 +85,22 @@ class Write:
         self.lifetime = lifetime
 
 
-def effects_of(operations: Operations, state: State) -> list[Write]:
-    """Return the writes that the operations perform."""
+def _version_of(key: bytes, state: State, known: Versions) -> Version | None:
+    return known[key] if key in known else state.version(key)
+
+
+def effects_of(operations: Operations, state: State, known: Versions) -> list[Write]:
+    """Return the writes that the operations perform. The keys in `known` are not read again."""
     writes: list[Write] = []
     for operation in operations:
         if (put := operation.put) is not None:
-            old = state.version(put.key)
+            old = _version_of(put.key, state, known)
             lifetime = state.expiry.lifetime(put.ttl_ms, put.lease, old if put.keep_ttl else None)
             writes.append(Write(put.key, put.value, old, lifetime))
         elif (delete := operation.delete) is not None:
-            writes.append(Write(delete.key, None, state.version(delete.key), (0, 0)))
+            writes.append(Write(delete.key, None, _version_of(delete.key, state, known), (0, 0)))
         elif (increment := operation.increment) is not None:
-            old = state.version(increment.key)
+            old = _version_of(increment.key, state, known)
             total = added(increment, number_of(increment.key, old))
             if total is not None:
                 kept = old if keeps_ttl(increment) else None
@@ -119,7 +125,8 @@ def check_puts(operations: Operations, state: State) -> None:
         put = operation.put
         if put is None:
             continue
-        state.expiry.check_lease(put.key, put.lease)
+        if put.lease:
+            state.expiry.check_lease(put.key, put.lease)
         if put.sequential and written_keys(operations).count(put.key) > 1:
             raise InvalidRequest(
                 "then",
@@ -128,24 +135,31 @@ def check_puts(operations: Operations, state: State) -> None:
             )
 
 
+def has_sequential_put(operations: Operations) -> bool:
+    """Return True if one of the operations is a sequential put."""
+    return any(operation.put is not None and operation.put.sequential for operation in operations)
+
+
 def locks_of(part: TransactionPart | None, sequence_suffix: bytes = b"") -> Locks:
     """Return the locks that the part needs, whichever branch is taken.
 
-    Until the part is applied, the keys of its sequential puts have no suffix. Pass
-    `StateMachine.sequence_suffix` in that case.
+    Until the part is applied, the keys of its sequential puts have no suffix. Use `StateMachine.locks_for` in
+    that case.
     """
     if part is None:
         return Locks()
-    operations = part.then + part.otherwise
-    writes: dict[bytes, None] = dict.fromkeys(written_keys(operations, sequence_suffix))
-    reads: dict[bytes, None] = {compare.key: None for compare in part.compare}
-    ranges: dict[Interval, None] = {}
+    operations = part.then + part.otherwise if part.otherwise else part.then
+    writes = dict.fromkeys(written_keys(operations, sequence_suffix))
+    reads = {compare.key: None for compare in part.compare if compare.key not in writes}
+    ranges: list[Interval] = []
     for operation in operations:
-        if operation.get is not None:
+        if operation.get is not None and operation.get.key not in writes:
             reads[operation.get.key] = None
         elif operation.range is not None:
-            ranges[prefix_interval(operation.range.prefix)] = None
-    return Locks(tuple(writes), tuple([key for key in reads if key not in writes]), tuple(ranges))
+            interval = prefix_interval(operation.range.prefix)
+            if interval not in ranges:
+                ranges.append(interval)
+    return Locks(tuple(writes), tuple(reads) if reads else (), tuple(ranges))
 
 
 def can_never_match(state: State, part: TransactionPart) -> bool:
@@ -167,6 +181,13 @@ class ReadSet:
     def __init__(self, state: State) -> None:
         self._state = state
         self._rows_left = limits.RANGE_ROWS_SCANNED_MAX
+        self.versions: Versions = {}
+        """The versions of the single keys that were read. They stay current while the keys are locked.
+
+        Tombstones are left out, because garbage collection removes them regardless of locks.
+        """
+        self.versions_size_bytes = 0
+        """The total size of the values in `versions`."""
         self._reads: list[tuple[bytes, Index]] = []
         self.newest: Index = 0
         """The highest log index of any version read. A missing key counts as written at the GC threshold."""
@@ -190,7 +211,12 @@ class ReadSet:
         self._reads.append((key, index))
 
     def _version(self, key: bytes) -> Version | None:
-        version = self._state.version(key)
+        version = _version_of(key, self._state, self.versions)
+        if version is None:
+            self.versions[key] = None
+        elif version.value is not None and key not in self.versions:
+            self.versions[key] = version
+            self.versions_size_bytes += len(version.value)
         self._record_read(key, version)
         return version
 
@@ -200,12 +226,16 @@ class ReadSet:
         Raises:
             NotANumber: A key that is compared as a number or incremented is not a valid counter.
         """
-        outcomes = [_holds(compare, self._version(compare.key)) for compare in compares]
+        # Every key is read even after a mismatch, so that errors do not depend on the order of the keys.
+        matched = True
+        for compare in compares:
+            if not _holds(compare, self._version(compare.key)):
+                matched = False
         for operation in then:
             if (increment := operation.increment) is not None:
                 total = added(increment, number_of(increment.key, self._version(increment.key)))
-                outcomes.append(total is not None)
-        return all(outcomes)
+                matched = matched and total is not None
+        return matched
 
     def results(self, operations: Operations, revision: Index) -> Results:
         """Return the results that the operations have if they take effect at `revision`.

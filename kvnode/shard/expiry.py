@@ -19,14 +19,19 @@ from kvnode.shard.leases import Leases
 from kvnode.shard.placement import Table
 from kvnode.shard.version import Version
 
-LEASE_TIME_ROW = b"a"
-EXPIRING = b"x"
-LEASED = b"k"
-LEASES = b"q"
+LEASE_TIME_ROW: Final = b"a"
+EXPIRING: Final = b"x"
+LEASED: Final = b"k"
+LEASES: Final = b"q"
 LEASE_TIME_FIELDS: Final = struct.Struct(">QQQ")
 EXPIRED: Final[int] = kv_pb2.EVENT_CAUSE_EXPIRED
 REVOKED: Final[int] = kv_pb2.EVENT_CAUSE_REVOKED
 OVERDUE_MS: Final = 200
+LOOKAHEAD_MS: Final = 2_000
+"""A scan for due keys looks this far ahead for the next expiry, so that no scan is needed until then.
+
+The distance is bounded because the scan steps over the rows that were deleted since the last flush.
+"""
 _U64: Final = struct.Struct(">Q")
 Due = list[tuple[bytes, int]]
 """Keys to delete, each with its `EventCause`."""
@@ -120,18 +125,22 @@ class Expiry:
         yield from islice(leased_keys, limits.EXPIRE_MAX)
 
     def _due_keys(self, lease_time_ms: int) -> Iterator[bytes]:
-        since = self._none_before
+        if not self.keys or lease_time_ms < self._none_before:
+            return
+        end = lease_time_ms + LOOKAHEAD_MS
         is_first = True
-        if self.keys and since <= lease_time_ms:
-            for row_key, _ in self._table.scan(
-                EXPIRING + _U64.pack(since), EXPIRING + _U64.pack(lease_time_ms + 1)
-            ):
-                if is_first:
-                    self._none_before = _U64.unpack_from(row_key, 1)[0]
-                    is_first = False
-                yield row_key[9:]
+        for row_key, _ in self._table.scan(
+            EXPIRING + _U64.pack(self._none_before), EXPIRING + _U64.pack(end)
+        ):
+            expires: int = _U64.unpack_from(row_key, 1)[0]
+            if is_first:
+                self._none_before = expires
+                is_first = False
+            if expires > lease_time_ms:
+                return
+            yield row_key[9:]
         if is_first:  # Advance only after the scan, because the scan may fail on a corrupt row.
-            self._none_before = max(since, lease_time_ms + 1)
+            self._none_before = end
 
     # ---- applying ------------------------------------------------------------------------------------------
 
@@ -140,7 +149,7 @@ class Expiry:
         if old is not None and old.lease:
             self._table.delete(LEASED + _U64.pack(old.lease) + key)
         elif old is not None and old.expires:
-            self._table.delete(EXPIRING + _U64.pack(old.expires) + key)
+            self._table.delete(EXPIRING + old.expires.to_bytes(8, "big") + key)
             self.keys -= 1
         if lease:
             self._table.put(LEASED + _U64.pack(lease) + key, b"")
@@ -148,7 +157,7 @@ class Expiry:
             if lease not in self.leases.active:
                 self.leases.end(lease, EXPIRED)
         elif expires:
-            self._table.put(EXPIRING + _U64.pack(expires) + key, b"")
+            self._table.put(EXPIRING + expires.to_bytes(8, "big") + key, b"")
             self.keys += 1
             self._none_before = min(self._none_before, expires)
 

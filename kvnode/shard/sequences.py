@@ -74,7 +74,6 @@ class Sequences:
 
     def allocate_all(self, part: TransactionPart, revision: Index) -> None:
         """Replace the keys of the part's sequential puts by their full names."""
-        for operations in (part.then, part.otherwise):
-            for operation in operations:
-                if operation.put is not None and operation.put.sequential:
-                    operation.put.key = self.allocate(operation.put.key, revision)
+        for operation in part.then + part.otherwise:
+            if operation.put is not None and operation.put.sequential:
+                operation.put.key = self.allocate(operation.put.key, revision)

@@ -58,7 +58,15 @@ from kvnode.shard.client_sessions import (
     WriteResult,
 )
 from kvnode.shard.counters import changed
-from kvnode.shard.evaluate import Operations, ReadSet, check_puts, effects_of, locks_of
+from kvnode.shard.evaluate import (
+    Operations,
+    ReadSet,
+    Versions,
+    check_puts,
+    effects_of,
+    has_sequential_put,
+    locks_of,
+)
 from kvnode.shard.event_buffer import EventBuffer, Source
 from kvnode.shard.expiry import Due, Expiry
 from kvnode.shard.leases import lease_id
@@ -97,6 +105,8 @@ _ROW_COST: Final = 3
 """Reading a small row takes about as long as counting this many keys. Each KiB of a row adds one."""
 _TOMBSTONE_COST: Final = 8
 """Finding a tombstone through its index takes about as long as counting this many keys."""
+_KEPT_VALUES_SIZE_BYTES_MAX: Final = 4096
+"""A prepared transaction keeps the versions that it has read for its commit, unless they are larger."""
 _U64: Final = struct.Struct(">Q")
 _hash: Final[Callable[[bytes, int], int]] = xxhash.xxh3_64_intdigest
 
@@ -226,6 +236,12 @@ class StateMachine:
         """The digits that a sequential put would probably get if it were proposed now."""
         return sequential_key(b"", self.applied + 1 + self.sequences.offset)
 
+    def locks_for(self, part: TransactionPart | None) -> Locks:
+        """Return the locks that the part would probably need if it were proposed now."""
+        if part is not None and (has_sequential_put(part.then) or has_sequential_put(part.otherwise)):
+            return locks_of(part, self.sequence_suffix)
+        return locks_of(part)
+
     def version(self, key: bytes) -> Version | None:
         """Return the key's version, which may be a tombstone, or None if there is none."""
         self._check_not_corrupt()
@@ -313,9 +329,11 @@ class StateMachine:
         self.events.add(self.applied + 1, key, row, old if existed else None)
         self.keys += (value is not None) - existed
         if value is None:
-            tombstone = TOMBSTONE + _U64.pack(max(index, strong)) + key
+            place = max(index, strong)
+            tombstone = TOMBSTONE + place.to_bytes(8, "big") + key
             # One entry can write a key twice when it releases writes that a transaction had blocked.
-            self.tombstones += self.table.get(tombstone) is None
+            if old is None or old.effective_index < place or self.table.get(tombstone) is None:
+                self.tombstones += 1
             self.table.put(tombstone, b"")
         self._mix(key + row)
 
@@ -328,7 +346,7 @@ class StateMachine:
 
     def _collect(self, horizon: Index) -> None:
         for row_key, _ in list(self._tombstones(horizon)):
-            place = _U64.unpack_from(row_key, 1)[0]
+            place: Index = _U64.unpack_from(row_key, 1)[0]
             key = row_key[9:]
             self.table.delete(row_key)
             self.tombstones -= 1
@@ -564,13 +582,15 @@ class StateMachine:
             results = reads.results(branch, index)
         except (InvalidRequest, NotANumber, LeaseEnded) as error:
             return error
-        self._apply_branch(branch, index, index, now)
+        self._apply_branch(branch, reads.versions, index, index, now)
         read_at = [SessionPosition(revision=index)]  # The router adds the shard's number.
         response = TxnResponse(succeeded=succeeded, results=results, read_at=read_at)
         return TxnResult(response.encode())
 
-    def _apply_branch(self, branch: Operations, revision: Index, place: Index, hlc: Hlc) -> None:
-        for write in effects_of(branch, self):
+    def _apply_branch(
+        self, branch: Operations, known: Versions, revision: Index, place: Index, hlc: Hlc
+    ) -> None:
+        for write in effects_of(branch, self, known):
             self._strong_write(revision, place, hlc, write.key, write.value, write.old, write.lifetime)
 
     def _on_prepare(
@@ -616,7 +636,10 @@ class StateMachine:
         except (InvalidRequest, NotANumber, LeaseEnded) as error:
             return error
         if known is None:
-            transactions.on_prepare(prepare, index, matched, wanted)
+            prepared = Prepared(prepare, index, matched)
+            if reads.versions_size_bytes <= _KEPT_VALUES_SIZE_BYTES_MAX:
+                prepared.versions = reads.versions
+            transactions.on_prepare(txn, prepared, wanted)
             self._mix(txn.id)
         return vote
 
@@ -636,7 +659,7 @@ class StateMachine:
             known = self.clients.find(request, now)
             if known is not None:
                 decide.commit = False
-        end, prepared = self.transactions.on_decide(decide, now)
+        end, prepared = self.transactions.on_decide(txn, decide, now)
         if end.committed and prepared is not None and request is not None:
             self._record(index, request, TxnResult(decide.response))
         self._end(index, now, txn, end, prepared)
@@ -651,8 +674,9 @@ class StateMachine:
         )
 
     def _on_resolve(self, index: Index, now: Hlc, resolve: ResolveCommand) -> Decision:
-        end, prepared = self.transactions.on_resolve(resolve)
-        self._end(index, now, txn_of(resolve.transaction), end, prepared)
+        txn = txn_of(resolve.transaction)
+        end, prepared = self.transactions.on_resolve(txn, resolve)
+        self._end(index, now, txn, end, prepared)
         return Decision(end)
 
     def _forget(self, transactions: list[TransactionId]) -> None:
@@ -669,7 +693,7 @@ class StateMachine:
             part = prepared.part
             self.events.source = Source(TRANSACTION, str(txn), part.traceparent, part.writer)
             branch = part.then if end.succeeded else part.otherwise
-            self._apply_branch(branch, prepared.index, index, end.committed_at)
+            self._apply_branch(branch, prepared.versions, prepared.index, index, end.committed_at)
         if not self.blocked_writes:
             return
         released = locks_of(prepared.part)

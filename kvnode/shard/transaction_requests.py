@@ -7,8 +7,8 @@ and then gets the recorded outcome (invariant 9).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Mapping
-from typing import Any, TypeVar
+from collections.abc import Callable, Generator
+from typing import Any, Final, TypeVar
 
 from kvnode.codec.messages import (
     Command,
@@ -31,7 +31,6 @@ from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.messages import ABORTED, COMMITTED, FAILED, PREPARED, STATES, txn_of
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.shard.apply_result import Decision
-from kvnode.shard.evaluate import locks_of
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.transaction_table import AlreadyResolved, Locked, Vote
 
@@ -56,7 +55,7 @@ def prepare(request: PrepareRequest, machine: StateMachine) -> Steps[PrepareResp
         part=request.part,
     )
     while result is None or isinstance(result, Locked):
-        yield locks_of(request.part, machine.sequence_suffix)
+        yield machine.locks_for(request.part)
         transactions = machine.transactions
         end = transactions.outcome_of(txn)
         if end is not None:
@@ -163,7 +162,7 @@ def _expect(result: object, kind: type[Answer]) -> Answer:
     return result
 
 
-STEPS: Mapping[type, Callable[[Any, StateMachine], Steps[Any]]] = {
+STEPS: Final[dict[type, Callable[[Any, StateMachine], Steps[Any]]]] = {
     PrepareRequest: prepare,
     DecideRequest: decide,
     TransactionStatusRequest: status,

@@ -29,14 +29,14 @@ from kvnode.codec.messages import (
 from kvnode.protocol.two_phase_commit.locks import Locks, LockTable
 from kvnode.protocol.two_phase_commit.messages import id_of, txn_of
 from kvnode.protocol.two_phase_commit.participant import ANCHOR, PARTICIPANT, Event, State, next_state
-from kvnode.shard.evaluate import Results, locks_of
+from kvnode.shard.evaluate import Results, Versions, locks_of
 from kvnode.types import Hlc, Index, Shard, Txn, Value
 
 
 class Prepared(Value):
     """A transaction for which this shard has voted yes and awaits the decision."""
 
-    __slots__ = ("command", "index", "matched", "part", "size_bytes")
+    __slots__ = ("command", "index", "matched", "part", "size_bytes", "versions")
 
     def __init__(self, command: PrepareCommand, index: Index, matched: bool) -> None:
         self.command = command
@@ -46,6 +46,8 @@ class Prepared(Value):
         self.matched = matched
         """True if this shard's comparisons hold."""
         self.size_bytes = len(command.encode())
+        self.versions: Versions = {}
+        """Versions that the vote has read, which save lookups at the commit. They are not stored."""
 
     def _fields(self) -> tuple[object, ...]:
         return self.command, self.index, self.matched
@@ -147,8 +149,9 @@ class TransactionTable:
 
         It can no longer prepare.
         """
-        known = txn in self.prepared or txn in self.ended or txn in self.unresolved_commits
-        return txn.start <= self.horizon and not known
+        if txn.start > self.horizon:
+            return False
+        return not (txn in self.prepared or txn in self.ended or txn in self.unresolved_commits)
 
     def state_of(self, txn: Txn) -> State:
         """Return the transaction's state in this shard."""
@@ -170,11 +173,10 @@ class TransactionTable:
 
     # ---- transitions ---------------------------------------------------------------------------------------
 
-    def on_prepare(self, command: PrepareCommand, index: Index, matched: bool, locks: Locks) -> None:
+    def on_prepare(self, txn: Txn, prepared: Prepared, locks: Locks) -> None:
         """Record a yes vote and take its locks, which must be free."""
-        txn = txn_of(command.transaction)
         next_state(PARTICIPANT, self.state_of(txn), Event.PREPARE, txn)
-        self._hold(txn, Prepared(command, index, matched), locks)
+        self._hold(txn, prepared, locks)
         self._changed_prepared[txn] = None
 
     def _hold(self, txn: Txn, prepared: Prepared, locks: Locks) -> None:
@@ -182,18 +184,16 @@ class TransactionTable:
         self.size_bytes += prepared.size_bytes
         self.locks.take(txn, locks)
 
-    def on_decide(self, command: DecideCommand, now: Hlc) -> tuple[TxnOutcome, Prepared | None]:
+    def on_decide(self, txn: Txn, command: DecideCommand, now: Hlc) -> tuple[TxnOutcome, Prepared | None]:
         """Record the anchor's decision unless there already is one.
 
         Returns:
             The recorded outcome, and the prepared transaction if this call resolved it.
         """
-        txn = txn_of(command.transaction)
         event = Event.COMMIT if command.commit else Event.ABORT
         before = self.state_of(txn)
         after = next_state(ANCHOR, before, event, txn)
-        known = self.outcome_of(txn)
-        if after is before and known is not None:
+        if after is before and (known := self.outcome_of(txn)) is not None:
             return known, None
         prepared = self._release(txn)
         if after is not State.COMMITTED:
@@ -202,9 +202,8 @@ class TransactionTable:
         others = [shard for shard in prepared.command.participants if shard != prepared.command.anchor]
         return self._remember(txn, TxnOutcome(True, command.succeeded, now), tuple(others)), prepared
 
-    def on_resolve(self, command: ResolveCommand) -> tuple[TxnOutcome, Prepared | None]:
+    def on_resolve(self, txn: Txn, command: ResolveCommand) -> tuple[TxnOutcome, Prepared | None]:
         """Record the anchor's decision in a participant. Return the same pair as `on_decide`."""
-        txn = txn_of(command.transaction)
         decided = TxnOutcome(command.commit, command.succeeded, command.committed_at)
         if self.is_forgotten(txn):
             return decided, None
@@ -218,7 +217,7 @@ class TransactionTable:
         prepared = self._release(txn)
         return self._remember(txn, decided), prepared
 
-    def on_forget(self, txns: Iterable[Txn]) -> None:
+    def on_forget(self, txns: list[Txn]) -> None:
         """Allow these outcomes to be evicted, because every participant has applied them."""
         for txn in txns:
             outcome = self.unresolved_commits.pop(txn, None)
@@ -232,7 +231,10 @@ class TransactionTable:
         if prepared is not None:
             self.size_bytes -= prepared.size_bytes
             self.locks.release(txn)
-            self._changed_prepared[txn] = None
+            if txn in self._changed_prepared:
+                del self._changed_prepared[txn]  # The row was never stored.
+            else:
+                self._changed_prepared[txn] = None
         return prepared
 
     def _remember(self, txn: Txn, outcome: TxnOutcome, unresolved: tuple[Shard, ...] = ()) -> TxnOutcome:

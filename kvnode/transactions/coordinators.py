@@ -14,7 +14,7 @@ import asyncio
 import random
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from opentelemetry.trace import SpanContext
 
@@ -37,7 +37,7 @@ from kvnode.routing.leader_client import LeaderCall, LeaderClient
 from kvnode.routing.operation import Operation, Services
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.request_context import RequestContext
-from kvnode.shard.evaluate import can_never_match, locks_of
+from kvnode.shard.evaluate import can_never_match
 from kvnode.shard.replica import Replica
 from kvnode.transactions.decisions import Decisions
 from kvnode.transactions.split import ShardedTxn, attempt_of, merge_results
@@ -45,9 +45,9 @@ from kvnode.types import STRONG, Hlc, Seconds, Shard, Txn
 
 COLLECTIONS_MAX = 4
 """The number of times that a read-only transaction reads all shards without locks before it takes locks."""
-RESOLVE_WITHIN: Seconds = 5.0
+RESOLVE_WITHIN: Final[Seconds] = 5.0
 """The timeout for sending the outcome to a participant. After it, `Pushes` takes over."""
-TOMBSTONE_WITHIN: Seconds = 0.5
+TOMBSTONE_WITHIN: Final[Seconds] = 0.5
 """The same limit for shards that have not voted, and so probably hold no locks."""
 SPARE_HOLD_TIMES = 2
 """The time that a transaction must have left to start preparing, as a multiple of the mean hold time.
@@ -242,12 +242,12 @@ class Coordinate(Operation):
         whose comparison can no longer succeed then fails without a prepare on any shard.
         """
         self._start = max(self._start, self._owner.start_above)
-        txn = Txn(self._start, self._owner.rng.randbytes(16))
+        txn = Txn(self._start, self._owner.rng.getrandbits(128).to_bytes(16, "little"))
         replica: Replica = self.services.local.replica(self._parts.anchor)
         locks = self.services.locks
-        wanted = locks_of(self._parts.parts[self._parts.anchor], replica.machine.sequence_suffix)
+        wanted = replica.machine.locks_for(self._parts.parts[self._parts.anchor])
         self._claim = (replica, txn)
-        if locks.try_claim(replica, wanted, txn):
+        if locks.claims.try_claim(replica, wanted, txn):
             self._prepare(replica, txn, None)
             return
         until = self.deadline - SPARE_HOLD_TIMES * locks.mean_hold_time
@@ -306,7 +306,7 @@ class Coordinate(Operation):
             if has_outcome:
                 self.services.locks.on_decided(self.services.driver.time() - self._locked_at)
         if claim is not None:
-            self.services.locks.release(claim[0], claim[1])
+            self.services.locks.claims.release(claim[0], claim[1])
 
     def on_end(self, error: BaseException | None) -> None:
         """Abort an attempt that is still collecting votes, and release the anchor's locks."""

@@ -222,8 +222,9 @@ class _Step(_ShardRequest):
     def _claim(self, replica: Replica, wanted: Locks) -> None:
         locks = self.services.locks
         txn = self._txn
-        locks.release(replica, txn)
-        if locks.try_claim(replica, wanted, txn):
+        claims = locks.claims
+        claims.release(replica, txn)
+        if claims.try_claim(replica, wanted, txn):
             self.on_result(replica, None)
         else:
             until_free = partial(locks.until_free, replica, wanted, self.context, txn, txn)
@@ -240,7 +241,7 @@ class _Step(_ShardRequest):
         """Release the transaction's claim and its reservations in this shard."""
         request = self._request
         if self._leader is not None:
-            self.services.locks.release(self._leader, self._txn)
+            self.services.locks.claims.release(self._leader, self._txn)
             if isinstance(request, PrepareRequest) and len(request.turn):
                 # From here on, the transaction's locks block the next transaction's read.
                 self.services.contention.release(request.turn, request.shard)

@@ -76,7 +76,7 @@ def _shards_of(operation: BatchOperation, shard_map: ShardMap) -> list[Shard]:
 
 def anchor_key(request: TxnRequest) -> bytes:
     """Return the same key as `kvcommon.hashing.anchor_key`, by which clients choose the coordinator."""
-    for branch in (request.then, request.otherwise):
+    for branch in [request.then, request.otherwise]:
         if counters := [item.increment.key for item in branch if item.increment is not None]:
             return min(counters)
         if written := written_keys(branch):
@@ -102,7 +102,9 @@ def merge_results(
     """Merge the shards' results into one response. Raise `InvalidRequest` if it is too large."""
     response = TxnResponse(succeeded=succeeded, transaction_id=transaction_id)
     operations = request.then if succeeded else request.otherwise
-    for operation, slots in zip(operations, parts.then if succeeded else parts.otherwise, strict=True):
+    branch_slots = parts.then if succeeded else parts.otherwise
+    for number, operation in enumerate(operations):
+        slots = branch_slots[number]
         results = [(found[shard].then if succeeded else found[shard].otherwise)[at] for shard, at in slots]
         if operation.range is None or len(results) == 1:
             response.results.append(results[0])

@@ -130,7 +130,7 @@ class _Transact(StrongWrite):
 
     def locks_in(self, replica: Replica) -> Locks:
         """Return the locks of both branches."""
-        return locks_of(self._part, replica.machine.sequence_suffix)
+        return replica.machine.locks_for(self._part)
 
     def command(self) -> Command:
         """Return a `TransactCommand`."""

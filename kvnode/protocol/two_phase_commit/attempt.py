@@ -7,7 +7,7 @@ ignored.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from kvnode.codec.messages import (
@@ -35,7 +35,7 @@ from kvnode.protocol.two_phase_commit.messages import (
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.types import Hlc, Shard, Txn
 
-Votes = Mapping[Shard, PrepareResponse]
+Votes = dict[Shard, PrepareResponse]
 
 
 class Aborted(NamedTuple):
@@ -55,7 +55,7 @@ class Attempt:
         self,
         txn: Txn,
         anchor: Shard,
-        parts: Mapping[Shard, TransactionPart],
+        parts: dict[Shard, TransactionPart],
         client: RequestId | None,
         join: Callable[[bool, Votes], TxnResponse],
         turn: bytes = b"",
@@ -152,7 +152,7 @@ class Attempt:
         self.outcome = OutcomeUnknown(reason, transaction_id=self.machine.txn)
         return self._requests(self.machine.on_decision_lost())
 
-    def _requests(self, actions: Iterable[Action]) -> tuple[ShardRequest, ...]:
+    def _requests(self, actions: tuple[Action, ...]) -> tuple[ShardRequest, ...]:
         return tuple([self._request(action) for action in actions])
 
     def _request(self, action: Action) -> ShardRequest:

@@ -13,13 +13,13 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from enum import StrEnum
-from typing import NamedTuple
+from typing import Final
 
 from kvnode.invariant import invariant
 from kvnode.protocol.two_phase_commit.participant import State, next_state
-from kvnode.types import Hlc, Shard, Txn
+from kvnode.types import Hlc, Shard, Txn, Value
 
 
 class Event(StrEnum):
@@ -35,7 +35,7 @@ class Event(StrEnum):
     ALL_RESOLVED = "all resolved"
 
 
-TRANSITIONS: Mapping[tuple[State, Event], State] = {
+TRANSITIONS: Final[dict[tuple[State, Event], State]] = {
     (State.INIT, Event.BEGIN): State.PREPARING,
     (State.PREPARING, Event.ALL_VOTED_YES): State.PREPARED,
     (State.PREPARING, Event.VOTED_NO): State.ABORTED,
@@ -53,29 +53,52 @@ TRANSITIONS: Mapping[tuple[State, Event], State] = {
 }
 
 
-class Prepare(NamedTuple):
+class Prepare(Value):
     """The action of asking a shard to vote."""
 
-    shard: Shard
+    __slots__ = ("shard",)
+
+    def __init__(self, shard: Shard) -> None:
+        self.shard = shard
+
+    def _fields(self) -> tuple[object, ...]:
+        return (self.shard,)
 
 
-class Decide(NamedTuple):
+class Decide(Value):
     """The action of asking the anchor to commit. `succeeded` selects the branch."""
 
-    succeeded: bool
+    __slots__ = ("succeeded",)
+
+    def __init__(self, succeeded: bool) -> None:
+        self.succeeded = succeeded
+
+    def _fields(self) -> tuple[object, ...]:
+        return (self.succeeded,)
 
 
-class Resolve(NamedTuple):
+class Resolve(Value):
     """The action of sending the outcome to a shard. Sent to the anchor, it is a request to abort."""
 
-    shard: Shard
-    commit: bool
-    succeeded: bool
-    committed_at: Hlc
+    __slots__ = ("commit", "committed_at", "shard", "succeeded")
+
+    def __init__(self, shard: Shard, commit: bool, succeeded: bool, committed_at: Hlc) -> None:
+        self.shard = shard
+        self.commit = commit
+        self.succeeded = succeeded
+        self.committed_at = committed_at
+
+    def _fields(self) -> tuple[object, ...]:
+        return self.shard, self.commit, self.succeeded, self.committed_at
 
 
-class Forget(NamedTuple):
+class Forget(Value):
     """The action of notifying the anchor that every participant has applied the outcome."""
+
+    __slots__ = ()
+
+    def _fields(self) -> tuple[object, ...]:
+        return ()
 
 
 Action = Prepare | Decide | Resolve | Forget
@@ -105,7 +128,7 @@ class Coordinator:
     @property
     def succeeded(self) -> bool:
         """True if the comparisons hold in all shards that have voted so far."""
-        return all(self._matched.values())
+        return all(matched for matched in self._matched.values())
 
     def has_voted(self, shard: Shard) -> bool:
         """Return True if the shard's yes vote has arrived."""

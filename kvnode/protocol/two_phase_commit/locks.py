@@ -93,7 +93,10 @@ class LockTable:
 
     def release(self, txn: Txn) -> None:
         """Release all locks of a transaction."""
-        locks = self._held.pop(txn, Locks())
+        locks = self._held.get(txn)
+        if locks is None:
+            return
+        del self._held[txn]
         for key in locks.writes:
             del self._writers[key]
         for key in locks.reads:
@@ -101,7 +104,8 @@ class LockTable:
             del readers[txn]
             if not readers:
                 del self._readers[key]
-        self._ranges.pop(txn, None)
+        if locks.ranges:
+            del self._ranges[txn]
 
     def writer(self, key: bytes) -> Txn | None:
         """Return the transaction that holds the key's exclusive lock, if any."""
@@ -123,7 +127,9 @@ class LockTable:
 
     def is_locked(self, key: bytes) -> bool:
         """Return True if a write of the key would conflict with a held lock."""
-        return bool(self._held) and next(self.holders(key), None) is not None
+        if key in self._writers or key in self._readers:
+            return True
+        return len(self._ranges) > 0 and next(self.holders(key), None) is not None
 
     def conflicts(self, wanted: Locks, me: Txn | None = None) -> tuple[Txn, ...]:
         """Return the distinct transactions, other than `me`, whose locks conflict with `wanted`."""
@@ -131,7 +137,7 @@ class LockTable:
             return ()
         found: dict[Txn, None] = {}
         for key in wanted.writes:
-            if self._ranges or key in self._writers or key in self._readers:
+            if self.is_locked(key):
                 found.update(dict.fromkeys(self.holders(key)))
         for key in wanted.reads:
             writer = self._writers.get(key)
@@ -139,6 +145,8 @@ class LockTable:
                 found[writer] = None
         for interval in wanted.ranges:
             found.update(dict.fromkeys(self.writers_within(interval)))
+        if not found:
+            return ()
         if me is not None:
             found.pop(me, None)
         return tuple(found)

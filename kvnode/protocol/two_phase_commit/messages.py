@@ -2,31 +2,38 @@
 
 from __future__ import annotations
 
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from kvapi.v1 import two_phase_commit_pb2
 from kvnode.codec.messages import ForgetCommand, ResolveRequest, TransactionId
 from kvnode.protocol.two_phase_commit.participant import State
-from kvnode.types import Hlc, Shard, Txn
+from kvnode.types import Hlc, Shard, Txn, Value
 
-COMMITTED: Final = two_phase_commit_pb2.TRANSACTION_STATE_COMMITTED
-ABORTED: Final = two_phase_commit_pb2.TRANSACTION_STATE_ABORTED
-PREPARED: Final = two_phase_commit_pb2.TRANSACTION_STATE_PREPARED
-FAILED: Final = two_phase_commit_pb2.TRANSACTION_STATE_FAILED
-STATES: Final[dict[State, two_phase_commit_pb2.TransactionState]] = {
+COMMITTED: Final[int] = two_phase_commit_pb2.TRANSACTION_STATE_COMMITTED
+ABORTED: Final[int] = two_phase_commit_pb2.TRANSACTION_STATE_ABORTED
+PREPARED: Final[int] = two_phase_commit_pb2.TRANSACTION_STATE_PREPARED
+FAILED: Final[int] = two_phase_commit_pb2.TRANSACTION_STATE_FAILED
+STATES: Final[dict[State, int]] = {
     State.INIT: two_phase_commit_pb2.TRANSACTION_STATE_INIT,
     State.PREPARED: PREPARED,
     State.COMMITTED: COMMITTED,
     State.ABORTED: ABORTED,
 }
 """The protobuf value of each state that a transaction can have in a shard."""
+_new_tuple: Final[Any] = tuple.__new__
 
 
-class ShardRequest(NamedTuple):
+class ShardRequest(Value):
     """An idempotent request to a shard's leader, which is retried until it gets a response or times out."""
 
-    shard: Shard
-    request: Any
+    __slots__ = ("request", "shard")
+
+    def __init__(self, shard: Shard, request: Any) -> None:
+        self.shard = shard
+        self.request = request
+
+    def _fields(self) -> tuple[object, ...]:
+        return self.shard, self.request
 
 
 class NotSent(Exception):
@@ -48,7 +55,10 @@ def id_of(txn: Txn) -> TransactionId:
 
 def txn_of(message: TransactionId | None) -> Txn:
     """Convert a protobuf message to a transaction id. An absent message counts as an empty one."""
-    return Txn(0, b"") if message is None else Txn(message.start, message.id)
+    if message is None:
+        return Txn(0, b"")
+    txn: Txn = _new_tuple(Txn, (message.start, message.id))  # The constructor of a NamedTuple is interpreted.
+    return txn
 
 
 def forget(txn: Txn, anchor: Shard) -> ShardRequest:

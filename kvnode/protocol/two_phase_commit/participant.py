@@ -6,9 +6,8 @@ the docs from these tables. See Gray 1978, and Gray and Lamport 2006, section 3.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from enum import StrEnum
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from kvnode.invariant import invariant
 from kvnode.types import Txn
@@ -38,9 +37,9 @@ class Event(StrEnum):
     ABORT = "abort"
 
 
-Table = Mapping[tuple[State, Event], State]
+Table = dict[tuple[State, Event], State]
 
-PARTICIPANT: Table = {
+PARTICIPANT: Final[Table] = {
     (State.INIT, Event.PREPARE): State.PREPARED,
     # Leave a tombstone, which rejects a delayed PREPARE.
     (State.INIT, Event.ABORT): State.ABORTED,
@@ -55,7 +54,7 @@ PARTICIPANT: Table = {
 }
 """The transitions of a participant. It cannot commit without having voted, and cannot change an outcome."""
 
-ANCHOR: Table = {
+ANCHOR: Final[Table] = {
     **PARTICIPANT,
     # The first decision in the anchor's log wins, whatever is requested later (invariant 10).
     (State.COMMITTED, Event.ABORT): State.COMMITTED,
@@ -67,7 +66,7 @@ ANCHOR: Table = {
 """The transitions of the anchor, whose log records the decision."""
 
 
-def next_state(table: Mapping[tuple[State, E], State], state: State, event: E, txn: Txn) -> State:
+def next_state(table: dict[tuple[State, E], State], state: State, event: E, txn: Txn) -> State:
     """Return the state of the transaction after `event`, which must be a valid transition."""
     following = table.get((state, event))
     invariant(following is not None, "transaction %s: %s is invalid in state %s", txn, event, state)

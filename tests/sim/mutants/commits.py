@@ -71,7 +71,7 @@ MUTANTS = (
         "A transaction does not lock the keys that it reads, which allows write skew (CockroachDB issue "
         "7899).",
         ("transactions", "calm"),
-        (Change(EVALUATE, "tuple([key for key in reads if key not in writes])", "()"),),
+        (Change(EVALUATE, "tuple(reads) if reads else ()", "()"),),
     ),
     Mutant(
         "compared-keys-not-locked",
@@ -81,7 +81,7 @@ MUTANTS = (
         (
             Change(
                 EVALUATE,
-                "    reads: dict[bytes, None] = {compare.key: None for compare in part.compare}\n",
+                "    reads = {compare.key: None for compare in part.compare if compare.key not in writes}\n",
                 "    reads: dict[bytes, None] = {}\n",
             ),
         ),
@@ -90,7 +90,7 @@ MUTANTS = (
         "range-locks-not-taken",
         "A transaction does not lock the ranges that it reads, which allows phantoms (SurrealKV issue 28).",
         ("transactions", "calm"),
-        (Change(EVALUATE, "if key not in writes]), tuple(ranges))", "if key not in writes]), ())"),),
+        (Change(EVALUATE, "else (), tuple(ranges))", "else (), ())"),),
     ),
     Mutant(
         "torn-reads-over-shards",

@@ -338,7 +338,7 @@ async def test_released_claim_wakes_waiters(harness: TwoPhaseHarness) -> None:
     await yield_to_loop()
     assert (waiting.done(), other.done()) == (False, True)
     begun = harness.loop.time()
-    locks.release(harness.replica, OLD)
+    locks.claims.release(harness.replica, OLD)
     await waiting
     assert harness.loop.time() == begun
 
@@ -349,10 +349,10 @@ async def test_duplicate_claim_does_not_wait_and_is_released_with_the_first(harn
     locks = harness.local.locks
     for _ in range(2):
         await asyncio.wait_for(until_free(harness, WRITE, me=OLD), 0.01)
-    assert not locks.are_free(harness.replica, WRITE)
+    assert not locks.claims.are_free(harness.replica, WRITE)
     for _ in range(2):
-        locks.release(harness.replica, OLD)
-        assert locks.are_free(harness.replica, WRITE)
+        locks.claims.release(harness.replica, OLD)
+        assert locks.claims.are_free(harness.replica, WRITE)
 
 
 @simulated
@@ -364,7 +364,7 @@ async def test_claim_of_a_waiter_cancelled_at_wakeup_is_released(harness: TwoPha
         asyncio.ensure_future(until_free(harness, WRITE, 60.0, each)) for each in (MIDDLE, YOUNG)
     )
     await yield_to_loop()
-    locks.release(harness.replica, OLD)
+    locks.claims.release(harness.replica, OLD)
     leaving.cancel()
     await asyncio.wait_for(waiting, 0.01)
     assert leaving.cancelled()

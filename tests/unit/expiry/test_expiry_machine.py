@@ -12,6 +12,7 @@ from kvapi.v1.replication_pb2 import Command
 from kvnode import limits
 from kvnode.backup.shard_snapshot import ShardSnapshot
 from kvnode.errors import InvalidRequest, LeaseEnded
+from kvnode.shard.expiry import LOOKAHEAD_MS
 from kvnode.shard.row_layout import Position
 from kvnode.shard.row_validation import checked
 from kvnode.shard.sequences import sequential_key
@@ -61,6 +62,18 @@ def test_key_lives_for_full_ttl_and_until_expire_command() -> None:
     assert shard.keys_at(1_100) == [b"k"]
     assert shard.apply(put={"key": b"k", "if_revision": 0}, age_ms=5_000).reason == "COMPARE_FAILED"
     assert shard.keys_at(5_000) == []
+
+
+@pytest.mark.parametrize("ttl_ms", [500, LOOKAHEAD_MS - 1, LOOKAHEAD_MS, LOOKAHEAD_MS + 1, 3 * LOOKAHEAD_MS])
+def test_looking_ahead_neither_advances_nor_delays_an_expiry(ttl_ms: int) -> None:
+    """The key `early` is written after a scan has passed its time of expiry."""
+    shard = Shard()
+    shard.apply(put={"key": b"late", "ttl_ms": ttl_ms})
+    assert shard.keys_at(1) == [b"late"]
+    shard.apply(put={"key": b"early", "ttl_ms": 100})
+    assert shard.keys_at(102) == [b"late"]
+    assert shard.keys_at(ttl_ms) == [b"late"]
+    assert shard.keys_at(ttl_ms + 1) == []
 
 
 def test_locked_keys_expire_after_transaction_resolves() -> None:

@@ -135,7 +135,7 @@ async def test_write_waits_for_any_lock_on_its_key(harness: TwoPhaseHarness, key
 @simulated
 async def test_write_waits_for_a_claim_that_is_not_a_lock_yet(harness: TwoPhaseHarness) -> None:
     wanted = Locks(writes=(b"k",))
-    assert harness.local.locks.try_claim(harness.replica, wanted, txn(1))
+    assert harness.local.locks.claims.try_claim(harness.replica, wanted, txn(1))
     assert describe(harness.services.planner.plan_write(0, lambda replica: wanted)) == "WaitForLock"
 
 

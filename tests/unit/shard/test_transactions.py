@@ -216,6 +216,41 @@ def test_committed_writes_use_decision_timestamp() -> None:
     ]  # type: ignore[union-attr]
 
 
+@pytest.mark.parametrize("before", ["missing", "small", "large", "collected tombstone"])
+def test_commit_writes_the_same_rows_on_a_replica_that_restarted_after_the_vote(before: str) -> None:
+    """Only the replica that kept running still has the versions that the vote has read."""
+    machine = Machine()
+    machine.put(
+        b"other" if before == "missing" else b"k", bytes(10_000 if before == "large" else 1), hlc=2 * NOW
+    )
+    if before == "collected tombstone":
+        machine.delete()
+    machine.prepare(ONE, part(put(), compare=[ABSENT]))
+    machine.collect(2)
+    restarted = machine.reloaded()
+    for replica in (machine, restarted):
+        replica.resolve(ONE)
+    assert machine.value() == b"t"
+    assert machine.rows() == restarted.rows()
+
+
+def test_prepared_transaction_does_not_keep_large_values_in_memory() -> None:
+    machine = Machine()
+    machine.put(value=bytes(10_000))
+    machine.prepare(ONE, part(put(), compare=[ABSENT]))
+    assert not machine.transactions.prepared[ONE].versions
+
+
+def test_row_of_a_resolved_transaction_is_deleted_only_if_it_was_stored() -> None:
+    machine = Machine()
+    machine.prepare(ONE, part(put(b"a")))
+    machine.before_freeze()
+    machine.prepare(TWO, part(put(b"b")))
+    machine.resolve(ONE)
+    machine.resolve(TWO)
+    assert list(machine.transactions.prepared_rows_due()) == [(ONE, None)]
+
+
 def test_transaction_tombstone_is_collected_by_commit_index() -> None:
     """A replica may have applied the prepare and hold an eventual write whose base precedes the commit."""
     machine = Machine()

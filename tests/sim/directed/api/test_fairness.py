@@ -159,7 +159,7 @@ async def test_user_keeps_a_reserve_while_the_writes_of_another_wait_for_a_lock(
         batches.append(stub.Batch(request, metadata=token.metadata, timeout=20))
         await asyncio.sleep(0.2)
     assert await outcome(stub.Renew(kv_pb2.RenewRequest(leases=[lease]), timeout=1)) == "OK"
-    local.locks.release(local.replicas[0], holder)
+    local.locks.claims.release(local.replicas[0], holder)
     assert [reasons(await batch) for batch in batches] == [
         {"OK": 32, "OVERLOADED": 8},
         {"OK": 2, "OVERLOADED": 38},
@@ -182,7 +182,7 @@ async def test_forwarded_requests_queue_per_peer_and_a_light_user_skips_the_queu
     assert await outcome(stub.Put(PUT, metadata=modest.metadata, timeout=1)) == "OK"
     with pytest.raises(grpc.RpcError, match="queue of requests to forward to n1; nothing was stored"):
         await stub.Put(PUT, timeout=1)
-    local.locks.release(local.replicas[0], holder)
+    local.locks.claims.release(local.replicas[0], holder)
     assert reasons(await batch) == {"OK": 40}
 
 

@@ -122,7 +122,7 @@ async def test_revoked_writes_waiting_for_a_lock_are_never_proposed(
     await cluster.until(lambda: local.locks.waiting(0) == 3)
     await admin.change(revoke_token=token.id)
     await cluster.until(lambda: local.locks.waiting(0) == 0, within=0.1)
-    local.locks.release(local.replicas[0], holder)
+    local.locks.claims.release(local.replicas[0], holder)
     assert [await outcome(call) for call in calls] == 3 * ["OUTCOME_UNKNOWN"]
     assert await kv.get(KEY) is None
 
