@@ -118,11 +118,9 @@ class LockWaitQueue:
             Overloaded: Too many requests are waiting.
         """
         shard_queue = self.claims.queue_of(replica)
-        if (
-            not shard_queue.conflicts(wanted, None)
-            if me is None
-            else self.claims.try_claim(replica, wanted, me)
-        ):
+        if me is None and not shard_queue.conflicts(wanted, None):
+            return
+        if me is not None and self.claims.try_claim(replica, wanted, me):
             return
         wound_at = self._loop.time() + max(WOUND_AFTER, WOUND_AFTER_HOLD_TIMES * self.mean_hold_time)
         deadline = context.deadline

@@ -186,7 +186,7 @@ class Pushes:
             if isinstance(step, list):
                 # Send to all participants, even if one of them is unreachable.
                 response = await asyncio.gather(
-                    *(self.leaders.ask(*ask, until) for ask in step), return_exceptions=True
+                    *(self.leaders.ask(ask.shard, ask.request, until) for ask in step), return_exceptions=True
                 )
                 for error in response:
                     if isinstance(error, BaseException):
@@ -194,4 +194,4 @@ class Pushes:
             elif isinstance(step.request, ForgetCommand):
                 self.decisions.forget(step.shard, step.request.transactions)
             else:
-                response = await self.leaders.ask(*step, until)
+                response = await self.leaders.ask(step.shard, step.request, until)

@@ -27,6 +27,7 @@ from kvnode.protocol.two_phase_commit.attempt import Outcome
 from kvnode.protocol.two_phase_commit.locks import Locks, wounded_by
 from kvnode.protocol.two_phase_commit.messages import ShardRequest, txn_of
 from kvnode.shard.apply_result import ApplyResult, Decision
+from kvnode.shard.evaluate import locks_of
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.transaction_requests import STEPS
 from kvnode.shard.transaction_table import Locked, TransactionTable
@@ -257,7 +258,7 @@ class PureShards:
         known = shard.machine.transactions
         result = None
         seen: Any = SimpleNamespace(
-            transactions=known if self.sees_earlier_entries() else TransactionTable(), sequence_suffix=b""
+            transactions=known if self.sees_earlier_entries() else TransactionTable(), locks_for=locks_of
         )
         steps = STEPS[type(request)](request, seen)
         answer: Any

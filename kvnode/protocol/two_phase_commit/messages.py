@@ -9,11 +9,11 @@ from kvnode.codec.messages import ForgetCommand, ResolveRequest, TransactionId
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.types import Hlc, Shard, Txn, Value
 
-COMMITTED: Final[int] = two_phase_commit_pb2.TRANSACTION_STATE_COMMITTED
-ABORTED: Final[int] = two_phase_commit_pb2.TRANSACTION_STATE_ABORTED
-PREPARED: Final[int] = two_phase_commit_pb2.TRANSACTION_STATE_PREPARED
-FAILED: Final[int] = two_phase_commit_pb2.TRANSACTION_STATE_FAILED
-STATES: Final[dict[State, int]] = {
+COMMITTED: Final = two_phase_commit_pb2.TRANSACTION_STATE_COMMITTED
+ABORTED: Final = two_phase_commit_pb2.TRANSACTION_STATE_ABORTED
+PREPARED: Final = two_phase_commit_pb2.TRANSACTION_STATE_PREPARED
+FAILED: Final = two_phase_commit_pb2.TRANSACTION_STATE_FAILED
+STATES: Final[dict[State, two_phase_commit_pb2.TransactionState]] = {
     State.INIT: two_phase_commit_pb2.TRANSACTION_STATE_INIT,
     State.PREPARED: PREPARED,
     State.COMMITTED: COMMITTED,

@@ -66,14 +66,19 @@ def test_key_lives_for_full_ttl_and_until_expire_command() -> None:
 
 @pytest.mark.parametrize("ttl_ms", [500, LOOKAHEAD_MS - 1, LOOKAHEAD_MS, LOOKAHEAD_MS + 1, 3 * LOOKAHEAD_MS])
 def test_looking_ahead_neither_advances_nor_delays_an_expiry(ttl_ms: int) -> None:
-    """The key `early` is written after a scan has passed its time of expiry."""
     shard = Shard()
     shard.apply(put={"key": b"late", "ttl_ms": ttl_ms})
     assert shard.keys_at(1) == [b"late"]
-    shard.apply(put={"key": b"early", "ttl_ms": 100})
-    assert shard.keys_at(102) == [b"late"]
     assert shard.keys_at(ttl_ms) == [b"late"]
     assert shard.keys_at(ttl_ms + 1) == []
+
+
+def test_key_expires_within_a_period_that_an_earlier_scan_found_empty() -> None:
+    shard = Shard()
+    shard.apply(put={"key": b"late", "ttl_ms": 3 * LOOKAHEAD_MS})
+    assert shard.keys_at(1) == [b"late"]
+    shard.apply(put={"key": b"early", "ttl_ms": 100})
+    assert shard.keys_at(102) == [b"late"]
 
 
 def test_locked_keys_expire_after_transaction_resolves() -> None:
