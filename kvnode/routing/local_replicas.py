@@ -217,12 +217,15 @@ class LocalReplicas(Subsystem):
         return self.replicas[shard]
 
     def check_hosted(self, replica: Replica) -> None:
-        """Raise `NoLeader` if this replica was removed from the node.
+        """Raise `NoLeader` if this replica was removed from the node, or is installing a snapshot.
 
-        Its rows may have been deleted, even if the node has a new replica of the same shard by now.
+        Its rows may have been deleted or replaced, even if the node has a new replica of the shard by now.
         """
         if self.replicas.get(replica.shard) is not replica:
             raise self._moved(replica.shard)
+        if replica.installing:
+            shard = replica.shard
+            raise NoLeader(f"shard {shard}: {self.me} is installing a snapshot; try again", shard=shard)
 
     def _moved(self, shard: Shard) -> NoLeader:
         return NoLeader(f"shard {shard} has moved away from {self.me}; try again", shard=shard)

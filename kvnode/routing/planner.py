@@ -185,6 +185,8 @@ class Planner:
         Raise `Unavailable` if neither this node nor one that it may forward to can serve the read.
         """
         replica = self._replicas.get(read.shard)
+        if replica is not None and replica.installing:
+            return self._plan_during_install(replica, may_forward)
         if replica is None or read.consistency == EVENTUAL:
             return self.plan_eventual(read.shard)
         if read.replica is not replica:
@@ -203,6 +205,14 @@ class Planner:
                 if self._locks.blocks(replica, keys, read.index):
                     return WaitForWriter(replica, keys, read.index)
         return Serve(replica)
+
+    def _plan_during_install(self, replica: Replica, may_forward: bool) -> Forward:
+        """Forward a read, because a snapshot replaces the store's rows before the rest of the state."""
+        shard = replica.shard
+        if not may_forward:
+            raise Unavailable(f"shard {shard}: {self._me} is installing a snapshot; try again", shard=shard)
+        leader = replica.raft.leader
+        return Forward(leader if leader and leader != self._me else self.other_replica(shard))
 
     def _plan_with_leader(self, read: Read, replica: Replica, may_forward: bool) -> ReadPlan:
         """Plan a read that the replica cannot serve from what it knows."""

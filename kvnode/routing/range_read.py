@@ -104,7 +104,7 @@ class RangeRead(Operation):
         ]
 
     def _local(self) -> list[Replica]:
-        """Return the local replicas to read. Raise `NoLeader` if one has been removed from this node."""
+        """Return the local replicas to read. Raise `NoLeader` if one can no longer be read."""
         parts = [self._parts[shard] for shard in self._shards]
         replicas = [part for part in parts if isinstance(part, Replica)]
         for replica in replicas:

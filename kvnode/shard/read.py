@@ -106,10 +106,7 @@ def count_live(
     cut = pending[pending_max] if len(pending) > pending_max else None
     if cut is not None:
         end = cut
-    if replica.installing:
-        count, rest = replica.machine.count_by_rows(start, end, budget)
-    else:
-        count, rest = replica.machine.count(start, end, budget)
+    count, rest = replica.machine.count(start, end, budget)
     if rest is None:
         rest = cut
     for key in pending:
@@ -119,4 +116,4 @@ def count_live(
         visible = _overlay(replica, key, version)
         if visible is not None:
             count += (visible.version.value is not None) - (version is not None and version.value is not None)
-    return max(count, 0), rest  # A snapshot may have replaced the rows between the count and the lookups.
+    return count, rest

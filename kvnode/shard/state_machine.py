@@ -251,7 +251,7 @@ class StateMachine:
         """
         self._check_not_corrupt()
         if self.tombstones * _TOMBSTONE_COST > budget or self.table.is_flushing:
-            return self.count_by_rows(start, end, budget)
+            return self._count_by_rows(start, end, budget)
         count, rest = self.table.count(DATA + start, _after(DATA) if end is None else DATA + end, budget)
         if rest is not None:
             rest = rest[1:]
@@ -269,7 +269,7 @@ class StateMachine:
                     count += 1
         return count
 
-    def count_by_rows(self, start: bytes, end: bytes | None, budget: int) -> tuple[int, bytes | None]:
+    def _count_by_rows(self, start: bytes, end: bytes | None, budget: int) -> tuple[int, bytes | None]:
         """Count like `count`, but in a single scan, so that the store may change meanwhile."""
         count = 0
         for key, row in self.scan_rows(start, end, False):

@@ -273,18 +273,6 @@ def test_page_reads_only_one_row_per_shard_beyond_its_limit(reverse: bool) -> No
     assert (page.count, store.rows_read) == (10, 14)
 
 
-def test_count_ignores_the_tombstones_of_a_snapshot_that_is_being_installed() -> None:
-    """The store already has the snapshot's rows, but the state machine does not know of its tombstones."""
-    store = MemoryStore()
-    shard = ModelledShard(0, store)
-    leader = ModelledShard(0, store)
-    leader.write(b"a", b"v")
-    leader.write(b"b", None)
-    leader.flush()
-    shard.replica.installing = True
-    assert count_keys(shard.replica, b"", None, False) == (1, None)
-
-
 def test_half_applied_shard_is_neither_read_nor_counted() -> None:
     replica = ModelledShard(0, MemoryStore()).replica
     replica.machine.mark_corrupt(CorruptRow("a stored row is corrupt", shard=0))
