@@ -161,14 +161,14 @@ async def test_drain_finishes_in_time_without_reachable_peers(nodes: InMemoryClu
 async def test_waiting_reads_fail_immediately_when_the_node_stops_serving(
     nodes: InMemoryCluster,
 ) -> None:
-    """A strong read and a session read wait for entries that will not arrive.
+    """A strong read and a session read wait for entries that will not be applied.
 
     Reads that arrive after the node has stopped serving also fail without waiting.
     """
     await lead_all(nodes, "n1")
     n2 = nodes.nodes["n2"]
     for replica in n2.replicas.values():
-        replica.installing = True  # The replica accepts no entries.
+        replica.awaits_repair = True  # The replica applies no entries.
     ahead = await nodes.put(b"k")
     deadline = nodes.loop.time() + 5.0
     reads = [
