@@ -31,6 +31,7 @@ import lmdb
 from kvnode.errors import RESTORE_ADVICE, Corrupt
 from kvnode.storage import checksums
 from kvnode.storage.disk import DiskFailed, OutOfSpace, fsync_directory
+from kvnode.storage.read_ahead import ReadAhead
 from kvnode.storage.store_copy import DATA_NAME, CopyFailed, Pace, StoreCopy, remove_copies, used_bytes
 from kvnode.storage.store_reader import StoreReader, seek
 from kvnode.types import Shard
@@ -165,8 +166,8 @@ class LmdbStore:
         self._directory = os.fspath(directory)
         self._failed: str | None = None
         self._copy: StoreCopy | None = None
-        # Read-ahead would waste I/O on random reads. The map is not writable, so that a full disk causes an
-        # error and not a SIGBUS.
+        # `ReadAhead` enables read-ahead while the file is small. The map is not writable, so that a full disk
+        # causes an error and not a SIGBUS.
         self._open = partial(
             lmdb.open,
             map_size=map_size_bytes,
@@ -197,6 +198,7 @@ class LmdbStore:
                 f"cannot open the store in {self._directory}: {error}. Check the disk (kernel log, SMART)"
             ) from error
         self._reader = StoreReader(env, self._directory)
+        self._read_ahead = ReadAhead(os.path.join(self._directory, DATA_NAME))
         self.corrupt_shards = self._reader.corrupt_shards
         # Methods that delegate to the compiled reader would add an interpreted call to every read.
         self.get = self._reader.get
@@ -430,6 +432,7 @@ class LmdbStore:
         # The old environment is not closed. Its readers keep it alive, and its space is freed when the last
         # one ends.
         self._reader.switch_to(copy.env)
+        self._read_ahead.on_mapped()
         return None
 
     def discard_compaction(self) -> None:
@@ -462,6 +465,7 @@ class LmdbStore:
             raise DiskFailed(self._failed) from error
         finally:
             self._reader.release()
+            self._read_ahead.on_written()
 
     def _release_pages(self) -> None:
         """Commit a no-op, because LMDB reuses the pages that a commit frees only after the next commit."""
