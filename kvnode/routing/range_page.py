@@ -209,7 +209,7 @@ class _LocalPart(_Part):
     def advance(self) -> bool:
         stored = self._ahead
         if stored is None:
-            stored = next(self._rows, None)
+            stored = self._next_stored()
         self._ahead = None
         self._is_pending = False
         pending = self._pending
@@ -225,6 +225,11 @@ class _LocalPart(_Part):
         self.key = stored[0]
         self._row = stored[1]
         return True
+
+    def _next_stored(self) -> tuple[bytes, bytes] | None:
+        for row_key, row in self._rows:
+            return row_key[1:], row
+        return None
 
     def add_to(self, items: _Items) -> None:
         row = self._row

@@ -235,13 +235,12 @@ class StateMachine:
     def scan(self, start: bytes, end: bytes | None, reverse: bool = False) -> Iterator[tuple[bytes, Version]]:
         """Yield the versions of the keys in [start, end), including tombstones, in either direction."""
         for key, row in self.scan_rows(start, end, reverse):
-            yield key, decode_version(row)
+            yield key[1:], decode_version(row)
 
     def scan_rows(self, start: bytes, end: bytes | None, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the same keys as `scan`, with their versions still encoded."""
+        """Iterate over the table's rows behind `scan`. Their keys still start with the byte `DATA`."""
         self._check_not_corrupt()
-        for key, row in self.table.scan(DATA + start, _after(DATA) if end is None else DATA + end, reverse):
-            yield key[1:], row
+        return self.table.scan(DATA + start, _after(DATA) if end is None else DATA + end, reverse)
 
     def count(self, start: bytes, end: bytes | None, budget: int) -> tuple[int, bytes | None]:
         """Count the live keys in [start, end). `budget` and the result are those of `Table.count`.
@@ -274,7 +273,7 @@ class StateMachine:
         count = 0
         for key, row in self.scan_rows(start, end, False):
             if budget <= 0:
-                return count, key
+                return count, key[1:]
             budget -= _ROW_COST + len(row) // 1024
             if not is_tombstone(row):
                 count += 1

@@ -68,7 +68,7 @@ class StoreReader:
             txn = self._begin().txn
         except lmdb.Error as error:
             raise self.read_error(error) from error
-        return self.rows(txn, shard, start, end, reverse)
+        return iter(self.rows(txn, shard, start, end, reverse))
 
     def rows(self, txn: Any, shard: Shard, start: bytes, end: bytes | None, reverse: bool) -> Rows:
         """Iterate over [start, end) within the transaction `txn`."""
@@ -90,7 +90,8 @@ class StoreReader:
             if not is_on_row:
                 return 0, None
             count = 0
-            for key in cursor.iternext(True, False):
+            keys: Iterator[bytes] = cursor.iternext(True, False)
+            for key in keys:
                 if key >= limit or count == rows_max:
                     following = self._verified_key(cursor)
                     if cursor.prev():
@@ -184,7 +185,7 @@ class _SharedRead:
 
 
 class Rows:
-    """An iterator over the verified rows whose LMDB keys are in [first, limit). It does not read ahead."""
+    """The verified rows whose LMDB keys are in [first, limit). They are read once, and not ahead of time."""
 
     def __init__(self, reader: StoreReader, txn: Any, first: bytes, limit: bytes, reverse: bool) -> None:
         self._reader = reader
@@ -194,10 +195,11 @@ class Rows:
         self._reverse = reverse
         self._items: Iterator[Row] | None = None
 
-    def __iter__(self) -> Rows:
-        return self
+    def __iter__(self) -> Iterator[Row]:
+        # A compiled `__next__` would build a traceback for the `StopIteration` of every scan.
+        return iter(self._next, None)
 
-    def __next__(self) -> Any:  # The result is a `Row`. See findings/mypyc_next_returns_tuple.sh.
+    def _next(self) -> Row | None:
         try:
             items = self._items
             if items is None:
@@ -215,7 +217,7 @@ class Rows:
         except lmdb.Error as error:
             raise self._reader.read_error(error) from error
         self.close()
-        raise StopIteration
+        return None
 
     def _open(self) -> Iterator[Row]:
         cursor = self._txn.cursor()
