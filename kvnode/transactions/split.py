@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 
-from kvcommon.hashing import shards_of_prefix
+from kvcommon import hashing
 from kvnode import limits
 from kvnode.codec.messages import (
     BatchOperation,
@@ -20,7 +20,6 @@ from kvnode.codec.messages import (
 )
 from kvnode.errors import InvalidRequest
 from kvnode.protocol.two_phase_commit.attempt import Attempt, Votes
-from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.evaluate import written_keys
 from kvnode.types import Shard, Txn
 
@@ -31,16 +30,21 @@ ResultSlot = tuple[Shard, int]
 class ShardedTxn:
     """A validated transaction request, split by shard. Every attempt of a request gets the same anchor."""
 
-    def __init__(self, request: TxnRequest, shard_map: ShardMap) -> None:
+    def __init__(
+        self, request: TxnRequest, shards: int, shard_of: Callable[[bytes, int], Shard] = hashing.shard_of
+    ) -> None:
+        """Split the request over a cluster with `shards` shards, in which `shard_of` places the keys."""
+        self._shards = shards
+        self._shard_of = shard_of
         self.parts: dict[Shard, TransactionPart] = {}
         for compare in request.compare:
-            self._part(shard_map.shard_of(compare.key)).compare.append(compare)
-        self.then = self._assign(request.then, True, shard_map)
+            self._part(shard_of(compare.key, shards)).compare.append(compare)
+        self.then = self._assign(request.then, True)
         """The result slots of each operation in the branch. A range may have one in every shard."""
-        self.otherwise = self._assign(request.otherwise, False, shard_map)
+        self.otherwise = self._assign(request.otherwise, False)
         if len(self.parts) > 1:
             self.parts = {shard: self.parts[shard] for shard in sorted(self.parts)}
-        self.anchor = shard_map.shard_of(anchor_key(request))
+        self.anchor = shard_of(anchor_key(request), shards)
         if (
             self.anchor not in self.parts
         ):  # The anchor key is a range's prefix, whose own shard may not take part.
@@ -54,24 +58,22 @@ class ShardedTxn:
             self.parts[shard] = part
         return part
 
-    def _assign(
-        self, branch: list[BatchOperation], is_then: bool, shard_map: ShardMap
-    ) -> list[list[ResultSlot]]:
+    def _assign(self, branch: list[BatchOperation], is_then: bool) -> list[list[ResultSlot]]:
         found: list[list[ResultSlot]] = []
         for operation in branch:
             slots: list[ResultSlot] = []
-            for shard in _shards_of(operation, shard_map):
+            for shard in self._shards_of(operation):
                 own = self._part(shard).then if is_then else self._part(shard).otherwise
                 slots.append((shard, len(own)))
                 own.append(operation)
             found.append(slots)
         return found
 
-
-def _shards_of(operation: BatchOperation, shard_map: ShardMap) -> list[Shard]:
-    if operation.range is not None:
-        return shards_of_prefix(operation.range.prefix, shard_map.shards)
-    return [shard_map.shard_of(written_keys([operation])[0] if operation.get is None else operation.get.key)]
+    def _shards_of(self, operation: BatchOperation) -> list[Shard]:
+        if operation.range is not None:
+            return hashing.shards_of_prefix(operation.range.prefix, self._shards)
+        key = written_keys([operation])[0] if operation.get is None else operation.get.key
+        return [self._shard_of(key, self._shards)]
 
 
 def anchor_key(request: TxnRequest) -> bytes:

@@ -39,7 +39,7 @@ class Transaction(Operation):
         super().__init__(services, context)
         self._coordinators = coordinators
         self._request = request
-        self._parts = ShardedTxn(request, services.shard_map)
+        self._parts = ShardedTxn(request, services.shard_map.shards)
         # If a read of several shards was forwarded, the entry node has already tried it without locks.
         self._is_lock_free = self._parts.reads_only and (len(self._parts.parts) == 1 or not context.hops)
 

@@ -48,16 +48,6 @@ KINDS = {
 }
 
 
-@dataclass
-class LastDigit:
-    """A replacement for `ShardMap` that uses a key's last digit as its shard: "b1" is in shard 1."""
-
-    shards: int
-
-    def shard_of(self, key: bytes) -> Shard:
-        return int(key[-1:])
-
-
 @dataclass(slots=True)
 class Message:
     """A message in flight. `answer` is None in a request and a `KvnodeError` in a rejection."""
@@ -148,7 +138,6 @@ class PureShards:
     """A set of shards, numbered from 0, and their network. Subclasses override the `on_*` hooks."""
 
     def __init__(self, shards: int) -> None:
-        self.map: Any = LastDigit(shards)
         self.shards = [PureShard(number) for number in range(shards)]
         self.attempts: dict[str, PureAttempt] = {}
         self.network: list[Message] = []

@@ -14,7 +14,7 @@ from kvnode.transactions.split import ShardedTxn
 from kvnode.types import Txn
 from tests.golden.notation import select_messages
 from tests.golden.pure_shards import Command, Message, PureShard, PureShards
-from tests.golden.txn_drivers import PureAttempt
+from tests.golden.txn_drivers import PureAttempt, last_digit
 from tests.golden.txn_notation import (
     STATES,
     format_apply_result,
@@ -100,7 +100,7 @@ class ScriptShards(PureShards):
         body = request(words)
         if client is not None:
             body.request.CopyFrom(client)
-        parts = ShardedTxn(to_generated(body), self.map)
+        parts = ShardedTxn(to_generated(body), len(self.shards), last_digit)
         if len(parts.parts) > 1:
             self.coordinate(name, body)
         else:
@@ -137,7 +137,7 @@ class ScriptShards(PureShards):
         put = replication_pb2.PutCommand(key=key.encode(), value=value.encode())
         if words:
             put.if_revision = int(words[1])
-        self.apply(self.shards[self.map.shard_of(put.key)], Command(put=put, request=client))
+        self.apply(self.shards[last_digit(put.key, len(self.shards))], Command(put=put, request=client))
 
     def do_eventual(self, name: str, pair: str, base: str) -> None:
         """Sequence the eventual write NODE.INCARNATION.SEQUENCE, which was accepted at index `base`."""
@@ -150,7 +150,7 @@ class ScriptShards(PureShards):
         write.value = value.encode()
         write.base = int(base)
         self.apply(
-            self.shards[self.map.shard_of(write.key)],
+            self.shards[last_digit(write.key, len(self.shards))],
             Command(sequence=replication_pb2.SequenceCommand(writes=[write])),
         )
 

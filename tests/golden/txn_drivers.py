@@ -34,6 +34,11 @@ class Requester(Protocol):
         """Handle the response to a request."""
 
 
+def last_digit(key: bytes, shards: int) -> Shard:
+    """Place a key in the shard that its last digit names: "b1" is in shard 1."""
+    return int(key[-1:])
+
+
 class PureAttempt:
     """The coordinator of one attempt of a transaction."""
 
@@ -43,7 +48,7 @@ class PureAttempt:
         self.request = request
         self.txn = Txn(start, name.encode().ljust(16, b"\0"))
         parsed = to_generated(request)
-        self._attempt = attempt_of(parsed, ShardedTxn(parsed, world.map), self.txn)
+        self._attempt = attempt_of(parsed, ShardedTxn(parsed, len(world.shards), last_digit), self.txn)
         self.machine = self._attempt.machine
         self.alive = True
         self.unanswered: list[ShardRequest] = []

@@ -34,7 +34,7 @@ def txn(
 
 def split(request: kv_pb2.TxnRequest) -> ShardedTxn:
     """Split a request over the shards of `MAP`."""
-    return ShardedTxn(to_generated(request), MAP)
+    return ShardedTxn(to_generated(request), MAP.shards)
 
 
 def test_split_assigns_each_operation_to_its_shard() -> None:
@@ -138,7 +138,7 @@ def page(*keys: bytes, token: bytes = b"") -> kv_pb2.BatchResult:
 def merged(limit: int, *pages: kv_pb2.BatchResult) -> tuple[list[bytes], bytes]:
     """Merge the pages and return the resulting keys and page token."""
     request = txn(ranged(b"p", limit=limit))
-    parts = ShardedTxn(to_generated(request), ShardMap(1, {}, (("1",),) * len(pages)))
+    parts = ShardedTxn(to_generated(request), len(pages))
     found = {shard: CollectResponse(then=[to_generated(each)]) for shard, each in enumerate(pages)}
     response = merge_results(to_generated(request), parts, True, found)
     result = to_library(response).results[0].range

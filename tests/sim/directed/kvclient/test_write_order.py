@@ -34,6 +34,7 @@ async def test_batch_timeout_covers_all_writes_of_a_key(cluster: SimulatedCluste
     assert (failed[0], failed == sorted(failed), type(results[-1])) == (False, True, errors.QueueTimeout)
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize("way", ["put_many", "batch"])
 @on_simulated_cluster()
 async def test_last_eventual_write_wins_on_a_node_with_a_slower_clock(

@@ -10,18 +10,21 @@ from hypothesis import strategies as st
 
 from kvnode.invariant import InvariantViolated
 from kvnode.protocol.two_phase_commit.participant import ANCHOR, PARTICIPANT, Event, State, Table, next_state
+from kvnode.types import Txn
 
 PREPARE = Event.PREPARE
 COMMIT = Event.COMMIT
 ABORT = Event.ABORT
 KNOWN = (State.INIT, State.PREPARED, State.COMMITTED, State.ABORTED)
 
+TXN = Txn(7, b"\xab")
+
 
 def after(table: Table, *events: Event) -> State:
     """Return the state that `events` lead to from INIT."""
     state = State.INIT
     for event in events:
-        state = next_state(table, state, event, "t")
+        state = next_state(table, state, event, TXN)
     return state
 
 
@@ -31,8 +34,8 @@ def test_transition_missing_from_the_table_violates_an_invariant(table: Table) -
     missing = [pair for pair in product(State, Event) if pair not in table]
     assert len(missing) + len(table) == len(State) * len(Event)
     for state, event in missing:
-        with pytest.raises(InvariantViolated, match="transaction 7"):
-            next_state(table, state, event, "transaction 7")
+        with pytest.raises(InvariantViolated, match=r"transaction 7\.ab"):
+            next_state(table, state, event, TXN)
 
 
 @pytest.mark.parametrize(
@@ -93,7 +96,7 @@ def test_anchor_decision_is_final_under_any_events(events: list[Event]) -> None:
     voted = False
     for event in events:
         before = state
-        state = next_state(ANCHOR, state, event, "t")
+        state = next_state(ANCHOR, state, event, TXN)
         voted = voted or (before is State.INIT and event is PREPARE)
         if decided is not None:
             assert state is decided
