@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
@@ -39,7 +39,7 @@ from kvnode.transactions.coordinators import Coordinators
 from kvnode.transactions.transaction import Transaction
 from kvnode.types import EVENTUAL, STRONG, Seconds
 
-STARTS_PER_ITERATION: Final = 32
+STARTS_PER_ITERATION = 32
 """The limit on clients' requests started per loop iteration, which leaves time for peers and connections."""
 
 

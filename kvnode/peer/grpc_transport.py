@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterable, Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -36,6 +37,8 @@ from kvnode.types import NodeName, Seconds
 
 CLOSE_GRACE: Seconds = 10.0
 """The time that calls in flight get to finish when their connection is replaced for new credentials."""
+RECONNECT_WAIT_MAX: Seconds = 5.0
+"""The maximum time that a connection takes new calls while its replacement with new credentials connects."""
 
 CHANNEL_OPTIONS: Sequence[tuple[str, Any]] = (
     ("grpc.initial_reconnect_backoff_ms", 100),
@@ -321,6 +324,7 @@ class _Peer:
         self.control = self._connect()
         self.data = self._connect()
         self._closing = BackgroundTasks(loop)
+        self._reconnecting = BackgroundTasks(loop)
 
     def _connect(self) -> _Connection:
         return _Connection(self.name, self.open_channel(), self._loop)
@@ -344,16 +348,39 @@ class _Peer:
 
     def reconnect(self) -> None:
         """Open new connections for future calls. Unary and relayed calls finish on the old ones."""
-        old = (self.control, self.data)
-        self.control = self._connect()
-        self.data = self._connect()
-        for connection in old:
-            self._closing.start(
-                connection.close("credentials have changed", CLOSE_GRACE), f"reconnect to {self.name}"
-            )
+        self._reconnecting.cancel()
+        for is_control in (True, False):
+            old = self.control if is_control else self.data
+            if old.channel.get_state() is grpc.ChannelConnectivity.READY:
+                self._reconnecting.start(self._replace_when_ready(is_control), f"reconnect to {self.name}")
+            else:
+                self._replace(is_control, self._connect())
+
+    async def _replace_when_ready(self, is_control: bool) -> None:
+        """Keep using a working connection during the new one's handshake, which is slow on a busy peer."""
+        new = self._connect()
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(RECONNECT_WAIT_MAX):
+                    await new.channel.channel_ready()
+        except asyncio.CancelledError:
+            await new.channel.close()
+            raise
+        self._replace(is_control, new)
+
+    def _replace(self, is_control: bool, new: _Connection) -> None:
+        old = self.control if is_control else self.data
+        if is_control:
+            self.control = new
+        else:
+            self.data = new
+        self._closing.start(
+            old.close("credentials have changed", CLOSE_GRACE), f"close a connection to {self.name}"
+        )
 
     async def close(self) -> None:
         """Close all connections."""
+        await self._reconnecting.stop()
         for connection in (self.control, self.data):
             await connection.close("this node is stopping")
         await self._closing.finish()

@@ -40,10 +40,14 @@ class BackgroundTasks:
         if self._on_error is not None and not task.cancelled() and (error := task.exception()) is not None:
             self._on_error(error)
 
-    async def stop(self) -> None:
-        """Close the group, cancel all tasks and wait for them."""
+    def cancel(self) -> None:
+        """Cancel the running tasks. The group still accepts new ones."""
         for task in self._tasks:
             task.cancel()
+
+    async def stop(self) -> None:
+        """Close the group, cancel all tasks and wait for them."""
+        self.cancel()
         await self.finish()
 
     async def finish(self) -> None:

@@ -1,6 +1,7 @@
 """Shrinks the server's limits, so that a short run reaches states that normally take days or many clients.
 
-All nodes of a run get the same limits, because replicas must agree on what they evict.
+All nodes of a run get the same limits, because replicas must agree on what they evict. A limit that
+is listed here must not be `Final`, because mypyc copies the value of a `Final` into the compiled code.
 """
 
 from __future__ import annotations

@@ -54,7 +54,6 @@ PURPOSES = {
         "writes rejected by a full store",
         "keys imported",
         "imports resumed",
-        "inbound calls blocked",
         "bridge",
         "disk full",
         "cluster power loss",

@@ -5,10 +5,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
+from typing import Protocol
 
-from tests.wire.pairs import HOST, Served
+from tests.wire.pairs import HOST
 
 CHUNK = 65536
+
+
+class Listening(Protocol):
+    """A server on the loopback address."""
+
+    @property
+    def port(self) -> int:
+        """The port on which the server listens."""
 
 
 class TcpProxy:
@@ -71,7 +80,7 @@ class TcpProxy:
 
 
 @contextlib.asynccontextmanager
-async def proxied(served: Served) -> AsyncIterator[TcpProxy]:
+async def proxied(served: Listening) -> AsyncIterator[TcpProxy]:
     """Run a proxy in front of a server for the duration of a block."""
     proxy = TcpProxy()
     listening = await asyncio.start_server(lambda *streams: proxy.relay(served.port, *streams), HOST, 0)

@@ -19,10 +19,13 @@ from kvnode.api.listener import SERVER_OPTIONS
 from kvnode.api.peer_service import PeerService
 from kvnode.api.validation.malformed import DecodingServer
 from kvnode.errors import NotLeader, Unavailable
+from kvnode.peer import grpc_transport
 from kvnode.peer.grpc_transport import GrpcTransport
 from tests.support.relay_pair import Caller, Peer
+from tests.wire.tcp_proxy import proxied
 
 SERVERS: dict[str, Any] = {"kvwire": kvwire.server, "grpcio": grpc.aio.server}
+NEW_CREDENTIALS = Credentials(token=f"kvt_{'a' * 12}_{'b' * 64}")
 
 pytestmark = pytest.mark.parametrize("pair", list(itertools.product(TRANSPORTS, SERVERS)), ids="-to-".join)
 
@@ -39,8 +42,8 @@ class Link(Caller):
         if server == "kvwire":
             for service, handlers in self.service.inline_handlers().items():
                 self.server.add_inline_handlers(service, handlers)
-        port = self.server.add_insecure_port("127.0.0.1:0")
-        self.transport = GrpcTransport({"b": f"127.0.0.1:{port}"}, client, asyncio.get_running_loop())
+        self.port = self.server.add_insecure_port("127.0.0.1:0")
+        self.transport = GrpcTransport({"b": f"127.0.0.1:{self.port}"}, client, asyncio.get_running_loop())
         super().__init__(self.transport)
 
     async def start(self, *requests: bytes) -> None:
@@ -48,6 +51,15 @@ class Link(Caller):
         for request in requests:
             self.call(request)
         await until(lambda: requests[-1] in self.peer.calls)
+
+    async def start_on_another_connection(self, earlier: bytes) -> bytes:
+        """Make calls until one uses another connection than the call `earlier`, and return its request."""
+        async with asyncio.timeout(30):
+            while True:
+                request = b"call %d" % len(self.peer.started)
+                await self.start(request)
+                if self.peer.calls[request].peer != self.peer.calls[earlier].peer:
+                    return request
 
     async def outcome(self, request: bytes) -> Any:
         """Wait for the outcome of a call."""
@@ -155,13 +167,41 @@ async def test_stopping_peer_answers_running_calls_and_ends_the_stream(pair: tup
 async def test_call_in_flight_survives_new_credentials(pair: tuple[str, str]) -> None:
     async with linked(pair) as link:
         await link.start(b"old")
-        link.transport.use(Credentials(token=f"kvt_{'a' * 12}_{'b' * 64}"))
-        await asyncio.sleep(0)
-        await link.start(b"new")
-        assert link.peer.calls[b"new"].peer != link.peer.calls[b"old"].peer
-        for request in (b"old", b"new"):
+        link.transport.use(NEW_CREDENTIALS)
+        for request in (await link.start_on_another_connection(b"old"), b"old"):
             link.peer.calls[request].respond(b"done")
             assert await link.outcome(request) == b"done"
+
+
+async def test_old_connection_takes_calls_until_the_one_with_new_credentials_is_ready(
+    pair: tuple[str, str],
+) -> None:
+    """A busy peer may need several attempts to complete a handshake. No call may be refused meanwhile."""
+    async with linked(pair) as link, proxied(link) as proxy:
+        link.transport.set_peers({"b": proxy.target})
+        await link.start(b"before")
+        proxy.hold()
+        link.transport.use(NEW_CREDENTIALS)
+        await until(lambda: proxy.connections > 1)
+        await link.start(b"during")
+        assert link.peer.calls[b"during"].peer == link.peer.calls[b"before"].peer
+        proxy.release()
+        await link.start_on_another_connection(b"before")
+
+
+async def test_old_connection_is_replaced_even_if_the_new_one_never_becomes_ready(
+    pair: tuple[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The old credentials may trust a peer that the new ones reject."""
+    monkeypatch.setattr(grpc_transport, "RECONNECT_WAIT_MAX", 0.01)
+    async with linked(pair) as link, proxied(link) as proxy:
+        link.transport.set_peers({"b": proxy.target})
+        await link.start(b"before")
+        stream = link.transport.open_relay("b", False, lambda _: None, lambda _: None)
+        proxy.hold()
+        link.transport.use(NEW_CREDENTIALS)
+        await until(lambda: stream.is_retired)
+        stream.close()
 
 
 @pytest.mark.parametrize("rejected_by", ["caller", "peer"])
