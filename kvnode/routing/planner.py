@@ -210,10 +210,14 @@ class Planner:
     def _plan_during_install(self, replica: Replica, may_forward: bool) -> Forward:
         """Forward a read, because a snapshot replaces the store's rows before the rest of the state."""
         shard = replica.shard
-        if not may_forward:
-            raise Unavailable(f"shard {shard}: {self._me} is installing a snapshot; try again", shard=shard)
-        leader = replica.raft.leader
-        return Forward(leader if leader and leader != self._me else self.other_replica(shard))
+        if may_forward:
+            for name in [replica.raft.leader, *self._map.replicas[shard]]:
+                if name and name != self._me and self._is_healthy(name):
+                    return Forward(name)
+        raise Unavailable(
+            f"shard {shard}: {self._me} is installing a snapshot and cannot forward the read; try again",
+            shard=shard,
+        )
 
     def _plan_with_leader(self, read: Read, replica: Replica, may_forward: bool) -> ReadPlan:
         """Plan a read that the replica cannot serve from what it knows."""

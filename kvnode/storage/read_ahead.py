@@ -17,6 +17,8 @@ from pathlib import Path
 
 MEMORY_SHARE = 1 / 4
 """The share of the memory up to which a file is expected to stay in the page cache."""
+LIMIT_FILES = {"": ("memory.max", "memory.high"), "memory": ("memory.limit_in_bytes",)}
+"""The files with memory limits, by the controller's name. The name is empty in control groups v2."""
 _LIBC = ctypes.CDLL(None)
 
 
@@ -25,7 +27,6 @@ class ReadAhead:
 
     def __init__(self, path: str) -> None:
         self._path = os.path.realpath(path)
-        self._size_bytes_max = memory_bytes() * MEMORY_SHARE
         self._maps: list[tuple[int, int]] = []
         """The address and length of each map that has read-ahead on."""
         self.on_mapped()
@@ -36,14 +37,14 @@ class ReadAhead:
         self._advise(mmap.MADV_NORMAL)
 
     def on_written(self) -> None:
-        """Turn read-ahead off if the file has become large."""
+        """Turn read-ahead off if the file has become large, or the memory limit low."""
         if self._maps and not self._is_small():
             self._advise(mmap.MADV_RANDOM)
             self._maps = []
 
     def _is_small(self) -> bool:
         try:
-            return os.stat(self._path).st_size <= self._size_bytes_max
+            return os.stat(self._path).st_size <= memory_bytes() * MEMORY_SHARE
         except OSError:
             return False
 
@@ -53,16 +54,16 @@ class ReadAhead:
 
 
 def memory_bytes(proc: Path = Path("/proc"), cgroups: Path = Path("/sys/fs/cgroup")) -> int:
-    """Return the host's memory, or the lowest limit of this process's control groups (v2) if that is less."""
+    """Return the host's memory, or the lowest limit of this process's control groups if that is less."""
     limits = [os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE]
     with suppress(OSError):
         for line in (proc / "self/cgroup").read_text().splitlines():
-            if line.startswith("0::/"):
-                group = Path(line.removeprefix("0::/"))
-                for name in (group, *group.parents):
-                    for setting in ("memory.max", "memory.high"):
-                        with suppress(OSError, ValueError):  # A group without a limit has the value "max".
-                            limits.append(int((cgroups / name / setting).read_text()))
+            _, controllers, path = line.split(":", 2)
+            group = Path(path.removeprefix("/"))
+            for name in (group, *group.parents):
+                for setting in LIMIT_FILES.get(controllers, ()):
+                    with suppress(OSError, ValueError):  # A group without a limit has the value "max".
+                        limits.append(int((cgroups / controllers / name / setting).read_text()))
     return min(limits)
 
 

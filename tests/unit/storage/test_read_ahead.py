@@ -44,3 +44,23 @@ def test_memory_is_the_lowest_limit_of_the_enclosing_control_groups(tmp_path: Pa
     (tmp_path / "slice/node/memory.high").write_text(f"{3 * MIB}\n")
     (tmp_path / "slice/memory.max").write_text(f"{2 * MIB}\n")
     assert read_ahead.memory_bytes(tmp_path, tmp_path) == 2 * MIB
+
+
+def test_memory_limit_of_a_container_with_control_groups_v1_is_found(tmp_path: Path) -> None:
+    """Such a container has its own group mounted at the root, under a name that differs from the host's."""
+    (tmp_path / "self").mkdir()
+    (tmp_path / "self/cgroup").write_text("5:cpu,cpuacct:/docker/abc\n4:memory:/docker/abc\n")
+    (tmp_path / "memory").mkdir()
+    (tmp_path / "memory/memory.limit_in_bytes").write_text(f"{2 * MIB}\n")
+    assert read_ahead.memory_bytes(tmp_path, tmp_path) == 2 * MIB
+
+
+def test_read_ahead_ends_when_the_memory_limit_is_lowered(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with closing(LmdbStore(tmp_path, 64 * MIB)) as store:
+        store.commit({0: [(b"large", bytes(2 * MIB))]})
+        assert reads_ahead(tmp_path)
+        monkeypatch.setattr(read_ahead, "memory_bytes", lambda: 4 * MIB)
+        store.commit({0: [(b"small", b"v")]})
+        assert not reads_ahead(tmp_path)

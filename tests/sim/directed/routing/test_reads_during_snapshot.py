@@ -8,7 +8,7 @@ import pytest
 
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient
-from kvnode.errors import NoLeader
+from kvnode.errors import NoLeader, Unavailable
 from kvnode.routing import range_page
 from kvnode.runtime.request_context import RequestContext
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
@@ -60,6 +60,27 @@ async def test_reads_during_an_install_see_one_state(
     resumed.set()
     assert [(item.key, item.value) for item in page.items] == [(b"a", b"new"), (b"b", b"new")]
     assert 0 < got.revision <= got.served.revision
+
+
+@pytest.mark.interpreted
+@on_simulated_cluster(shards=1)
+async def test_read_during_an_install_goes_to_a_healthy_replica_or_fails_at_once(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    resumed = await pause_install_on_n3(cluster, kv)
+    node = cluster.node("n3")
+    raft = node.replicas[0].raft
+    leader = raft.leader
+    request = kv_pb2.GetRequest(key=b"a", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
+    cluster.cut_off(leader)
+    await asyncio.sleep(5)
+    raft.leader = leader  # A replica that cannot campaign, such as a learner, keeps its last leader.
+    assert (await dispatch(node.kv, request, RequestContext(node.loop.time() + 5))).value == b"new"
+    cluster.cut_off("n3")
+    await asyncio.sleep(5)
+    with pytest.raises(Unavailable, match="installing a snapshot"):
+        await dispatch(node.kv, request, RequestContext(node.loop.time() + 5))
+    resumed.set()
 
 
 @on_simulated_cluster(shards=1)
