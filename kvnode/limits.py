@@ -121,7 +121,14 @@ RANGE_RESPONSE_SIZE_BYTES_MAX: Final = 3 * 1024 * 1024
 """A page ends early to stay below the 4 MiB that gRPC clients accept by default."""
 
 BATCH_RESPONSE_SIZE_BYTES_MAX: Final = 8 * 1024 * 1024
-"""Reads whose values no longer fit in a batch's response fail with OVERLOADED, and the client retries them.
+"""When a read does not fit in a batch's response, all unfinished reads fail with OVERLOADED.
+
+The client retries them.
+"""
+BATCH_RANGES_MAX: Final = 16
+"""The ranges of one batch that run at a time. This bounds the batch's share of one event loop iteration."""
+BATCH_FORWARDED_GETS_MAX: Final = 128
+"""The gets of one batch that other nodes serve at a time. Those nodes do not know when the response is full.
 """
 
 ACKS_MAX: Final = 7

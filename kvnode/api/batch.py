@@ -1,11 +1,15 @@
 """The operation for `KV.Batch`, which runs independent operations concurrently.
 
-All operations start in the same loop iteration. Those for one shard therefore share a WAL write and an
-append, and those for one peer are forwarded in one message.
+All writes start in the same loop iteration. Those for one shard therefore share a WAL write and an append,
+and those for one peer are forwarded in one message.
+
+A small request can ask for far more data than fits into a response. Ranges and forwarded gets therefore run
+only in limited numbers at a time, and all reads stop when the response is full.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from typing import Any
 
@@ -14,14 +18,14 @@ from librt.strings import BytesWriter
 from kvnode import limits
 from kvnode.api.validation.txn import request_of
 from kvnode.codec import protobuf
-from kvnode.codec.messages import BatchOperation, BatchRequest, BatchResponse, BatchResult
+from kvnode.codec.messages import BatchRequest, BatchResponse, BatchResult, GetRequest
 from kvnode.errors import InvalidRequest, KvnodeError, Overloaded
 from kvnode.grpc_status import to_operation_error
 from kvnode.observability.rpc import RpcInstrumentation
 from kvnode.observability.stages import BATCH_OPS, REPLY, Timeline
 from kvnode.routing.operation import Operation, Services, cancellation_error
 from kvnode.runtime.request_context import RequestContext
-from kvnode.types import STRONG
+from kvnode.types import BOUNDED, STRONG
 
 _FIELDS = {
     "put": BatchResult.PUT_FIELD,
@@ -31,6 +35,16 @@ _FIELDS = {
     "range": BatchResult.RANGE_FIELD,
 }
 """The field of `BatchResult` for each kind of operation."""
+_READS = ("get", "range")
+
+
+class _Window:
+    """The reads of one kind: a limited number that run, and the positions of those that have not started."""
+
+    def __init__(self, size: int) -> None:
+        self.size = size
+        self.running = 0
+        self.queue: deque[int] = deque()
 
 
 class Batch(Operation):
@@ -53,17 +67,43 @@ class Batch(Operation):
         self._results = [b""] * len(request.operations)
         self._missing = len(request.operations) + 1
         self._read_bytes = 0
+        self._full: Overloaded | None = None
+        """The error for all further reads, once the response is full."""
+        self._ranges = _Window(limits.BATCH_RANGES_MAX)
+        self._forwarded_gets = _Window(limits.BATCH_FORWARDED_GETS_MAX)
+        self._is_scheduled = False
 
     def advance(self) -> None:
-        """Start all operations."""
+        """Start all writes and local gets, and the first of the other reads."""
         timeline = self.context.timeline
         timeline.set_attribute("db.operation.batch.size", len(self._operations))
         timeline.enter(BATCH_OPS)
         for number, operation in enumerate(self._operations):
-            self._start_item(number, operation)
+            if operation.range is not None:
+                self._ranges.queue.append(number)
+            elif operation.get is not None and self._is_forwarded(operation.get):
+                self._forwarded_gets.queue.append(number)
+            else:
+                self._start_item(number, None)
+        self._start_queued(None)
         self._count_down()
 
-    def _start_item(self, number: int, operation: BatchOperation) -> None:
+    def _is_forwarded(self, get: GetRequest) -> bool:
+        """Return True if another node is likely to serve the get."""
+        if get.turn is not None or get.consistency == BOUNDED:
+            return True
+        key = get.key or get.key_text.encode()
+        return self.services.shard_map.shard_of(key) not in self.services.driver.replicas
+
+    def _start_queued(self, _: object) -> None:
+        """Fill the windows once. A read that ends at once makes room only for the next loop iteration."""
+        self._is_scheduled = False
+        for window in (self._ranges, self._forwarded_gets):
+            for _count in range(min(len(window.queue), window.size - window.running)):
+                self._start_item(window.queue.popleft(), window)
+
+    def _start_item(self, number: int, window: _Window | None) -> None:
+        operation = self._operations[number]
         kind, request = request_of(operation)
         if request is None:
             known = "put, get, delete, increment and range"
@@ -73,29 +113,51 @@ class Batch(Operation):
         timeline = self.instrumentation.start_batch_item(
             kind, request.consistency or STRONG, self.context.timeline, operation.traceparent, number
         )
-        item = _Item(self, number, kind, timeline)
+        item = _Item(self, number, kind, timeline, window)
+        self._running[number] = item
+        if window is not None:
+            window.running += 1
+        if self._full is not None and kind in _READS:
+            item.set_exception(self._full)
+            return
         try:
             started = self._operation_for(request, self.context.with_timeline(timeline))
         except KvnodeError as error:
             item.set_exception(error)
             return
         item.operation = started
-        self._running[number] = item
         started.start(item)
 
-    def count_read(self, size_bytes: int) -> None:
-        """Count the result of a read. Raise `Overloaded` if the batch's response would become too large."""
-        if self._read_bytes + size_bytes > limits.BATCH_RESPONSE_SIZE_BYTES_MAX:
-            raise Overloaded(
-                f"the batch's response exceeds the limit of {limits.BATCH_RESPONSE_SIZE_BYTES_MAX} bytes; "
-                "read the rest in another batch"
-            )
-        self.context.long_wait.hold(size_bytes)
+    def count_read(self, size_bytes: int) -> bool:
+        """Count the result of a read, and return False if it does not fit into the response.
+
+        Raise `Overloaded` if the batch is parked and the node has no room for the result.
+        """
         self._read_bytes += size_bytes
+        if self._read_bytes > limits.BATCH_RESPONSE_SIZE_BYTES_MAX:
+            return False
+        self.context.long_wait.hold(size_bytes)
+        return True
+
+    def stop_reads(self) -> None:
+        """Fail the running reads and all later ones, because the response is full."""
+        error = self._full = Overloaded(
+            f"the batch's response exceeds the limit of {limits.BATCH_RESPONSE_SIZE_BYTES_MAX} bytes; "
+            "read the rest in another batch"
+        )
+        for item in [item for item in self._running.values() if item.kind in _READS]:
+            if item.operation is not None:
+                item.operation.cancel()
+            item.set_exception(error)
 
     def store(self, number: int, result: bytes) -> None:
         """Store the serialized `BatchResult` of the operation at position `number`."""
-        self._running.pop(number, None)
+        item = self._running.pop(number, None)
+        if item is not None and item.window is not None:
+            item.window.running -= 1
+            if item.window.queue and not self._is_scheduled:
+                self._is_scheduled = True
+                self.services.driver.loop.call_soon(self.resume, self._start_queued, None)
         self._results[number] = result
         self._count_down()
 
@@ -121,12 +183,15 @@ class Batch(Operation):
 class _Item:
     """The `Waiter` for one operation of a batch."""
 
-    def __init__(self, batch: Batch, number: int, kind: str, timeline: Timeline) -> None:
+    def __init__(
+        self, batch: Batch, number: int, kind: str, timeline: Timeline, window: _Window | None
+    ) -> None:
+        self.kind = kind
         self.timeline = timeline
+        self.window = window
         self.operation: Operation | None = None
         self._batch = batch
         self._number = number
-        self._kind = kind
 
     def done(self) -> bool:
         """Return True if the batch has ended."""
@@ -135,13 +200,15 @@ class _Item:
     def set_result(self, response: bytes, /) -> None:
         """Store a serialized response. A read fails instead if it does not fit into the batch's response."""
         out = BytesWriter()
-        protobuf.write_blob(out, _FIELDS[self._kind], response)
+        protobuf.write_blob(out, _FIELDS[self.kind], response)
         result = out.getvalue()
         try:
-            if self._kind in ("get", "range"):
-                self._batch.count_read(len(result))
+            fits = self.kind not in _READS or self._batch.count_read(len(result))
         except Overloaded as error:
             self.set_exception(error)
+            return
+        if not fits:
+            self._batch.stop_reads()
             return
         self._batch.instrumentation.finish(self.timeline, None)
         self._batch.store(self._number, result)

@@ -201,12 +201,15 @@ class LockWaitQueue:
         Return False if it is still locked after `rounds_max` wake-ups or at the deadline.
         """
         reads = Locks((), wanted.writes + wanted.reads, wanted.ranges)
+        context.timeline.enter(LOCK_WAIT)
         for _ in range(rounds_max):
-            if not replica.machine.transactions.locks.conflicts(reads):
-                return True
-            if self._loop.time() >= context.deadline:
+            if (
+                not replica.machine.transactions.locks.conflicts(reads)
+                or self._loop.time() >= context.deadline
+            ):
                 break
             await self._until_release(replica, context)
+        context.timeline.enter(REPLY)
         return not replica.machine.transactions.locks.conflicts(reads)
 
     # ---- waiting -------------------------------------------------------------------------------------------

@@ -61,13 +61,17 @@ def read_page(
             known_to = token
     items = _Items(request)
     limit = request.limit or limits.RANGE_LIMIT_DEFAULT
+    # The last item may exceed the limit, and with text it is twice as large.
+    size_bytes_max = limits.RANGE_RESPONSE_SIZE_BYTES_MAX - (
+        limits.VALUE_SIZE_BYTES_MAX if request.text else 0
+    )
     rows_left = limits.RANGE_ROWS_SCANNED_MAX
     last = b""
     while queue:
         part = queue.pop()
         if len(known_to) and _is_before(known_to, part.key, reverse):
             break
-        if items.count == limit or items.size_bytes > limits.RANGE_RESPONSE_SIZE_BYTES_MAX or not rows_left:
+        if items.count == limit or items.size_bytes > size_bytes_max or not rows_left:
             return items.page(last)
         rows_left -= 1
         last = part.key
@@ -145,7 +149,7 @@ class _Items:
         )
         write_blob(self._out, RangeResponse.ITEMS_FIELD, item)
         self.count += 1
-        self.size_bytes += len(key) + len(value) + _ITEM_OVERHEAD_BYTES
+        self.size_bytes += (len(item) if self._text else len(key) + len(value)) + _ITEM_OVERHEAD_BYTES
 
     def page(self, next_page_token: bytes) -> Page:
         """Return the finished page."""

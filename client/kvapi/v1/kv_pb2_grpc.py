@@ -169,7 +169,8 @@ class KVServicer(object):
 
     def Batch(self, request, context):
         """Runs independent operations in one call. They run in no particular order, and each succeeds or fails on
-        its own.
+        its own. The reads may return 8 MiB in total. When one does not fit, all unfinished reads fail with
+        OVERLOADED and can be sent in another batch.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

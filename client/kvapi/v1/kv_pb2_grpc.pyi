@@ -75,7 +75,8 @@ class KVStub:
     """
     Batch: _grpc.UnaryUnaryMultiCallable[_kv_pb2.BatchRequest, _kv_pb2.BatchResponse]
     """Runs independent operations in one call. They run in no particular order, and each succeeds or fails on
-    its own.
+    its own. The reads may return 8 MiB in total. When one does not fit, all unfinished reads fail with
+    OVERLOADED and can be sent in another batch.
     """
     Txn: _grpc.UnaryUnaryMultiCallable[_kv_pb2.TxnRequest, _kv_pb2.TxnResponse]
     """Runs an if-then-else transaction over keys in any shards. It is atomic, serializable, and linearizable
@@ -139,7 +140,8 @@ class KVAsyncStub(KVStub):
     """
     Batch: _aio.UnaryUnaryMultiCallable[_kv_pb2.BatchRequest, _kv_pb2.BatchResponse]  # type: ignore[assignment]
     """Runs independent operations in one call. They run in no particular order, and each succeeds or fails on
-    its own.
+    its own. The reads may return 8 MiB in total. When one does not fit, all unfinished reads fail with
+    OVERLOADED and can be sent in another batch.
     """
     Txn: _aio.UnaryUnaryMultiCallable[_kv_pb2.TxnRequest, _kv_pb2.TxnResponse]  # type: ignore[assignment]
     """Runs an if-then-else transaction over keys in any shards. It is atomic, serializable, and linearizable
@@ -236,7 +238,8 @@ class KVServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.BatchResponse, _abc.Awaitable[_kv_pb2.BatchResponse]]:
         """Runs independent operations in one call. They run in no particular order, and each succeeds or fails on
-        its own.
+        its own. The reads may return 8 MiB in total. When one does not fit, all unfinished reads fail with
+        OVERLOADED and can be sent in another batch.
         """
 
     @_abc_1.abstractmethod

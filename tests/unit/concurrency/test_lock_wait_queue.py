@@ -10,6 +10,7 @@ from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
 from kvnode import limits
 from kvnode.concurrency.lock_wait_queue import WOUND_AFTER
 from kvnode.errors import DeadlineExpired, NoLeader, Overloaded, Unavailable
+from kvnode.observability.stages import LOCK_WAIT, Timeline
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.shard.evaluate import locks_of
@@ -482,3 +483,13 @@ async def test_until_unlocked_returns_false_at_the_deadline(harness: TwoPhaseHar
         harness.replica, Locks(reads=(b"k",)), 3, harness.context(0.5)
     )
     assert harness.loop.time() == pytest.approx(begun + 0.5)
+
+
+@simulated
+async def test_until_unlocked_records_its_wait_as_a_lock_wait(harness: TwoPhaseHarness) -> None:
+    await harness.lock(OLD, put(b"k"))
+    timeline = Timeline(harness.loop.time, "txn/collect", 0, None, None)
+    context = harness.context(0.5).with_timeline(timeline)
+    await harness.local.locks.until_unlocked(harness.replica, Locks(reads=(b"k",)), 3, context)
+    timeline.finish()
+    assert timeline.sums()[LOCK_WAIT] == pytest.approx(0.5)

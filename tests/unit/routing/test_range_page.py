@@ -248,6 +248,14 @@ def test_page_ends_after_the_item_that_exceeds_the_size_limit() -> None:
     assert (page.count, page.next_page_token) == (4, b"")
 
 
+def test_page_with_text_fits_the_message_limit_of_grpc_clients() -> None:
+    shard = ModelledShard(0, MemoryStore())
+    for key in (b"a", b"b", b"c", b"d"):
+        shard.write(key, b"x" * (limits.VALUE_SIZE_BYTES_MAX * 3 // 4))
+    page = read_page(RangeRequest(text=True), b"", None, [shard.replica], [])
+    assert len(page.encoded_items) < 4 * 1024 * 1024
+
+
 class CountingStore(MemoryStore):
     """A store that counts the rows that its scans return."""
 
