@@ -38,7 +38,10 @@ MEASURE_INTERVAL: Final[Seconds] = 0.25
 SETTLE_TIME: Final[Seconds] = 2.0
 """Writes that were admitted before a node became full arrive within this time."""
 REFUSAL_TIME: Final[Seconds] = 10.0
-"""The time for which a node reports that it is stuck after an entry or a snapshot did not fit."""
+"""The time for which a node reports that it is stuck after an entry or a snapshot did not fit.
+
+It ends early if the node gets more space.
+"""
 OVERRUN_TIME: Final[Seconds] = 1.0
 """The time for which a replica accepts no entries after one did not fit."""
 STUCK_TIME: Final[Seconds] = 5.0
@@ -205,7 +208,10 @@ class Space:
         capacity = capacity_of(self.disk_usage, self.storage)
         # A file that another thread creates during a measurement can look like lost space, so a loss counts
         # only when it is seen twice.
-        self.capacity = max(capacity, self._last_capacity)
+        confirmed = max(capacity, self._last_capacity)
+        if confirmed.size_bytes > self.capacity.size_bytes + self.capacity.reserve_bytes:
+            self._stuck_until = 0.0  # What did not fit may fit now. If it does not, the node is stuck again.
+        self.capacity = confirmed
         self._last_capacity = capacity
         if self._wants_ballast():
             self._disk.restore_ballast()

@@ -6,9 +6,11 @@ import asyncio
 from itertools import count, islice
 
 import pytest
+from structlog.testing import capture_logs
 
 from kvclient import AsyncClient
 from kvcommon.hashing import shard_of
+from kvnode.runtime.space import SETTLE_TIME
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.space.test_full_store import MIB, SMALL, VALUE, empty, limit
 from tests.sim.directed.space.test_pending_writes import assert_reserve_is_left
@@ -102,3 +104,28 @@ async def test_uncommitted_entry_does_not_block_wal_truncation(
         await kv.put(keys_of(0, 2)[1], "")
     await put
     assert [item.value async for item in kv.range(prefix=stalled)] == [b"kept"]
+
+
+@on_simulated_cluster(shards=2)
+async def test_stuck_follower_counts_for_a_majority_soon_after_it_gets_more_space(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await build_backlog(cluster, kv, keys_of(0, 150))
+    assert cluster.node("n3").storage.space.report.is_stuck
+    await limit(cluster, 100 * SMALL, "n3")
+    await asyncio.sleep(SETTLE_TIME)
+    cluster.nodes["n2"].kill("the test")
+    await asyncio.sleep(3)
+    await kv.put(keys_of(0, 1)[0], VALUE)
+
+
+@on_simulated_cluster()
+async def test_leader_that_has_never_flushed_sends_no_snapshot(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """A follower that is short of space may ask for one. It would reject an empty one as invalid."""
+    await kv.put("k", "v")
+    snapshots = cluster.node("n1").peers.snapshots
+    with capture_logs() as logs:
+        await snapshots.send("n3", 0)
+    assert (logs, snapshots.sent, snapshots.not_sent) == ([], 0, 0)
