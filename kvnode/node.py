@@ -201,6 +201,7 @@ class Node:
             log_worker=self.env.log_worker,
             store_worker=self.env.store_worker,
             stop_snapshots=self.peers.snapshots.stop,
+            stop_relay=self.peers.relay.stop,
             close_transport=self.peers.transport.close,
         )
         return await shutdown.run(until)

@@ -8,6 +8,7 @@ Invariants:
 - A call's callback runs exactly once unless the call is cancelled, and never before `Relay.call` returns.
 - A `PeerUnreachable` is marked as refused only if the peer did not start the call and never will.
 - A call is sent at most once.
+- Nothing is sent after `Relay.stop`, because a header needs a timestamp and a stopped node issues none.
 """
 
 from __future__ import annotations
@@ -88,6 +89,13 @@ class Relay:
         self.loop = loop
         self._fetch_map = fetch_map
         self._lanes: dict[tuple[NodeName, bool], _Lane] = {}
+        self.is_stopped = False
+
+    def stop(self) -> None:
+        """Fail the calls in flight and all later ones, and send nothing more."""
+        self.is_stopped = True
+        for lane in list(self._lanes.values()):
+            lane.flush()
 
     def call(
         self,
@@ -181,13 +189,16 @@ class _Lane:
         """Send what has accumulated, after the callbacks that are ready in this loop iteration have run."""
         if not self._is_scheduled:
             self._is_scheduled = True
-            self._relay.loop.call_soon(self._flush)
+            self._relay.loop.call_soon(self.flush)
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
+        """Send what has accumulated, or end the stream if it has no further use."""
         self._is_scheduled = False
         if self._has_ended:
             return
-        if not self._unsent and not self._sent and not self.takes_calls:
+        if self._relay.is_stopped:
+            self._end(PeerUnreachable(f"{self._relay.headers.me} is stopping"))
+        elif not self._unsent and not self._sent and not self.takes_calls:
             self._end(PeerUnreachable(f"{self.peer}: the connection was replaced"))
         elif not self._is_open:
             self._greet()

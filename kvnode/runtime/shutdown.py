@@ -37,6 +37,7 @@ class Shutdown:
     log_worker: Worker
     store_worker: Worker
     stop_snapshots: Callable[[], Awaitable[None]]
+    stop_relay: Callable[[], None]
     close_transport: Callable[[], Awaitable[None]]
 
     async def run(self, until: Seconds) -> bool:
@@ -48,6 +49,7 @@ class Shutdown:
         done = done and await _in_time(
             self._flush(), until - SEAL_MAX, "the flush did not finish, so the next start replays the WAL"
         )
+        self.stop_relay()
         self.driver.stop()
         consequence = "the clock's final bound was not written, so the next start's clock is seconds ahead"
         done = await _in_time(self._seal_clock(), until, consequence) and done

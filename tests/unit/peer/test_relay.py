@@ -402,3 +402,18 @@ async def test_result_for_a_read_waits_for_the_newer_map_of_the_peer(method: str
         fetched.set_result(None)
     await settle()
     assert type(pair.outcomes[b"read"]) is (bytes if ending == "fetched" else PeerUnreachable)
+
+
+@in_virtual_time
+async def test_stopped_relay_fails_its_calls_and_sends_nothing() -> None:
+    """The node seals its clock next, so a message could not get a header."""
+    pair = RelayPair()
+    await pair.start(b"sent")
+    pair.call(b"unsent")
+    messages = calls_by_message(pair.streams[0])
+    pair.relay.stop()
+    assert (pair.is_refused(b"sent"), pair.is_refused(b"unsent")) == (False, True)
+    pair.call(b"later")
+    await settle()
+    assert pair.is_refused(b"later")
+    assert [calls_by_message(stream) for stream in pair.streams] == [messages]
