@@ -1,4 +1,4 @@
-"""Measure how throughput scales with callers, value size, shards, nodes and keys, for docs/performance.md.
+"""Measure how throughput scales with callers, value size, shards, nodes and keys, for docs/scaling.md.
 
 All nodes and the load generator share one machine, so trust the shape of a curve rather than its height.
 
