@@ -121,9 +121,9 @@ RANGE_RESPONSE_SIZE_BYTES_MAX: Final = 3 * 1024 * 1024
 """A page ends early to stay below the 4 MiB that gRPC clients accept by default."""
 
 BATCH_RESPONSE_SIZE_BYTES_MAX: Final = 8 * 1024 * 1024
-"""When a read does not fit in a batch's response, all unfinished reads fail with OVERLOADED.
+"""The total size of the results of a batch's reads.
 
-The client retries them.
+When a read does not fit, all unfinished reads fail with OVERLOADED, and the client retries them.
 """
 BATCH_RANGES_MAX: Final = 16
 """The ranges of one batch that run at a time. This bounds the batch's share of one event loop iteration."""
