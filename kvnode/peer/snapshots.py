@@ -142,8 +142,6 @@ class Snapshots:
                     rows = stack.enter_context(self.store.snapshot(shard))
                     header = StateMachine.position(self.store.get(shard, META))
                 index = header.index
-                if not index:
-                    return  # Nothing is flushed yet, so the log has all entries. The leader probes again.
                 leader.on_snapshot_started(replica.raft, to, index)
                 requests = self._requests(replica, term, header, rows)
                 response = await self._deliver(to, requests, is_urgent=is_urgent)

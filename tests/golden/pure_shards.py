@@ -246,9 +246,9 @@ class PureShards:
         txn = txn_of(request.transaction)
         known = shard.machine.transactions
         result = None
-        seen: Any = SimpleNamespace(
-            transactions=known if self.sees_earlier_entries() else TransactionTable(), locks_for=locks_of
-        )
+        seen: Any = shard.machine  # The compiled handlers accept only a real state machine.
+        if not self.sees_earlier_entries():
+            seen = SimpleNamespace(transactions=TransactionTable(), locks_for=locks_of)
         steps = STEPS[type(request)](request, seen)
         answer: Any
         try:

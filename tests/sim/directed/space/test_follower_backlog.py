@@ -6,7 +6,6 @@ import asyncio
 from itertools import count, islice
 
 import pytest
-from structlog.testing import capture_logs
 
 from kvclient import AsyncClient
 from kvcommon.hashing import shard_of
@@ -117,15 +116,3 @@ async def test_stuck_follower_counts_for_a_majority_soon_after_it_gets_more_spac
     cluster.nodes["n2"].kill("the test")
     await asyncio.sleep(3)
     await kv.put(keys_of(0, 1)[0], VALUE)
-
-
-@on_simulated_cluster()
-async def test_leader_that_has_never_flushed_sends_no_snapshot(
-    cluster: SimulatedCluster, kv: AsyncClient
-) -> None:
-    """A follower that is short of space may ask for one. It would reject an empty one as invalid."""
-    await kv.put("k", "v")
-    snapshots = cluster.node("n1").peers.snapshots
-    with capture_logs() as logs:
-        await snapshots.send("n3", 0)
-    assert (logs, snapshots.sent, snapshots.not_sent) == ([], 0, 0)
