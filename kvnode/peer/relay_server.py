@@ -124,8 +124,12 @@ class RelaySession:
         try:
             self._headers.check(request)
         except KvnodeError as error:
-            self.close()
-            self._end(error)
+            if self.sender and not self.is_member(self.sender):
+                # The caller was just removed. The end with OK tells it which of its writes never started.
+                self.drain()
+            else:
+                self.close()
+                self._end(error)
             return
         self.sender = header_of(request).from_node
         for number in request.cancelled:
