@@ -42,8 +42,9 @@ RECONNECT_WAIT_MAX: Seconds = 5.0
 
 CHANNEL_OPTIONS: Sequence[tuple[str, Any]] = (
     ("grpc.initial_reconnect_backoff_ms", 100),
-    # This option is the timeout of a connection attempt. It exceeds a round trip around the world.
-    ("grpc.min_reconnect_backoff_ms", 600),
+    # This option is the timeout of a connection attempt. With TLS, an attempt takes three round trips and
+    # CPU time on both sides. If that could exceed the timeout, busy or distant nodes would never connect.
+    ("grpc.min_reconnect_backoff_ms", 2_000),
     # Reconnect quickly, because no other node can be restarted until a returning peer has caught up. An
     # attempt to connect to a dead peer costs almost nothing.
     ("grpc.max_reconnect_backoff_ms", 300),

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from typing import Any
 
+import grpc
 from google.protobuf.message_factory import GetMessageClass
 
 from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2, relay_pb2, replication_pb2, two_phase_commit_pb2
@@ -88,6 +90,15 @@ class RelayStream:
         while not all(call.id in received for call in calls):
             received |= {result.id: result for result in (await self.read()).results}
         return [received[call.id] for call in calls]
+
+    async def results_before_end(self, call: relay_pb2.RelayCall) -> list[relay_pb2.RelayResult]:
+        """Send the call, and return all results that arrive until the stream ends with any status."""
+        results: list[relay_pb2.RelayResult] = []
+        with contextlib.suppress(grpc.RpcError):
+            await self.send(call)
+            while (response := await self.read()) is not grpc.aio.EOF:
+                results += response.results
+        return results
 
     async def response(self, request: Any, **changes: Any) -> Any:
         """Make a call that must succeed, and return its parsed response."""

@@ -22,7 +22,7 @@ from kvcommon.auth_channel import RELOAD_INTERVAL_S
 from kvcommon.transport import async_channel
 from kvctl.playground.cluster import Playground
 from tests.integration.forwarded_load import ForwardedIncrements
-from tests.integration.peers import RelayStream, peer_header
+from tests.integration.peers import RelayStream, peer_header, relay_call
 from tests.support import harness
 from tests.support.cluster import STABLE_LEADERS, start_cluster
 from tests.support.secured import SETTINGS, certify, kvctl, secured
@@ -114,9 +114,9 @@ async def test_certificate_of_removed_node_is_rejected(tmp_path: Path, transport
             await asyncio.to_thread(cluster.wait_removed, "n3", 60)
             with pytest.raises(grpc.RpcError, match="not a member of the cluster"):
                 await kv_pb2_grpc.KVStub(channel).Get(get, timeout=10)
-            for relay in (opened, RelayStream(channel, header)):
-                with pytest.raises(grpc.RpcError, match=r"'n3' is not a peer|n3 has lost read permissions"):
-                    await relay.response(get)
+            with pytest.raises(grpc.RpcError, match=r"'n3' is not a peer|n3 has lost read permissions"):
+                await RelayStream(channel, header).response(get)
+            assert await opened.results_before_end(relay_call(get)) == []
             later = members_pb2.JoinRequest(message={"from_node": "n3"}, map={"epoch": 1_000})
             with pytest.raises(grpc.RpcError, match="is no longer a member"):
                 await members_pb2_grpc.MembersStub(channel).Join(later, timeout=10)

@@ -199,8 +199,9 @@ async def test_call_is_lost_when_peer_dies_and_transport_reconnects(pair: tuple[
                     await asyncio.sleep(0.01)
 
 
+@pytest.mark.slow
 async def test_peer_is_reached_over_a_slow_network(pair: tuple[str, str]) -> None:
-    """A proxy adds a round-trip time of 250 ms."""
+    """A proxy delays each direction by as long as a TLS handshake takes on a long or busy path."""
     remote = PeerServer(*pair)
     await remote.start()
     port = remote._port
@@ -209,8 +210,8 @@ async def test_peer_is_reached_over_a_slow_network(pair: tuple[str, str]) -> Non
 
     async def relay(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
         while data := await source.read(65_536):
-            loop.call_later(0.125, target.write, data)
-        loop.call_later(0.125, target.close)
+            loop.call_later(0.75, target.write, data)
+        loop.call_later(0.75, target.close)
 
     async def connect(near: asyncio.StreamReader, answers: asyncio.StreamWriter) -> None:
         far, requests = await asyncio.open_connection("127.0.0.1", port)
