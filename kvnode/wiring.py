@@ -521,6 +521,7 @@ def build_serving(
         lessor=lessor,
         backup_participant=participant,
         backups=BackupCoordinator(
+            decision_of=two_phase.pushes.decision_of,
             me=me,
             cluster_id=config.cluster.id,
             cluster_map=cluster_map,

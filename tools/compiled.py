@@ -122,6 +122,7 @@ SERVER = (
     "kvnode/protocol/two_phase_commit/locks.py",
     "kvnode/protocol/two_phase_commit/messages.py",
     "kvnode/protocol/two_phase_commit/participant.py",
+    "kvnode/protocol/two_phase_commit/results.py",
     "kvnode/routing/forwarder.py",
     "kvnode/routing/leader_client.py",
     "kvnode/routing/operation.py",

@@ -5,15 +5,16 @@ commits it, so the coordinator asks all leaders to pause commits. The backup's p
 when the last leader has paused. Each leader then takes a snapshot of its committed state and resumes.
 
 If a transaction is committed in the snapshot of its anchor shard, the other snapshots contain all its votes,
-and the transaction is completed from them. Any other transaction has taken effect nowhere. A backup takes no
-locks and writes nothing (docs/adr/0018-backups-without-locks.md).
+and the transaction is completed from them. If the snapshots have all votes but no decision, the client may
+already have its response, so the backup waits for the decision. Any other transaction has taken effect
+nowhere. A backup takes no locks (docs/adr/0018-backups-without-locks.md).
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -26,14 +27,18 @@ from kvnode.backup.participant import (
     SNAPSHOT_TTL,
     BackupParticipant,
 )
-from kvnode.errors import InvalidRequest, KvnodeError, Unavailable
+from kvnode.backup.shard_snapshot import commit_of
+from kvnode.codec.messages import DecideResponse
+from kvnode.errors import InvalidRequest, KvnodeError, NoSpace, Unavailable
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.placement.cluster_map import REMOVE, ClusterMap, node_of
+from kvnode.protocol.two_phase_commit.messages import COMMITTED, FAILED
 from kvnode.routing.proposer import Proposer
 from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.tasks import BackgroundTasks
-from kvnode.types import Hlc, NodeName, Seconds, Shard
+from kvnode.shard.transaction_table import TxnOutcome
+from kvnode.types import Hlc, NodeName, Seconds, Shard, Txn
 
 IDLE_MAX: Seconds = 300.0
 READ_TIMEOUT: Seconds = 10.0
@@ -74,6 +79,8 @@ class BackupCoordinator(Subsystem):
     hlc_now: Callable[[], Hlc]
     wall_ms: Callable[[], int]
     rng: random.Random
+    decision_of: Callable[[Txn, Shard], Awaitable[DecideResponse]]
+    """Returns the decision of a transaction, given its anchor. See `Pushes.decision_of`."""
 
     def __post_init__(self) -> None:
         self._running: dict[int, _Backup] = {}
@@ -123,6 +130,10 @@ class BackupCoordinator(Subsystem):
                 for name in names
             )
             responses = dict(zip(names, await asyncio.gather(*releases), strict=True))
+            commits = [commit for response in responses.values() for commit in response.commits]
+            commits += await self._late_commits(
+                vote for shard, name in leaders.items() for vote in responses[name].votes[shard].votes
+            )
         except BaseException:
             self._renew_or_release(backup_id, members, False)
             raise
@@ -132,11 +143,31 @@ class BackupCoordinator(Subsystem):
         header.cut.extend(responses[leaders[shard]].applied[shard] for shard in sorted(leaders))
         header.sequence_offset = max(response.sequence_offset for response in responses.values())
         header.pending_eventual = sum(response.pending_eventual for response in responses.values())
-        commits = [commit for response in responses.values() for commit in response.commits]
         self._running[backup_id] = _Backup(leaders, commits, self.loop.time(), self.loop.time())
         return backup_pb2.BeginBackupResponse(
             backup=backup_id, header=header, held_us=max(response.held_us for response in responses.values())
         )
+
+    async def _late_commits(
+        self, votes: Iterable[backup_peer_pb2.SnapshotVote]
+    ) -> list[backup_peer_pb2.CommittedTransaction]:
+        """Return the commits of the transactions that have all votes in the snapshots, but no decision."""
+        found: dict[Txn, list[backup_peer_pb2.SnapshotVote]] = {}
+        for vote in votes:
+            found.setdefault(Txn(vote.transaction.start, vote.transaction.id), []).append(vote)
+        complete = {txn: own for txn, own in found.items() if len(own) == own[0].participants}
+        outcomes = await asyncio.gather(*map(self._outcome_of, complete, complete.values()))
+        return [commit_of(txn, end) for txn, end in zip(complete, outcomes, strict=True) if end.committed]
+
+    async def _outcome_of(self, txn: Txn, votes: list[backup_peer_pb2.SnapshotVote]) -> TxnOutcome:
+        try:
+            decision = await self.decision_of(txn, votes[0].anchor)
+        except NoSpace:
+            # A full disk must not prevent a backup. After a crash at this moment, a push would commit too.
+            return TxnOutcome(True, all(vote.matched for vote in votes), self.hlc_now())
+        if decision.state == FAILED:
+            raise Unavailable(f"the outcome of transaction {txn} is no longer known; retry the backup")
+        return TxnOutcome(decision.state == COMMITTED, decision.succeeded, decision.committed_at)
 
     async def _pause_commits(
         self, backup_id: int, names: list[NodeName], hold_ms: int

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from kvapi.v1 import backup_pb2, backup_peer_pb2
 from kvnode import limits
-from kvnode.backup.shard_snapshot import ShardSnapshot, append_slice, commits_of
+from kvnode.backup.shard_snapshot import ShardSnapshot, append_slice, commits_of, votes_of
 from kvnode.errors import Corrupt, InvalidRequest, NoLeader, Unavailable
 from kvnode.protocol.raft import leader
 from kvnode.routing.proposer import Proposer
@@ -174,6 +174,7 @@ class BackupParticipant:
             response.applied[replica.shard] = replica.applied
             response.sequence_offset = max(response.sequence_offset, replica.machine.sequences.offset)
             response.commits.extend(commits_of(replica.machine))
+            response.votes[replica.shard].votes.extend(votes_of(replica.machine))
             response.pending_eventual += replica.pending_writes.size + len(replica.machine.blocked_writes)
         response.held_us = min(int((self._clock() - pause.since) * 1e6), (1 << 32) - 1)
         now = self._loop.time()

@@ -1,8 +1,9 @@
 """Builds a backup from the data directories that survive a loss of quorum, without modifying them.
 
 For each shard, the most up-to-date log in Raft's order (last term, then length) is applied to its end,
-whether or not its entries were committed. A transaction counts as committed if any of its shards says so. The
-result is not a consistent snapshot, so the `losses` in its header describe what may be wrong.
+whether or not its entries were committed. A transaction counts as committed if any of its shards says so, or
+if all of them have voted and none knows an outcome. The result is not a consistent snapshot, so the `losses`
+in its header describe what may be wrong.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from kvnode.shard.evaluate import written_keys
 from kvnode.shard.expiry import EXPIRING, LEASED
 from kvnode.shard.row_layout import DATA, META
 from kvnode.shard.state_machine import StateMachine
-from kvnode.shard.transaction_table import TxnOutcome
+from kvnode.shard.transaction_table import Prepared, TxnOutcome
 from kvnode.storage.memtable import Table
 from kvnode.storage.store import Store, successor
 from kvnode.types import Hlc, Shard, Txn
@@ -118,6 +119,7 @@ class Salvage:
         }
         alive_ms = max(source.recovered.alive_ms for source in sources)
         clock = max([alive_ms << 16, *(replayed.hlc for replayed in self._shards.values())])
+        self._commits |= self._undecided_with_all_votes(clock)
         self.header: BackupHeader = header_of(sources[0].identity.cluster_id, self._map, clock, alive_ms)
         self.header.cut.extend(
             self._shards[shard].machine.applied if shard in self._shards else 0 for shard in numbers
@@ -126,6 +128,18 @@ class Salvage:
             (replayed.machine.sequences.offset for replayed in self._shards.values()), default=0
         )
         self.header.losses.extend(self._losses())
+
+    def _undecided_with_all_votes(self, now: Hlc) -> dict[Txn, TxnOutcome]:
+        """Commit the transactions that a push would commit, because they may have been acknowledged."""
+        votes: dict[Txn, list[Prepared]] = {}
+        for replayed in self._shards.values():
+            for txn, vote in replayed.machine.transactions.prepared.items():
+                votes.setdefault(txn, []).append(vote)
+        return {
+            txn: TxnOutcome(True, all(vote.matched for vote in found), now)
+            for txn, found in votes.items()
+            if len(found) == len(found[0].command.participants)
+        }
 
     def _replay_best_log(self, shard: Shard, sources: Sequence[SurvivingDataDir]) -> _Replayed | None:
         logs: list[tuple[RaftLog, SurvivingDataDir]] = []

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from operator import itemgetter
 
 from kvapi.v1.backup_pb2 import BackupChunk
-from kvapi.v1.backup_peer_pb2 import CommittedTransaction
+from kvapi.v1.backup_peer_pb2 import CommittedTransaction, SnapshotVote
 from kvapi.v1.two_phase_commit_pb2 import TransactionId
 from kvnode.shard.evaluate import Write, effects_of
 from kvnode.shard.row_layout import DATA
@@ -32,6 +32,19 @@ def commit_of(txn: Txn, end: TxnOutcome) -> CommittedTransaction:
 def commits_of(state: StateMachine) -> list[CommittedTransaction]:
     """Return the commits that this shard anchors and that a participant may still lack (invariant 10)."""
     return [commit_of(txn, end) for txn, end in state.transactions.unresolved_commits.items()]
+
+
+def votes_of(state: StateMachine) -> list[SnapshotVote]:
+    """Return the votes of this shard for transactions that it has not resolved."""
+    return [
+        SnapshotVote(
+            transaction=TransactionId(start=txn.start, id=txn.id),
+            anchor=vote.command.anchor,
+            participants=len(vote.command.participants),
+            matched=vote.matched,
+        )
+        for txn, vote in state.transactions.prepared.items()
+    ]
 
 
 def append_slice(chunk: BackupChunk, part: BackupChunk) -> None:

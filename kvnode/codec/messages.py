@@ -3668,12 +3668,102 @@ class TransactionId(protobuf.Message):
         return decoded
 
 
+class ResultSource(protobuf.Message):
+    """The message `kvapi.v1.ResultSource`."""
+
+    __slots__ = ("merge_limit", "shard")
+
+    def __init__(self, *, shard: int = 0, merge_limit: int = 0) -> None:
+        self.shard = shard
+        self.merge_limit = merge_limit
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.shard:
+            protobuf.write_uint32(out, 1, self.shard)
+        if self.merge_limit:
+            protobuf.write_uint32(out, 2, self.merge_limit)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> ResultSource:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return ResultSource.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(two_phase_commit_pb2.ResultSource, data)
+        return ResultSource.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> ResultSource:
+        """Read the message that extends to the offset `end`."""
+        decoded = ResultSource()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.shard = reader.uint32()
+            elif tag == 16:
+                decoded.merge_limit = reader.uint32()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class ResponseLayout(protobuf.Message):
+    """The message `kvapi.v1.ResponseLayout`."""
+
+    __slots__ = ("otherwise", "then")
+    THEN_FIELD: Final = 1
+    OTHERWISE_FIELD: Final = 2
+
+    def __init__(
+        self, *, then: list[ResultSource] | None = None, otherwise: list[ResultSource] | None = None
+    ) -> None:
+        self.then: list[ResultSource] = [] if then is None else then
+        self.otherwise: list[ResultSource] = [] if otherwise is None else otherwise
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        for then_item in self.then:
+            protobuf.write_blob(out, 1, then_item.encode())
+        for otherwise_item in self.otherwise:
+            protobuf.write_blob(out, 2, otherwise_item.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> ResponseLayout:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return ResponseLayout.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(two_phase_commit_pb2.ResponseLayout, data)
+        return ResponseLayout.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> ResponseLayout:
+        """Read the message that extends to the offset `end`."""
+        decoded = ResponseLayout()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.then.append(ResultSource.read(reader, reader.enter()))
+            elif tag == 18:
+                decoded.otherwise.append(ResultSource.read(reader, reader.enter()))
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
 class PrepareCommand(protobuf.Message):
     """The message `kvapi.v1.PrepareCommand`."""
 
-    __slots__ = ("anchor", "part", "participants", "transaction")
+    __slots__ = ("anchor", "layout", "part", "participants", "request", "transaction")
     TRANSACTION_FIELD: Final = 1
     PART_FIELD: Final = 4
+    REQUEST_FIELD: Final = 5
+    LAYOUT_FIELD: Final = 6
 
     def __init__(
         self,
@@ -3682,11 +3772,15 @@ class PrepareCommand(protobuf.Message):
         anchor: int = 0,
         participants: list[int] | None = None,
         part: TransactionPart | None = None,
+        request: RequestId | None = None,
+        layout: ResponseLayout | None = None,
     ) -> None:
         self.transaction = transaction
         self.anchor = anchor
         self.participants: list[int] = [] if participants is None else participants
         self.part = part
+        self.request = request
+        self.layout = layout
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -3697,6 +3791,10 @@ class PrepareCommand(protobuf.Message):
         protobuf.write_packed(out, 3, self.participants)
         if self.part is not None:
             protobuf.write_blob(out, 4, self.part.encode())
+        if self.request is not None:
+            protobuf.write_blob(out, 5, self.request.encode())
+        if self.layout is not None:
+            protobuf.write_blob(out, 6, self.layout.encode())
         return out.getvalue()
 
     @staticmethod
@@ -3722,6 +3820,10 @@ class PrepareCommand(protobuf.Message):
                 reader.packed(decoded.participants, protobuf.UINT32_MAX)
             elif tag == 34 and decoded.part is None:
                 decoded.part = TransactionPart.read(reader, reader.enter())
+            elif tag == 42 and decoded.request is None:
+                decoded.request = RequestId.read(reader, reader.enter())
+            elif tag == 50 and decoded.layout is None:
+                decoded.layout = ResponseLayout.read(reader, reader.enter())
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -3798,7 +3900,7 @@ class DecideCommand(protobuf.Message):
 class ResolveCommand(protobuf.Message):
     """The message `kvapi.v1.ResolveCommand`."""
 
-    __slots__ = ("commit", "committed_at", "succeeded", "transaction")
+    __slots__ = ("commit", "committed_at", "succeeded", "transaction", "unless_voted")
     TRANSACTION_FIELD: Final = 1
 
     def __init__(
@@ -3808,11 +3910,13 @@ class ResolveCommand(protobuf.Message):
         commit: bool = False,
         succeeded: bool = False,
         committed_at: int = 0,
+        unless_voted: bool = False,
     ) -> None:
         self.transaction = transaction
         self.commit = commit
         self.succeeded = succeeded
         self.committed_at = committed_at
+        self.unless_voted = unless_voted
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -3824,6 +3928,8 @@ class ResolveCommand(protobuf.Message):
             protobuf.write_boolean(out, 3, self.succeeded)
         if self.committed_at:
             protobuf.write_fixed64(out, 4, self.committed_at)
+        if self.unless_voted:
+            protobuf.write_boolean(out, 5, self.unless_voted)
         return out.getvalue()
 
     @staticmethod
@@ -3849,6 +3955,8 @@ class ResolveCommand(protobuf.Message):
                 decoded.succeeded = reader.boolean()
             elif tag == 33:
                 decoded.committed_at = reader.fixed64()
+            elif tag == 40:
+                decoded.unless_voted = reader.boolean()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -4644,7 +4752,6 @@ class DecideRequest(protobuf.Message):
     MESSAGE_FIELD: Final = 1
     TRANSACTION_FIELD: Final = 2
     REQUEST_FIELD: Final = 6
-    RESPONSE_FIELD: Final = 7
 
     def __init__(
         self,
@@ -4655,7 +4762,7 @@ class DecideRequest(protobuf.Message):
         commit: bool = False,
         succeeded: bool = False,
         request: RequestId | None = None,
-        response: TxnResponse | None = None,
+        response: bytes = b"",
     ) -> None:
         self.message = message
         self.transaction = transaction
@@ -4679,8 +4786,8 @@ class DecideRequest(protobuf.Message):
             protobuf.write_boolean(out, 5, self.succeeded)
         if self.request is not None:
             protobuf.write_blob(out, 6, self.request.encode())
-        if self.response is not None:
-            protobuf.write_blob(out, 7, self.response.encode())
+        if len(self.response):
+            protobuf.write_blob(out, 7, self.response)
         return out.getvalue()
 
     @staticmethod
@@ -4710,8 +4817,8 @@ class DecideRequest(protobuf.Message):
                 decoded.succeeded = reader.boolean()
             elif tag == 50 and decoded.request is None:
                 decoded.request = RequestId.read(reader, reader.enter())
-            elif tag == 58 and decoded.response is None:
-                decoded.response = TxnResponse.read(reader, reader.enter())
+            elif tag == 58:
+                decoded.response = reader.blob()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -4721,10 +4828,8 @@ class DecideRequest(protobuf.Message):
 class DecideResponse(protobuf.Message):
     """The message `kvapi.v1.DecideResponse`."""
 
-    __slots__ = ("committed_at", "executed", "expired_clock", "message", "served", "state", "succeeded")
+    __slots__ = ("committed_at", "executed", "message", "state", "succeeded")
     MESSAGE_FIELD: Final = 1
-    EXECUTED_FIELD: Final = 5
-    SERVED_FIELD: Final = 7
 
     def __init__(
         self,
@@ -4733,17 +4838,13 @@ class DecideResponse(protobuf.Message):
         state: int = 0,
         succeeded: bool = False,
         committed_at: int = 0,
-        executed: TxnResponse | None = None,
-        expired_clock: int | None = None,
-        served: Served | None = None,
+        executed: bytes | None = None,
     ) -> None:
         self.message = message
         self.state = state
         self.succeeded = succeeded
         self.committed_at = committed_at
         self.executed = executed
-        self.expired_clock = expired_clock
-        self.served = served
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -4756,11 +4857,7 @@ class DecideResponse(protobuf.Message):
         if self.committed_at:
             protobuf.write_fixed64(out, 4, self.committed_at)
         if self.executed is not None:
-            protobuf.write_blob(out, 5, self.executed.encode())
-        if self.expired_clock is not None:
-            protobuf.write_fixed64(out, 6, self.expired_clock)
-        if self.served is not None:
-            protobuf.write_blob(out, 7, self.served.encode())
+            protobuf.write_blob(out, 5, self.executed)
         return out.getvalue()
 
     @staticmethod
@@ -4786,12 +4883,8 @@ class DecideResponse(protobuf.Message):
                 decoded.succeeded = reader.boolean()
             elif tag == 33:
                 decoded.committed_at = reader.fixed64()
-            elif tag == 42 and decoded.executed is None:
-                decoded.executed = TxnResponse.read(reader, reader.enter())
-            elif tag == 49:
-                decoded.expired_clock = reader.fixed64()
-            elif tag == 58 and decoded.served is None:
-                decoded.served = Served.read(reader, reader.enter())
+            elif tag == 42:
+                decoded.executed = reader.blob()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -4801,10 +4894,22 @@ class DecideResponse(protobuf.Message):
 class PrepareRequest(protobuf.Message):
     """The message `kvapi.v1.PrepareRequest`."""
 
-    __slots__ = ("anchor", "message", "part", "participants", "shard", "transaction", "turn")
+    __slots__ = (
+        "anchor",
+        "layout",
+        "message",
+        "part",
+        "participants",
+        "request",
+        "shard",
+        "transaction",
+        "turn",
+    )
     MESSAGE_FIELD: Final = 1
     TRANSACTION_FIELD: Final = 2
     PART_FIELD: Final = 6
+    REQUEST_FIELD: Final = 8
+    LAYOUT_FIELD: Final = 9
 
     def __init__(
         self,
@@ -4816,6 +4921,8 @@ class PrepareRequest(protobuf.Message):
         participants: list[int] | None = None,
         part: TransactionPart | None = None,
         turn: bytes = b"",
+        request: RequestId | None = None,
+        layout: ResponseLayout | None = None,
     ) -> None:
         self.message = message
         self.transaction = transaction
@@ -4824,6 +4931,8 @@ class PrepareRequest(protobuf.Message):
         self.participants: list[int] = [] if participants is None else participants
         self.part = part
         self.turn = turn
+        self.request = request
+        self.layout = layout
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -4840,6 +4949,10 @@ class PrepareRequest(protobuf.Message):
             protobuf.write_blob(out, 6, self.part.encode())
         if len(self.turn):
             protobuf.write_blob(out, 7, self.turn)
+        if self.request is not None:
+            protobuf.write_blob(out, 8, self.request.encode())
+        if self.layout is not None:
+            protobuf.write_blob(out, 9, self.layout.encode())
         return out.getvalue()
 
     @staticmethod
@@ -4871,6 +4984,10 @@ class PrepareRequest(protobuf.Message):
                 decoded.part = TransactionPart.read(reader, reader.enter())
             elif tag == 58:
                 decoded.turn = reader.blob()
+            elif tag == 66 and decoded.request is None:
+                decoded.request = RequestId.read(reader, reader.enter())
+            elif tag == 74 and decoded.layout is None:
+                decoded.layout = ResponseLayout.read(reader, reader.enter())
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -4880,7 +4997,18 @@ class PrepareRequest(protobuf.Message):
 class PrepareResponse(protobuf.Message):
     """The message `kvapi.v1.PrepareResponse`."""
 
-    __slots__ = ("horizon", "index", "matched", "message", "otherwise", "served", "state", "then", "why")
+    __slots__ = (
+        "executed",
+        "horizon",
+        "index",
+        "matched",
+        "message",
+        "otherwise",
+        "served",
+        "state",
+        "then",
+        "why",
+    )
     MESSAGE_FIELD: Final = 1
     THEN_FIELD: Final = 6
     OTHERWISE_FIELD: Final = 7
@@ -4898,6 +5026,7 @@ class PrepareResponse(protobuf.Message):
         otherwise: list[BatchResult] | None = None,
         horizon: int = 0,
         served: Served | None = None,
+        executed: bytes | None = None,
     ) -> None:
         self.message = message
         self.state = state
@@ -4908,6 +5037,7 @@ class PrepareResponse(protobuf.Message):
         self.otherwise: list[BatchResult] = [] if otherwise is None else otherwise
         self.horizon = horizon
         self.served = served
+        self.executed = executed
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -4929,6 +5059,8 @@ class PrepareResponse(protobuf.Message):
             protobuf.write_fixed64(out, 8, self.horizon)
         if self.served is not None:
             protobuf.write_blob(out, 9, self.served.encode())
+        if self.executed is not None:
+            protobuf.write_blob(out, 10, self.executed)
         return out.getvalue()
 
     @staticmethod
@@ -4964,6 +5096,8 @@ class PrepareResponse(protobuf.Message):
                 decoded.horizon = reader.fixed64()
             elif tag == 74 and decoded.served is None:
                 decoded.served = Served.read(reader, reader.enter())
+            elif tag == 82:
+                decoded.executed = reader.blob()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -5084,7 +5218,7 @@ class ResolveResponse(protobuf.Message):
 class TransactionStatusRequest(protobuf.Message):
     """The message `kvapi.v1.TransactionStatusRequest`."""
 
-    __slots__ = ("anchor", "message", "push", "transaction")
+    __slots__ = ("message", "push", "shard", "transaction")
     MESSAGE_FIELD: Final = 1
     TRANSACTION_FIELD: Final = 2
 
@@ -5093,12 +5227,12 @@ class TransactionStatusRequest(protobuf.Message):
         *,
         message: Message | None = None,
         transaction: TransactionId | None = None,
-        anchor: int = 0,
+        shard: int = 0,
         push: bool = False,
     ) -> None:
         self.message = message
         self.transaction = transaction
-        self.anchor = anchor
+        self.shard = shard
         self.push = push
 
     def encode(self) -> bytes:
@@ -5107,8 +5241,8 @@ class TransactionStatusRequest(protobuf.Message):
             protobuf.write_blob(out, 1, self.message.encode())
         if self.transaction is not None:
             protobuf.write_blob(out, 2, self.transaction.encode())
-        if self.anchor:
-            protobuf.write_uint32(out, 3, self.anchor)
+        if self.shard:
+            protobuf.write_uint32(out, 3, self.shard)
         if self.push:
             protobuf.write_boolean(out, 4, self.push)
         return out.getvalue()
@@ -5133,7 +5267,7 @@ class TransactionStatusRequest(protobuf.Message):
             elif tag == 18 and decoded.transaction is None:
                 decoded.transaction = TransactionId.read(reader, reader.enter())
             elif tag == 24:
-                decoded.anchor = reader.uint32()
+                decoded.shard = reader.uint32()
             elif tag == 32:
                 decoded.push = reader.boolean()
             else:
@@ -5145,8 +5279,10 @@ class TransactionStatusRequest(protobuf.Message):
 class TransactionStatusResponse(protobuf.Message):
     """The message `kvapi.v1.TransactionStatusResponse`."""
 
-    __slots__ = ("committed_at", "message", "state", "succeeded")
+    __slots__ = ("committed_at", "layout", "message", "participants", "state", "succeeded", "vote")
     MESSAGE_FIELD: Final = 1
+    VOTE_FIELD: Final = 5
+    LAYOUT_FIELD: Final = 7
 
     def __init__(
         self,
@@ -5155,11 +5291,17 @@ class TransactionStatusResponse(protobuf.Message):
         state: int = 0,
         succeeded: bool = False,
         committed_at: int = 0,
+        vote: PrepareResponse | None = None,
+        participants: list[int] | None = None,
+        layout: ResponseLayout | None = None,
     ) -> None:
         self.message = message
         self.state = state
         self.succeeded = succeeded
         self.committed_at = committed_at
+        self.vote = vote
+        self.participants: list[int] = [] if participants is None else participants
+        self.layout = layout
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -5171,6 +5313,11 @@ class TransactionStatusResponse(protobuf.Message):
             protobuf.write_boolean(out, 3, self.succeeded)
         if self.committed_at:
             protobuf.write_fixed64(out, 4, self.committed_at)
+        if self.vote is not None:
+            protobuf.write_blob(out, 5, self.vote.encode())
+        protobuf.write_packed(out, 6, self.participants)
+        if self.layout is not None:
+            protobuf.write_blob(out, 7, self.layout.encode())
         return out.getvalue()
 
     @staticmethod
@@ -5196,6 +5343,12 @@ class TransactionStatusResponse(protobuf.Message):
                 decoded.succeeded = reader.boolean()
             elif tag == 33:
                 decoded.committed_at = reader.fixed64()
+            elif tag == 42 and decoded.vote is None:
+                decoded.vote = PrepareResponse.read(reader, reader.enter())
+            elif tag == 50:
+                reader.packed(decoded.participants, protobuf.UINT32_MAX)
+            elif tag == 58 and decoded.layout is None:
+                decoded.layout = ResponseLayout.read(reader, reader.enter())
             else:
                 raise UnusualEncoding
         reader.leave(end)

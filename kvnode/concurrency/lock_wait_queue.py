@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from kvnode import limits
 from kvnode.concurrency.lock_claims import LockClaims, ShardQueue
@@ -36,6 +36,8 @@ WOUND_AFTER: Seconds = 0.05
 WOUND_AFTER_HOLD_TIMES = 4
 """The same delay as a multiple of the mean hold time, because all transactions take longer on a busy node."""
 HOLD_TIME_WEIGHT = 0.1
+EVENTUAL_WAIT_MAX: Seconds = 0.05
+"""The longest time that an eventual write waits for a lock before it is accepted anyway."""
 
 
 class LockWaitQueue:
@@ -59,7 +61,7 @@ class LockWaitQueue:
         self._best_hold_time: Seconds = 0.0
         """An optimistic estimate of the same time."""
         self.push = push
-        """A callback that resolves a prepared transaction, or aborts it if undecided. See `Pushes.push`."""
+        """Resolves a prepared transaction, and aborts it if it lacks a vote. See `Pushes.push`."""
 
     def waiting(self, shard: Shard) -> int:
         """Return the number of requests that wait for locks in the shard."""
@@ -167,6 +169,13 @@ class LockWaitQueue:
                 raise DeadlineExpired(self._timeout_message(replica, blocking))
             await self._until_release(replica, context)
         context.timeline.enter(REPLY)
+
+    async def wait_briefly(self, replica: Replica, key: bytes, context: RequestContext) -> None:
+        """Give the transaction that writes the key a moment to be applied. A timeout is not an error."""
+        now = self._loop.time()
+        until = now + min(EVENTUAL_WAIT_MAX, (context.deadline - now) / 2)
+        with suppress(DeadlineExpired, Overloaded):
+            await self.until_readable(replica, key, replica.applied, context.with_deadline(until))
 
     def blocks(self, replica: Replica, keys: bytes | Interval, index: Index) -> bool:
         """Return True if `until_readable` would wait."""

@@ -308,8 +308,8 @@ class Transactions(Section):
     """Transactions that span several shards."""
 
     push_after_ms: Milliseconds = 1000
-    """The time a shard that has prepared a transaction waits for the decision before it pushes the anchor
-    shard, which aborts the transaction if it is undecided.
+    """The time a shard that has prepared a transaction waits for the decision before it forces one. The
+    transaction then commits if all its shards have voted, and aborts otherwise.
 
     This bounds how long a dead coordinator's locks block others. A transaction that needs longer to acquire
     its locks and vote is aborted and retried.

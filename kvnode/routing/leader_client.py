@@ -82,6 +82,8 @@ class LeaderClient:
 
     def ask(self, shard: Shard, request: Any, until: Seconds) -> asyncio.Future[Any]:
         """Return a future for the outcome of `call`. Cancelling the future cancels the call."""
+        if shard >= self._map.shards:  # The number may come from a peer's response.
+            raise StaleShardMap(f"there is no shard {shard}; the cluster has {self._map.shards}", shard=shard)
         future: asyncio.Future[Any] = self.loop.create_future()
         call = self.call(shard, request, until, partial(_complete, future), CURRENT_SPAN.get())
         future.add_done_callback(lambda _: call.cancel())
@@ -93,6 +95,10 @@ class LeaderClient:
         if known:
             return known
         return self._rng.choice([name for name in self._map.replicas[shard] if name != tried] or [tried])
+
+    def has_leader(self, shard: Shard) -> bool:
+        """Return True if this node knows a leader of the shard."""
+        return bool(self._leader_of(shard))
 
     def on_failure(self, shard: Shard, error: Exception) -> None:
         """Update the hint for the shard's leader after a failed attempt."""
@@ -131,7 +137,12 @@ class LeaderCall:
         self._node: NodeName = ""
         self._failures = 0
         self._is_in_doubt = False
+        self._has_changed_node = False
         self._last_error = "the deadline expired before the first attempt"
+
+    def was_certain_on(self, node: NodeName) -> bool:
+        """Return True if no attempt went to any other node, and none has an unknown outcome."""
+        return not self._is_in_doubt and not self._has_changed_node and self._node in ("", node)
 
     def cancel(self) -> None:
         """Stop without an outcome. The request may still take effect."""
@@ -148,6 +159,11 @@ class LeaderCall:
         if callback is not None:
             callback(outcome)
 
+    def abandon(self, reason: str) -> None:
+        """End the call with `InDoubt`, because an attempt may be in progress."""
+        self._is_in_doubt = True
+        self.finish(InDoubt(reason))
+
     def attempt(self) -> None:
         """Send the request, or fail if its time has passed."""
         client = self._client
@@ -158,7 +174,10 @@ class LeaderCall:
                 self.finish, InDoubt(reason) if self._is_in_doubt else NotSent(reason)
             )
             return
-        self._node = client.target(self._shard, self._node)
+        node = client.target(self._shard, self._node)
+        if self._node and node != self._node:
+            self._has_changed_node = True
+        self._node = node
         deadline = min(self._until, now + ATTEMPT_TIMEOUT)
         self._is_sending = True
         self._step = client.send(self._node, self._request, deadline, self._span, self._on_outcome)

@@ -147,10 +147,14 @@ class Proposer:
         timeline.enter(WAL_QUEUE)
         index = replica.raft.log.last_index + 1
         replica.propose([(waiter, data)])
-        if command.resolve is None or replica.waiters.awaits_release:
-            self.driver.wake(replica.shard)
-        else:  # The transaction's client has its response, and no request here waits for its locks.
+        is_commit = (command.decide is not None and command.decide.commit) or (
+            command.resolve is not None and command.resolve.commit
+        )
+        if is_commit and not replica.waiters.awaits_release:
+            # The transaction's client has its response, and no request here waits for its locks.
             self.driver.wake_later(replica.shard)
+        else:
+            self.driver.wake(replica.shard)
         return index
 
     def accept_eventual(

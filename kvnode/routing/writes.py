@@ -208,6 +208,9 @@ class EventualWrite(Operation):
 
     The write is ordered after the session's earlier reads and writes, even if nodes with faster clocks served
     them.
+
+    A put or delete waits briefly for a transaction that writes its key. The client may already have that
+    transaction's response, and a write that is accepted before the transaction is applied is superseded.
     """
 
     def __init__(
@@ -218,6 +221,7 @@ class EventualWrite(Operation):
     ) -> None:
         super().__init__(services, context)
         self._request = request
+        self._has_waited = False
 
     def advance(self) -> None:
         """Accept the write on the local replica, or forward it."""
@@ -238,9 +242,15 @@ class EventualWrite(Operation):
         if isinstance(plan, Forward):
             self.forward(plan.to, method, request.encode(), is_write=True)
             return
+        replica = plan.replica
+        locks = self.services.locks
         if isinstance(request, IncrementRequest):
-            number_of(request.key, plan.replica.machine.version(request.key))  # This raises `NotANumber`.
-        self.accept_eventual(plan.replica, request.key, change, request.acks, request.session, ttl)
+            number_of(request.key, replica.machine.version(request.key))  # This raises `NotANumber`.
+        elif replica.machine.transactions.locks.writer(request.key) is not None and not self._has_waited:
+            self._has_waited = True
+            self.wait(partial(locks.wait_briefly, replica, request.key, self.context))
+            return
+        self.accept_eventual(replica, request.key, change, request.acks, request.session, ttl)
 
     def on_result(self, replica: Replica, result: Any) -> None:
         """Respond once the write is on as many replicas as the client has asked for."""

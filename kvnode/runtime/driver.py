@@ -36,7 +36,7 @@ from kvnode.types import Index, NodeName, Seconds, Shard, Term
 logger = structlog.get_logger(__name__)
 
 SPACE_RETRY_INTERVAL: Final[Seconds] = 0.25
-DEFERRED_WAKE_DELAY: Final[Seconds] = 0.002
+DEFERRED_WAKE_DELAY: Final[Seconds] = 0.001
 TIMER_RESOLUTION: Final[Seconds] = 0.001
 """The minimum delay when a timer is set again. uvloop fires shorter timers at once, which would spin."""
 

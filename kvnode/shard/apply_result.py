@@ -14,25 +14,15 @@ from kvnode.types import Origin, Value
 class Decision(Value):
     """The outcome of a transaction as recorded in the shard's log."""
 
-    __slots__ = ("executed", "forgotten", "outcome", "refused")
+    __slots__ = ("forgotten", "outcome")
 
-    def __init__(
-        self,
-        outcome: TxnOutcome,
-        executed: bytes | None = None,
-        refused: KvnodeError | None = None,
-        forgotten: bool = False,
-    ) -> None:
+    def __init__(self, outcome: TxnOutcome, forgotten: bool = False) -> None:
         self.outcome = outcome
-        self.executed = executed
-        """The earlier serialized `TxnResponse`, if the client's request had already been executed."""
-        self.refused = refused
-        """The error if the request id has expired, or belongs to a request that was not a transaction."""
         self.forgotten = forgotten
         """True if the transaction is so old that the shard no longer knows its outcome."""
 
     def _fields(self) -> tuple[object, ...]:
-        return self.outcome, self.executed, self.refused, self.forgotten
+        return self.outcome, self.forgotten
 
 
 class Expired(NamedTuple):

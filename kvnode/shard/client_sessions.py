@@ -53,7 +53,7 @@ class TxnResult(Value):
 
     def __init__(self, response: bytes) -> None:
         self.response = response
-        """The serialized `TxnResponse`."""
+        """The serialized `TxnResponse`, or b"" if a push committed the transaction and could not build it."""
 
     def _fields(self) -> tuple[object, ...]:
         return (self.response,)
@@ -130,6 +130,11 @@ class ClientSessions:
             clock=clock,
         )
 
+    def result_of(self, request: RequestId) -> Result | None:
+        """Return the request's result if the shard still has it. Change nothing."""
+        session = self._sessions.get(request.session)
+        return None if session is None else session.results.get(request.sequence)
+
     def is_new(self, request: RequestId) -> bool:
         """Return True if it is certain that no applied entry has executed the request. Change nothing."""
         session = self._sessions.get(request.session)
@@ -138,7 +143,10 @@ class ClientSessions:
         return request.sequence > session.forgotten and request.sequence not in session.results
 
     def record(self, request: RequestId, result: Result, index: Index) -> None:
-        """Remember the result of a request that entry `index` executed. The entry must have called `find`."""
+        """Remember the result of a request that entry `index` executed.
+
+        That entry must have called `find`, or else the anchor's vote for the transaction that it commits.
+        """
         session = self._sessions.get(request.session)
         if session is None:
             session = self._sessions[request.session] = _Session(after=self.horizon)
@@ -146,8 +154,10 @@ class ClientSessions:
         self._changed[request.session] = None
         session.active_at = max(session.active_at, max(self.time, request.started))
         session.active_index = index
+        # A client that reuses the id of a prepared transaction for another write has a result already.
+        replaced = session.results.get(request.sequence)
         session.results[request.sequence] = result
-        self._grow(session, _size(result))
+        self._grow(session, _size(result) - (0 if replaced is None else _size(replaced)))
         if request.acknowledged > session.forgotten:
             self._forget_up_to(session, request.acknowledged)
         while (

@@ -397,8 +397,7 @@ class StateMachine:
         if entry.index == 1 or command.begins_history:
             self.generation = command.hlc
             self.table.put(HISTORY, _U64.pack(self.generation))
-        # A decision checks its request id itself, because it must still abort a duplicate.
-        result = self._execute_once(entry.index, command, command.request if command.decide is None else None)
+        result = self._execute_once(entry.index, command, command.request)
         self.applied = entry.index
         self.applied_term = entry.term
         self._mix(entry.index.to_bytes(8, "big"))
@@ -437,9 +436,9 @@ class StateMachine:
         if command.transact is not None:
             return self._on_transact(index, now, command.transact.part or TransactionPart())
         if command.prepare is not None:
-            return self._on_prepare(index, command.prepare)
+            return self._on_prepare(index, now, command.prepare)
         if command.decide is not None:
-            return self._on_decide(index, now, command.decide, command.request)
+            return self._on_decide(index, now, command.decide)
         if command.resolve is not None:
             return self._on_resolve(index, now, command.resolve)
         if command.grant is not None:
@@ -593,87 +592,85 @@ class StateMachine:
             self._strong_write(revision, place, hlc, write.key, write.value, write.old, write.lifetime)
 
     def _on_prepare(
-        self, index: Index, prepare: PrepareCommand
-    ) -> Vote | AlreadyResolved | Locked | KvnodeError:
+        self, index: Index, now: Hlc, prepare: PrepareCommand
+    ) -> Vote | AlreadyResolved | Locked | TxnResult | KvnodeError:
         """Run phase one of two-phase commit: take the locks and vote yes, or reject the transaction.
 
-        While the locks are held, a repeated prepare returns the same vote.
+        While the locks are held, a repeated prepare returns the same vote. A `TxnResult` is the result of an
+        earlier transaction that has executed the client's request.
         """
         transactions = self.transactions
         txn = txn_of(prepare.transaction)
-        part = prepare.part or TransactionPart()
-        known = transactions.prepared.get(txn)
         end = transactions.outcome_of(txn)
         if end is not None:
             return AlreadyResolved(end, transactions.horizon)
-        if known is None:
-            self.sequences.allocate_all(part, index)
-        else:
-            part = known.part  # The stored part already has the full names of its sequential keys.
+        known = transactions.prepared.get(txn)
+        try:
+            if known is not None:
+                return self.vote_of(known)
+            executed = None if prepare.request is None else self._check_request(prepare.request, now)
+            return self._vote(index, txn, prepare) if executed is None else executed
+        except (InvalidRequest, NotANumber, LeaseEnded) as error:
+            return error
+
+    def _check_request(self, request: RequestId, now: Hlc) -> TxnResult | KvnodeError | None:
+        """Return None if the client's request is new. After the vote, it is too late to check this."""
+        known = self.clients.find(request, now)
+        if known is None or isinstance(known, (TxnResult, SessionExpired)):
+            return known
+        return InvalidRequest("request", "this id belongs to a request that was not a transaction")
+
+    def _vote(self, index: Index, txn: Txn, prepare: PrepareCommand) -> Vote | Locked | Overloaded:
+        transactions = self.transactions
+        part = prepare.part or TransactionPart()
+        self.sequences.allocate_all(part, index)
         wanted = locks_of(part)
-        locked = self._locked(wanted) if known is None else None
+        locked = self._locked(wanted)
         if locked is not None:
             return locked
-        if known is None and transactions.is_full:
+        # Two attempts of a request need not conflict on a lock, for example if they put sequential keys.
+        earlier = None if prepare.request is None else transactions.prepared_for(prepare.request)
+        if earlier is not None:
+            return Overloaded(f"transaction {earlier} is still executing the same request; try again")
+        if transactions.is_full:
             return Overloaded(
                 f"the shard already has {len(transactions.prepared)} prepared transactions; try again"
             )
-        if known is None and self.expiry.has_candidates and any(map(wanted.cover, self.expiry.overdue())):
+        if self.expiry.has_candidates and any(map(wanted.cover, self.expiry.overdue())):
             # Otherwise back-to-back transactions could keep an expired key locked, and so alive,
             # indefinitely.
             return Overloaded("a key of the transaction has expired and is about to be deleted; try again")
-        if known is not None:
-            index = known.index
         reads = ReadSet(self)
-        try:
-            matched = reads.matches(part.compare, part.then) if known is None else known.matched
-            then = reads.results(part.then, index) if matched else []
-            vote = Vote(index, matched, then, reads.results(part.otherwise, index))
-            if known is None:
-                check_puts(part.then if matched else [], self)
-                check_puts(part.otherwise, self)
-        except (InvalidRequest, NotANumber, LeaseEnded) as error:
-            return error
-        if known is None:
-            prepared = Prepared(prepare, index, matched)
-            if reads.versions_size_bytes <= _KEPT_VALUES_SIZE_BYTES_MAX:
-                prepared.versions = reads.versions
-            transactions.on_prepare(txn, prepared, wanted)
-            self._mix(txn.id)
+        prepared = Prepared(prepare, index, reads.matches(part.compare, part.then))
+        vote = _evaluate(prepared, reads)
+        check_puts(part.then if prepared.matched else [], self)
+        check_puts(part.otherwise, self)
+        if reads.versions_size_bytes <= _KEPT_VALUES_SIZE_BYTES_MAX:
+            prepared.versions = reads.versions
+        transactions.on_prepare(txn, prepared, wanted)
+        self._mix(txn.id)
         return vote
 
-    def _on_decide(
-        self, index: Index, now: Hlc, decide: DecideCommand, request: RequestId | None
-    ) -> Decision:
-        """Record the anchor's decision unless there already is one.
+    def vote_of(self, prepared: Prepared) -> Vote:
+        """Repeat the vote of a prepared transaction. Raise `InvalidRequest` if its results are too large."""
+        return _evaluate(prepared, ReadSet(self))
 
-        This executes the client's request at most once.
-        """
+    def _on_decide(self, index: Index, now: Hlc, decide: DecideCommand) -> Decision:
+        """Record the anchor's decision unless there already is one. A commit records the client's request."""
         self._forget(decide.forget)
         txn = txn_of(decide.transaction)
         if self.transactions.is_forgotten(txn):
             return Decision(TxnOutcome(committed=False), forgotten=True)
-        known: object = None
-        if request is not None and decide.commit and self.transactions.outcome_of(txn) is None:
-            known = self.clients.find(request, now)
-            if known is not None:
-                decide.commit = False
         end, prepared = self.transactions.on_decide(txn, decide, now)
-        if end.committed and prepared is not None and request is not None:
-            self._record(index, request, TxnResult(decide.response))
+        if end.committed and prepared is not None and prepared.command.request is not None:
+            self._record(index, prepared.command.request, TxnResult(decide.response))
         self._end(index, now, txn, end, prepared)
-        if known is None:
-            return Decision(end)
-        if isinstance(known, TxnResult):
-            return Decision(end, executed=known.response)
-        if isinstance(known, SessionExpired):
-            return Decision(end, refused=known)
-        return Decision(
-            end, refused=InvalidRequest("request", "this id belongs to a request that was not a transaction")
-        )
+        return Decision(end)
 
-    def _on_resolve(self, index: Index, now: Hlc, resolve: ResolveCommand) -> Decision:
+    def _on_resolve(self, index: Index, now: Hlc, resolve: ResolveCommand) -> Decision | None:
         txn = txn_of(resolve.transaction)
+        if resolve.unless_voted and txn in self.transactions.prepared:
+            return None
         end, prepared = self.transactions.on_resolve(txn, resolve)
         self._end(index, now, txn, end, prepared)
         return Decision(end)
@@ -787,6 +784,12 @@ class StateMachine:
             self.recent_eventual.append((origin, sequence, index, key))
             if len(self.recent_eventual) > limits.SEQUENCED_WRITES_PER_SHARD_MAX:
                 self.recent_eventual.popleft()
+
+
+def _evaluate(prepared: Prepared, reads: ReadSet) -> Vote:
+    part = prepared.part
+    then = reads.results(part.then, prepared.index) if prepared.matched else []
+    return Vote(prepared.index, prepared.matched, then, reads.results(part.otherwise, prepared.index))
 
 
 def _after(prefix: bytes) -> bytes:

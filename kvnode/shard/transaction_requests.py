@@ -23,7 +23,6 @@ from kvnode.codec.messages import (
     ResolveResponse,
     TransactionStatusRequest,
     TransactionStatusResponse,
-    TxnResponse,
 )
 from kvnode.errors import InvalidRequest, Overloaded
 from kvnode.invariant import invariant
@@ -31,6 +30,7 @@ from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.messages import ABORTED, COMMITTED, FAILED, PREPARED, STATES, txn_of
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.shard.apply_result import Decision
+from kvnode.shard.client_sessions import TxnResult
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.transaction_table import AlreadyResolved, Locked, Vote
 
@@ -53,6 +53,8 @@ def prepare(request: PrepareRequest, machine: StateMachine) -> Steps[PrepareResp
         anchor=request.anchor,
         participants=request.participants,
         part=request.part,
+        request=request.request,
+        layout=request.layout,
     )
     while result is None or isinstance(result, Locked):
         yield machine.locks_for(request.part)
@@ -71,7 +73,14 @@ def prepare(request: PrepareRequest, machine: StateMachine) -> Steps[PrepareResp
         return PrepareResponse(
             state=state, why=f"shard {request.shard}: the transaction was aborted", horizon=result.horizon
         )
-    vote = _expect(result, Vote)
+    if isinstance(result, TxnResult):
+        return PrepareResponse(
+            state=ABORTED, why="the request was already executed", executed=result.response
+        )
+    return _yes(_expect(result, Vote))
+
+
+def _yes(vote: Vote) -> PrepareResponse:
     return PrepareResponse(
         state=PREPARED, index=vote.index, matched=vote.matched, then=vote.then, otherwise=vote.otherwise
     )
@@ -85,41 +94,45 @@ def decide(request: DecideRequest, machine: StateMachine) -> Steps[DecideRespons
     txn = txn_of(request.transaction)
     transactions = machine.transactions
     ended = transactions.ended.get(txn) or transactions.unresolved_commits.get(txn)
-    client = request.request
     command = DecideCommand(
         transaction=request.transaction,
         commit=request.commit,
         succeeded=request.succeeded,
-        response=request.response.encode() if client and request.response else b"",
+        response=request.response,
     )
-    decision = (
-        Decision(ended) if ended else _expect((yield Command(decide=command, request=client)), Decision)
-    )
-    end = decision.outcome
-    refused = decision.refused
-    if isinstance(refused, InvalidRequest):
-        raise refused
+    decision = Decision(ended) if ended else _expect((yield Command(decide=command)), Decision)
     if decision.forgotten:
-        return DecideResponse(state=FAILED if request.commit else ABORTED)
+        return DecideResponse(state=FAILED)
+    end = decision.outcome
     response = DecideResponse(
         state=COMMITTED if end.committed else ABORTED, succeeded=end.succeeded, committed_at=end.committed_at
     )
-    if decision.executed is not None:
-        response.executed = TxnResponse.decode(decision.executed)
-    if refused is not None:
-        response.expired_clock = int(refused.metadata["clock"])
+    if request.request is not None:
+        stored = machine.clients.result_of(request.request)
+        if isinstance(stored, TxnResult):
+            response.executed = stored.response
     return response
 
 
 def status(request: TransactionStatusRequest, machine: StateMachine) -> Steps[TransactionStatusResponse]:
-    """Return the transaction's state at the anchor. With `push`, abort it first if it is undecided."""
+    """Return the transaction's state in this shard. With `push`, abort it first unless it has a vote."""
     txn = txn_of(request.transaction)
-    end = machine.transactions.outcome_of(txn)
-    if request.push and end is None:
-        abort = DecideCommand(transaction=request.transaction, commit=False)
-        end = _expect((yield Command(decide=abort)), Decision).outcome
-    if end is None:
-        return TransactionStatusResponse(state=STATES[machine.transactions.state_of(txn)])
+    if request.push and machine.transactions.state_of(txn) is State.INIT:
+        yield Command(resolve=ResolveCommand(transaction=request.transaction, unless_voted=True))
+    transactions = machine.transactions
+    prepared = transactions.prepared.get(txn)
+    if prepared is not None:
+        try:
+            vote = machine.vote_of(prepared)
+        except InvalidRequest:  # A range has grown, because the tombstones that limited it were collected.
+            vote = Vote(prepared.index, prepared.matched, [], [])
+        command = prepared.command
+        return TransactionStatusResponse(
+            state=PREPARED, vote=_yes(vote), participants=command.participants, layout=command.layout
+        )
+    end = transactions.outcome_of(txn)
+    if end is None or transactions.is_forgotten(txn):
+        return TransactionStatusResponse(state=STATES[State.INIT] if end is None else FAILED)
     return TransactionStatusResponse(
         state=COMMITTED if end.committed else ABORTED, succeeded=end.succeeded, committed_at=end.committed_at
     )

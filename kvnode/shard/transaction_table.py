@@ -6,6 +6,8 @@ Only log entries change this state, and it reads no clock. The allowed transitio
 Invariant 10:
 
 - The first decision in the anchor's log wins.
+- A shard that has refused its vote to a push never votes for that transaction.
+- At most one prepared transaction has a given request id, because each could commit without a further check.
 - A lock is held exactly from the entry that votes to the entry that resolves the transaction.
 - A late request for a resolved transaction finds its outcome, or is at or below the horizon and is rejected.
 - A decision to commit is kept until every participant has applied it.
@@ -23,6 +25,7 @@ from kvnode.codec.messages import (
     EndedTransaction,
     PrepareCommand,
     PreparedTransaction,
+    RequestId,
     ResolveCommand,
     TransactionPart,
 )
@@ -128,6 +131,7 @@ class TransactionTable:
         """
         self.locks = LockTable()
         self.size_bytes = 0
+        self._requests: dict[tuple[bytes, int], Txn] = {}
         self._changed_prepared: dict[Txn, None] = {}
         self._changed_ends: dict[int, Txn | None] = {}
 
@@ -162,6 +166,10 @@ class TransactionTable:
             return State.INIT
         return State.COMMITTED if outcome.committed else State.ABORTED
 
+    def prepared_for(self, request: RequestId) -> Txn | None:
+        """Return the prepared transaction that has the client's request id, if there is one."""
+        return self._requests.get((request.session, request.sequence))
+
     @property
     def is_full(self) -> bool:
         """True if no further transaction can be prepared."""
@@ -183,6 +191,9 @@ class TransactionTable:
         self.prepared[txn] = prepared
         self.size_bytes += prepared.size_bytes
         self.locks.take(txn, locks)
+        request = prepared.command.request
+        if request is not None:
+            self._requests[request.session, request.sequence] = txn
 
     def on_decide(self, txn: Txn, command: DecideCommand, now: Hlc) -> tuple[TxnOutcome, Prepared | None]:
         """Record the anchor's decision unless there already is one.
@@ -231,6 +242,9 @@ class TransactionTable:
         if prepared is not None:
             self.size_bytes -= prepared.size_bytes
             self.locks.release(txn)
+            request = prepared.command.request
+            if request is not None:
+                del self._requests[request.session, request.sequence]
             if txn in self._changed_prepared:
                 del self._changed_prepared[txn]  # The row was never stored.
             else:

@@ -2,7 +2,8 @@
 
 The pure state machine in `protocol/two_phase_commit/attempt` chooses the requests, and this module sends them
 and passes the responses back. Each attempt is a separate transaction that keeps the priority of the first.
-The second phase runs in the background after the client has its response.
+The client gets its response when all shards have voted. The decision and the second phase run in the
+background.
 
 The outcome is decided in the anchor shard's log, so a coordinator keeps no durable state. If it dies,
 `pushes` resolves its transactions.
@@ -20,17 +21,20 @@ from kvnode import limits
 from kvnode.codec.messages import (
     CollectRequest,
     CollectResponse,
+    DecideRequest,
     ForgetCommand,
     RequestId,
     TxnRequest,
     TxnResponse,
 )
-from kvnode.errors import Conflict, DeadlineExpired, KvnodeError, Overloaded, Unavailable
+from kvnode.concurrency.lock_wait_queue import LockWaitQueue
+from kvnode.errors import Conflict, DeadlineExpired, KvnodeError, OutcomeUnknown, Overloaded, Unavailable
 from kvnode.observability.span_context import SpanContext, child_of
 from kvnode.observability.stages import BACKOFF, DECIDE, PREPARE, REPLY, SHARD_READS, Timeline
 from kvnode.protocol.two_phase_commit.attempt import Aborted, Attempt, Outcome
-from kvnode.protocol.two_phase_commit.messages import InDoubt, NotSent, ShardRequest
+from kvnode.protocol.two_phase_commit.messages import NotSent, ShardRequest
 from kvnode.protocol.two_phase_commit.participant import State
+from kvnode.protocol.two_phase_commit.results import merge_results
 from kvnode.routing.leader_client import LeaderCall, LeaderClient
 from kvnode.routing.operation import Operation, Services
 from kvnode.runtime.driver import Driver
@@ -38,19 +42,25 @@ from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.evaluate import can_never_match
 from kvnode.shard.replica import Replica
 from kvnode.transactions.decisions import Decisions
-from kvnode.transactions.split import ShardedTxn, attempt_of, merge_results
-from kvnode.types import STRONG, Hlc, Seconds, Shard, Txn
+from kvnode.transactions.split import ShardedTxn
+from kvnode.types import STRONG, Hlc, NodeName, Seconds, Shard, Txn
 
 COLLECTIONS_MAX = 4
 """The number of times that a read-only transaction reads all shards without locks before it takes locks."""
 RESOLVE_WITHIN: Final[Seconds] = 5.0
-"""The timeout for sending the outcome to a participant. After it, `Pushes` takes over."""
+"""The timeout for logging the decision or sending it to a participant. After it, `Pushes` takes over."""
 TOMBSTONE_WITHIN: Final[Seconds] = 0.5
 """The same limit for shards that have not voted, and so probably hold no locks."""
 SPARE_HOLD_TIMES = 2
 """The time that a transaction must have left to start preparing, as a multiple of the mean hold time.
 
 With less time, it would probably abort after it has taken its locks.
+"""
+ABORT_RESERVE_FRACTION: Final = 0.1
+ABORT_RESERVE_MAX: Final[Seconds] = 0.1
+"""An attempt stops waiting for votes this long before the deadline, so that the anchor can log the abort.
+
+The reserve is a fraction of the remaining time, up to the maximum, and at least the mean hold time.
 """
 BACKOFF_MIN: Seconds = 0.005
 BACKOFF_MAX: Seconds = 0.2
@@ -61,14 +71,18 @@ class Coordinators:
 
     def __init__(
         self,
+        me: NodeName,
         driver: Driver,
         leaders: LeaderClient,
         decisions: Decisions,
+        locks: LockWaitQueue,
         clock: Callable[[], Hlc],
         vote_within: Seconds,
         rng: random.Random,
     ) -> None:
+        self.me = me
         self.driver = driver
+        self.locks = locks
         self.leaders = leaders
         self.decisions = decisions
         self.clock = clock
@@ -89,8 +103,8 @@ class Coordinators:
     def stop(self) -> None:
         """Fail the requests in flight, and send no more."""
         self.is_stopped = True
-        for request in list(self.requests):
-            request.call.finish(InDoubt("the node is stopping"))
+        while self.requests:
+            next(iter(self.requests)).call.abandon("the node is stopping")
 
 
 class _Request:
@@ -125,7 +139,9 @@ class _Request:
 
     def _on_answer(self, answer: Any) -> None:
         self.cancel()
-        self._runner.owner.driver.run(self._runner.on_answer, self.ask, answer)
+        owner = self._runner.owner
+        # The network may duplicate a request to another node (invariant 9).
+        owner.driver.run(self._runner.on_answer, self.ask, answer, self.call.was_certain_on(owner.me))
 
 
 class _AttemptRunner:
@@ -144,6 +160,8 @@ class _AttemptRunner:
         self._deadline = context.deadline
         self._on_outcome: Callable[[Outcome], None] | None = on_outcome
         self._prepares: list[_Request] = []
+        self._began = owner.driver.time()
+        self._timer: asyncio.TimerHandle | None = None
 
     def start(self, votes_until: Seconds) -> None:
         """Ask all shards for their votes."""
@@ -151,51 +169,72 @@ class _AttemptRunner:
         self._prepares = [_Request(self, ask, votes_until, "prepare", span) for ask in self._attempt.begin()]
 
     def cancel(self) -> None:
-        """Abort the attempt, unless its decision is already being committed. No outcome is reported."""
+        """Abort the attempt if it is still collecting votes. No outcome is reported."""
         self._on_outcome = None
+        self._stop_timer()
         if self._attempt.machine.state is State.PREPARING:
-            self._end_votes()
-            self._resolve(self._attempt.abort("its coordinator was cancelled"))
+            self._continue(self._attempt.abort("its coordinator was cancelled"))
 
-    def on_answer(self, ask: ShardRequest, answer: Any) -> None:
+    def on_answer(self, ask: ShardRequest, answer: Any, is_only_copy: bool) -> None:
         """Handle a shard's response, or the error with which the request failed."""
         if isinstance(answer, BaseException) and not isinstance(answer, (KvnodeError, NotSent)):
             raise answer
         attempt = self._attempt
-        before = attempt.machine.state
-        requests = attempt.on_answer(ask, answer)
-        if attempt.machine.state is State.PREPARING:
-            return
-        if before is State.PREPARING:
-            self._end_votes()
-        elif before is State.PREPARED:
+        requests = attempt.on_answer(ask, answer, is_only_copy)
+        if isinstance(ask.request, DecideRequest):
             self.owner.decisions.end(attempt.machine.txn)
-        if attempt.outcome is None:
-            self.owner.decisions.begin(attempt.machine.txn)
-            _Request(self, requests[0], self._deadline, "decide", self.timeline.enter_with_span(DECIDE))
-            return
-        self._resolve(requests)
-        on_outcome = self._on_outcome
-        if on_outcome is not None:
-            self._on_outcome = None
-            self.timeline.enter(REPLY)
-            on_outcome(attempt.outcome)
+            if not isinstance(answer, BaseException):
+                self.owner.locks.on_decided(self.owner.driver.time() - self._began)
+        if attempt.machine.state is not State.PREPARING:
+            self._continue(requests)
 
-    def _end_votes(self) -> None:
+    def _continue(self, requests: tuple[ShardRequest, ...]) -> None:
+        """Send the requests that follow the votes, and report the outcome as soon as it is known."""
         prepares = self._prepares
         self._prepares = []
         for prepare in prepares:
             prepare.cancel()
-
-    def _resolve(self, requests: tuple[ShardRequest, ...]) -> None:
-        """Run the second phase in the background."""
         owner = self.owner
+        outcome = self._attempt.outcome
         for ask in requests:
             if isinstance(ask.request, ForgetCommand):
                 owner.decisions.forget(ask.shard, ask.request.transactions)
             elif not owner.is_stopped:
-                within = RESOLVE_WITHIN if self._attempt.machine.has_voted(ask.shard) else TOMBSTONE_WITHIN
-                _Request(self, ask, owner.driver.time() + within, "", self.timeline.sampled_span)
+                self._send(ask, outcome is None and self._on_outcome is not None)
+        if outcome is not None:
+            self._report(outcome)
+        elif owner.is_stopped:
+            self._report(self._attempt.outcome_unknown("the node is stopping"))
+
+    def _send(self, ask: ShardRequest, is_awaited: bool) -> None:
+        owner = self.owner
+        machine = self._attempt.machine
+        is_decision = isinstance(ask.request, DecideRequest)
+        if is_decision:
+            owner.decisions.begin(machine.txn)
+        may_hold_locks = machine.awaits_decision or machine.has_voted(ask.shard)
+        until = owner.driver.time() + (RESOLVE_WITHIN if may_hold_locks else TOMBSTONE_WITHIN)
+        if is_awaited:  # The request is an abort, which must go on after the client's deadline.
+            self._timer = owner.driver.loop.call_at(self._deadline, self._on_deadline)
+            _Request(self, ask, max(until, self._deadline), "decide", self.timeline.enter_with_span(DECIDE))
+        else:
+            _Request(self, ask, until, "", self.timeline.sampled_span)
+
+    def _on_deadline(self) -> None:
+        self._report(self._attempt.outcome_unknown("the deadline expired"))
+
+    def _report(self, outcome: Outcome) -> None:
+        on_outcome = self._on_outcome
+        if on_outcome is not None:
+            self._on_outcome = None
+            self._stop_timer()
+            self.timeline.enter(REPLY)
+            on_outcome(outcome)
+
+    def _stop_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
 
 
 class Coordinate(Operation):
@@ -231,7 +270,6 @@ class Coordinate(Operation):
         self._aborts = 0
         self._claim: tuple[Replica, Txn] | None = None
         self._runner: _AttemptRunner | None = None
-        self._locked_at: Seconds = 0.0
 
     def advance(self) -> None:
         """Begin an attempt by waiting for the anchor's locks.
@@ -239,9 +277,9 @@ class Coordinate(Operation):
         Waiting before anything is locked elsewhere serializes transactions that conflict on the anchor. One
         whose comparison can no longer succeed then fails without a prepare on any shard.
         """
-        self._start = max(self._start, self._owner.start_above)
-        txn = Txn(self._start, self._owner.rng.getrandbits(128).to_bytes(16, "little"))
         replica: Replica = self.services.local.replica(self._parts.anchor)
+        self._start = max(self._start, self._owner.start_above, replica.machine.transactions.horizon + 1)
+        txn = Txn(self._start, self._owner.rng.getrandbits(128).to_bytes(16, "little"))
         locks = self.services.locks
         wanted = replica.machine.locks_for(self._parts.parts[self._parts.anchor])
         self._claim = (replica, txn)
@@ -267,19 +305,21 @@ class Coordinate(Operation):
             self.finish(TxnResponse(served=[self.services.responses.served(replica, STRONG, b"")]))
             return
         now = self.services.driver.time()
-        self._locked_at = now
-        attempt = attempt_of(request, self._parts, txn)
-        self._runner = _AttemptRunner(
-            self._owner, attempt, self.context, partial(self.resume, self._on_outcome)
-        )
-        # Reserve time for the decision. Otherwise a busy node would report a definite failure too late.
-        self._runner.start(
-            min(self.deadline - self.services.locks.mean_hold_time, now + self._owner.vote_within)
-        )
+        parts = self._parts
+        attempt = Attempt(txn, parts.anchor, parts.parts, parts.layout, request.request, request.turn)
+        self._runner = _AttemptRunner(self._owner, attempt, self.context, self._on_attempt_ended)
+        reserve = min(ABORT_RESERVE_MAX, ABORT_RESERVE_FRACTION * (self.deadline - now))
+        reserve = max(reserve, self.services.locks.mean_hold_time)
+        self._runner.start(min(self.deadline - reserve, now + self._owner.vote_within))
+
+    def _on_attempt_ended(self, outcome: Outcome) -> None:
+        if self._parts.reads_only and isinstance(outcome, OutcomeUnknown):
+            outcome = Aborted("its anchor did not confirm the outcome")  # A commit would change nothing.
+        self.resume(self._on_outcome, outcome)
 
     def _on_outcome(self, outcome: Outcome) -> None:
         now = self.services.driver.time()
-        self._end_attempt(has_outcome=True)
+        self._end_attempt()
         if not isinstance(outcome, Aborted):
             self.finish(outcome)
             return
@@ -294,22 +334,20 @@ class Coordinate(Operation):
         self.context.timeline.enter(BACKOFF)
         self.wait(partial(asyncio.sleep, backoff))
 
-    def _end_attempt(self, has_outcome: bool) -> None:
+    def _end_attempt(self) -> None:
         runner = self._runner
         claim = self._claim
         self._runner = None
         self._claim = None
         if runner is not None:
             runner.cancel()
-            if has_outcome:
-                self.services.locks.on_decided(self.services.driver.time() - self._locked_at)
         if claim is not None:
             self.services.locks.claims.release(claim[0], claim[1])
 
     def on_end(self, error: BaseException | None) -> None:
         """Abort an attempt that is still collecting votes, and release the anchor's locks."""
         self._owner.running -= 1
-        self._end_attempt(has_outcome=isinstance(error, KvnodeError))
+        self._end_attempt()
 
 
 class CollectReads(Operation):
@@ -324,12 +362,10 @@ class CollectReads(Operation):
         services: Services,
         context: RequestContext,
         leaders: LeaderClient,
-        request: TxnRequest,
         parts: ShardedTxn,
     ) -> None:
         super().__init__(services, context)
         self._leaders = leaders
-        self._request = request
         self._parts = parts
         self._rounds = 0
         self._calls: list[LeaderCall] = []
@@ -368,12 +404,9 @@ class CollectReads(Operation):
             return
         before = self._before
         if before and all(found[other].fingerprint == before[other].fingerprint for other in found):
-            replies = [found[other] for other in self._parts.parts]
-            response = merge_results(
-                self._request, self._parts, all(reply.matched for reply in replies), found
+            self.finish(
+                merge_results(self._parts.layout, {other: found[other] for other in self._parts.parts})
             )
-            response.served = [reply.served for reply in replies if reply.served is not None]
-            self.finish(response)
         elif self._rounds < COLLECTIONS_MAX:
             self.advance()
         else:

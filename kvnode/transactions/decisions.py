@@ -28,7 +28,7 @@ class Decisions:
         self.is_stopped = False
 
     def begin(self, txn: Txn) -> None:
-        """Record that a transaction has all votes, and that this node is committing its decision."""
+        """Record that this node has asked the anchor to log the decision of a transaction."""
         self._committing[txn] = None
 
     def end(self, txn: Txn) -> None:

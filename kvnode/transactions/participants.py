@@ -173,7 +173,7 @@ class _Step(_ShardRequest):
         if isinstance(request, TransactionStatusRequest) and request.push:
             ended = self.owner.decisions.until_ended(self._txn)
             if ended is not None:
-                # The transaction is about to finish, so wait for it instead of aborting it.
+                # The transaction is about to be decided, so waiting is cheaper than collecting its votes.
                 patience = (self.deadline - self.services.driver.time()) / 2
                 self.wait(partial(asyncio.wait, (ended,), timeout=patience), self._begin)
                 return
@@ -194,10 +194,7 @@ class _Step(_ShardRequest):
 
     def _begin(self, _: object) -> None:
         request = self._request
-        if isinstance(request, (PrepareRequest, ResolveRequest)):
-            replica = self.leader_replica(request.shard)
-        else:
-            replica = self.leader_replica(request.anchor)
+        replica = self.leader_replica(request.anchor if isinstance(request, DecideRequest) else request.shard)
         self._leader = replica
         self._steps = STEPS[type(request)](request, replica.machine)
         self.on_result(replica, None)
@@ -231,10 +228,9 @@ class _Step(_ShardRequest):
             self.wait(until_free, partial(self.on_result, replica))
 
     def _respond(self, replica: Replica, response: Any) -> None:
-        if isinstance(response, DecideResponse):
-            response.served = self.services.responses.served(replica, STRONG, b"")
-        elif isinstance(response, PrepareResponse) and response.state == PREPARED:
-            response.served = self.services.responses.served(replica, STRONG, b"", response.index)
+        vote = response.vote if isinstance(response, TransactionStatusResponse) else response
+        if isinstance(vote, PrepareResponse) and vote.state == PREPARED:
+            vote.served = self.services.responses.served(replica, STRONG, b"", vote.index)
         self.finish(response)
 
     def on_end(self, error: BaseException | None) -> None:

@@ -1,8 +1,9 @@
 """Resolves transactions whose coordinator has died or stalled, by pushing them.
 
 If a transaction stays prepared for longer than the push timeout, the shard's leader asks the anchor for the
-decision. The anchor logs an abort if it has no decision yet. The anchor's leader also resends each commit
-that is not known to be applied by all participants. See docs/protocols/two_phase_commit.md.
+decision. If there is none, it collects the votes and makes the anchor decide. The anchor's leader also
+resends each commit that is not known to be applied by all participants. See
+docs/protocols/two_phase_commit.md.
 
 Timeouts only determine when to ask. They never decide an outcome.
 """
@@ -11,16 +12,17 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Coroutine, Mapping
+from collections.abc import Coroutine, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
 import structlog
 
-from kvnode.codec.messages import ForgetCommand
+from kvnode.codec.messages import DecideResponse, ForgetCommand
 from kvnode.errors import KvnodeError, Unavailable
 from kvnode.protocol.two_phase_commit.messages import NotSent
-from kvnode.protocol.two_phase_commit.push import Steps, push, resend_commit
+from kvnode.protocol.two_phase_commit.push import Result, Steps, force_decision, push, resend_commit
 from kvnode.routing.leader_client import LeaderClient
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.tasks import BackgroundTasks
@@ -35,7 +37,8 @@ REQUEST_TIMEOUT: Seconds = 5.0
 IN_FLIGHT_PER_ANCHOR_MAX = 16
 """The limit on concurrent pushes for one anchor, and separately on its concurrent commit resends.
 
-The limit is per anchor, so that a shard without a leader does not block unrelated transactions.
+A push that needs a shard without a leader counts for that shard instead, so that it does not block unrelated
+transactions.
 """
 BACKOFF_MIN: Seconds = 0.1
 BACKOFF_MAX: Seconds = 1.0
@@ -103,8 +106,10 @@ class Pushes:
         end = transactions.unresolved_commits.get(txn)
         coroutine: Coroutine[Any, Any, Any]
         if prepared is not None:
-            group = ("push", prepared.command.anchor)
-            coroutine = self._resolve(txn, prepared.command.anchor, (shard,))
+            anchor = prepared.command.anchor
+            needed = (anchor, *prepared.command.participants)
+            group = ("push", next((one for one in needed if not self.leaders.has_leader(one)), anchor))
+            coroutine = self._resolve(txn, anchor, (shard,))
         elif end is not None:
             group = ("spread", shard)
             coroutine = self._resend_commit(shard, txn, end)
@@ -147,13 +152,13 @@ class Pushes:
                 shards.update(dict.fromkeys(transactions.prepared[txn].command.participants))
             elif txn in transactions.unresolved_commits:
                 shards.update(dict.fromkeys(transactions.unresolved_commits[txn].unresolved))
-        try:
+        with _as_unavailable(txn, anchor):
             return await self._resolve(txn, anchor, tuple(shards))
-        except NotSent as error:
-            raise Unavailable(
-                f"cannot resolve transaction {txn}, whose anchor is shard {anchor}: {error.reason}",
-                shard=anchor,
-            ) from error
+
+    async def decision_of(self, txn: Txn, anchor: Shard) -> DecideResponse:
+        """Return the transaction's decision, and force one if necessary. It fails like `resolve`."""
+        with _as_unavailable(txn, anchor):
+            return await self._drive(force_decision(txn, anchor))
 
     async def _resolve(self, txn: Txn, anchor: Shard, shards: tuple[Shard, ...]) -> bool:
         committed = await self._drive(push(txn, anchor, shards))
@@ -175,13 +180,14 @@ class Pushes:
             participants=list(end.unresolved),
         )
 
-    async def _drive(self, steps: Steps) -> bool:
+    async def _drive(self, steps: Steps[Result]) -> Result:
         response: Any = None
         while True:
             try:
                 step = steps.send(response)
             except StopIteration as end:
-                return bool(end.value)
+                result: Result = end.value
+                return result
             until = self._loop.time() + REQUEST_TIMEOUT
             if isinstance(step, list):
                 # Send to all participants, even if one of them is unreachable.
@@ -189,9 +195,19 @@ class Pushes:
                     *(self.leaders.ask(ask.shard, ask.request, until) for ask in step), return_exceptions=True
                 )
                 for error in response:
-                    if isinstance(error, BaseException):
+                    if isinstance(error, BaseException) and not isinstance(error, KvnodeError | NotSent):
                         raise error
             elif isinstance(step.request, ForgetCommand):
                 self.decisions.forget(step.shard, step.request.transactions)
             else:
                 response = await self.leaders.ask(step.shard, step.request, until)
+
+
+@contextmanager
+def _as_unavailable(txn: Txn, anchor: Shard) -> Iterator[None]:
+    try:
+        yield
+    except NotSent as error:
+        raise Unavailable(
+            f"cannot resolve transaction {txn}, whose anchor is shard {anchor}: {error.reason}", shard=anchor
+        ) from error

@@ -57,9 +57,7 @@ class Transaction(Operation):
                 _ReadOneShard(services, context, request, anchor, parts.parts[anchor]), self._on_response
             )
         elif self._is_lock_free:
-            self.run(
-                CollectReads(services, context, self._coordinators.leaders, request, parts), self._on_response
-            )
+            self.run(CollectReads(services, context, self._coordinators.leaders, parts), self._on_response)
         else:
             self._coordinate()
 

@@ -37,7 +37,9 @@ class TwoPhaseCommit(Subsystem):
         leaders = LeaderClient(
             services.shard_map, services.router.leader_of, self.participants.send, driver.loop, rng
         )
-        self.coordinators = Coordinators(driver, leaders, decisions, clock, push_after, rng)
+        self.coordinators = Coordinators(
+            me, driver, leaders, decisions, services.locks, clock, push_after, rng
+        )
         self.pushes = Pushes(driver, services.local.replicas, leaders, decisions, push_after)
 
     def tick(self) -> None:

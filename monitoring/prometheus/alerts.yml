@@ -252,7 +252,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: a transaction has held locks for {{ $value | humanizeDuration }}"
           description: >-
-            The transaction's anchor shard is probably unreachable, so check that it has a leader. Run `kvctl
+            One of the transaction's shards is probably unreachable, so check that each has a leader. Run `kvctl
             txn list` to find the transaction and `kvctl txn resolve` to apply the anchor's decision.
           runbook: docs/operations.md#a-transaction-is-stuck
 

@@ -129,8 +129,6 @@ def comparable(result: object) -> object:
         return type(result), result.message, result.metadata
     if isinstance(result, Locked):
         return sorted(result.holders)
-    if isinstance(result, Decision):
-        return result.outcome, result.executed, result.forgotten, comparable(result.refused)
     return result
 
 
@@ -248,7 +246,12 @@ class PureShards:
         result = None
         seen: Any = shard.machine  # The compiled handlers accept only a real state machine.
         if not self.sees_earlier_entries():
-            seen = SimpleNamespace(transactions=TransactionTable(), locks_for=locks_of)
+            seen = SimpleNamespace(
+                transactions=TransactionTable(),
+                locks_for=locks_of,
+                vote_of=shard.machine.vote_of,
+                clients=shard.machine.clients,
+            )
         steps = STEPS[type(request)](request, seen)
         answer: Any
         try:

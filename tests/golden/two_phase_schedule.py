@@ -11,6 +11,7 @@ The harness checks these invariants (docs/guarantees.md):
 - A transaction has the same outcome on every shard.
 - Each request executes at most once, and its client receives that result or none.
 - An attempt that is reported as aborted or rejected never commits.
+- An attempt that is reported as committed commits, with the branch that was reported.
 - A transaction that reads all accounts sees the full total.
 - A restarted shard has the same state as its twin (see `pure_shards.py`).
 
@@ -77,7 +78,10 @@ class Schedule(PureShards):
         self._sequenced = dict.fromkeys(range(len(self.shards)), 0)
         # Observations for the invariant checks.
         self.ends: dict[Txn, bool] = {}
+        self.branches: dict[Txn, bool] = {}
         self.executed: dict[bytes, Txn] = {}
+        """The transaction that executed each request, according to a log or to a response."""
+        self.reported_committed: dict[Txn, bool] = {}
         self.reported_aborted: list[PureAttempt] = []
         self.puts: dict[int, tuple[Command, object]] = {}
         self._ends_seen = dict.fromkeys(range(len(self.shards)), 0)
@@ -106,9 +110,14 @@ class Schedule(PureShards):
         txn = txn_of(to_generated(decided.transaction))
         committed = result.outcome.committed
         assert self.ends.setdefault(txn, committed) is committed, f"{name_of(txn)} has two outcomes"
-        if committed and command.HasField("request"):
-            first = self.executed.setdefault(command.request.SerializeToString(), txn)
-            assert first == txn, f"{name_of(txn)} repeats the request that {name_of(first)} executed"
+        if committed:
+            succeeded = result.outcome.succeeded
+            assert self.branches.setdefault(txn, succeeded) is succeeded, f"{name_of(txn)} took both branches"
+            self._on_executed(self.attempts[name_of(txn)])
+
+    def _on_executed(self, attempt: PureAttempt) -> None:
+        first = self.executed.setdefault(attempt.request.request.SerializeToString(), attempt.txn)
+        assert first == attempt.txn, f"{attempt.name} repeats the request that {name_of(first)} executed"
 
     def on_outcome(self, attempt: PureAttempt, outcome: Outcome) -> None:
         """Check the outcome that a coordinator reports."""
@@ -116,6 +125,9 @@ class Schedule(PureShards):
         if isinstance(outcome, Aborted | SessionExpired):
             self.reported_aborted.append(attempt)
         elif not isinstance(outcome, KvnodeError):
+            if outcome.transaction_id == str(attempt.txn):
+                self.reported_committed[attempt.txn] = outcome.succeeded
+                self._on_executed(attempt)
             first = self.executed.get(attempt.request.request.SerializeToString())
             assert outcome.transaction_id == str(first), f"{attempt.name} reports a result that never ran"
             if not attempt.request.compare:
@@ -129,6 +141,8 @@ class Schedule(PureShards):
         """Check the final state after healing."""
         for attempt in self.reported_aborted:
             assert not self.ends.get(attempt.txn), f"{attempt.name} committed but was reported as aborted"
+        for txn, succeeded in self.reported_committed.items():
+            assert self.branches.get(txn) is succeeded, f"{name_of(txn)} did not end as it was reported"
         for shard in self.shards:
             transactions = shard.machine.transactions
             assert not transactions.locks, f"shard {shard.number} has locks left"

@@ -117,7 +117,7 @@ class ScriptShards(PureShards):
         self.attempts[name].resend()
 
     def do_timeout(self, name: str) -> None:
-        """Expire the coordinator's deadline."""
+        """Make the coordinator stop waiting for the votes, or for the decision."""
         self.attempts[name].on_timeout()
 
     def do_crash(self, name: str) -> None:
@@ -287,7 +287,7 @@ def describe(message: Message) -> str:
         decision = (
             format_decision(to_library(body))
             if isinstance(body, DecideRequest | ResolveRequest)
-            else "or abort"
+            else "or refuse"
         )
         return f"{text} {decision}"
     if isinstance(answer, KvnodeError):
@@ -298,10 +298,7 @@ def describe(message: Message) -> str:
     if isinstance(body, PrepareRequest):
         if state == "PREPARED":
             return f"{text} yes at {answer.index}" + ", compare failed" * (not answer.matched)
+        if answer.HasField("executed"):
+            return f"{text} no: already executed"
         return f"{text} no: {state}" + f", horizon {format_time(answer.horizon)}" * bool(answer.horizon)
-    text += f" {state}"
-    if isinstance(body, DecideRequest):
-        text += ": already executed" * answer.HasField("executed") + ": request id expired" * answer.HasField(
-            "expired_clock"
-        )
-    return text
+    return f"{text} {state}"

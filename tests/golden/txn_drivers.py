@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any, Protocol
 from kvapi.v1 import kv_pb2
 from kvnode.codec.messages import ForgetCommand
 from kvnode.errors import KvnodeError
-from kvnode.protocol.two_phase_commit.attempt import Aborted
-from kvnode.protocol.two_phase_commit.messages import InDoubt, NotSent, ShardRequest
+from kvnode.protocol.two_phase_commit.attempt import Aborted, Attempt
+from kvnode.protocol.two_phase_commit.messages import InDoubt, ShardRequest
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.protocol.two_phase_commit.push import Steps, push, resend_commit
 from kvnode.routing.leader_client import RETRYABLE
-from kvnode.transactions.split import ShardedTxn, attempt_of
+from kvnode.transactions.split import ShardedTxn
 from kvnode.types import Hlc, Shard, Txn
 from tests.support.messages import to_generated
 
@@ -46,9 +46,11 @@ class PureAttempt:
         self.world = world
         self.name = name
         self.request = request
-        self.txn = Txn(start, name.encode().ljust(16, b"\0"))
         parsed = to_generated(request)
-        self._attempt = attempt_of(parsed, ShardedTxn(parsed, len(world.shards), last_digit), self.txn)
+        parts = ShardedTxn(parsed, len(world.shards), last_digit)
+        horizon = world.shards[parts.anchor].machine.transactions.horizon
+        self.txn = Txn(max(start, horizon + 1), name.encode().ljust(16, b"\0"))
+        self._attempt = Attempt(self.txn, parts.anchor, parts.parts, parts.layout, parsed.request)
         self.machine = self._attempt.machine
         self.alive = True
         self.unanswered: list[ShardRequest] = []
@@ -64,12 +66,9 @@ class PureAttempt:
             self.world.ask(self, ask)
 
     def on_timeout(self) -> None:
-        """Expire the deadline. Before COMMIT is sent, the attempt aborts. After that, it is in doubt."""
-        if self.machine.state in (State.PREPARING, State.PREPARED):
-            self._handle_response(
-                self.unanswered[0],
-                (NotSent if self.machine.state is State.PREPARING else InDoubt)("no answer"),
-            )
+        """Give up the oldest request that the coordinator waits for, which is a prepare or a decision."""
+        if self.machine.state is State.PREPARING or self.machine.awaits_decision:
+            self._handle_response(self.unanswered[0], InDoubt("no answer"))
 
     def on_answer(self, ask: ShardRequest, answer: Any) -> None:
         """Pass a response to the attempt, unless the coordinator has crashed or the error is retryable."""
@@ -90,6 +89,8 @@ class PureAttempt:
 
     def _advance(self, asks: Iterable[ShardRequest]) -> None:
         if self.machine.state is not self._reported_state:
+            if self._reported_state is State.PREPARING:
+                self.unanswered.clear()
             self._reported_state = self.machine.state
             self.world.on_state_change(self)
         for ask in asks:
@@ -101,7 +102,7 @@ class PureAttempt:
 class PurePush:
     """A shard leader's push of an unresolved transaction.
 
-    For a prepared transaction, it asks the anchor for the decision. For a commit that this shard decided, it
+    For a prepared transaction, it makes the anchor decide. For a commit that this shard decided, it
     resends the decision to the other participants.
     """
 
@@ -113,7 +114,8 @@ class PurePush:
         transactions = world.shards[shard].machine.transactions
         prepared = transactions.prepared.get(txn)
         end = transactions.unresolved_commits.get(txn)
-        self._unanswered: list[ShardRequest] = []
+        self._step: ShardRequest | list[ShardRequest] = []
+        self._answers: dict[Shard, Any] = {}
         if prepared is not None:
             self._advance(push(txn, prepared.command.anchor, (shard,)), None)
         elif end is not None:
@@ -121,19 +123,24 @@ class PurePush:
 
     def on_answer(self, ask: ShardRequest, answer: Any) -> None:
         """Record a response, and send the next requests once all responses have arrived."""
-        missing = [other for other in self._unanswered if other is not ask]
-        if len(missing) < len(self._unanswered):
-            self._unanswered = missing
-            if not missing:
-                self._advance(self._steps, answer)
+        step = self._step
+        asks = step if isinstance(step, list) else [step]
+        if ask.shard in self._answers or not any(other is ask for other in asks):
+            return
+        self._answers[ask.shard] = answer
+        if len(self._answers) == len(asks):
+            answers = [self._answers[other.shard] for other in asks]
+            self._advance(self._steps, answers if isinstance(step, list) else answer)
 
-    def _advance(self, steps: Steps, answer: Any) -> None:
+    def _advance(self, steps: Steps[Any], answer: Any) -> None:
         self._steps = steps
-        while not self._unanswered:
+        self._step = []
+        self._answers = {}
+        while not self._step:
             try:
-                step = steps.send(answer)
+                self._step = steps.send(answer)
             except StopIteration:
                 return
-            self._unanswered = step if isinstance(step, list) else [step]
-            for ask in self._unanswered:
-                self.world.ask(self, ask)
+            answer = []
+        for ask in self._step if isinstance(self._step, list) else [self._step]:
+            self.world.ask(self, ask)

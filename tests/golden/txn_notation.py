@@ -139,11 +139,7 @@ def format_txn_outcome(end: TxnOutcome) -> str:
 def format_command(command: replication_pb2.Command) -> str:
     """Format the command of a log entry."""
     which = command.WhichOneof("operation")
-    client = (
-        f" as {command.request.session.decode()}.{command.request.sequence}"
-        if command.HasField("request")
-        else ""
-    )
+    client = _format_client(command)
     if which == "forget":
         return "forget " + " ".join(
             name_of(txn_of(to_generated(message))) for message in command.forget.transactions
@@ -160,8 +156,13 @@ def format_command(command: replication_pb2.Command) -> str:
     body = getattr(command, which or "")
     name = name_of(txn_of(to_generated(body.transaction)))
     if which == "prepare":
-        return f"prepare {name} {format_part(body.part)}"
-    return f"{which} {name} {format_decision(body)}{client}"
+        return f"prepare {name} {format_part(body.part)}{_format_client(body)}"
+    return f"{which} {name} {format_decision(body)}" + " unless voted" * command.resolve.unless_voted
+
+
+def _format_client(command: replication_pb2.Command | replication_pb2.PrepareCommand) -> str:
+    request_id = command.request
+    return f" as {request_id.session.decode()}.{request_id.sequence}" if command.HasField("request") else ""
 
 
 def format_decision(message: replication_pb2.DecideCommand | replication_pb2.ResolveCommand) -> str:
@@ -178,14 +179,7 @@ def format_apply_result(result: ApplyResult) -> str:
     if isinstance(result, Locked):
         return "locked by " + " ".join(map(name_of, result.holders))
     if isinstance(result, Decision):
-        why = ": the request was already executed" * (result.executed is not None)
-        if result.forgotten:
-            return "forgotten"
-        return (
-            format_txn_outcome(result.outcome)
-            + why
-            + (f": {result.refused.reason}" if result.refused else "")
-        )
+        return "forgotten" if result.forgotten else format_txn_outcome(result.outcome)
     if isinstance(result, WriteResult):
         return f"done, revision {result.revision}"
     if isinstance(result, KvnodeError):

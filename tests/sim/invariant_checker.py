@@ -154,6 +154,7 @@ class InvariantChecker:
         self.raft_invariants.on_start(sim, node)
         self.bounds.watch_node(sim, node)
         self.leader_invariants.watch_backups(sim, node)
+        self.txn_invariants.watch_pushes(sim, node)
         for replica in node.replicas.values():
             for missing in sim.durable.check_incarnation(replica):
                 self._world.violate(

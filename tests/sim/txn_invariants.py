@@ -10,13 +10,14 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from kvapi.v1 import two_phase_commit_pb2
-from kvnode.codec.messages import RequestId, TransactionId
+from kvnode.codec.messages import DecideRequest, RequestId, TransactionId
 from kvnode.types import Index, Shard, Txn
 from tests.support.messages import to_library
 
 from .history import Violation
 
 if TYPE_CHECKING:
+    from kvnode.node import Node
     from kvnode.shard.replica import Replica
     from kvnode.shard.transaction_table import Prepared, TxnOutcome
 
@@ -56,10 +57,30 @@ class TxnInvariants:
         """Whether each transaction committed, and the shard that resolved it first."""
         self._committed: dict[tuple[int, bytes], tuple[tuple[Shard, ...], dict[Shard, None]]] = {}
         """For each committed transaction, its participants and those that have applied it."""
+        self._votes: dict[tuple[int, bytes], dict[Shard, int]] = {}
+        """For each transaction, the shards that have voted, each with the number of participants."""
+        self._ended: dict[tuple[int, bytes], dict[Shard, None]] = {}
+        """For each transaction, the shards that have logged an outcome or refused their vote."""
         self._executed: dict[tuple[Shard, bytes, int], Index] = {}
         self._written: dict[tuple[Shard, bytes, bytes], Index] = {}
         self.values_are_unique = True
         """True if no client writes the same value to a key twice, except for `REPEATABLE_VALUE`."""
+
+    def watch_pushes(self, sim: SimNode, node: Node) -> None:
+        """Check that no push asks to abort a transaction that may have been acknowledged (invariant 10)."""
+        leaders = node.serving.two_phase.pushes.leaders
+        ask = leaders.ask
+
+        def ask_and_check(shard: Shard, request: Any, until: float) -> Any:
+            if isinstance(request, DecideRequest) and not request.commit and request.transaction is not None:
+                name = Txn(request.transaction.start, request.transaction.id)
+                votes = self._votes.get(name, {})
+                if len(votes) in votes.values() and name not in self._ended:
+                    message = f"{sim.name} asks to abort {name}, for which shards {list(votes)} have voted"
+                    self._world.violate("a push commits a transaction that has all votes", message)
+            return ask(shard, request, until)
+
+        leaders.ask = ask_and_check  # type: ignore[method-assign]
 
     def watch(self, sim: SimNode, replica: Replica) -> None:
         """Check everything that this replica applies."""
@@ -68,6 +89,13 @@ class TxnInvariants:
         write = machine._write
         resolve = machine._end
         record = machine._record
+        vote = machine._vote
+
+        def vote_and_note(index: Index, txn: Txn, prepare: Any) -> Any:
+            result = vote(index, txn, prepare)
+            if txn in machine.transactions.prepared:
+                self._votes.setdefault(txn, {})[shard] = len(prepare.participants)
+            return result
 
         def write_and_check(revision: Index, key: bytes, value: bytes | None, *rest: Any) -> None:
             self._check_unlocked(sim, replica, key)
@@ -82,7 +110,14 @@ class TxnInvariants:
             end: TxnOutcome,
             prepared: Prepared | None,
         ) -> None:
+            ended = self._ended.setdefault((name.start, name.id), {})
+            ended[shard] = None
             if prepared is not None:
+                anchor = prepared.command.anchor
+                if anchor in self._votes.get((name.start, name.id), ()) and anchor not in ended:
+                    which = Txn(name.start, name.id)
+                    message = f"{sim.name}, shard {shard}: {which} is undecided in its anchor, shard {anchor}"
+                    self._world.violate("an anchor that has voted ends a transaction first", message)
                 self._on_resolved(
                     sim, shard, (name.start, name.id), end.committed, tuple(prepared.command.participants)
                 )
@@ -97,6 +132,7 @@ class TxnInvariants:
             record(index, request, result)
 
         machine._write = write_and_check  # type: ignore[method-assign]
+        machine._vote = vote_and_note  # type: ignore[method-assign]
         machine._end = end_and_check  # type: ignore[method-assign]
         machine._record = record_and_check  # type: ignore[method-assign]
 

@@ -62,28 +62,32 @@ class Machine:
         return self.do(Command(transact=replication_pb2.TransactCommand(part=part)), hlc, request)
 
     def prepare(
-        self, txn: Txn, part: Part, anchor: int = 0, participants: Sequence[int] = (0, 1), hlc: int = NOW
+        self,
+        txn: Txn,
+        part: Part,
+        anchor: int = 0,
+        participants: Sequence[int] = (0, 1),
+        hlc: int = NOW,
+        request: RequestId | None = None,
     ) -> object:
         """Prepare this shard's part of a transaction."""
         prepare = replication_pb2.PrepareCommand(
-            transaction=txn_to_proto(txn), anchor=anchor, participants=participants, part=part
+            transaction=txn_to_proto(txn),
+            anchor=anchor,
+            participants=participants,
+            part=part,
+            request=request,
         )
         return self.do(Command(prepare=prepare), hlc)
 
     def decide(
-        self,
-        txn: Txn,
-        commit: bool = True,
-        succeeded: bool = True,
-        hlc: int = NOW,
-        request: RequestId | None = None,
-        response: bytes = b"",
+        self, txn: Txn, commit: bool = True, succeeded: bool = True, hlc: int = NOW, response: bytes = b""
     ) -> object:
         """Apply the decision of a transaction that is anchored on this shard."""
         decide = replication_pb2.DecideCommand(
             transaction=txn_to_proto(txn), commit=commit, succeeded=succeeded, response=response
         )
-        return self.do(Command(decide=decide), hlc, request)
+        return self.do(Command(decide=decide), hlc)
 
     def resolve(
         self, txn: Txn, commit: bool = True, succeeded: bool = True, committed_at: int = NOW, hlc: int = NOW

@@ -47,8 +47,26 @@ class CommittedTransaction(_message.Message):
     committed_at: int
     def __init__(self, transaction: _Optional[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]] = ..., succeeded: bool = ..., committed_at: _Optional[int] = ...) -> None: ...
 
+class SnapshotVote(_message.Message):
+    __slots__ = ("transaction", "anchor", "participants", "matched")
+    TRANSACTION_FIELD_NUMBER: _ClassVar[int]
+    ANCHOR_FIELD_NUMBER: _ClassVar[int]
+    PARTICIPANTS_FIELD_NUMBER: _ClassVar[int]
+    MATCHED_FIELD_NUMBER: _ClassVar[int]
+    transaction: _two_phase_commit_pb2.TransactionId
+    anchor: int
+    participants: int
+    matched: bool
+    def __init__(self, transaction: _Optional[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]] = ..., anchor: _Optional[int] = ..., participants: _Optional[int] = ..., matched: bool = ...) -> None: ...
+
+class SnapshotVotes(_message.Message):
+    __slots__ = ("votes",)
+    VOTES_FIELD_NUMBER: _ClassVar[int]
+    votes: _containers.RepeatedCompositeFieldContainer[SnapshotVote]
+    def __init__(self, votes: _Optional[_Iterable[_Union[SnapshotVote, _Mapping]]] = ...) -> None: ...
+
 class ResumeCommitsResponse(_message.Message):
-    __slots__ = ("message", "applied", "commits", "pending_eventual", "held_us", "sequence_offset")
+    __slots__ = ("message", "applied", "commits", "pending_eventual", "held_us", "sequence_offset", "votes")
     class AppliedEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -56,19 +74,28 @@ class ResumeCommitsResponse(_message.Message):
         key: int
         value: int
         def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    class VotesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: SnapshotVotes
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[_Union[SnapshotVotes, _Mapping]] = ...) -> None: ...
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     APPLIED_FIELD_NUMBER: _ClassVar[int]
     COMMITS_FIELD_NUMBER: _ClassVar[int]
     PENDING_EVENTUAL_FIELD_NUMBER: _ClassVar[int]
     HELD_US_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    VOTES_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     applied: _containers.ScalarMap[int, int]
     commits: _containers.RepeatedCompositeFieldContainer[CommittedTransaction]
     pending_eventual: int
     held_us: int
     sequence_offset: int
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., applied: _Optional[_Mapping[int, int]] = ..., commits: _Optional[_Iterable[_Union[CommittedTransaction, _Mapping]]] = ..., pending_eventual: _Optional[int] = ..., held_us: _Optional[int] = ..., sequence_offset: _Optional[int] = ...) -> None: ...
+    votes: _containers.MessageMap[int, SnapshotVotes]
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., applied: _Optional[_Mapping[int, int]] = ..., commits: _Optional[_Iterable[_Union[CommittedTransaction, _Mapping]]] = ..., pending_eventual: _Optional[int] = ..., held_us: _Optional[int] = ..., sequence_offset: _Optional[int] = ..., votes: _Optional[_Mapping[int, SnapshotVotes]] = ...) -> None: ...
 
 class ReadSnapshotRequest(_message.Message):
     __slots__ = ("message", "read", "commits")

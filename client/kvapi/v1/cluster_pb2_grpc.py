@@ -179,8 +179,9 @@ class ClusterServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ResolveTransaction(self, request, context):
-        """Resolves an in-flight transaction according to its anchor shard, which aborts it if there is no decision
-        yet. The call fails if the anchor cannot be reached, and never guesses the outcome.
+        """Resolves an in-flight transaction according to its anchor shard. An undecided transaction commits if all
+        its shards have voted, and aborts otherwise. The call fails if a shard that it needs cannot be reached,
+        and never guesses the outcome.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

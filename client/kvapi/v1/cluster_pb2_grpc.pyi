@@ -53,8 +53,9 @@ class ClusterStub:
     Transactions: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.TransactionsRequest, _cluster_pb2.TransactionsResponse]
     """Lists the cross-shard transactions that this node's replicas know, both in flight and recently finished."""
     ResolveTransaction: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ResolveTransactionRequest, _cluster_pb2.ResolveTransactionResponse]
-    """Resolves an in-flight transaction according to its anchor shard, which aborts it if there is no decision
-    yet. The call fails if the anchor cannot be reached, and never guesses the outcome.
+    """Resolves an in-flight transaction according to its anchor shard. An undecided transaction commits if all
+    its shards have voted, and aborts otherwise. The call fails if a shard that it needs cannot be reached,
+    and never guesses the outcome.
     """
     Stats: _grpc.UnaryUnaryMultiCallable[_observability_pb2.StatsRequest, _observability_pb2.StatsResponse]
     """Returns this node's metrics, with the same content as `/metrics`."""
@@ -100,8 +101,9 @@ class ClusterAsyncStub(ClusterStub):
     Transactions: _aio.UnaryUnaryMultiCallable[_cluster_pb2.TransactionsRequest, _cluster_pb2.TransactionsResponse]  # type: ignore[assignment]
     """Lists the cross-shard transactions that this node's replicas know, both in flight and recently finished."""
     ResolveTransaction: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ResolveTransactionRequest, _cluster_pb2.ResolveTransactionResponse]  # type: ignore[assignment]
-    """Resolves an in-flight transaction according to its anchor shard, which aborts it if there is no decision
-    yet. The call fails if the anchor cannot be reached, and never guesses the outcome.
+    """Resolves an in-flight transaction according to its anchor shard. An undecided transaction commits if all
+    its shards have voted, and aborts otherwise. The call fails if a shard that it needs cannot be reached,
+    and never guesses the outcome.
     """
     Stats: _aio.UnaryUnaryMultiCallable[_observability_pb2.StatsRequest, _observability_pb2.StatsResponse]  # type: ignore[assignment]
     """Returns this node's metrics, with the same content as `/metrics`."""
@@ -198,8 +200,9 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.ResolveTransactionRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.ResolveTransactionResponse, _abc.Awaitable[_cluster_pb2.ResolveTransactionResponse]]:
-        """Resolves an in-flight transaction according to its anchor shard, which aborts it if there is no decision
-        yet. The call fails if the anchor cannot be reached, and never guesses the outcome.
+        """Resolves an in-flight transaction according to its anchor shard. An undecided transaction commits if all
+        its shards have voted, and aborts otherwise. The call fails if a shard that it needs cannot be reached,
+        and never guesses the outcome.
         """
 
     @_abc_1.abstractmethod

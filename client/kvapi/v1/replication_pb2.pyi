@@ -267,16 +267,20 @@ class TransactCommand(_message.Message):
     def __init__(self, part: _Optional[_Union[_two_phase_commit_pb2.TransactionPart, _Mapping]] = ...) -> None: ...
 
 class PrepareCommand(_message.Message):
-    __slots__ = ("transaction", "anchor", "participants", "part")
+    __slots__ = ("transaction", "anchor", "participants", "part", "request", "layout")
     TRANSACTION_FIELD_NUMBER: _ClassVar[int]
     ANCHOR_FIELD_NUMBER: _ClassVar[int]
     PARTICIPANTS_FIELD_NUMBER: _ClassVar[int]
     PART_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_FIELD_NUMBER: _ClassVar[int]
+    LAYOUT_FIELD_NUMBER: _ClassVar[int]
     transaction: _two_phase_commit_pb2.TransactionId
     anchor: int
     participants: _containers.RepeatedScalarFieldContainer[int]
     part: _two_phase_commit_pb2.TransactionPart
-    def __init__(self, transaction: _Optional[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]] = ..., anchor: _Optional[int] = ..., participants: _Optional[_Iterable[int]] = ..., part: _Optional[_Union[_two_phase_commit_pb2.TransactionPart, _Mapping]] = ...) -> None: ...
+    request: _kv_pb2.RequestId
+    layout: _two_phase_commit_pb2.ResponseLayout
+    def __init__(self, transaction: _Optional[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]] = ..., anchor: _Optional[int] = ..., participants: _Optional[_Iterable[int]] = ..., part: _Optional[_Union[_two_phase_commit_pb2.TransactionPart, _Mapping]] = ..., request: _Optional[_Union[_kv_pb2.RequestId, _Mapping]] = ..., layout: _Optional[_Union[_two_phase_commit_pb2.ResponseLayout, _Mapping]] = ...) -> None: ...
 
 class DecideCommand(_message.Message):
     __slots__ = ("transaction", "commit", "succeeded", "response", "forget")
@@ -293,16 +297,18 @@ class DecideCommand(_message.Message):
     def __init__(self, transaction: _Optional[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]] = ..., commit: bool = ..., succeeded: bool = ..., response: _Optional[bytes] = ..., forget: _Optional[_Iterable[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]]] = ...) -> None: ...
 
 class ResolveCommand(_message.Message):
-    __slots__ = ("transaction", "commit", "succeeded", "committed_at")
+    __slots__ = ("transaction", "commit", "succeeded", "committed_at", "unless_voted")
     TRANSACTION_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
     SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
     COMMITTED_AT_FIELD_NUMBER: _ClassVar[int]
+    UNLESS_VOTED_FIELD_NUMBER: _ClassVar[int]
     transaction: _two_phase_commit_pb2.TransactionId
     commit: bool
     succeeded: bool
     committed_at: int
-    def __init__(self, transaction: _Optional[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]] = ..., commit: bool = ..., succeeded: bool = ..., committed_at: _Optional[int] = ...) -> None: ...
+    unless_voted: bool
+    def __init__(self, transaction: _Optional[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]] = ..., commit: bool = ..., succeeded: bool = ..., committed_at: _Optional[int] = ..., unless_voted: bool = ...) -> None: ...
 
 class ForgetCommand(_message.Message):
     __slots__ = ("transactions",)

@@ -26,39 +26,43 @@ from kvapi.v1 import kv_pb2 as kvapi_dot_v1_dot_kv__pb2
 from kvapi.v1 import message_pb2 as kvapi_dot_v1_dot_message__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fkvapi/v1/two_phase_commit.proto\x12\x08kvapi.v1\x1a\x11kvapi/v1/kv.proto\x1a\x16kvapi/v1/message.proto\"*\n\rTransactionId\x12\r\n\x05start\x18\x01 \x01(\x06\x12\n\n\x02id\x18\x02 \x01(\x0c\"\xaf\x01\n\x0fTransactionPart\x12\"\n\x07\x63ompare\x18\x01 \x03(\x0b\x32\x11.kvapi.v1.Compare\x12&\n\x04then\x18\x02 \x03(\x0b\x32\x18.kvapi.v1.BatchOperation\x12+\n\totherwise\x18\x03 \x03(\x0b\x32\x18.kvapi.v1.BatchOperation\x12\x13\n\x0btraceparent\x18\x04 \x01(\t\x12\x0e\n\x06writer\x18\x05 \x01(\x0c\"\xce\x01\n\x0ePrepareRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12,\n\x0btransaction\x18\x02 \x01(\x0b\x32\x17.kvapi.v1.TransactionId\x12\r\n\x05shard\x18\x03 \x01(\r\x12\x0e\n\x06\x61nchor\x18\x04 \x01(\r\x12\x14\n\x0cparticipants\x18\x05 \x03(\r\x12\'\n\x04part\x18\x06 \x01(\x0b\x32\x19.kvapi.v1.TransactionPart\x12\x0c\n\x04turn\x18\x07 \x01(\x0c\"\x8f\x02\n\x0fPrepareResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12)\n\x05state\x18\x02 \x01(\x0e\x32\x1a.kvapi.v1.TransactionState\x12\x0b\n\x03why\x18\x03 \x01(\t\x12\r\n\x05index\x18\x04 \x01(\x04\x12\x0f\n\x07matched\x18\x05 \x01(\x08\x12#\n\x04then\x18\x06 \x03(\x0b\x32\x15.kvapi.v1.BatchResult\x12(\n\totherwise\x18\x07 \x03(\x0b\x32\x15.kvapi.v1.BatchResult\x12\x0f\n\x07horizon\x18\x08 \x01(\x06\x12 \n\x06served\x18\t \x01(\x0b\x32\x10.kvapi.v1.Served\"\xe3\x01\n\rDecideRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12,\n\x0btransaction\x18\x02 \x01(\x0b\x32\x17.kvapi.v1.TransactionId\x12\x0e\n\x06\x61nchor\x18\x03 \x01(\r\x12\x0e\n\x06\x63ommit\x18\x04 \x01(\x08\x12\x11\n\tsucceeded\x18\x05 \x01(\x08\x12$\n\x07request\x18\x06 \x01(\x0b\x32\x13.kvapi.v1.RequestId\x12\'\n\x08response\x18\x07 \x01(\x0b\x32\x15.kvapi.v1.TxnResponse\"\x81\x02\n\x0e\x44\x65\x63ideResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12)\n\x05state\x18\x02 \x01(\x0e\x32\x1a.kvapi.v1.TransactionState\x12\x11\n\tsucceeded\x18\x03 \x01(\x08\x12\x14\n\x0c\x63ommitted_at\x18\x04 \x01(\x06\x12\'\n\x08\x65xecuted\x18\x05 \x01(\x0b\x32\x15.kvapi.v1.TxnResponse\x12\x1a\n\rexpired_clock\x18\x06 \x01(\x06H\x00\x88\x01\x01\x12 \n\x06served\x18\x07 \x01(\x0b\x32\x10.kvapi.v1.ServedB\x10\n\x0e_expired_clock\"\xaa\x01\n\x0eResolveRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12,\n\x0btransaction\x18\x02 \x01(\x0b\x32\x17.kvapi.v1.TransactionId\x12\r\n\x05shard\x18\x03 \x01(\r\x12\x0e\n\x06\x63ommit\x18\x04 \x01(\x08\x12\x11\n\tsucceeded\x18\x05 \x01(\x08\x12\x14\n\x0c\x63ommitted_at\x18\x06 \x01(\x06\"5\n\x0fResolveResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\"l\n\x0e\x43ollectRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\r\n\x05shard\x18\x02 \x01(\r\x12\'\n\x04part\x18\x03 \x01(\x0b\x32\x19.kvapi.v1.TransactionPart\"\xcc\x01\n\x0f\x43ollectResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x0f\n\x07matched\x18\x02 \x01(\x08\x12#\n\x04then\x18\x03 \x03(\x0b\x32\x15.kvapi.v1.BatchResult\x12(\n\totherwise\x18\x04 \x03(\x0b\x32\x15.kvapi.v1.BatchResult\x12\x13\n\x0b\x66ingerprint\x18\x05 \x01(\x06\x12 \n\x06served\x18\x06 \x01(\x0b\x32\x10.kvapi.v1.Served\"\x8a\x01\n\x18TransactionStatusRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12,\n\x0btransaction\x18\x02 \x01(\x0b\x32\x17.kvapi.v1.TransactionId\x12\x0e\n\x06\x61nchor\x18\x03 \x01(\r\x12\x0c\n\x04push\x18\x04 \x01(\x08\"\x93\x01\n\x19TransactionStatusResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12)\n\x05state\x18\x02 \x01(\x0e\x32\x1a.kvapi.v1.TransactionState\x12\x11\n\tsucceeded\x18\x03 \x01(\x08\x12\x14\n\x0c\x63ommitted_at\x18\x04 \x01(\x06*\x92\x02\n\x10TransactionState\x12!\n\x1dTRANSACTION_STATE_UNSPECIFIED\x10\x00\x12\x1a\n\x16TRANSACTION_STATE_INIT\x10\x01\x12\x1f\n\x1bTRANSACTION_STATE_PREPARING\x10\x02\x12\x1e\n\x1aTRANSACTION_STATE_PREPARED\x10\x03\x12 \n\x1cTRANSACTION_STATE_COMMITTING\x10\x04\x12\x1f\n\x1bTRANSACTION_STATE_COMMITTED\x10\x05\x12\x1d\n\x19TRANSACTION_STATE_ABORTED\x10\x06\x12\x1c\n\x18TRANSACTION_STATE_FAILED\x10\x07\x32\xeb\x02\n\x0eTwoPhaseCommit\x12>\n\x07Prepare\x12\x18.kvapi.v1.PrepareRequest\x1a\x19.kvapi.v1.PrepareResponse\x12;\n\x06\x44\x65\x63ide\x12\x17.kvapi.v1.DecideRequest\x1a\x18.kvapi.v1.DecideResponse\x12>\n\x07Resolve\x12\x18.kvapi.v1.ResolveRequest\x1a\x19.kvapi.v1.ResolveResponse\x12>\n\x07\x43ollect\x12\x18.kvapi.v1.CollectRequest\x1a\x19.kvapi.v1.CollectResponse\x12\\\n\x11TransactionStatus\x12\".kvapi.v1.TransactionStatusRequest\x1a#.kvapi.v1.TransactionStatusResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fkvapi/v1/two_phase_commit.proto\x12\x08kvapi.v1\x1a\x11kvapi/v1/kv.proto\x1a\x16kvapi/v1/message.proto\"*\n\rTransactionId\x12\r\n\x05start\x18\x01 \x01(\x06\x12\n\n\x02id\x18\x02 \x01(\x0c\"\xaf\x01\n\x0fTransactionPart\x12\"\n\x07\x63ompare\x18\x01 \x03(\x0b\x32\x11.kvapi.v1.Compare\x12&\n\x04then\x18\x02 \x03(\x0b\x32\x18.kvapi.v1.BatchOperation\x12+\n\totherwise\x18\x03 \x03(\x0b\x32\x18.kvapi.v1.BatchOperation\x12\x13\n\x0btraceparent\x18\x04 \x01(\t\x12\x0e\n\x06writer\x18\x05 \x01(\x0c\"2\n\x0cResultSource\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x13\n\x0bmerge_limit\x18\x02 \x01(\r\"a\n\x0eResponseLayout\x12$\n\x04then\x18\x01 \x03(\x0b\x32\x16.kvapi.v1.ResultSource\x12)\n\totherwise\x18\x02 \x03(\x0b\x32\x16.kvapi.v1.ResultSource\"\x9e\x02\n\x0ePrepareRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12,\n\x0btransaction\x18\x02 \x01(\x0b\x32\x17.kvapi.v1.TransactionId\x12\r\n\x05shard\x18\x03 \x01(\r\x12\x0e\n\x06\x61nchor\x18\x04 \x01(\r\x12\x14\n\x0cparticipants\x18\x05 \x03(\r\x12\'\n\x04part\x18\x06 \x01(\x0b\x32\x19.kvapi.v1.TransactionPart\x12\x0c\n\x04turn\x18\x07 \x01(\x0c\x12$\n\x07request\x18\x08 \x01(\x0b\x32\x13.kvapi.v1.RequestId\x12(\n\x06layout\x18\t \x01(\x0b\x32\x18.kvapi.v1.ResponseLayout\"\xb3\x02\n\x0fPrepareResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12)\n\x05state\x18\x02 \x01(\x0e\x32\x1a.kvapi.v1.TransactionState\x12\x0b\n\x03why\x18\x03 \x01(\t\x12\r\n\x05index\x18\x04 \x01(\x04\x12\x0f\n\x07matched\x18\x05 \x01(\x08\x12#\n\x04then\x18\x06 \x03(\x0b\x32\x15.kvapi.v1.BatchResult\x12(\n\totherwise\x18\x07 \x03(\x0b\x32\x15.kvapi.v1.BatchResult\x12\x0f\n\x07horizon\x18\x08 \x01(\x06\x12 \n\x06served\x18\t \x01(\x0b\x32\x10.kvapi.v1.Served\x12\x15\n\x08\x65xecuted\x18\n \x01(\x0cH\x00\x88\x01\x01\x42\x0b\n\t_executed\"\xcc\x01\n\rDecideRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12,\n\x0btransaction\x18\x02 \x01(\x0b\x32\x17.kvapi.v1.TransactionId\x12\x0e\n\x06\x61nchor\x18\x03 \x01(\r\x12\x0e\n\x06\x63ommit\x18\x04 \x01(\x08\x12\x11\n\tsucceeded\x18\x05 \x01(\x08\x12$\n\x07request\x18\x06 \x01(\x0b\x32\x13.kvapi.v1.RequestId\x12\x10\n\x08response\x18\x07 \x01(\x0c\"\xac\x01\n\x0e\x44\x65\x63ideResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12)\n\x05state\x18\x02 \x01(\x0e\x32\x1a.kvapi.v1.TransactionState\x12\x11\n\tsucceeded\x18\x03 \x01(\x08\x12\x14\n\x0c\x63ommitted_at\x18\x04 \x01(\x06\x12\x15\n\x08\x65xecuted\x18\x05 \x01(\x0cH\x00\x88\x01\x01\x42\x0b\n\t_executed\"\xaa\x01\n\x0eResolveRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12,\n\x0btransaction\x18\x02 \x01(\x0b\x32\x17.kvapi.v1.TransactionId\x12\r\n\x05shard\x18\x03 \x01(\r\x12\x0e\n\x06\x63ommit\x18\x04 \x01(\x08\x12\x11\n\tsucceeded\x18\x05 \x01(\x08\x12\x14\n\x0c\x63ommitted_at\x18\x06 \x01(\x06\"5\n\x0fResolveResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\"l\n\x0e\x43ollectRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\r\n\x05shard\x18\x02 \x01(\r\x12\'\n\x04part\x18\x03 \x01(\x0b\x32\x19.kvapi.v1.TransactionPart\"\xcc\x01\n\x0f\x43ollectResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x0f\n\x07matched\x18\x02 \x01(\x08\x12#\n\x04then\x18\x03 \x03(\x0b\x32\x15.kvapi.v1.BatchResult\x12(\n\totherwise\x18\x04 \x03(\x0b\x32\x15.kvapi.v1.BatchResult\x12\x13\n\x0b\x66ingerprint\x18\x05 \x01(\x06\x12 \n\x06served\x18\x06 \x01(\x0b\x32\x10.kvapi.v1.Served\"\x89\x01\n\x18TransactionStatusRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12,\n\x0btransaction\x18\x02 \x01(\x0b\x32\x17.kvapi.v1.TransactionId\x12\r\n\x05shard\x18\x03 \x01(\r\x12\x0c\n\x04push\x18\x04 \x01(\x08\"\xfc\x01\n\x19TransactionStatusResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12)\n\x05state\x18\x02 \x01(\x0e\x32\x1a.kvapi.v1.TransactionState\x12\x11\n\tsucceeded\x18\x03 \x01(\x08\x12\x14\n\x0c\x63ommitted_at\x18\x04 \x01(\x06\x12\'\n\x04vote\x18\x05 \x01(\x0b\x32\x19.kvapi.v1.PrepareResponse\x12\x14\n\x0cparticipants\x18\x06 \x03(\r\x12(\n\x06layout\x18\x07 \x01(\x0b\x32\x18.kvapi.v1.ResponseLayout*\x92\x02\n\x10TransactionState\x12!\n\x1dTRANSACTION_STATE_UNSPECIFIED\x10\x00\x12\x1a\n\x16TRANSACTION_STATE_INIT\x10\x01\x12\x1f\n\x1bTRANSACTION_STATE_PREPARING\x10\x02\x12\x1e\n\x1aTRANSACTION_STATE_PREPARED\x10\x03\x12 \n\x1cTRANSACTION_STATE_COMMITTING\x10\x04\x12\x1f\n\x1bTRANSACTION_STATE_COMMITTED\x10\x05\x12\x1d\n\x19TRANSACTION_STATE_ABORTED\x10\x06\x12\x1c\n\x18TRANSACTION_STATE_FAILED\x10\x07\x32\xeb\x02\n\x0eTwoPhaseCommit\x12>\n\x07Prepare\x12\x18.kvapi.v1.PrepareRequest\x1a\x19.kvapi.v1.PrepareResponse\x12;\n\x06\x44\x65\x63ide\x12\x17.kvapi.v1.DecideRequest\x1a\x18.kvapi.v1.DecideResponse\x12>\n\x07Resolve\x12\x18.kvapi.v1.ResolveRequest\x1a\x19.kvapi.v1.ResolveResponse\x12>\n\x07\x43ollect\x12\x18.kvapi.v1.CollectRequest\x1a\x19.kvapi.v1.CollectResponse\x12\\\n\x11TransactionStatus\x12\".kvapi.v1.TransactionStatusRequest\x1a#.kvapi.v1.TransactionStatusResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kvapi.v1.two_phase_commit_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_TRANSACTIONSTATE']._serialized_start=2120
-  _globals['_TRANSACTIONSTATE']._serialized_end=2394
+  _globals['_TRANSACTIONSTATE']._serialized_start=2383
+  _globals['_TRANSACTIONSTATE']._serialized_end=2657
   _globals['_TRANSACTIONID']._serialized_start=88
   _globals['_TRANSACTIONID']._serialized_end=130
   _globals['_TRANSACTIONPART']._serialized_start=133
   _globals['_TRANSACTIONPART']._serialized_end=308
-  _globals['_PREPAREREQUEST']._serialized_start=311
-  _globals['_PREPAREREQUEST']._serialized_end=517
-  _globals['_PREPARERESPONSE']._serialized_start=520
-  _globals['_PREPARERESPONSE']._serialized_end=791
-  _globals['_DECIDEREQUEST']._serialized_start=794
-  _globals['_DECIDEREQUEST']._serialized_end=1021
-  _globals['_DECIDERESPONSE']._serialized_start=1024
-  _globals['_DECIDERESPONSE']._serialized_end=1281
-  _globals['_RESOLVEREQUEST']._serialized_start=1284
-  _globals['_RESOLVEREQUEST']._serialized_end=1454
-  _globals['_RESOLVERESPONSE']._serialized_start=1456
-  _globals['_RESOLVERESPONSE']._serialized_end=1509
-  _globals['_COLLECTREQUEST']._serialized_start=1511
-  _globals['_COLLECTREQUEST']._serialized_end=1619
-  _globals['_COLLECTRESPONSE']._serialized_start=1622
-  _globals['_COLLECTRESPONSE']._serialized_end=1826
-  _globals['_TRANSACTIONSTATUSREQUEST']._serialized_start=1829
-  _globals['_TRANSACTIONSTATUSREQUEST']._serialized_end=1967
-  _globals['_TRANSACTIONSTATUSRESPONSE']._serialized_start=1970
-  _globals['_TRANSACTIONSTATUSRESPONSE']._serialized_end=2117
-  _globals['_TWOPHASECOMMIT']._serialized_start=2397
-  _globals['_TWOPHASECOMMIT']._serialized_end=2760
+  _globals['_RESULTSOURCE']._serialized_start=310
+  _globals['_RESULTSOURCE']._serialized_end=360
+  _globals['_RESPONSELAYOUT']._serialized_start=362
+  _globals['_RESPONSELAYOUT']._serialized_end=459
+  _globals['_PREPAREREQUEST']._serialized_start=462
+  _globals['_PREPAREREQUEST']._serialized_end=748
+  _globals['_PREPARERESPONSE']._serialized_start=751
+  _globals['_PREPARERESPONSE']._serialized_end=1058
+  _globals['_DECIDEREQUEST']._serialized_start=1061
+  _globals['_DECIDEREQUEST']._serialized_end=1265
+  _globals['_DECIDERESPONSE']._serialized_start=1268
+  _globals['_DECIDERESPONSE']._serialized_end=1440
+  _globals['_RESOLVEREQUEST']._serialized_start=1443
+  _globals['_RESOLVEREQUEST']._serialized_end=1613
+  _globals['_RESOLVERESPONSE']._serialized_start=1615
+  _globals['_RESOLVERESPONSE']._serialized_end=1668
+  _globals['_COLLECTREQUEST']._serialized_start=1670
+  _globals['_COLLECTREQUEST']._serialized_end=1778
+  _globals['_COLLECTRESPONSE']._serialized_start=1781
+  _globals['_COLLECTRESPONSE']._serialized_end=1985
+  _globals['_TRANSACTIONSTATUSREQUEST']._serialized_start=1988
+  _globals['_TRANSACTIONSTATUSREQUEST']._serialized_end=2125
+  _globals['_TRANSACTIONSTATUSRESPONSE']._serialized_start=2128
+  _globals['_TRANSACTIONSTATUSRESPONSE']._serialized_end=2380
+  _globals['_TWOPHASECOMMIT']._serialized_start=2660
+  _globals['_TWOPHASECOMMIT']._serialized_end=3023
 # @@protoc_insertion_point(module_scope)

@@ -50,8 +50,24 @@ class TransactionPart(_message.Message):
     writer: bytes
     def __init__(self, compare: _Optional[_Iterable[_Union[_kv_pb2.Compare, _Mapping]]] = ..., then: _Optional[_Iterable[_Union[_kv_pb2.BatchOperation, _Mapping]]] = ..., otherwise: _Optional[_Iterable[_Union[_kv_pb2.BatchOperation, _Mapping]]] = ..., traceparent: _Optional[str] = ..., writer: _Optional[bytes] = ...) -> None: ...
 
+class ResultSource(_message.Message):
+    __slots__ = ("shard", "merge_limit")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    MERGE_LIMIT_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    merge_limit: int
+    def __init__(self, shard: _Optional[int] = ..., merge_limit: _Optional[int] = ...) -> None: ...
+
+class ResponseLayout(_message.Message):
+    __slots__ = ("then", "otherwise")
+    THEN_FIELD_NUMBER: _ClassVar[int]
+    OTHERWISE_FIELD_NUMBER: _ClassVar[int]
+    then: _containers.RepeatedCompositeFieldContainer[ResultSource]
+    otherwise: _containers.RepeatedCompositeFieldContainer[ResultSource]
+    def __init__(self, then: _Optional[_Iterable[_Union[ResultSource, _Mapping]]] = ..., otherwise: _Optional[_Iterable[_Union[ResultSource, _Mapping]]] = ...) -> None: ...
+
 class PrepareRequest(_message.Message):
-    __slots__ = ("message", "transaction", "shard", "anchor", "participants", "part", "turn")
+    __slots__ = ("message", "transaction", "shard", "anchor", "participants", "part", "turn", "request", "layout")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     TRANSACTION_FIELD_NUMBER: _ClassVar[int]
     SHARD_FIELD_NUMBER: _ClassVar[int]
@@ -59,6 +75,8 @@ class PrepareRequest(_message.Message):
     PARTICIPANTS_FIELD_NUMBER: _ClassVar[int]
     PART_FIELD_NUMBER: _ClassVar[int]
     TURN_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_FIELD_NUMBER: _ClassVar[int]
+    LAYOUT_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     transaction: TransactionId
     shard: int
@@ -66,10 +84,12 @@ class PrepareRequest(_message.Message):
     participants: _containers.RepeatedScalarFieldContainer[int]
     part: TransactionPart
     turn: bytes
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., transaction: _Optional[_Union[TransactionId, _Mapping]] = ..., shard: _Optional[int] = ..., anchor: _Optional[int] = ..., participants: _Optional[_Iterable[int]] = ..., part: _Optional[_Union[TransactionPart, _Mapping]] = ..., turn: _Optional[bytes] = ...) -> None: ...
+    request: _kv_pb2.RequestId
+    layout: ResponseLayout
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., transaction: _Optional[_Union[TransactionId, _Mapping]] = ..., shard: _Optional[int] = ..., anchor: _Optional[int] = ..., participants: _Optional[_Iterable[int]] = ..., part: _Optional[_Union[TransactionPart, _Mapping]] = ..., turn: _Optional[bytes] = ..., request: _Optional[_Union[_kv_pb2.RequestId, _Mapping]] = ..., layout: _Optional[_Union[ResponseLayout, _Mapping]] = ...) -> None: ...
 
 class PrepareResponse(_message.Message):
-    __slots__ = ("message", "state", "why", "index", "matched", "then", "otherwise", "horizon", "served")
+    __slots__ = ("message", "state", "why", "index", "matched", "then", "otherwise", "horizon", "served", "executed")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     WHY_FIELD_NUMBER: _ClassVar[int]
@@ -79,6 +99,7 @@ class PrepareResponse(_message.Message):
     OTHERWISE_FIELD_NUMBER: _ClassVar[int]
     HORIZON_FIELD_NUMBER: _ClassVar[int]
     SERVED_FIELD_NUMBER: _ClassVar[int]
+    EXECUTED_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     state: TransactionState
     why: str
@@ -88,7 +109,8 @@ class PrepareResponse(_message.Message):
     otherwise: _containers.RepeatedCompositeFieldContainer[_kv_pb2.BatchResult]
     horizon: int
     served: _kv_pb2.Served
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., state: _Optional[_Union[TransactionState, str]] = ..., why: _Optional[str] = ..., index: _Optional[int] = ..., matched: bool = ..., then: _Optional[_Iterable[_Union[_kv_pb2.BatchResult, _Mapping]]] = ..., otherwise: _Optional[_Iterable[_Union[_kv_pb2.BatchResult, _Mapping]]] = ..., horizon: _Optional[int] = ..., served: _Optional[_Union[_kv_pb2.Served, _Mapping]] = ...) -> None: ...
+    executed: bytes
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., state: _Optional[_Union[TransactionState, str]] = ..., why: _Optional[str] = ..., index: _Optional[int] = ..., matched: bool = ..., then: _Optional[_Iterable[_Union[_kv_pb2.BatchResult, _Mapping]]] = ..., otherwise: _Optional[_Iterable[_Union[_kv_pb2.BatchResult, _Mapping]]] = ..., horizon: _Optional[int] = ..., served: _Optional[_Union[_kv_pb2.Served, _Mapping]] = ..., executed: _Optional[bytes] = ...) -> None: ...
 
 class DecideRequest(_message.Message):
     __slots__ = ("message", "transaction", "anchor", "commit", "succeeded", "request", "response")
@@ -105,26 +127,22 @@ class DecideRequest(_message.Message):
     commit: bool
     succeeded: bool
     request: _kv_pb2.RequestId
-    response: _kv_pb2.TxnResponse
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., transaction: _Optional[_Union[TransactionId, _Mapping]] = ..., anchor: _Optional[int] = ..., commit: bool = ..., succeeded: bool = ..., request: _Optional[_Union[_kv_pb2.RequestId, _Mapping]] = ..., response: _Optional[_Union[_kv_pb2.TxnResponse, _Mapping]] = ...) -> None: ...
+    response: bytes
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., transaction: _Optional[_Union[TransactionId, _Mapping]] = ..., anchor: _Optional[int] = ..., commit: bool = ..., succeeded: bool = ..., request: _Optional[_Union[_kv_pb2.RequestId, _Mapping]] = ..., response: _Optional[bytes] = ...) -> None: ...
 
 class DecideResponse(_message.Message):
-    __slots__ = ("message", "state", "succeeded", "committed_at", "executed", "expired_clock", "served")
+    __slots__ = ("message", "state", "succeeded", "committed_at", "executed")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
     COMMITTED_AT_FIELD_NUMBER: _ClassVar[int]
     EXECUTED_FIELD_NUMBER: _ClassVar[int]
-    EXPIRED_CLOCK_FIELD_NUMBER: _ClassVar[int]
-    SERVED_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     state: TransactionState
     succeeded: bool
     committed_at: int
-    executed: _kv_pb2.TxnResponse
-    expired_clock: int
-    served: _kv_pb2.Served
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., state: _Optional[_Union[TransactionState, str]] = ..., succeeded: bool = ..., committed_at: _Optional[int] = ..., executed: _Optional[_Union[_kv_pb2.TxnResponse, _Mapping]] = ..., expired_clock: _Optional[int] = ..., served: _Optional[_Union[_kv_pb2.Served, _Mapping]] = ...) -> None: ...
+    executed: bytes
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., state: _Optional[_Union[TransactionState, str]] = ..., succeeded: bool = ..., committed_at: _Optional[int] = ..., executed: _Optional[bytes] = ...) -> None: ...
 
 class ResolveRequest(_message.Message):
     __slots__ = ("message", "transaction", "shard", "commit", "succeeded", "committed_at")
@@ -175,25 +193,31 @@ class CollectResponse(_message.Message):
     def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., matched: bool = ..., then: _Optional[_Iterable[_Union[_kv_pb2.BatchResult, _Mapping]]] = ..., otherwise: _Optional[_Iterable[_Union[_kv_pb2.BatchResult, _Mapping]]] = ..., fingerprint: _Optional[int] = ..., served: _Optional[_Union[_kv_pb2.Served, _Mapping]] = ...) -> None: ...
 
 class TransactionStatusRequest(_message.Message):
-    __slots__ = ("message", "transaction", "anchor", "push")
+    __slots__ = ("message", "transaction", "shard", "push")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     TRANSACTION_FIELD_NUMBER: _ClassVar[int]
-    ANCHOR_FIELD_NUMBER: _ClassVar[int]
+    SHARD_FIELD_NUMBER: _ClassVar[int]
     PUSH_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     transaction: TransactionId
-    anchor: int
+    shard: int
     push: bool
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., transaction: _Optional[_Union[TransactionId, _Mapping]] = ..., anchor: _Optional[int] = ..., push: bool = ...) -> None: ...
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., transaction: _Optional[_Union[TransactionId, _Mapping]] = ..., shard: _Optional[int] = ..., push: bool = ...) -> None: ...
 
 class TransactionStatusResponse(_message.Message):
-    __slots__ = ("message", "state", "succeeded", "committed_at")
+    __slots__ = ("message", "state", "succeeded", "committed_at", "vote", "participants", "layout")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
     COMMITTED_AT_FIELD_NUMBER: _ClassVar[int]
+    VOTE_FIELD_NUMBER: _ClassVar[int]
+    PARTICIPANTS_FIELD_NUMBER: _ClassVar[int]
+    LAYOUT_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     state: TransactionState
     succeeded: bool
     committed_at: int
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., state: _Optional[_Union[TransactionState, str]] = ..., succeeded: bool = ..., committed_at: _Optional[int] = ...) -> None: ...
+    vote: PrepareResponse
+    participants: _containers.RepeatedScalarFieldContainer[int]
+    layout: ResponseLayout
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., state: _Optional[_Union[TransactionState, str]] = ..., succeeded: bool = ..., committed_at: _Optional[int] = ..., vote: _Optional[_Union[PrepareResponse, _Mapping]] = ..., participants: _Optional[_Iterable[int]] = ..., layout: _Optional[_Union[ResponseLayout, _Mapping]] = ...) -> None: ...

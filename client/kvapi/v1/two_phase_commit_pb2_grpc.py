@@ -98,7 +98,7 @@ class TwoPhaseCommitServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def TransactionStatus(self, request, context):
-        """Asks the anchor for the decision. With `push`, the anchor aborts an undecided transaction.
+        """Asks a shard for its vote or for the outcome. With `push`, a shard that has not voted aborts.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -49,7 +49,7 @@ class TwoPhaseCommitStub:
     Collect: _grpc.UnaryUnaryMultiCallable[_two_phase_commit_pb2.CollectRequest, _two_phase_commit_pb2.CollectResponse]
     """Reads one shard's part of a read-only transaction, at a time when none of its keys is write-locked."""
     TransactionStatus: _grpc.UnaryUnaryMultiCallable[_two_phase_commit_pb2.TransactionStatusRequest, _two_phase_commit_pb2.TransactionStatusResponse]
-    """Asks the anchor for the decision. With `push`, the anchor aborts an undecided transaction."""
+    """Asks a shard for its vote or for the outcome. With `push`, a shard that has not voted aborts."""
 
 @_typing.type_check_only
 class TwoPhaseCommitAsyncStub(TwoPhaseCommitStub):
@@ -69,7 +69,7 @@ class TwoPhaseCommitAsyncStub(TwoPhaseCommitStub):
     Collect: _aio.UnaryUnaryMultiCallable[_two_phase_commit_pb2.CollectRequest, _two_phase_commit_pb2.CollectResponse]  # type: ignore[assignment]
     """Reads one shard's part of a read-only transaction, at a time when none of its keys is write-locked."""
     TransactionStatus: _aio.UnaryUnaryMultiCallable[_two_phase_commit_pb2.TransactionStatusRequest, _two_phase_commit_pb2.TransactionStatusResponse]  # type: ignore[assignment]
-    """Asks the anchor for the decision. With `push`, the anchor aborts an undecided transaction."""
+    """Asks a shard for its vote or for the outcome. With `push`, a shard that has not voted aborts."""
 
 class TwoPhaseCommitServicer(metaclass=_abc_1.ABCMeta):
     """Runs two-phase commit between shard leaders. Every request is idempotent, and a retry returns the current
@@ -116,6 +116,6 @@ class TwoPhaseCommitServicer(metaclass=_abc_1.ABCMeta):
         request: _two_phase_commit_pb2.TransactionStatusRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_two_phase_commit_pb2.TransactionStatusResponse, _abc.Awaitable[_two_phase_commit_pb2.TransactionStatusResponse]]:
-        """Asks the anchor for the decision. With `push`, the anchor aborts an undecided transaction."""
+        """Asks a shard for its vote or for the outcome. With `push`, a shard that has not voted aborts."""
 
 def add_TwoPhaseCommitServicer_to_server(servicer: TwoPhaseCommitServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

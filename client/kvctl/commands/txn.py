@@ -363,7 +363,7 @@ def show(context: Context, transaction_id: IdArgument) -> Result:
 def resolve(context: Context, transaction_id: IdArgument) -> Result:
     """Finish an in-flight transaction with the outcome that its anchor shard has recorded.
 
-    If the transaction is still undecided, it is aborted.
+    If the transaction is still undecided, it commits if all its shards have voted, and aborts otherwise.
     """
     from kvapi.v1 import cluster_pb2
     from kvctl.txn_report import state_name

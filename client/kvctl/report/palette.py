@@ -48,7 +48,7 @@ STAGES: Mapping[str, Colour] = {
     "apply": Colour("#7a5ea8", "#a48bd0", "from committed to applied"),
     "ack_wait": Colour("#00614a", "#5fd0ac", "waiting for replicas to acknowledge an eventual write"),
     "prepare": Colour("#e3a9ca", "#8a4470", "collecting a transaction's votes"),
-    "decide": Colour("#cc79a7", "#cc79a7", "committing a transaction's decision"),
+    "decide": Colour("#cc79a7", "#cc79a7", "logging a transaction's abort"),
     "shard_reads": Colour("#94456f", "#edb3d3", "reading from several shards"),
     "backoff": Colour("#5e2a4b", "#f6d6e8", "backing off before a transaction retry"),
     "reply": Colour("#6f6244", "#e6dabb", "building the response"),

@@ -274,6 +274,17 @@ class PeerValidator:
                 "must list each shard once, and must include the anchor and the receiving shard",
             )
         self._check_part(request.shard, request.part)
+        kv.check_request_id(request.request)
+        if request.request is not None and request.shard != request.anchor:
+            raise InvalidRequest("request", "only the anchor receives the request id")
+        layout = request.layout
+        if (
+            layout is not None
+            and max(len(layout.then), len(layout.otherwise)) > limits.TRANSACTION_OPERATIONS_MAX
+        ):
+            raise InvalidRequest(
+                "layout", f"a branch has more than {limits.TRANSACTION_OPERATIONS_MAX} results"
+            )
 
     def _collect(self, request: CollectRequest) -> None:
         self._check_part(request.shard, request.part)
@@ -290,7 +301,7 @@ class PeerValidator:
     def _decide(request: DecideRequest) -> None:
         _check_start(request.transaction)
         kv.check_request_id(request.request)
-        size = 0 if request.response is None else len(request.response.encode())
+        size = len(request.response)
         if size > limits.CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX:
             raise InvalidRequest(
                 "response",

@@ -7,8 +7,9 @@ ignored.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any, NamedTuple
+
+from google.protobuf.message import DecodeError
 
 from kvnode.codec.messages import (
     DecideRequest,
@@ -16,16 +17,16 @@ from kvnode.codec.messages import (
     PrepareRequest,
     PrepareResponse,
     RequestId,
+    ResponseLayout,
     TransactionPart,
     TxnResponse,
 )
-from kvnode.errors import DeadlineExpired, InvalidRequest, KvnodeError, OutcomeUnknown, SessionExpired
+from kvnode.errors import InvalidRequest, KvnodeError, OutcomeUnknown
 from kvnode.protocol.two_phase_commit.coordinator import Action, Coordinator, Decide, Forget, Prepare
 from kvnode.protocol.two_phase_commit.messages import (
     COMMITTED,
     FAILED,
     PREPARED,
-    InDoubt,
     NotSent,
     ShardRequest,
     forget,
@@ -33,9 +34,8 @@ from kvnode.protocol.two_phase_commit.messages import (
     resolve,
 )
 from kvnode.protocol.two_phase_commit.participant import State
+from kvnode.protocol.two_phase_commit.results import merge_votes
 from kvnode.types import Hlc, Shard, Txn
-
-Votes = dict[Shard, PrepareResponse]
 
 
 class Aborted(NamedTuple):
@@ -56,101 +56,122 @@ class Attempt:
         txn: Txn,
         anchor: Shard,
         parts: dict[Shard, TransactionPart],
+        layout: ResponseLayout,
         client: RequestId | None,
-        join: Callable[[bool, Votes], TxnResponse],
         turn: bytes = b"",
     ) -> None:
         """Create an attempt.
 
         Args:
+            layout: Says how the votes form the client's response.
             client: The request id, which makes the transaction execute at most once.
-            join: Builds the client's response from the branch taken and the votes. It raises `InvalidRequest`
-                if the response is too large.
             turn: The client's reservation of a contended key (`TxnRequest.turn`).
         """
         self.machine = Coordinator(txn, anchor, list(parts))
         self.outcome: Outcome | None = None
-        """The result for the client, once it is known."""
+        """The result for the client, once it is known. It never changes afterwards."""
         self._parts = parts
+        self._layout = layout
         self._client = client
-        self._join = join
         self._turn = turn
         self._votes: dict[Shard, PrepareResponse] = {}
-        self._response = TxnResponse()
+        self._response = b""
+        self._if_aborted: Outcome | None = None
 
     def begin(self) -> tuple[ShardRequest, ...]:
         """Start phase one, and return a prepare request for every shard."""
         return self._requests(self.machine.begin())
 
-    def on_answer(self, sent: ShardRequest, answer: Any) -> tuple[ShardRequest, ...]:
-        """Handle a shard's response to a request, or the error with which the request failed."""
+    def on_answer(
+        self, sent: ShardRequest, answer: Any, is_only_copy: bool = False
+    ) -> tuple[ShardRequest, ...]:
+        """Handle a shard's response to a request, or the error with which the request failed.
+
+        `is_only_copy` is true if no other copy of the request has taken effect or still can. Only then does a
+        refused prepare prove that the shard never votes.
+        """
         if isinstance(sent.request, PrepareRequest):
-            return self._on_vote(sent.shard, answer) if self.machine.state is State.PREPARING else ()
-        if isinstance(sent.request, DecideRequest) and sent.request.commit:
-            return self._on_decided(answer) if self.machine.state is State.PREPARED else ()
+            is_preparing = self.machine.state is State.PREPARING
+            return self._on_vote(sent.shard, answer, is_only_copy) if is_preparing else ()
+        if isinstance(sent.request, DecideRequest):
+            return self._on_decided(answer) if self.machine.awaits_decision else ()
         # A participant that misses the outcome asks the anchor for it, or the anchor resends it (`push.py`).
         return () if isinstance(answer, Exception) else self._requests(self.machine.on_resolved(sent.shard))
 
-    def abort(self, reason: str, outcome: Outcome | None = None) -> tuple[ShardRequest, ...]:
-        """Abort the attempt. Call this only if no COMMIT has reached the anchor's log or still can."""
-        self.outcome = outcome or Aborted(reason)
-        return self._requests(self.machine.on_out_of_time(reason))
+    def abort(self, reason: str) -> tuple[ShardRequest, ...]:
+        """Ask the anchor to abort the attempt, which must still be collecting votes."""
+        return self._abort(reason, Aborted(reason), False)
+
+    def outcome_unknown(self, reason: str) -> OutcomeUnknown:
+        """Return the error for a client that cannot wait until the anchor has recorded the abort."""
+        txn = self.machine.txn
+        return OutcomeUnknown(
+            f"transaction {txn} was given up ({self.machine.reason}), but its anchor, shard "
+            f"{self.machine.anchor}, has not confirmed the abort ({reason}); it may or may not take effect",
+            transaction_id=txn,
+        )
+
+    def _abort(self, reason: str, outcome: Outcome, is_certain: bool) -> tuple[ShardRequest, ...]:
+        if is_certain:
+            self.outcome = outcome
+            return self._requests(self.machine.on_refused(reason))
+        self._if_aborted = outcome
+        return self._requests(self.machine.give_up(reason))
 
     def _on_vote(
-        self, shard: Shard, answer: PrepareResponse | KvnodeError | NotSent
+        self, shard: Shard, answer: PrepareResponse | KvnodeError | NotSent, is_only_copy: bool
     ) -> tuple[ShardRequest, ...]:
+        # Only the anchor knows whether an earlier transaction has executed the request.
+        is_certain = is_only_copy and shard == self.machine.anchor
         if isinstance(answer, NotSent):
-            return self.abort(f"not all votes came in time: {answer.reason}")
+            reason = f"not all votes came in time: {answer.reason}"
+            return self._abort(reason, Aborted(reason), is_certain)
         if isinstance(answer, KvnodeError):
-            self.outcome = answer
-            return self._requests(self.machine.on_no(answer.message))
+            return self._abort(answer.message, answer, is_certain)
+        if answer.executed is not None:  # The anchor refuses every other copy too (invariant 12).
+            return self._abort(answer.why, self._stored(answer.executed), True)
         if answer.state != PREPARED:
-            self.outcome = Aborted(answer.why, answer.horizon)
-            return self._requests(self.machine.on_no(answer.why))
+            return self._abort(answer.why, Aborted(answer.why, answer.horizon), is_certain)
         self._votes[shard] = answer
-        try:
-            return self._requests(self.machine.on_yes(shard, answer.matched))
-        except InvalidRequest as too_large:
-            return self.abort("the response is too large", too_large)
+        if len(self._votes) == len(self._parts):
+            try:
+                response = merge_votes(self.machine.txn, self._layout, self._votes)
+            except InvalidRequest as too_large:
+                return self._abort("the response is too large", too_large, False)
+            self.outcome = response
+            if self._client is not None:  # The anchor stores the response only for a client that can retry.
+                self._response = response.encode()
+        return self._requests(self.machine.on_yes(shard, answer.matched))
 
     def _on_decided(self, answer: DecideResponse | KvnodeError | NotSent) -> tuple[ShardRequest, ...]:
-        txn = self.machine.txn
-        if isinstance(answer, InDoubt):
-            return self._lose_decision(
-                f"transaction {txn}: the anchor shard did not answer the commit request in time "
-                f"({answer.reason}); it may or may not take effect"
-            )
         if isinstance(answer, NotSent):
-            late = f"transaction {txn}: the deadline passed before it was decided: {answer.reason}"
-            return self.abort(answer.reason, DeadlineExpired(late))
+            return self._lose_decision(answer.reason)
         if isinstance(answer, KvnodeError):
-            return self.abort(answer.message, answer)
+            return self._lose_decision(answer.message)
         if answer.state == FAILED:
-            return self._lose_decision(
-                f"transaction {txn} is too old for the anchor shard to know its outcome; "
-                "it may or may not have taken effect"
-            )
+            return self._lose_decision("the transaction is too old for it to know the outcome")
         committed = answer.state == COMMITTED
-        reason = "aborted by another transaction that was waiting for its locks"
-        if answer.expired_clock is not None:
-            self.outcome = SessionExpired(
-                "cannot tell whether the request was already executed: it is too old, or the client's clock "
-                "is too far ahead; this attempt was not executed",
-                clock=answer.expired_clock,
-            )
-        elif committed or answer.executed is not None:
-            response = answer.executed or self._response
-            self.outcome = response
-            served = [vote.served for shard, vote in self._votes.items() if shard != self.machine.anchor]
-            # Use the anchor's position from the decide response, which includes the decision.
-            response.served.extend([item for item in (*served, answer.served) if item is not None])
-        else:
-            self.outcome = Aborted(reason)
-        return self._requests(self.machine.on_decided(committed, answer.committed_at, reason))
+        if self.outcome is None:
+            was_executed = committed or answer.executed is not None
+            self.outcome = self._stored(answer.executed) if was_executed else self._if_aborted
+        return self._requests(self.machine.on_decided(committed, answer.succeeded, answer.committed_at))
 
     def _lose_decision(self, reason: str) -> tuple[ShardRequest, ...]:
-        self.outcome = OutcomeUnknown(reason, transaction_id=self.machine.txn)
+        if self.outcome is None:
+            self.outcome = self.outcome_unknown(reason)
         return self._requests(self.machine.on_decision_lost())
+
+    def _stored(self, response: bytes | None) -> Outcome:
+        try:
+            if response is not None and len(response):
+                return TxnResponse.decode(response)
+        except DecodeError:  # A faulty peer has stored it. Failing here would halt every node that sees it.
+            pass
+        return OutcomeUnknown(
+            "the transaction was executed, but its results were lost with its coordinator; read the keys to "
+            "see its effect",
+            transaction_id=self.machine.txn,
+        )
 
     def _requests(self, actions: tuple[Action, ...]) -> tuple[ShardRequest, ...]:
         return tuple([self._request(action) for action in actions])
@@ -167,21 +188,20 @@ class Attempt:
                 part=self._parts[action.shard],
                 turn=self._turn,
             )
+            if action.shard == anchor and self._client is not None:
+                prepare.request = self._client
+                prepare.layout = self._layout
             return ShardRequest(action.shard, prepare)
         if isinstance(action, Decide):
-            self._response = self._join(action.succeeded, self._votes)
             decide = DecideRequest(
                 transaction=id_of(txn),
                 anchor=anchor,
-                commit=True,
+                commit=action.commit,
                 succeeded=action.succeeded,
-                # The anchor stores the response only for a client that can retry.
-                response=None if self._client is None else self._response,
-                request=self._client,
+                response=self._response,
+                request=None if action.commit else self._client,
             )
             return ShardRequest(anchor, decide)
         if isinstance(action, Forget):
             return forget(txn, anchor)
-        if action.shard == anchor:
-            return ShardRequest(anchor, DecideRequest(transaction=id_of(txn), anchor=anchor, commit=False))
         return resolve(txn, action.shard, action.commit, action.succeeded, action.committed_at)

@@ -2,13 +2,15 @@
 
 The coordinator does no I/O and has no durable state. Everything that must survive is in the participants'
 logs, and a shard that is blocked by a failed coordinator asks the anchor (`push.py`). See Gray 1978 for the
-two phases, and Gray and Lamport 2006 for why the decision is a record in a replicated log.
+two phases, Gray and Lamport 2006 for why the decision is a record in a replicated log, and Taft et al. 2020,
+section 3.1.1, for responding to the client before that record exists (parallel commits).
 
 Invariants:
 
-- The coordinator requests COMMIT only after every participant has voted yes.
-- The client sees COMMITTED only after the anchor's log has recorded it.
-- Once COMMIT may be in the anchor's log, only that log determines the outcome.
+- The client sees a commit, and COMMIT is requested, only after every participant has voted yes.
+- ABORT is never requested after the client has seen a commit.
+- If all participants have voted yes, a push commits the transaction. The client and the participants
+  therefore see an abort only after the anchor's log has recorded it, or if one participant never votes.
 """
 
 from __future__ import annotations
@@ -27,8 +29,8 @@ class Event(StrEnum):
 
     BEGIN = "begin"
     ALL_VOTED_YES = "all voted yes"
-    VOTED_NO = "one voted no"
-    OUT_OF_TIME = "out of time"
+    REFUSED = "one never votes"
+    GAVE_UP = "gave up"
     ANCHOR_COMMITTED = "anchor committed"
     ANCHOR_ABORTED = "anchor aborted"
     DECISION_LOST = "decision lost"
@@ -38,17 +40,17 @@ class Event(StrEnum):
 TRANSITIONS: Final[dict[tuple[State, Event], State]] = {
     (State.INIT, Event.BEGIN): State.PREPARING,
     (State.PREPARING, Event.ALL_VOTED_YES): State.PREPARED,
-    (State.PREPARING, Event.VOTED_NO): State.ABORTED,
-    # COMMIT has not been requested, and now never will be.
-    (State.PREPARING, Event.OUT_OF_TIME): State.ABORTED,
+    (State.PREPARING, Event.REFUSED): State.ABORTED,
+    # A vote is missing, but it may be in a log or may still reach one.
+    (State.PREPARING, Event.GAVE_UP): State.ABORTING,
+    # Nothing but this coordinator aborts a transaction that has all votes, so ANCHOR_ABORTED is invalid here.
     (State.PREPARED, Event.ANCHOR_COMMITTED): State.COMMITTING,
-    # The transaction was pushed, or another attempt had already executed the client's request.
-    (State.PREPARED, Event.ANCHOR_ABORTED): State.ABORTED,
-    # Every request to the anchor was rejected before it reached a log.
-    (State.PREPARED, Event.OUT_OF_TIME): State.ABORTED,
-    # COMMIT may be in the anchor's log or may still reach it, or the outcome has been evicted. The
-    # coordinator cannot know, and recovery resolves the transaction.
+    (State.ABORTING, Event.ANCHOR_ABORTED): State.ABORTED,
+    # A push found all votes before the abort reached the anchor's log.
+    (State.ABORTING, Event.ANCHOR_COMMITTED): State.COMMITTING,
+    # The anchor did not respond, or has evicted the outcome. A push resolves the transaction.
     (State.PREPARED, Event.DECISION_LOST): State.FAILED,
+    (State.ABORTING, Event.DECISION_LOST): State.FAILED,
     (State.COMMITTING, Event.ALL_RESOLVED): State.COMMITTED,
 }
 
@@ -66,19 +68,20 @@ class Prepare(Value):
 
 
 class Decide(Value):
-    """The action of asking the anchor to commit. `succeeded` selects the branch."""
+    """The action of asking the anchor to commit or to abort. For a commit, `succeeded` selects the branch."""
 
-    __slots__ = ("succeeded",)
+    __slots__ = ("commit", "succeeded")
 
-    def __init__(self, succeeded: bool) -> None:
+    def __init__(self, commit: bool, succeeded: bool) -> None:
+        self.commit = commit
         self.succeeded = succeeded
 
     def _fields(self) -> tuple[object, ...]:
-        return (self.succeeded,)
+        return self.commit, self.succeeded
 
 
 class Resolve(Value):
-    """The action of sending the outcome to a shard. Sent to the anchor, it is a request to abort."""
+    """The action of sending the outcome to a shard other than the anchor."""
 
     __slots__ = ("commit", "committed_at", "shard", "succeeded")
 
@@ -130,6 +133,11 @@ class Coordinator:
         """True if the comparisons hold in all shards that have voted so far."""
         return all(matched for matched in self._matched.values())
 
+    @property
+    def awaits_decision(self) -> bool:
+        """True if the anchor has been asked for a decision and has not responded."""
+        return self.state is State.PREPARED or self.state is State.ABORTING
+
     def has_voted(self, shard: Shard) -> bool:
         """Return True if the shard's yes vote has arrived."""
         return shard in self._matched
@@ -147,38 +155,39 @@ class Coordinator:
         if len(self._matched) < len(self.participants):
             return ()
         self._transition(Event.ALL_VOTED_YES)
-        return (Decide(self.succeeded),)
+        return (Decide(True, self.succeeded),)
 
-    def on_no(self, reason: str) -> tuple[Action, ...]:
-        """Handle a no vote by aborting."""
+    def on_refused(self, reason: str) -> tuple[Action, ...]:
+        """Abort in all shards at once. Call this only if a shard has not voted and never will."""
         if self.state is not State.PREPARING:
             return ()
-        self._transition(Event.VOTED_NO)
-        return self._abort(reason)
+        self._transition(Event.REFUSED)
+        self.reason = reason
+        return (Decide(False, False), *self._resolve_others(False, False, 0))
 
-    def on_out_of_time(self, reason: str) -> tuple[Action, ...]:
-        """Abort after a timeout. Call this only if no COMMIT can be in the anchor's log."""
-        if self.state not in (State.PREPARING, State.PREPARED):
+    def give_up(self, reason: str) -> tuple[Action, ...]:
+        """Stop waiting for votes, and ask the anchor to abort."""
+        if self.state is not State.PREPARING:
             return ()
-        self._transition(Event.OUT_OF_TIME)
-        return self._abort(reason)
+        self._transition(Event.GAVE_UP)
+        self.reason = reason
+        return (Decide(False, False),)
 
-    def on_decided(self, committed: bool, committed_at: Hlc, reason: str = "") -> tuple[Action, ...]:
+    def on_decided(self, committed: bool, succeeded: bool, committed_at: Hlc) -> tuple[Action, ...]:
         """Handle the decision that the anchor's log has recorded."""
-        if self.state is not State.PREPARED:
+        if not self.awaits_decision:
             return ()
         if not committed:
             self._transition(Event.ANCHOR_ABORTED)
-            return self._abort(reason)
+            return self._resolve_others(False, False, 0)
         self._transition(Event.ANCHOR_COMMITTED)
-        others = [shard for shard in self.participants if shard != self.anchor]
         # The entry that recorded the decision also applied the anchor's own part.
         self._resolved[self.anchor] = None
-        return tuple(Resolve(shard, True, self.succeeded, committed_at) for shard in others) or self._end()
+        return self._resolve_others(True, succeeded, committed_at) or self._end()
 
     def on_decision_lost(self) -> tuple[Action, ...]:
-        """Handle a timeout after which COMMIT may be in the anchor's log."""
-        if self.state is State.PREPARED:
+        """Handle the failure of the request for a decision."""
+        if self.awaits_decision:
             self._transition(Event.DECISION_LOST)
         return ()
 
@@ -193,7 +202,7 @@ class Coordinator:
         self._transition(Event.ALL_RESOLVED)
         return (Forget(),)
 
-    def _abort(self, reason: str) -> tuple[Action, ...]:
-        # Also notify the shards that have not voted, so that their tombstones reject a delayed PREPARE.
-        self.reason = reason
-        return tuple(Resolve(shard, False, False, 0) for shard in self.participants)
+    def _resolve_others(self, commit: bool, succeeded: bool, committed_at: Hlc) -> tuple[Action, ...]:
+        # An abort also goes to the shards that have not voted, so that they reject a delayed PREPARE.
+        others = [shard for shard in self.participants if shard != self.anchor]
+        return tuple([Resolve(shard, commit, succeeded, committed_at) for shard in others])

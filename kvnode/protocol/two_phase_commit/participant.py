@@ -23,6 +23,7 @@ class State(StrEnum):
     PREPARING = "PREPARING"
     PREPARED = "PREPARED"
     """In a shard, this means that it has voted yes, holds the locks, and must wait for the decision."""
+    ABORTING = "ABORTING"
     COMMITTING = "COMMITTING"
     COMMITTED = "COMMITTED"
     ABORTED = "ABORTED"
@@ -59,8 +60,7 @@ ANCHOR: Final[Table] = {
     # The first decision in the anchor's log wins, whatever is requested later (invariant 10).
     (State.COMMITTED, Event.ABORT): State.COMMITTED,
     (State.ABORTED, Event.COMMIT): State.ABORTED,
-    # A commit needs the anchor's own vote in the same log. Without one, a push came first and its tombstone
-    # has been evicted.
+    # A commit needs the anchor's own vote in the same log.
     (State.INIT, Event.COMMIT): State.ABORTED,
 }
 """The transitions of the anchor, whose log records the decision."""

@@ -1,40 +1,105 @@
 """Recovery steps with which a shard's leader resolves a transaction that its coordinator has not resolved.
 
 Each function is a generator, and the caller decides when to run it. It yields either one request and receives
-the response, or a list of requests and resumes when all have been answered.
+the response, or a list of requests and receives a list with the response or the exception of each.
+
+Invariant 10: a push commits a transaction if all its participants have voted, because the client may have
+been told so. It aborts the transaction only after one participant has durably refused its vote. See Taft et
+al. 2020, section 3.1.1.
 """
 
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable
-from typing import Any
+from typing import Any, TypeVar
 
-from kvnode.codec.messages import TransactionStatusRequest
-from kvnode.protocol.two_phase_commit.messages import COMMITTED, ShardRequest, forget, id_of, resolve
+from kvnode.codec.messages import (
+    DecideRequest,
+    DecideResponse,
+    PrepareResponse,
+    ResponseLayout,
+    TransactionStatusRequest,
+)
+from kvnode.errors import InvalidRequest
+from kvnode.protocol.two_phase_commit.messages import (
+    COMMITTED,
+    PREPARED,
+    ShardRequest,
+    forget,
+    id_of,
+    resolve,
+)
+from kvnode.protocol.two_phase_commit.results import merge_votes
 from kvnode.types import Hlc, Shard, Txn
 
-Steps = Generator[ShardRequest | list[ShardRequest], Any, bool]
+Result = TypeVar("Result")
+Steps = Generator[ShardRequest | list[ShardRequest], Any, Result]
 
 
-def push(txn: Txn, anchor: Shard, shards: Iterable[Shard]) -> Steps:
+def force_decision(txn: Txn, anchor: Shard) -> Steps[DecideResponse]:
+    """Make the anchor decide, unless it has done so, and return its decision."""
+    status = yield _push_request(txn, anchor)
+    if status.state != PREPARED:
+        return DecideResponse(
+            state=status.state, succeeded=status.succeeded, committed_at=status.committed_at
+        )
+    others = [shard for shard in status.participants if shard != anchor]
+    answers = yield [_push_request(txn, shard) for shard in others]
+    request = DecideRequest(transaction=id_of(txn), anchor=anchor)
+    # One refusal suffices, even if other shards are unreachable. If a participant has already applied a
+    # commit, the anchor has recorded it and ignores the abort.
+    if all(isinstance(answer, Exception) or answer.state == PREPARED for answer in answers):
+        _raise_first(answers)
+        statuses = dict(zip([anchor, *others], [status, *answers], strict=True))
+        votes = {shard: each.vote or PrepareResponse() for shard, each in statuses.items()}
+        request.commit = True
+        request.succeeded = all(vote.matched for vote in votes.values())
+        request.response = _response_to_store(txn, status.layout, votes)
+    decision: DecideResponse = yield ShardRequest(anchor, request)
+    return decision
+
+
+def _raise_first(answers: list[Any]) -> None:
+    for answer in answers:
+        if isinstance(answer, Exception):
+            raise answer
+
+
+def _push_request(txn: Txn, shard: Shard) -> ShardRequest:
+    return ShardRequest(shard, TransactionStatusRequest(transaction=id_of(txn), shard=shard, push=True))
+
+
+def _response_to_store(txn: Txn, layout: ResponseLayout | None, votes: dict[Shard, PrepareResponse]) -> bytes:
+    """Return the response for a retry of the client's request, or b"" if there is none.
+
+    A response that is too large is no reason to abort. The coordinator may have built a smaller one, because
+    a range ends earlier while it has to skip tombstones.
+    """
+    try:
+        return b"" if layout is None else merge_votes(txn, layout, votes).encode()
+    except (InvalidRequest, LookupError):
+        return b""
+
+
+def push(txn: Txn, anchor: Shard, shards: Iterable[Shard]) -> Steps[bool]:
     """Get a final decision from the anchor and send it to `shards`. Return True if the transaction committed.
 
-    The anchor aborts the transaction if it is still undecided.
+    The anchor keeps a commit until all participants have applied it. If it has forgotten the transaction, a
+    shard that still holds locks must therefore abort.
     """
-    end = yield ShardRequest(
-        anchor, TransactionStatusRequest(transaction=id_of(txn), anchor=anchor, push=True)
-    )
+    end = yield from force_decision(txn, anchor)
     committed: bool = end.state == COMMITTED
-    yield [
+    answers = yield [
         resolve(txn, shard, committed, end.succeeded, end.committed_at) for shard in shards if shard != anchor
     ]
+    _raise_first(answers)
     return committed
 
 
 def resend_commit(
     txn: Txn, anchor: Shard, shards: Iterable[Shard], succeeded: bool, committed_at: Hlc
-) -> Steps:
+) -> Steps[None]:
     """Resend the anchor's commit decision to the participants that may have missed it."""
-    yield [resolve(txn, shard, True, succeeded, committed_at) for shard in shards]
+    answers = yield [resolve(txn, shard, True, succeeded, committed_at) for shard in shards]
+    _raise_first(answers)
     yield forget(txn, anchor)
-    return True

@@ -27,6 +27,13 @@ MUTANTS = (
         "pass",
     ),
     _mutant(
+        "backup-drops-undecided",
+        "A backup omits a transaction that was acknowledged after its votes and has no decision yet.",
+        "kvnode.backup.coordinator",
+        "if len(own) == own[0].participants}",
+        "if False}",
+    ),
+    _mutant(
         "backup-from-deposed-leader",
         "A partitioned leader contributes its stale state to a backup.",
         PARTICIPANT,

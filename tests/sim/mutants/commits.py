@@ -15,15 +15,14 @@ PROTOCOL = "kvnode.protocol.two_phase_commit"
 MUTANTS = (
     Mutant(
         "abort-without-tombstone",
-        "The anchor does not record the abort of a transaction that it has not seen, so a late prepare lets "
-        "the transaction commit (TiKV issues 1649 and 7364).",
-        ("transactions", "mixed"),
+        "A shard does not log that it has refused its vote to a push, so a late prepare lets the coordinator "
+        "acknowledge the transaction (TiKV issues 1649 and 7364).",
+        ("contention", "transactions", "mixed"),
         (
             Change(
                 TRANSACTIONS,
-                "            return self._remember(txn, TxnOutcome(committed=False)), prepared\n",
-                "            outcome = TxnOutcome(committed=False)\n"
-                "            return (self._remember(txn, outcome) if prepared else outcome), prepared\n",
+                "        return self._remember(txn, decided), prepared\n",
+                "        return (self._remember(txn, decided) if prepared else decided), prepared\n",
             ),
         ),
     ),
@@ -37,19 +36,55 @@ MUTANTS = (
                 "    (State.COMMITTED, Event.ABORT): State.COMMITTED,\n",
                 "    (State.COMMITTED, Event.ABORT): State.ABORTED,\n",
             ),
-            Change(REQUESTS, "    if request.push and end is None:\n", "    if request.push:\n"),
+            Change(
+                REQUESTS,
+                "    if request.push and machine.transactions.state_of(txn) is State.INIT:\n",
+                "    if request.push and txn in machine.transactions.unresolved_commits:\n"
+                "        yield Command(decide=DecideCommand(transaction=request.transaction))\n"
+                "    if request.push and machine.transactions.state_of(txn) is State.INIT:\n",
+            ),
         ),
     ),
     Mutant(
         "abort-when-in-doubt",
-        "A coordinator that gets no response from the anchor aborts, although COMMIT may be in the anchor's "
-        "log. CockroachDB calls this an ambiguous result.",
-        ("contention", "transactions", "mixed", "partitions"),
+        "A coordinator that lacks a vote reports a failure and aborts the participants without waiting for "
+        "the anchor, although a push may find all votes and commit.",
+        ("transactions", "mixed", "contention", "partitions"),
+        (Change(f"{PROTOCOL}.attempt", "        if is_certain:\n", "        if True:\n"),),
+    ),
+    Mutant(
+        "push-aborts-with-all-votes",
+        "A push aborts every undecided transaction, although its client may have been told of a commit.",
+        ("transactions", "mixed"),
         (
             Change(
-                "kvnode.routing.leader_client",
-                "InDoubt(reason) if self._is_in_doubt else NotSent(reason)",
-                "NotSent(reason)",
+                f"{PROTOCOL}.push",
+                "if all(isinstance(answer, Exception) or",
+                "if False and all(isinstance(answer, Exception) or",
+            ),
+        ),
+    ),
+    Mutant(
+        "push-commits-without-all-votes",
+        "A push commits a transaction for which only some shards have voted.",
+        ("transactions", "mixed"),
+        (Change(f"{PROTOCOL}.push", "or answer.state == PREPARED for", "or True for"),),
+    ),
+    Mutant(
+        "push-ignores-comparisons",
+        "A push commits the first branch even if a comparison has failed.",
+        ("transactions", "mixed"),
+        (Change(f"{PROTOCOL}.push", "all(vote.matched for vote in votes.values())", "True"),),
+    ),
+    Mutant(
+        "vote-ignores-the-request-id",
+        "The anchor votes for a retry of a request that an earlier transaction has executed.",
+        ("transactions", "mixed"),
+        (
+            Change(
+                "kvnode.shard.state_machine",
+                "self._vote(index, txn, prepare) if executed is None else executed",
+                "self._vote(index, txn, prepare)",
             ),
         ),
     ),
@@ -136,59 +171,14 @@ MUTANTS = (
         ),
     ),
     Mutant(
-        "decision-told-before-durable",
-        "The coordinator tells the participants to commit before the decision is committed in the anchor's "
-        "log.",
-        ("transactions", "mixed"),
-        (
-            Change(
-                COORDINATORS,
-                "            self.owner.decisions.begin(attempt.machine.txn)\n",
-                "            self.owner.decisions.begin(attempt.machine.txn)\n"
-                "            from kvnode.protocol.two_phase_commit.messages import resolve\n"
-                "            succeeded = requests[0].request.succeeded\n"
-                "            until = self.owner.driver.time() + RESOLVE_WITHIN\n"
-                "            for shard in attempt.machine.participants:\n"
-                "                if shard != requests[0].shard:\n"
-                "                    now = self.owner.clock()\n"
-                "                    early = resolve(attempt.machine.txn, shard, True, succeeded, now)\n"
-                "                    self.owner.leaders.call(shard, early.request, until, lambda _: None)\n",
-            ),
-        ),
-    ),
-    Mutant(
-        "acknowledged-at-the-votes",
-        "The coordinator acknowledges a commit as soon as all shards have voted, before the decision is "
-        "committed in the anchor's log.",
-        ("transactions", "mixed"),
-        (
-            Change(
-                COORDINATORS,
-                '_Request(self, requests[0], self._deadline, "decide", '
-                "self.timeline.enter_with_span(DECIDE))",
-                "shard, decide = requests[0]\n"
-                "            self.owner.leaders.call(shard, decide, self._deadline, lambda _: None)\n"
-                "            from kvnode.codec.messages import DecideResponse\n"
-                "            from kvnode.protocol.two_phase_commit.messages import COMMITTED\n"
-                "            reply = DecideResponse(state=COMMITTED, succeeded=decide.succeeded)\n"
-                "            reply.committed_at = self.owner.clock()\n"
-                "            reply.served = attempt._votes[shard].served\n"
-                "            self.on_answer(requests[0], reply)",
-            ),
-        ),
-    ),
-    Mutant(
         "push-without-asking",
         "A participant that has waited too long for a decision aborts without asking the anchor.",
         ("transactions", "mixed"),
         (
             Change(
                 f"{PROTOCOL}.push",
-                "    end = yield ShardRequest(\n"
-                "        anchor, TransactionStatusRequest(transaction=id_of(txn), anchor=anchor, push=True)\n"
-                "    )\n",
-                "    from kvnode.codec.messages import TransactionStatusResponse\n"
-                "    end = TransactionStatusResponse()\n",
+                "    end = yield from force_decision(txn, anchor)\n",
+                "    end = DecideResponse()\n",
             ),
         ),
     ),

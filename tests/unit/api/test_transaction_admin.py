@@ -174,11 +174,10 @@ async def resolve(harness: TwoPhaseHarness, transaction: Txn) -> int:
 
 @simulated
 async def test_manual_resolve_follows_the_anchors_decision(harness: TwoPhaseHarness) -> None:
-    """An undecided transaction is aborted, a committed one is applied, and repeating the call is harmless."""
-    for transaction, key in ((ONE, b"a"), (TWO, b"b")):
-        for shard in (0, 1):
-            await harness.prepare(transaction, part(put(key)), shard=shard)
-    await harness.decide(TWO)
+    """A transaction commits if it has all votes, and aborts otherwise. Repeating the call is harmless."""
+    await harness.prepare(ONE, part(put(b"a")))
+    for shard in (0, 1):
+        await harness.prepare(TWO, part(put(b"b")), shard=shard)
     assert (await resolve(harness, ONE), await resolve(harness, TWO)) == (ABORTED, COMMITTED)
     assert not any(replica.machine.transactions.prepared for replica in harness.replicas.values())
     await yield_to_loop()

@@ -195,9 +195,8 @@ async def test_younger_transaction_that_finishes_in_the_grace_period_is_not_woun
 async def test_wounded_transaction_is_aborted_by_its_anchor_and_releases_its_locks(
     harness: TwoPhaseHarness,
 ) -> None:
-    """Shard 0 pushes, shard 1 logs the decision, and shard 0 resolves the transaction."""
+    """Shard 0 pushes, shard 1 has not voted and logs the abort, and shard 0 resolves the transaction."""
     await harness.prepare(YOUNG, part(put(b"k")), shard=0, anchor=1)
-    await harness.prepare(YOUNG, part(put(b"j")), shard=1, anchor=1)
     voting = vote(harness, OLD, part(put(b"k")))
     assert (await voting).state == PREPARED
     assert [harness.state(YOUNG, shard) for shard in (0, 1)] == [State.ABORTED, State.ABORTED]

@@ -9,9 +9,9 @@ import pytest
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
-from kvnode.errors import CompareFailed, InvalidRequest, SessionExpired
+from kvnode.errors import CompareFailed, InvalidRequest, Overloaded, SessionExpired
 from kvnode.shard.client_sessions import IDLE, SKEW, TxnResult, WriteResult
-from kvnode.shard.transaction_table import Locked
+from kvnode.shard.transaction_table import Locked, Vote
 from tests.support.state_machine import (
     NOW,
     Command,
@@ -262,55 +262,69 @@ def test_session_expired_error_carries_usable_clock() -> None:
 # ---- cross-shard transactions ----------------------------------------------------------------------------
 
 
-def test_decide_for_executed_request_aborts_and_returns_first_response() -> None:
-    """The client's retry runs as a second transaction, whose writes must have no effect."""
+def test_prepare_of_executed_request_returns_first_response_and_locks_nothing() -> None:
+    """The client's retry runs as a second transaction, which must not get the anchor's vote."""
     machine = Machine()
-    first = kv_pb2.TxnResponse(succeeded=True, transaction_id="1").SerializeToString()
-    machine.prepare(txn(1), part(put(value=b"first")))
-    machine.decide(txn(1), request=request(A, 1), response=first)
-    machine.prepare(txn(2), part(put(value=b"second")))
-    decision = machine.decide(txn(2), request=request(A, 1), response=b"other")
-    assert (decision.outcome.committed, decision.executed, decision.refused) == (False, first, None)  # type: ignore[attr-defined]
+    machine.prepare(txn(1), part(put(value=b"first")), request=request(A, 1))
+    machine.decide(txn(1), response=b"r")
+    assert machine.prepare(txn(2), part(put(value=b"second")), request=request(A, 1)) == TxnResult(b"r")
     assert (machine.value(), bool(machine.transactions.locks)) == (b"first", False)
 
 
-def test_decide_for_expired_request_aborts_with_session_expired() -> None:
-    """The shard cannot know if the request executed before, so it aborts and releases the locks."""
+def test_prepare_of_expired_request_fails_with_session_expired() -> None:
+    """The shard cannot know if the request executed before, so it does not vote."""
     machine = Machine()
-    machine.prepare(txn(1), part(delete()))
-    decision = machine.decide(txn(1), request=request(A, 1, started=NOW + SKEW + 1))
-    assert isinstance(decision.refused, SessionExpired)  # type: ignore[attr-defined]
-    assert (decision.outcome.committed, bool(machine.transactions.locks)) == (False, False)  # type: ignore[attr-defined]
+    result = machine.prepare(txn(1), part(delete()), request=request(A, 1, started=NOW + SKEW + 1))
+    assert isinstance(result, SessionExpired)
+    assert not machine.transactions.locks
 
 
 @pytest.mark.parametrize("if_revision", [None, 7])
-def test_decide_with_request_id_of_simple_write_is_rejected(if_revision: int | None) -> None:
+def test_prepare_with_request_id_of_simple_write_is_rejected(if_revision: int | None) -> None:
     """The recorded result is not a transaction response, so retrying could never succeed."""
     machine = Machine()
     write(machine, request(A, 1), if_revision=if_revision, key=b"other")
-    machine.prepare(txn(1), part(put()))
-    decision = machine.decide(txn(1), request=request(A, 1))
-    assert isinstance(decision.refused, InvalidRequest)  # type: ignore[attr-defined]
-    assert (decision.executed, machine.value(), bool(machine.transactions.locks)) == (None, None, False)  # type: ignore[attr-defined]
+    assert isinstance(machine.prepare(txn(1), part(put()), request=request(A, 1)), InvalidRequest)
+    assert not machine.transactions.locks
 
 
 def test_request_of_aborted_transaction_can_be_retried() -> None:
     """Only a commit records a result for the request id."""
     machine = Machine()
-    machine.prepare(txn(1), part(put()))
+    machine.prepare(txn(1), part(put()), request=request(A, 1))
     machine.decide(txn(1), commit=False)
-    assert not machine.decide(txn(1), request=request(A, 1)).outcome.committed  # type: ignore[attr-defined]
-    machine.prepare(txn(2), part(put()))
-    assert machine.decide(txn(2), request=request(A, 1), response=b"r").outcome.committed  # type: ignore[attr-defined]
+    assert isinstance(machine.prepare(txn(2), part(put()), request=request(A, 1)), Vote)
+    machine.decide(txn(2), response=b"r")
     assert machine.transact(part(), request=request(A, 1)) == TxnResult(b"r")
+
+
+def test_two_attempts_of_a_request_are_not_prepared_together_even_without_a_common_lock() -> None:
+    """Each could be acknowledged after its votes. The rule also holds after a restart."""
+    machine = Machine()
+    machine.prepare(txn(1), part(put(b"first")), request=request(A, 1))
+    machine = machine.reloaded()
+    assert isinstance(machine.prepare(txn(2), part(put(b"second")), request=request(A, 1)), Overloaded)
+    assert isinstance(machine.prepare(txn(3), part(put(b"second")), request=request(A, 2)), Vote)
+
+
+def test_commit_is_recorded_although_the_session_has_expired_since_the_vote() -> None:
+    """The client may have been told of the commit, so the decision must not check the request id again."""
+    machine = Machine()
+    write(machine, request(A, 1), key=b"other")
+    machine.prepare(txn(1), part(put(value=b"v")), request=request(A, 2))
+    later = NOW + 2 * IDLE
+    machine.transact(part(put(b"other")), later, request(B, 1, started=later))
+    machine.decide(txn(1), hlc=later, response=b"r")
+    assert machine.value() == b"v"
+    assert machine.transact(part(), later, request(A, 2)) == TxnResult(b"r")
 
 
 def test_repeated_decide_records_result_once() -> None:
     machine = Machine()
-    machine.prepare(txn(1), part(put()))
-    machine.decide(txn(1), request=request(A, 1), response=b"r")
+    machine.prepare(txn(1), part(put()), request=request(A, 1))
+    machine.decide(txn(1), response=b"r")
     before = machine.reloaded().rows()
-    decision = machine.decide(txn(1), request=request(A, 1), response=b"other")
+    decision = machine.decide(txn(1), response=b"other")
     assert decision.outcome.committed  # type: ignore[attr-defined]
     assert [row for row in machine.rows() if row[0][:1] == b"c"] == [
         row for row in before if row[0][:1] == b"c"

@@ -488,7 +488,7 @@ def test_commit_with_anchor_as_only_participant_is_fully_resolved() -> None:
 def test_decide_records_client_response_verbatim() -> None:
     response = kv_pb2.TxnResponse(succeeded=True, transaction_id=str(ONE)).SerializeToString()
     machine = Machine()
-    machine.prepare(ONE, part(put()))
     request_id = kv_pb2.RequestId(session=bytes(16), sequence=1, started=NOW)
-    machine.decide(ONE, request=request_id, response=response)
+    machine.prepare(ONE, part(put()), request=request_id)
+    machine.decide(ONE, response=response)
     assert machine.reloaded().transact(part(), request=request_id) == TxnResult(response)

@@ -10,9 +10,10 @@ from kvapi.v1 import kv_pb2
 from kvcommon import hashing
 from kvnode import limits
 from kvnode.codec.messages import BatchResult, CollectResponse, GetResponse
+from kvnode.protocol.two_phase_commit.results import merge_results
 from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.evaluate import ReadSet
-from kvnode.transactions.split import ShardedTxn, anchor_key, merge_results
+from kvnode.transactions.split import ShardedTxn, anchor_key
 from tests.support.hypothesis_profile import fuzz
 from tests.support.messages import to_generated, to_library
 from tests.support.state_machine import Compare, Machine, delete, get, part, put, ranged
@@ -38,7 +39,7 @@ def split(request: kv_pb2.TxnRequest) -> ShardedTxn:
 
 
 def test_split_assigns_each_operation_to_its_shard() -> None:
-    """Operations keep their order, and each one has a slot in the response."""
+    """Operations keep their order, and the layout names the shard of each result."""
     a = key_of(0)
     b = key_of(1)
     c = key_of(2)
@@ -51,8 +52,8 @@ def test_split_assigns_each_operation_to_its_shard() -> None:
         1: part(get(b), put(b)),
         2: part(compare=[Compare(key=c, exists=True)]),
     }
-    assert parts.then == [[(0, 0)], [(1, 0)], [(1, 1)]]
-    assert parts.otherwise == [[(0, 0)], [(0, 1)]]
+    assert [source.shard for source in parts.layout.then] == [0, 1, 1]
+    assert [source.shard for source in parts.layout.otherwise] == [0, 0]
     assert not parts.reads_only
 
 
@@ -100,7 +101,7 @@ def test_request_is_read_only_if_neither_branch_writes(request_: kv_pb2.TxnReque
 def test_range_is_sent_to_every_shard_that_may_have_its_keys(prefix: bytes, shards: int) -> None:
     """A complete hash tag confines the range to one shard."""
     parts = split(txn(ranged(prefix)))
-    assert (len(parts.parts), len(parts.then[0])) == (shards, shards)
+    assert (len(parts.parts), bool(parts.layout.then[0].merge_limit)) == (shards, shards > 1)
     assert all(MAP.shard_of(prefix + suffix) in parts.parts for suffix in (b"1", b"}2", b"{3}", b"4}"))
 
 
@@ -139,8 +140,10 @@ def merged(limit: int, *pages: kv_pb2.BatchResult) -> tuple[list[bytes], bytes]:
     """Merge the pages and return the resulting keys and page token."""
     request = txn(ranged(b"p", limit=limit))
     parts = ShardedTxn(to_generated(request), len(pages))
-    found = {shard: CollectResponse(then=[to_generated(each)]) for shard, each in enumerate(pages)}
-    response = merge_results(to_generated(request), parts, True, found)
+    found = {
+        shard: CollectResponse(matched=True, then=[to_generated(each)]) for shard, each in enumerate(pages)
+    }
+    response = merge_results(parts.layout, found)
     result = to_library(response).results[0].range
     assert result.count == len(result.items)
     return [item.key for item in result.items], result.next_page_token
@@ -173,7 +176,7 @@ def test_merged_page_without_a_limit_uses_the_default() -> None:
     assert (found, token) == (keys[:100], keys[99])
 
 
-def test_merge_takes_each_result_from_its_slot_in_the_executed_branch() -> None:
+def test_merge_takes_each_result_from_its_shard_in_the_executed_branch() -> None:
     a = key_of(0)
     b = key_of(1)
     request = txn(put(a), otherwise=[get(b), get(a), get(b)])
@@ -182,7 +185,7 @@ def test_merge_takes_each_result_from_its_slot_in_the_executed_branch() -> None:
         0: CollectResponse(otherwise=[results[0]]),
         1: CollectResponse(otherwise=[results[1], results[2]]),
     }
-    response = merge_results(to_generated(request), split(request), False, found)
+    response = merge_results(split(request).layout, found)
     assert (response.succeeded, [each.get.revision for each in to_library(response).results]) == (
         False,
         [1, 0, 2],
@@ -224,12 +227,13 @@ def test_sharded_execution_matches_a_single_shard(
     assert succeeded == ReadSet(single).matches(whole.compare, [])
     found = {
         shard: CollectResponse(
+            matched=ReadSet(shards[shard]).matches(each.compare, []),
             then=ReadSet(shards[shard]).results(each.then, 1),
             otherwise=ReadSet(shards[shard]).results(each.otherwise, 1),
         )
         for shard, each in parts.parts.items()
     }
-    response = to_library(merge_results(whole, parts, succeeded, found))
+    response = to_library(merge_results(parts.layout, found))
     expected = ReadSet(single).results(whole.then if succeeded else whole.otherwise, 1)
     assert len(response.results) == len(expected)
     for answer, wanted in zip(response.results, map(to_library, expected), strict=True):

@@ -49,7 +49,7 @@ def all_resolved(harness: TwoPhaseHarness) -> bool:
 
 
 @simulated
-async def test_cross_shard_transaction_returns_at_its_decision_and_is_applied_by_both_shards(
+async def test_cross_shard_transaction_returns_after_its_votes_and_is_applied_by_both_shards(
     harness: TwoPhaseHarness,
 ) -> None:
     """Each key's revision is the index of the prepare entry in its shard."""
@@ -57,6 +57,7 @@ async def test_cross_shard_transaction_returns_at_its_decision_and_is_applied_by
     b = harness.key(1)
     response = await run_txn(harness, put(a, b"1"), get(b), put(b, b"2"))
     assert (response.succeeded, response.results[1].get.found) == (True, False)
+    assert (value(harness, a), value(harness, b)) == (None, None)
     await asyncio.sleep(0.5)
     assert (value(harness, a), value(harness, b), all_resolved(harness)) == (b"1", b"2", True)
     revisions = [response.results[0].put.revision, response.results[2].put.revision]
@@ -83,7 +84,7 @@ async def test_comparison_that_fails_in_one_shard_selects_the_else_branch_in_bot
 async def test_transaction_token_covers_every_shard_and_the_callers_token(
     harness: TwoPhaseHarness,
 ) -> None:
-    """The last token in the response covers the earlier session, each prepare and the decision."""
+    """The last token in the response covers the earlier session and each vote."""
     a = harness.key(0)
     b = harness.key(1)
     before = kv_pb2.SessionToken(positions=[kv_pb2.SessionPosition(shard=1, revision=77)]).SerializeToString()
@@ -92,7 +93,7 @@ async def test_transaction_token_covers_every_shard_and_the_callers_token(
     assert sorted(position.shard for position in token.positions) == [0, 1]
     own = session.position(token, 0)
     assert own is not None
-    assert own.revision > response.results[0].put.revision
+    assert own.revision == response.results[0].put.revision
     assert session.position(token, 1).revision == 77  # type: ignore[union-attr]
     assert sorted(served.shard for served in response.served) == [0, 1]
 
@@ -121,6 +122,7 @@ async def test_conflicting_transactions_are_serialized(harness: TwoPhaseHarness)
         run_txn(harness, get(a), get(b), put(a, b"%d" % n), put(b, b"%d" % n), seconds=30.0) for n in range(6)
     ]
     responses = [await task for task in tasks]
+    await asyncio.sleep(0.5)
     reads = [(each.results[0].get.value, each.results[1].get.value) for each in responses]
     assert all(first == second for first, second in reads)
     assert sorted(first for first, _ in reads) == sorted(
@@ -328,22 +330,22 @@ async def test_prepare_on_a_non_leader_names_the_leader(harness: TwoPhaseHarness
 
 
 @simulated
-async def test_status_request_decides_a_transaction_only_with_push(
+async def test_status_request_aborts_only_with_push_and_only_without_a_vote(
     harness: TwoPhaseHarness,
 ) -> None:
-    """A push aborts an undecided or unknown transaction and does not change a decided one."""
+    """A push aborts an unknown transaction, and changes neither a vote nor a decision."""
 
     async def status(each: Txn, push: bool = False) -> State:
         asked = two_phase_commit_pb2.TransactionStatusRequest(
-            transaction=txn_to_proto(each), anchor=0, push=push
+            transaction=txn_to_proto(each), shard=0, push=push
         )
         name = two_phase_commit_pb2.TransactionState.Name((await harness.participate(asked)).state)
         return State(name.removeprefix("TRANSACTION_STATE_"))
 
     assert await status(ONE) is State.INIT
     await harness.lock(ONE, put(b"a"))
-    assert (await status(ONE), await status(ONE, push=True)) == (State.PREPARED, State.ABORTED)
-    await harness.lock(TWO, put(b"a"))
+    assert (await status(ONE), await status(ONE, push=True)) == (State.PREPARED, State.PREPARED)
+    await harness.lock(TWO, put(b"b"))
     await harness.decide(TWO)
     assert (await status(TWO, push=True), await status(txn(3), push=True)) == (State.COMMITTED, State.ABORTED)
     assert harness.state(txn(3)) is State.ABORTED
@@ -362,24 +364,23 @@ async def test_lock_free_read_of_a_key_that_stays_locked_is_a_conflict(harness: 
 # ---- recovery ----
 
 
+@pytest.mark.parametrize(
+    ("voters", "outcome"), [((0,), State.ABORTED), ((1,), State.ABORTED), ((0, 1), State.COMMITTED)]
+)
 @simulated
-async def test_transaction_whose_coordinator_died_before_the_decision_is_aborted(
-    harness: TwoPhaseHarness,
+async def test_transaction_whose_coordinator_died_commits_exactly_if_it_has_all_votes(
+    harness: TwoPhaseHarness, voters: tuple[int, ...], outcome: State
 ) -> None:
     """Every shard releases its locks after the push timeout."""
-    a = harness.key(0)
-    b = harness.key(1)
-    await harness.prepare(ONE, part(put(a)), shard=0)
-    await harness.prepare(ONE, part(put(b)), shard=1)
+    for shard in voters:
+        await harness.prepare(ONE, part(put(harness.key(shard))), shard=shard)
     harness.recovers = True
     await asyncio.sleep(PUSH_AFTER * 0.9)
     assert not all_resolved(harness)
     await asyncio.sleep(PUSH_AFTER)
-    assert (all_resolved(harness), harness.state(ONE, 0), harness.state(ONE, 1)) == (
-        True,
-        State.ABORTED,
-        State.ABORTED,
-    )
+    assert {harness.state(ONE, shard) for shard in (0, *voters)} == {outcome}
+    await asyncio.sleep(PUSH_AFTER)
+    assert all_resolved(harness)
 
 
 @simulated
@@ -414,8 +415,8 @@ async def test_strong_write_blocked_by_a_dead_coordinator_proceeds_after_the_pus
 async def test_manual_resolve_ends_the_transaction_in_every_shard(
     harness: TwoPhaseHarness,
 ) -> None:
+    await harness.prepare(ONE, part(put(harness.key(1))), shard=1)
     for shard in (0, 1):
-        await harness.prepare(ONE, part(put(harness.key(shard))), shard=shard)
         await harness.prepare(TWO, part(put(harness.key(shard, b"2"))), shard=shard)
     await harness.decide(TWO)
     assert [await harness.two_phase.pushes.resolve(each, 0) for each in (ONE, TWO)] == [False, True]

@@ -16,6 +16,7 @@ from kvnode.backup.shard_snapshot import SLICE_ROWS
 from kvnode.errors import Unavailable
 from kvnode.protocol.raft import leader
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.directed.decisions import withhold_decisions
 from tests.sim.workloads.backups import backup_stub, contents, read_backup
 from tests.sim.workloads.txn import spread
 
@@ -83,6 +84,21 @@ async def test_backup_contains_a_transaction_completely_or_not_at_all(
     await writer
     assert len(backups) > 20
     assert [backup for backup in backups if backup not in states] == []
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+@on_simulated_cluster(shards=2)
+async def test_backup_contains_an_acknowledged_transaction_without_a_decision(
+    cluster: SimulatedCluster, kv: AsyncClient, is_full: bool
+) -> None:
+    withhold_decisions(cluster)
+    keys = spread(b"k", 2, 2)
+    await kv.txn().then(*(Put(key, "v") for key in keys)).commit()
+    for name in cluster.nodes:
+        cluster.node(name).storage.driver.out_of_space = is_full
+    stub = backup_stub(cluster, "n3")
+    backup = contents(await read_backup(stub, await stub.BeginBackup(BeginBackupRequest())))
+    assert sorted(backup) == sorted(keys)
 
 
 @on_simulated_cluster()

@@ -14,6 +14,7 @@ from kvnode.errors import UnusableDirectory
 from kvnode.runtime.wal_replay import replay
 from kvnode.storage.wal import Wal
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.directed.decisions import withhold_decisions
 from tests.sim.workloads.backups import contents
 from tests.sim.workloads.txn import spread
 
@@ -70,6 +71,16 @@ async def test_salvaged_transaction_is_complete_absent_or_reported_as_partial(
             or f"(keys: {keys[0].decode()!r}) and missing in shard {1 - KEYS.index(keys[0])}" in report
         )
     assert seen == {0, 1, 2}
+
+
+@on_simulated_cluster(shards=2)
+async def test_salvage_commits_an_acknowledged_transaction_without_a_decision(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    withhold_decisions(cluster)
+    await kv.txn().then(*(Put(key, "v") for key in KEYS)).commit()
+    await asyncio.sleep(0.2)
+    assert sorted(contents(Salvage([kill_and_recover(cluster, "n2")]).chunks())) == sorted(KEYS)
 
 
 async def data_dir_with_log_gap(cluster: SimulatedCluster, kv: AsyncClient, name: str) -> SurvivingDataDir:

@@ -259,6 +259,7 @@ async def test_transaction_locks_are_counted_on_the_shard_leader(nodes: InMemory
     await dispatch(
         nodes.nodes["n1"].kv, kv_pb2.TxnRequest(then=operations), RequestContext(nodes.loop.time() + 5.0)
     )
+    await nodes.until(lambda: bool(nodes.leader(0).replicas[0].machine.transactions.unresolved_commits))
     shown = {name: exposed(metrics_of(node).read()) for name, node in nodes.nodes.items()}
     held = {name: value(families, "kvnode_transactions_prepared") for name, families in shown.items()}
     assert sum(held.values()) == 1  # The decision has already resolved the anchor shard's part.

@@ -24,7 +24,7 @@ from kvnode.types import Txn
 
 TXN = Txn(7, b"t")
 SHARDS = (1, 2, 5)
-ABORTS = tuple(Resolve(shard, False, False, 0) for shard in SHARDS)
+ABORTS = tuple(Resolve(shard, False, False, 0) for shard in (1, 5))
 
 
 def coordinator(*, prepared: bool = False, matched: bool = True) -> Coordinator:
@@ -41,13 +41,15 @@ def in_state(state: State) -> Coordinator:
     """Return a coordinator in `state`."""
     if state is State.INIT:
         return Coordinator(TXN, 2, SHARDS)
-    machine = coordinator(prepared=state not in (State.PREPARING, State.ABORTED))
+    machine = coordinator(prepared=state not in (State.PREPARING, State.ABORTING, State.ABORTED))
     if state is State.ABORTED:
-        machine.on_no("first")
+        machine.on_refused("first")
+    elif state is State.ABORTING:
+        machine.give_up("first")
     elif state is State.FAILED:
         machine.on_decision_lost()
     elif state in (State.COMMITTING, State.COMMITTED):
-        machine.on_decided(True, 99)
+        machine.on_decided(True, True, 99)
         for shard in SHARDS if state is State.COMMITTED else ():
             machine.on_resolved(shard)
     assert machine.state is state
@@ -62,8 +64,8 @@ def test_unanimous_yes_leads_to_decide_resolve_and_forget() -> None:
     machine = Coordinator(TXN, 2, SHARDS)
     assert machine.begin() == (Prepare(1), Prepare(2), Prepare(5))
     assert (machine.on_yes(5, True), machine.on_yes(1, True), machine.state) == ((), (), State.PREPARING)
-    assert machine.on_yes(2, True) == (Decide(True),)
-    assert machine.on_decided(True, 99) == (Resolve(1, True, True, 99), Resolve(5, True, True, 99))
+    assert machine.on_yes(2, True) == (Decide(True, True),)
+    assert machine.on_decided(True, True, 99) == (Resolve(1, True, True, 99), Resolve(5, True, True, 99))
     assert (machine.on_resolved(5), machine.state) == ((), State.COMMITTING)
     assert (machine.on_resolved(1), machine.state) == ((Forget(),), State.COMMITTED)
 
@@ -72,16 +74,16 @@ def test_failed_comparison_on_one_shard_commits_the_else_branch() -> None:
     machine = coordinator()
     machine.on_yes(1, True)
     machine.on_yes(2, False)
-    assert machine.on_yes(5, True) == (Decide(False),)
-    assert machine.on_decided(True, 9) == (Resolve(1, True, False, 9), Resolve(5, True, False, 9))
+    assert machine.on_yes(5, True) == (Decide(True, False),)
+    assert machine.on_decided(True, False, 9) == (Resolve(1, True, False, 9), Resolve(5, True, False, 9))
 
 
 def test_single_shard_transaction_is_forgotten_right_after_its_decision() -> None:
     """The anchor applies its own part with the decision, so no other shard needs to be resolved."""
     machine = Coordinator(TXN, 3, [3])
     machine.begin()
-    assert machine.on_yes(3, True) == (Decide(True),)
-    assert (machine.on_decided(True, 9), machine.state) == ((Forget(),), State.COMMITTED)
+    assert machine.on_yes(3, True) == (Decide(True, True),)
+    assert (machine.on_decided(True, True, 9), machine.state) == ((Forget(),), State.COMMITTED)
 
 
 def test_anchor_that_is_not_a_participant_violates_an_invariant() -> None:
@@ -91,14 +93,14 @@ def test_anchor_that_is_not_a_participant_violates_an_invariant() -> None:
 
 
 @pytest.mark.parametrize("voted", [(), (1,), (1, 5)])
-def test_one_no_vote_aborts_on_every_shard(voted: tuple[int, ...]) -> None:
+def test_shard_that_never_votes_aborts_on_every_shard_at_once(voted: tuple[int, ...]) -> None:
     """Shards that have not voted get the abort too, so that its tombstone rejects a late PREPARE."""
     machine = coordinator()
     for shard in voted:
         machine.on_yes(shard, True)
-    assert machine.on_no("locked") == ABORTS
+    assert machine.on_refused("locked") == (Decide(False, False), *ABORTS)
     assert (machine.state, machine.reason) == (State.ABORTED, "locked")
-    assert (machine.on_no("again"), machine.on_yes(2, True), machine.reason) == ((), (), "locked")
+    assert (machine.on_refused("again"), machine.on_yes(2, True), machine.reason) == ((), (), "locked")
 
 
 def test_duplicate_vote_counts_once() -> None:
@@ -108,36 +110,33 @@ def test_duplicate_vote_counts_once() -> None:
     assert [machine.has_voted(shard) for shard in SHARDS] == [True, False, False]
 
 
-@pytest.mark.parametrize("state", [State.PREPARING, State.PREPARED])
-def test_timeout_before_commit_is_sent_aborts(state: State) -> None:
-    """The abort is safe because no COMMIT can be in the anchor's log."""
-    machine = in_state(state)
-    assert machine.on_out_of_time("late") == ABORTS
+def test_giving_up_aborts_the_other_shards_only_after_the_anchor() -> None:
+    """The missing votes may exist, and a push would then commit."""
+    machine = coordinator()
+    assert (machine.give_up("late"), machine.state) == ((Decide(False, False),), State.ABORTING)
+    assert machine.on_decided(False, False, 0) == ABORTS
     assert (machine.state, machine.reason) == (State.ABORTED, "late")
 
 
-def test_coordinator_takes_no_action_after_the_decision_is_lost() -> None:
-    """COMMIT may be in the anchor's log, so an abort could contradict it."""
-    machine = coordinator(prepared=True)
-    assert (machine.on_decision_lost(), machine.state) == ((), State.FAILED)
-    assert (machine.on_out_of_time("late"), machine.on_decided(False, 0), machine.on_no("no")) == ((), (), ())
-    assert machine.state is State.FAILED
+def test_coordinator_that_gave_up_follows_the_commit_of_a_push() -> None:
+    """The branch comes from the anchor, because the coordinator lacks a vote."""
+    machine = in_state(State.ABORTING)
+    assert machine.on_decided(True, False, 9) == (Resolve(1, True, False, 9), Resolve(5, True, False, 9))
 
 
-def test_abort_by_the_anchor_aborts_on_every_shard() -> None:
-    """Another transaction pushed this one, and the other shards still hold its locks."""
-    machine = coordinator(prepared=True)
-    assert machine.on_decided(False, 0, "pushed") == ABORTS
-    assert (machine.state, machine.reason) == (State.ABORTED, "pushed")
+def test_abort_of_an_acknowledged_transaction_violates_an_invariant() -> None:
+    with pytest.raises(InvariantViolated):
+        coordinator(prepared=True).on_decided(False, False, 0)
 
 
+DECIDING = [State.PREPARED, State.ABORTING]
 EVENTS = {
     "yes": (lambda machine: machine.on_yes(1, True), [State.PREPARING]),
-    "no": (lambda machine: machine.on_no("why"), [State.PREPARING]),
-    "out of time": (lambda machine: machine.on_out_of_time("why"), [State.PREPARING, State.PREPARED]),
-    "committed": (lambda machine: machine.on_decided(True, 5), [State.PREPARED]),
-    "aborted": (lambda machine: machine.on_decided(False, 0, "why"), [State.PREPARED]),
-    "decision lost": (lambda machine: machine.on_decision_lost(), [State.PREPARED]),
+    "refused": (lambda machine: machine.on_refused("why"), [State.PREPARING]),
+    "gave up": (lambda machine: machine.give_up("why"), [State.PREPARING]),
+    "committed": (lambda machine: machine.on_decided(True, machine.succeeded, 5), DECIDING),
+    "aborted": (lambda machine: machine.on_decided(False, False, 0), DECIDING),
+    "decision lost": (lambda machine: machine.on_decision_lost(), DECIDING),
     "resolved": (lambda machine: machine.on_resolved(1), [State.COMMITTING]),
 }
 
@@ -170,6 +169,8 @@ def feed(machine: Coordinator, event: str, shard: int, flag: bool, resolving: se
         return machine.on_yes(shard, flag)
     if event == "resolved":
         return machine.on_resolved(shard) if shard in resolving else ()
+    if event == "aborted" and machine.state is State.PREPARED:
+        return ()  # No anchor aborts a transaction whose coordinator has all votes.
     return EVENTS[event][0](machine)
 
 
@@ -192,17 +193,18 @@ def test_coordinator_commits_only_with_unanimous_yes_under_any_events(
         actions = feed(machine, event, shard, flag, resolving)
         if event == "yes" and before is State.PREPARING:
             yes[shard] = flag
-        anchor_committed = anchor_committed or (event == "committed" and before is State.PREPARED)
+        anchor_committed = anchor_committed or (event == "committed" and before in DECIDING)
         if event == "resolved" and shard in resolving:
             resolved.add(shard)
         assert before is machine.state or (before, machine.state) in moves
         for action in actions:
             if isinstance(action, Decide):
-                assert (sorted(yes), decided) == (list(SHARDS), False)
-                assert action.succeeded == all(yes.values())
+                assert (action.commit, decided) == (sorted(yes) == list(SHARDS), False)
+                assert action.succeeded == (action.commit and all(yes.values()))
                 decided = True
             elif isinstance(action, Resolve):
                 assert action.commit == anchor_committed
+                assert action.commit or event in ("refused", "aborted")
                 assert not action.commit or (action.shard != 2 and action.succeeded == all(yes.values()))
                 resolving.add(action.shard)
             elif isinstance(action, Forget):
