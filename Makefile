@@ -22,9 +22,11 @@ SCENARIO ?= all
 JOBS ?= 2
 # Most tests wait for part of their time, so there are more pytest workers than cores.
 WORKERS ?= 4
+# Each of these workers runs a cluster of several processes. More of them starve each other on two cores.
+CLUSTER_WORKERS ?= 3
 PARALLEL = -n $(WORKERS) --dist worksteal
 # Tests that start clusters share them within a file.
-PARALLEL_FILES = -n $(WORKERS) --dist loadfile
+PARALLEL_FILES = -n $(CLUSTER_WORKERS) --dist loadfile
 # These tests run on the sources. `make test` leaves out those with the marker `slow`.
 SOURCE_TESTS := $(addprefix tests/,lint unit component golden fuzz wire sim nemesis)
 # These tests run on the compiled wheels. `make test` runs those with the marker `smoke`.

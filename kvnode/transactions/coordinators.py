@@ -214,7 +214,7 @@ class _AttemptRunner:
             owner.decisions.begin(machine.txn)
         may_hold_locks = machine.awaits_decision or machine.has_voted(ask.shard)
         until = owner.driver.time() + (RESOLVE_WITHIN if may_hold_locks else TOMBSTONE_WITHIN)
-        if is_awaited:  # The request is an abort, which must go on after the client's deadline.
+        if is_awaited:  # The request is an abort, which must continue after the client's deadline.
             self._timer = owner.driver.loop.call_at(self._deadline, self._on_deadline)
             _Request(self, ask, max(until, self._deadline), "decide", self.timeline.enter_with_span(DECIDE))
         else:

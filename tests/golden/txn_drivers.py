@@ -66,7 +66,7 @@ class PureAttempt:
             self.world.ask(self, ask)
 
     def on_timeout(self) -> None:
-        """Give up the oldest request that the coordinator waits for, which is a prepare or a decision."""
+        """Fail the oldest request that the coordinator waits for, which is a prepare or a decision."""
         if self.machine.state is State.PREPARING or self.machine.awaits_decision:
             self._handle_response(self.unanswered[0], InDoubt("no answer"))
 

@@ -106,7 +106,7 @@ class Attempt:
         """Return the error for a client that cannot wait until the anchor has recorded the abort."""
         txn = self.machine.txn
         return OutcomeUnknown(
-            f"transaction {txn} was given up ({self.machine.reason}), but its anchor, shard "
+            f"transaction {txn} was abandoned ({self.machine.reason}), but its anchor, shard "
             f"{self.machine.anchor}, has not confirmed the abort ({reason}); it may or may not take effect",
             transaction_id=txn,
         )
@@ -116,7 +116,7 @@ class Attempt:
             self.outcome = outcome
             return self._requests(self.machine.on_refused(reason))
         self._if_aborted = outcome
-        return self._requests(self.machine.give_up(reason))
+        return self._requests(self.machine.abandon(reason))
 
     def _on_vote(
         self, shard: Shard, answer: PrepareResponse | KvnodeError | NotSent, is_only_copy: bool

@@ -30,7 +30,7 @@ class Event(StrEnum):
     BEGIN = "begin"
     ALL_VOTED_YES = "all voted yes"
     REFUSED = "one never votes"
-    GAVE_UP = "gave up"
+    ABANDONED = "abandoned"
     ANCHOR_COMMITTED = "anchor committed"
     ANCHOR_ABORTED = "anchor aborted"
     DECISION_LOST = "decision lost"
@@ -42,7 +42,7 @@ TRANSITIONS: Final[dict[tuple[State, Event], State]] = {
     (State.PREPARING, Event.ALL_VOTED_YES): State.PREPARED,
     (State.PREPARING, Event.REFUSED): State.ABORTED,
     # A vote is missing, but it may be in a log or may still reach one.
-    (State.PREPARING, Event.GAVE_UP): State.ABORTING,
+    (State.PREPARING, Event.ABANDONED): State.ABORTING,
     # Nothing but this coordinator aborts a transaction that has all votes, so ANCHOR_ABORTED is invalid here.
     (State.PREPARED, Event.ANCHOR_COMMITTED): State.COMMITTING,
     (State.ABORTING, Event.ANCHOR_ABORTED): State.ABORTED,
@@ -165,11 +165,11 @@ class Coordinator:
         self.reason = reason
         return (Decide(False, False), *self._resolve_others(False, False, 0))
 
-    def give_up(self, reason: str) -> tuple[Action, ...]:
+    def abandon(self, reason: str) -> tuple[Action, ...]:
         """Stop waiting for votes, and ask the anchor to abort."""
         if self.state is not State.PREPARING:
             return ()
-        self._transition(Event.GAVE_UP)
+        self._transition(Event.ABANDONED)
         self.reason = reason
         return (Decide(False, False),)
 

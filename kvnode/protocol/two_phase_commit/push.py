@@ -4,7 +4,7 @@ Each function is a generator, and the caller decides when to run it. It yields e
 the response, or a list of requests and receives a list with the response or the exception of each.
 
 Invariant 10: a push commits a transaction if all its participants have voted, because the client may have
-been told so. It aborts the transaction only after one participant has durably refused its vote. See Taft et
+its response. It aborts the transaction only after one participant has durably refused its vote. See Taft et
 al. 2020, section 3.1.1.
 """
 

@@ -54,7 +54,7 @@ MUTANTS = (
     ),
     Mutant(
         "push-aborts-with-all-votes",
-        "A push aborts every undecided transaction, although its client may have been told of a commit.",
+        "A push aborts every undecided transaction, although it may have been acknowledged.",
         ("transactions", "mixed"),
         (
             Change(

@@ -308,7 +308,7 @@ def test_two_attempts_of_a_request_are_not_prepared_together_even_without_a_comm
 
 
 def test_commit_is_recorded_although_the_session_has_expired_since_the_vote() -> None:
-    """The client may have been told of the commit, so the decision must not check the request id again."""
+    """The commit may have been acknowledged, so the decision must not check the request id again."""
     machine = Machine()
     write(machine, request(A, 1), key=b"other")
     machine.prepare(txn(1), part(put(value=b"v")), request=request(A, 2))

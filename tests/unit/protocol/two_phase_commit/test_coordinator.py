@@ -45,7 +45,7 @@ def in_state(state: State) -> Coordinator:
     if state is State.ABORTED:
         machine.on_refused("first")
     elif state is State.ABORTING:
-        machine.give_up("first")
+        machine.abandon("first")
     elif state is State.FAILED:
         machine.on_decision_lost()
     elif state in (State.COMMITTING, State.COMMITTED):
@@ -110,15 +110,15 @@ def test_duplicate_vote_counts_once() -> None:
     assert [machine.has_voted(shard) for shard in SHARDS] == [True, False, False]
 
 
-def test_giving_up_aborts_the_other_shards_only_after_the_anchor() -> None:
+def test_abandoning_aborts_the_other_shards_only_after_the_anchor() -> None:
     """The missing votes may exist, and a push would then commit."""
     machine = coordinator()
-    assert (machine.give_up("late"), machine.state) == ((Decide(False, False),), State.ABORTING)
+    assert (machine.abandon("late"), machine.state) == ((Decide(False, False),), State.ABORTING)
     assert machine.on_decided(False, False, 0) == ABORTS
     assert (machine.state, machine.reason) == (State.ABORTED, "late")
 
 
-def test_coordinator_that_gave_up_follows_the_commit_of_a_push() -> None:
+def test_coordinator_that_abandoned_its_attempt_follows_the_commit_of_a_push() -> None:
     """The branch comes from the anchor, because the coordinator lacks a vote."""
     machine = in_state(State.ABORTING)
     assert machine.on_decided(True, False, 9) == (Resolve(1, True, False, 9), Resolve(5, True, False, 9))
@@ -133,7 +133,7 @@ DECIDING = [State.PREPARED, State.ABORTING]
 EVENTS = {
     "yes": (lambda machine: machine.on_yes(1, True), [State.PREPARING]),
     "refused": (lambda machine: machine.on_refused("why"), [State.PREPARING]),
-    "gave up": (lambda machine: machine.give_up("why"), [State.PREPARING]),
+    "abandoned": (lambda machine: machine.abandon("why"), [State.PREPARING]),
     "committed": (lambda machine: machine.on_decided(True, machine.succeeded, 5), DECIDING),
     "aborted": (lambda machine: machine.on_decided(False, False, 0), DECIDING),
     "decision lost": (lambda machine: machine.on_decision_lost(), DECIDING),
