@@ -122,7 +122,7 @@ def merge_reports(reports: Sequence[ReplicaTxnStatus], leaders: Mapping[int, str
         waits_for = missing or [anchor]
         sentence = (
             f"All shards have voted yes. The transaction is waiting for its anchor, shard {anchor}, "
-            "to log the decision."
+            "to decide."
         )
         if missing:
             votes = f"vote{'s' * (len(missing) > 1)} of {shards_text(missing)}"
