@@ -61,10 +61,10 @@ COMMANDS = st.lists(
         st.tuples(st.just("put"), KEYS, st.none() | st.integers(0, 9), st.booleans()),
         st.tuples(st.just("delete"), KEYS),
         st.tuples(st.just("transact"), PARTS, st.booleans()),
-        st.tuples(st.just("prepare"), NUMBERS, PARTS),
-        st.tuples(st.just("prepare"), NUMBERS, PARTS),
-        st.tuples(st.just("end"), NUMBERS, st.booleans(), st.booleans(), st.booleans()),
-        st.tuples(st.just("end"), NUMBERS, st.booleans(), st.booleans(), st.booleans()),
+        st.tuples(st.just("prepare"), NUMBERS, PARTS, st.integers(0, 3)),
+        st.tuples(st.just("prepare"), NUMBERS, PARTS, st.integers(0, 3)),
+        st.tuples(st.just("end"), NUMBERS, st.booleans(), st.booleans()),
+        st.tuples(st.just("end"), NUMBERS, st.booleans(), st.booleans()),
         st.tuples(st.just("forget"), NUMBERS),
         st.tuples(st.just("eventual"), KEYS, st.none() | st.binary(max_size=2), st.integers(0, 30)),
         st.tuples(st.just("eventual"), KEYS, st.none() | st.binary(max_size=2), st.integers(0, 30)),
@@ -97,9 +97,11 @@ class CommandBuilder:
                 return lambda machine: machine.transact(rest[0], NOW, request_id)
             return lambda machine: machine.put(rest[0], b"v", rest[1])
         if what == "prepare":
-            number, txn_part = rest
+            number, txn_part, sequence = rest
+            # The few request ids collide with each other, and with those of single-shard transactions.
+            client = request(bytes(16), sequence, started=NOW) if sequence and number % 2 else None
             return lambda machine: machine.prepare(
-                transaction(number), txn_part, anchor=0 if number % 2 else 1
+                transaction(number), txn_part, anchor=0 if number % 2 else 1, request=client
             )
         if what == "end":
             return self._end(state, *rest)
@@ -113,7 +115,7 @@ class CommandBuilder:
         return lambda machine: getattr(machine, what)(*rest)
 
     def _end(
-        self, state: Callable[[int], State], number: int, commit: bool, succeeded: bool, has_request_id: bool
+        self, state: Callable[[int], State], number: int, commit: bool, succeeded: bool
     ) -> Callable[[Machine], object]:
         """Return a decide if this shard is the anchor, and a resolve otherwise.
 
@@ -121,11 +123,7 @@ class CommandBuilder:
         """
         txn_id = transaction(number)
         if number % 2:
-            self.requests += has_request_id
-            request_id = request(bytes(16), self.requests, started=NOW) if has_request_id and commit else None
-            return lambda machine: machine.decide(
-                txn_id, commit, succeeded, request=request_id, response=b"answer"
-            )
+            return lambda machine: machine.decide(txn_id, commit, succeeded, response=b"answer")
         commit = commit and state(number) is State.PREPARED
         commit, succeeded = self.decided.setdefault(number, (commit, succeeded))
         return lambda machine: machine.resolve(txn_id, commit, succeeded)
