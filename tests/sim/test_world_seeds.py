@@ -42,7 +42,6 @@ PURPOSES = {
         "rights taken away",
         "backups verified, restored and exported",
         "changes of replicas",
-        "writes rejected by a full store",
         "restored keys read",
         "inbound calls blocked",
         "partition",
