@@ -214,7 +214,9 @@ class Flusher(Subsystem):
         size_bytes = sum(replica.raft.log.size_bytes_after(replica.flushed) for replica in stalled)
         room_bytes = 0
         if not self._driver.out_of_space:
-            room_bytes = min(self._space.storage.segment_size_bytes, self._log.room_bytes) // 2
+            # A rewrite of more than half a segment must free several times as much as it writes.
+            worthwhile_bytes = max(self._space.storage.segment_size_bytes, self._log.size_bytes // 2)
+            room_bytes = min(worthwhile_bytes, self._log.room_bytes) // 2
         self._space.is_log_pinned = bool(stalled) and size_bytes > room_bytes
         if not self._space.is_log_pinned:
             for replica in stalled:
