@@ -152,7 +152,8 @@ def test_bench_whose_process_group_is_terminated_reports_and_cleans_up(
     with kvctl(filled, "bench", *words) as process:
         harness.until(lambda: log.exists() and "Tag=" in log.read_text())
         os.killpg(process.pid, signal.SIGTERM)
-        assert (b"p99" in process.communicate(timeout=TIMEOUT_S)[0], process.returncode) == (True, 143)
+        output, errors = process.communicate(timeout=TIMEOUT_S)
+        assert (b"P99" in output, process.returncode) == (True, 143), (output, errors)
     with harness.connect_sync(filled) as kv:
         assert not list(kv.range(prefix="bench/"))
 
