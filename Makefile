@@ -144,7 +144,7 @@ quick: setup ## Check types, and run the lint, unit and golden tests that are no
 	$(BIN)/mypy
 	$(PYTEST) -q $(PARALLEL) -m "not slow" tests/lint tests/unit tests/golden
 
-test: ## Run the first tier in about seven minutes: all checks, the fast tests, and a few real clusters.
+test: ## Run the first tier in about ten minutes: all checks, the fast tests, and a few real clusters.
 	$(MAKE) --no-print-directory --jobs 3 --output-sync=target wheel-venv lint type proto-check test-sources
 	$(WHEEL_PYTEST) $(PARALLEL_FILES) -m smoke $(WHEEL_TESTS)
 
