@@ -90,7 +90,7 @@ def build_metrics(node: Node, process_collectors: Sequence[collectors.Collector]
         partial(collectors.collect_scrubber, node.peers.scrubber),
         partial(collectors.collect_backups, serving.backup_participant),
     ]
-    return Metrics(node.me.node, [*node_collectors, *process_collectors])
+    return Metrics([*node_collectors, *process_collectors])
 
 
 def build_cluster_service(node: Node, authenticator: Authenticator, metrics: Metrics) -> ClusterService:

@@ -12,7 +12,7 @@ import grpc
 from grpc_health.v1 import health_pb2_grpc
 
 from kvapi.v1 import members_pb2
-from kvnode.api.health import KV_SERVICE, LEADER_SERVICE, HealthService
+from kvnode.api.health import HealthService
 from kvnode.api.listener import Listener
 from kvnode.codec.messages import RelayRequest
 from kvnode.errors import KvnodeError, NotAMember, Unavailable
@@ -40,7 +40,6 @@ class BootstrapServer(grpc.GenericRpcHandler):
         self._introduce = introduce
         self._wait_reason = wait_reason
         self._health = HealthService()
-        self._health.set({"": False, KV_SERVICE: False, LEADER_SERVICE: False})
         health_pb2_grpc.add_HealthServicer_to_server(self._health, listener.services)
         listener.services.add_registered_method_handlers(
             JOIN.service, {JOIN.name: JOIN.handler(self._on_introduce)}

@@ -17,6 +17,12 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 KV_SERVICE = "kvapi.v1.KV"
 LEADER_SERVICE = "kvapi.v1.KV.leader"
 """The health name that is SERVING only while this node leads at least one shard."""
+LIVENESS = "liveness"
+"""The health name that is SERVING whenever the node can answer, also while it waits for other members."""
+READINESS = "readiness"
+"""The health name that is SERVING only while all the node's replicas are up to date."""
+NOT_STARTED = {"": False, KV_SERVICE: False, LEADER_SERVICE: False, LIVENESS: True, READINESS: False}
+"""The state of every health name before the node serves, and while it stops."""
 
 SERVING = health_pb2.HealthCheckResponse.SERVING
 NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
@@ -30,6 +36,7 @@ class HealthService(health_pb2_grpc.HealthServicer):
         self._states: dict[str, Any] = {}
         self._changed = asyncio.Event()
         self._is_stopping = False
+        self.set(NOT_STARTED)
 
     def set(self, states: Mapping[str, bool]) -> None:
         """Set the serving state of services by name, and notify the watchers of any change."""

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from kvapi.v1 import cluster_pb2
 from kvcommon.credential_expiry import Urgency
-from kvnode import __version__
+from kvnode import __version__, is_compiled
 from kvnode.membership.split_restore import SplitRestoreDetector
 from kvnode.peer.scrubber import Scrubber
 from kvnode.protocol.failure_detection import FailureDetector
@@ -70,6 +70,7 @@ class StatusHandlers:
             node=self.own_member(),
             unreachable_peers=self._unreachable_peers(),
             version=__version__,
+            compiled=is_compiled(),
             uptime_ms=int((self.loop.time() - self.started_at) * 1000),
             shards=[self._shard_status(replica) for replica in self.driver.replicas.values()],
             log_size_bytes=self.wal.size_bytes,

@@ -442,10 +442,10 @@ class Tracing(Section):
 
 
 class Metrics(Section):
-    """The HTTP endpoint for Prometheus metrics."""
+    """The HTTP endpoint for Prometheus metrics and for liveness and readiness probes."""
 
     listen: OptionalAddress = ""
-    """The "host:port" on which `/metrics` is served.
+    """The "host:port" on which `/metrics`, `/livez` and `/readyz` are served.
 
     Port 0 picks a free port, and an empty value disables the endpoint. It has no authentication, so keep it
     on a private network.

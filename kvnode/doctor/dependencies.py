@@ -8,7 +8,7 @@ import platform
 import google_crc32c
 from google.protobuf.internal import api_implementation
 
-from kvnode import __version__
+from kvnode import __version__, is_compiled
 from kvnode.doctor.finding import Finding, ok, problem, warning
 
 NAME = "software"
@@ -16,13 +16,16 @@ NAME = "software"
 
 def check_software(transport: str) -> list[Finding]:
     """Report the versions in use, and warn about libraries that have fallen back to pure Python."""
-    what = f"kvnode {__version__}, Python {platform.python_version()}, transport {transport}"
+    build = "compiled" if is_compiled() else "interpreted"
+    what = f"kvnode {__version__} ({build}), Python {platform.python_version()}, transport {transport}"
     if importlib.util.find_spec("uvloop") is None:
         found = f"{what}; uvloop is not installed, and the node cannot start without it"
         return [problem(NAME, found, "pip install uvloop")]
     if slow := slow_libraries(google_crc32c.implementation, api_implementation.Type()):
         found = f"{what}; {' and '.join(slow)} without compiled code: the node is several times slower"
         return [warning(NAME, found, "Install wheels that are built for this platform and this Python")]
+    if not is_compiled():
+        return [ok(NAME, what, "A compiled build is several times faster; install kvnode with a C compiler")]
     return [ok(NAME, what)]
 
 

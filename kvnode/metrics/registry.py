@@ -25,14 +25,12 @@ from kvcommon.histogram import Histogram
 from kvnode.metrics import definitions as families
 from kvnode.metrics.collectors import Collector, Sample
 from kvnode.metrics.definitions import FAMILIES, Family
-from kvnode.types import NodeName
 
 
 class Metrics:
     """The metrics of one node, read from a list of collectors."""
 
-    def __init__(self, node_name: NodeName, collectors: Sequence[Collector]) -> None:
-        self.node_name = node_name
+    def __init__(self, collectors: Sequence[Collector]) -> None:
         self._collectors = collectors
 
     def read(self) -> list[Sample]:

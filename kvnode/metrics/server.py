@@ -1,11 +1,13 @@
-"""The HTTP server that exposes `/metrics` to Prometheus.
+"""The HTTP server that exposes `/metrics` to Prometheus, and `/livez` and `/readyz` to supervisors.
 
 The server runs on its own thread and event loop. Formatting a scrape therefore does not block the node's
 event loop, and the server can return 503 when that loop is stuck, which Prometheus counts as down. Only the
 values are read on the node's loop, by `Metrics.read`.
 
-The server supports GET and HEAD of `/metrics` and `/`, without keep-alive or request bodies. It limits the
-size of a request, the duration of a connection, and the numbers of connections and concurrent scrapes.
+The server starts before the node, so that it answers probes during a long replay of the WAL.
+
+The server supports GET and HEAD, without keep-alive or request bodies. It limits the size of a request, the
+duration of a connection, and the numbers of connections and concurrent scrapes.
 """
 
 from __future__ import annotations
@@ -13,9 +15,9 @@ from __future__ import annotations
 import asyncio
 import html
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import h11
 import structlog
@@ -23,7 +25,6 @@ from prometheus_client import make_wsgi_app
 
 from kvcommon.addresses import as_target
 from kvnode.limits import METRICS_CONNECTIONS_MAX as CONNECTIONS_MAX
-from kvnode.metrics.collectors import Sample
 from kvnode.metrics.registry import Exposition, Metrics
 from kvnode.startup_errors import cannot_listen
 from kvnode.types import Seconds
@@ -42,6 +43,7 @@ LOOP_WAIT_MAX: Seconds = 2.0
 """The longest time that a scrape waits for the event loop. Prometheus's default timeout is 10 seconds."""
 REQUEST_SIZE_BYTES_MAX = 16 * 1024
 TEXT = "text/plain; charset=utf-8"
+T = TypeVar("T")
 
 
 class Request(NamedTuple):
@@ -62,21 +64,30 @@ class Response(NamedTuple):
     body: bytes
 
 
+class RunningNode(NamedTuple):
+    """The sources of a node that has started. The server reads both on the node's event loop."""
+
+    metrics: Metrics
+    why_not_ready: Callable[[], str]
+    """Returns the reason why the node is not ready, or "" if it is."""
+
+
 class MetricsServer:
     """Serves one node's metrics over HTTP from a background thread."""
 
-    def __init__(self, listen: str, metrics: Metrics, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, listen: str, name: str, loop: asyncio.AbstractEventLoop) -> None:
         """Create the server without starting it.
 
         Args:
             listen: The "host:port" to listen on. Port 0 selects a free port.
-            metrics: The source of the values.
+            name: The node's name.
             loop: The node's event loop, on which the values are read.
         """
+        self.node: RunningNode | str = "the node is starting"
+        """The node, or a sentence that says why it is not running yet. Any thread may replace this."""
         self._listen = listen
-        self._metrics = metrics
         self._node_loop = loop
-        self._name = metrics.node_name
+        self._name = name
         self._exposition = Exposition()
         self._app = make_wsgi_app(self._exposition.registry)
         self._connections = 0
@@ -152,27 +163,35 @@ class MetricsServer:
             )
         if request.path == "/":
             return Response("200 OK", [("Content-Type", "text/html; charset=utf-8")], index_page(self._name))
-        if request.path != "/metrics":
+        if request.path not in ("/metrics", "/livez", "/readyz"):
             return text_response("404 Not Found", "not found; the metrics are at /metrics")
+        node = self.node
+        if isinstance(node, str):  # A replay of the WAL blocks the node's event loop, which is no failure.
+            return text_response("200 OK" if request.path == "/livez" else "503 Service Unavailable", node)
+        try:
+            if request.path == "/metrics":
+                return await self._scrape(request, node.metrics)
+            problem = await self._on_node_loop(
+                node.why_not_ready if request.path == "/readyz" else lambda: ""
+            )
+            return text_response("503 Service Unavailable" if problem else "200 OK", problem or "ok")
+        except TimeoutError:
+            message = f"the node's event loop has not responded within {LOOP_WAIT_MAX:.0f} s"
+            return text_response("503 Service Unavailable", message)
+        except Exception as error:
+            logger.exception("failed to collect metrics", path=request.path)
+            message = f"failed to collect metrics: {error!r}; see the node's log"
+            return text_response("500 Internal Server Error", message)
+
+    async def _scrape(self, request: Request, metrics: Metrics) -> Response:
         if self._scrapes >= SCRAPES_MAX:
             message = f"{SCRAPES_MAX} scrapes are in progress already; try again later"
             return text_response("503 Service Unavailable", message)
         self._scrapes += 1
         try:
-            return await self._scrape(request)
+            readings = await self._on_node_loop(metrics.read)
         finally:
             self._scrapes -= 1
-
-    async def _scrape(self, request: Request) -> Response:
-        try:
-            readings = await asyncio.wait_for(self._read(), LOOP_WAIT_MAX)
-        except TimeoutError:
-            message = f"the node's event loop has not responded within {LOOP_WAIT_MAX:.0f} s"
-            return text_response("503 Service Unavailable", message)
-        except Exception as error:
-            logger.exception("failed to collect metrics")
-            message = f"failed to collect metrics: {error!r}; see the node's log"
-            return text_response("500 Internal Server Error", message)
         # There is no await below, so concurrent scrapes cannot overwrite each other's samples.
         self._exposition.samples = readings
         sent: list[Any] = []
@@ -188,20 +207,20 @@ class MetricsServer:
         )
         return Response(sent[0], sent[1], b"".join(body))
 
-    async def _read(self) -> list[Sample]:
-        """Collect the samples on the node's event loop."""
-        future: Future[list[Sample]] = Future()
-        self._node_loop.call_soon_threadsafe(self._collect, future)
-        return await asyncio.wrap_future(future)
+    async def _on_node_loop(self, read: Callable[[], T]) -> T:
+        """Call `read` on the node's event loop. Raise `TimeoutError` after `LOOP_WAIT_MAX`."""
+        future: Future[T] = Future()
+        self._node_loop.call_soon_threadsafe(_complete, future, read)
+        return await asyncio.wait_for(asyncio.wrap_future(future), LOOP_WAIT_MAX)
 
-    def _collect(self, future: Future[list[Sample]]) -> None:
-        """Complete the future with the current samples. This runs on the node's event loop."""
-        if not future.set_running_or_notify_cancel():
-            return  # The scrape has timed out.
-        try:
-            future.set_result(self._metrics.read())
-        except Exception as error:
-            future.set_exception(error)
+
+def _complete(future: Future[T], read: Callable[[], T]) -> None:
+    if not future.set_running_or_notify_cancel():
+        return  # The request has timed out.
+    try:
+        future.set_result(read())
+    except Exception as error:
+        future.set_exception(error)
 
 
 def parse(head: bytes) -> Request | None:

@@ -24,10 +24,10 @@ from typing import Any
 import structlog
 import uvloop
 
-from kvnode import __version__
+from kvnode import __version__, is_compiled
 from kvnode.api.bootstrap_server import BootstrapServer
 from kvnode.api.fault_service import FaultService
-from kvnode.api.health import KV_SERVICE, LEADER_SERVICE
+from kvnode.api.health import KV_SERVICE, LEADER_SERVICE, NOT_STARTED, READINESS
 from kvnode.api.listener import Listener
 from kvnode.api.peer_service import PeerService
 from kvnode.config.settings import Config, ConfigError
@@ -37,7 +37,7 @@ from kvnode.faults.injector import Injector
 from kvnode.membership.bootstrap import Bootstrapper, NoCluster, single_node_map, unconfigured_peers
 from kvnode.metrics import collectors
 from kvnode.metrics.registry import Metrics
-from kvnode.metrics.server import MetricsServer
+from kvnode.metrics.server import MetricsServer, RunningNode
 from kvnode.node import Node
 from kvnode.observability.gc_pauses import GcPauses
 from kvnode.observability.logging import configure_logging
@@ -49,7 +49,7 @@ from kvnode.process.cert_reloader import CertificateReloader
 from kvnode.process.exit_codes import EXPECTED_ERRORS, OK, UNUSABLE_CONFIG, exit_code
 from kvnode.process.memory import collect_periodically, use_one_heap
 from kvnode.process.sd_notify import SystemdNotifier
-from kvnode.process.status_line import status_line
+from kvnode.process.status_line import status_line, why_not_ready
 from kvnode.process.watchdog import Watchdog, report_replay_progress
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_with, peers_in
 from kvnode.runtime.clock import system_wall_ms
@@ -178,6 +178,7 @@ class Process:
         gc.freeze()
         self._certificates = CertificateReloader(config, self._authenticator, self._on_certificates)
         env = self._open_environment()
+        log_fields = self._serve_metrics()
         self._tasks.start(self._certificates.watch_files(), "certificates")
         injector = self._make_injector(env) if config.faults.enabled else None
         node = await self._make_node(injector.env if injector else env)
@@ -199,7 +200,6 @@ class Process:
             metrics,
             FaultService(injector) if injector else None,
         )
-        log_fields = self._serve_metrics(metrics)
         # From now on peers rely on this node, so a signal must cause a graceful shutdown. Until now, the
         # handler in `__main__` has exited immediately.
         loop.add_signal_handler(signal.SIGTERM, self._end, OK)
@@ -210,7 +210,9 @@ class Process:
         # A rolling restart may stop the next node as soon as this one is ready, so the peers must already
         # know that this node is catching up.
         await node.peers.heartbeats.wait_announced(loop.time() + FIRST_HEARTBEAT_TIMEOUT)
-        self._server.set_health({"": True, KV_SERVICE: True, LEADER_SERVICE: False})
+        self._server.set_health({"": True, KV_SERVICE: True})
+        if self._metrics is not None:
+            self._metrics.node = RunningNode(metrics, self._why_not_ready)
         loop.add_signal_handler(signal.SIGHUP, self._on_hangup)
         gc.set_threshold(ALLOCATIONS_PER_COLLECTION)
         self._tasks.start(collect_periodically(), "garbage collection")
@@ -220,9 +222,10 @@ class Process:
             port=port,
             **log_fields,
             version=__version__,
+            compiled=is_compiled(),
             pid=os.getpid(),
         )
-        self._health = loop.create_task(self._report_leadership(), name="health")
+        self._health = loop.create_task(self._report_health(), name="health")
         self._watchdog = Watchdog(
             self._notifier, loop, self._status, lambda: node.lifecycle.ticks, env.log_worker
         )
@@ -267,7 +270,10 @@ class Process:
 
         Joining may take long, and the operator may start the other nodes only after this one has started.
         """
-        self._notifier.status(f"waiting to join the cluster: {reason}")
+        status = f"waiting to join the cluster: {reason}"
+        if self._metrics is not None:
+            self._metrics.node = status
+        self._notifier.status(status)
         self._notifier.ready()
 
     def _new_listener(self) -> Listener:
@@ -340,22 +346,25 @@ class Process:
             process_collectors.append(partial(collectors.collect_grpc, listener.wire))
         return build_metrics(self._node, process_collectors)
 
-    def _serve_metrics(self, metrics: Metrics) -> dict[str, str]:
+    def _serve_metrics(self) -> dict[str, str]:
         """Start the metrics server if one is configured. Return its address as a field for the log."""
         if not self._config.metrics.listen:
             return {}
-        self._metrics = MetricsServer(self._config.metrics.listen, metrics, self._loop)
+        self._metrics = MetricsServer(self._config.metrics.listen, self._config.node.name, self._loop)
         return {"metrics": self._metrics.start()}
 
     # ---- serving -------------------------------------------------------------------------------------------
 
-    async def _report_leadership(self) -> None:
+    async def _report_health(self) -> None:
         while True:
             self._warn_if_alone()
-            self._server.set_health(
-                {LEADER_SERVICE: any(replica.is_leader for replica in self._node.replicas.values())}
-            )
+            is_leader = any(replica.is_leader for replica in self._node.replicas.values())
+            self._server.set_health({LEADER_SERVICE: is_leader, READINESS: not self._why_not_ready()})
             await asyncio.sleep(HEALTH_INTERVAL)
+
+    def _why_not_ready(self) -> str:
+        node = self._node
+        return why_not_ready(node.me.node, node.state, node.replicas, node.map, self._loop.time())
 
     def _warn_if_alone(self) -> None:
         """Warn once if the cluster has other members but `cluster.members` lists only this node."""
@@ -426,7 +435,7 @@ class Process:
         return OK
 
     async def _stop_gracefully(self, until: Seconds) -> None:
-        self._server.set_health({"": False, KV_SERVICE: False, LEADER_SERVICE: False})
+        self._server.set_health(NOT_STARTED)
         await self._node.drain()
         await self._server.stop(STOP_GRACE)
         if self._metrics:

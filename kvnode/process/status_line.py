@@ -1,12 +1,13 @@
-"""Formats the one-line summary of a node that `systemctl status` shows."""
+"""Summarizes a node for its supervisor: the line that `systemctl status` shows, and the readiness probe."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
 from kvapi.v1 import message_pb2
+from kvnode.protocol.placement.cluster_map import ClusterMap, node_of
 from kvnode.shard.replica import Replica
-from kvnode.types import Seconds, Shard
+from kvnode.types import NodeName, Seconds, Shard
 
 STALENESS_REPORTED_MIN: Seconds = 2.0
 """A replica is reported as stale only if its staleness exceeds this."""
@@ -27,13 +28,52 @@ def status_line(
     parts = [f"leads {leads} of {len(replicas)} shards", f"term {term}", f"lag {lag:,} entries"]
     if out_of_space:
         parts.append("disk full: writes are refused")
+    parts += _stale_replicas(replicas, now)
+    return f"{_name(state)}: {', '.join(parts)}"
+
+
+def why_not_ready(
+    me: NodeName,
+    state: message_pb2.NodeState,
+    replicas: Mapping[Shard, Replica],
+    cluster_map: ClusterMap,
+    now: Seconds,
+) -> str:
+    """Return why the node is not ready, or "" if it is.
+
+    A ready node counts toward the majority of each of its shards, so a rolling update may stop the next node.
+    An election does not end readiness unless it lasts for `STALENESS_REPORTED_MIN`. A shard that moves to the
+    node matters only if the node replaces its own lost replica.
+    """
+    voters = {shard: replica for shard, replica in replicas.items() if me in replica.raft.voters}
+    is_current = all(_is_recent(replica.staleness(now)) for replica in voters.values())
+    if state != message_pb2.NODE_STATE_ACTIVE or not is_current:
+        return "; ".join([f"the node is {_name(state)}", *_stale_replicas(voters, now)])
+    lost = [
+        number
+        for number, shard in enumerate(cluster_map.shards)
+        if any(name != me and node_of(name) == node_of(me) for name in shard.now.voters)
+    ]
+    return f"the node has not yet replaced its lost replica of {_shards(lost)}" if lost else ""
+
+
+def _name(state: message_pb2.NodeState) -> str:
+    return message_pb2.NodeState.Name(state).removeprefix("NODE_STATE_")
+
+
+def _is_recent(age: Seconds | None) -> bool:
+    return age is not None and age <= STALENESS_REPORTED_MIN
+
+
+def _stale_replicas(replicas: Mapping[Shard, Replica], now: Seconds) -> list[str]:
+    parts = []
     if leaderless := [shard for shard, replica in replicas.items() if not replica.raft.leader]:
         parts.append(f"no leader of {_shards(leaderless)}")
     ages = {shard: replica.staleness(now) for shard, replica in replicas.items() if replica.raft.leader}
-    if stale := [shard for shard, age in ages.items() if age is None or age > STALENESS_REPORTED_MIN]:
+    if stale := [shard for shard, age in ages.items() if not _is_recent(age)]:
         oldest = max((age for age in ages.values() if age is not None), default=0.0)
         parts.append(f"{_shards(stale)} not up to date" + (f" for {oldest:.0f} s" if oldest >= 1 else ""))
-    return f"{message_pb2.NodeState.Name(state).removeprefix('NODE_STATE_')}: {', '.join(parts)}"
+    return parts
 
 
 def _shards(shards: Iterable[Shard]) -> str:

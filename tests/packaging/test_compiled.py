@@ -12,6 +12,7 @@ import psutil
 import pytest
 
 from tests.packaging.stage import ROOT, VENV
+from tests.support import harness
 from tests.support.cluster import start_cluster
 from tools.compiled import PACKAGES, can_compile
 
@@ -38,6 +39,7 @@ def test_nodes_of_test_clusters_run_the_compiled_wheels() -> None:
     """`python -m kvnode` would run the sources instead if the checkout came first in sys.path."""
     with start_cluster(nodes=1) as cluster:
         libraries = [Path(mapping.path) for mapping in psutil.Process(cluster.node("n1").pid).memory_maps()]
+        assert '"compiled":true' in harness.await_log(cluster, "n1", '"event":"serving"')
     compiled = [path for path in libraries if path.is_relative_to(VENV) and path.suffix == ".so"]
     assert {path.relative_to(VENV).parts[3] for path in compiled} >= {"kvnode", "kvwire"}
 

@@ -41,6 +41,7 @@ def status(
         parts: list[Part] = [
             nodes_table(nodes),
             *failure_notes({member.name: response for member, response in nodes.items()}),
+            *interpreted_notes(nodes),
         ]
         return Result(data, [*parts, "", shards_table(nodes)] if shards else parts)
 
@@ -71,7 +72,7 @@ def nodes_table(nodes: Nodes) -> Table:
                 used_text(response),
                 pending,
                 response.transport,
-                response.version,
+                response.version + build_text(response),
             ]
         )
     wide = ["free", "log", "store", "in use", "pending", "transport", "version"]
@@ -79,6 +80,18 @@ def nodes_table(nodes: Nodes) -> Table:
     return Table(
         headers, rows, right="up leads memory used free log store in use pending", wide=" ".join(wide)
     )
+
+
+def build_text(status: cluster_pb2.StatusResponse) -> str:
+    """Return the suffix of a version that says whether the node is compiled, if the node reports that."""
+    return (" compiled" if status.compiled else " interpreted") if status.HasField("compiled") else ""
+
+
+def interpreted_notes(nodes: Nodes) -> list[str]:
+    """Return a note that names the nodes without compiled code, if there are any."""
+    statuses = successes(nodes).values()
+    names = [status.node.name for status in statuses if status.HasField("compiled") and not status.compiled]
+    return [f"not compiled, and therefore several times slower: {', '.join(names)}"] if names else []
 
 
 def shards_table(nodes: Nodes) -> Table:

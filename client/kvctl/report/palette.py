@@ -63,9 +63,16 @@ OPERATIONS: Mapping[str, Colour] = {
     "range": Colour("#b0588f", "#dd93c0"),
     "txn": Colour("#b98000", "#e6ac2e"),
     "batch": Colour("#5d6674", "#aab3c0"),
+    "increment": Colour("#5b3fb5", "#a793f5"),
+    "watch": Colour("#00a3b8", "#6fe3f0"),
+    "operation": Colour("#7a4a21", "#b98a62"),
+    "grant": Colour("#6b9a00", "#a9d23f"),
+    "renew": Colour("#1f5c2e", "#b8e8b0"),
+    "revoke": Colour("#a31621", "#f0606a"),
+    "leases": Colour("#1b2a6b", "#5f74e0"),
 }
 OPERATION = Colour("#9aa0a6", "#7d848c")
-"""The colour of all other operations."""
+"""The colour of operations that this release does not know."""
 DASHES: Mapping[str, str] = {"eventual": "2 4", "session": "8 4", "bounded": "10 3 2 3"}
 """The dash pattern of a line by consistency. Other consistencies get a solid line."""
 

@@ -14,7 +14,7 @@ from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
 from kvctl.cli import refresh
 from kvctl.cli.errors import CliError, ExitCode
 from kvctl.cli.table import layout
-from kvctl.commands.status import nodes_table
+from kvctl.commands.status import interpreted_notes, nodes_table
 from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.kvctl_runner import Run
 
@@ -87,6 +87,16 @@ def test_status_fits_80_columns_and_wide_has_the_rest() -> None:
     assert max(map(len, lines)) <= 80
     assert "TRANSPORT" not in lines[0]
     assert "TRANSPORT" in layout(table, 80, is_wide=True).lines[0]
+
+
+def test_status_names_the_nodes_that_are_not_compiled() -> None:
+    """The third node does not report its build."""
+    nodes = {
+        (name, "host:7401"): cluster_pb2.StatusResponse(node={"name": name}, version="1.0", compiled=compiled)
+        for name, compiled in (("n1", True), ("n2", False), ("n3", None))
+    }
+    assert [row[-1] for row in nodes_table(nodes).rows] == ["1.0 compiled", "1.0 interpreted", "1.0"]
+    assert interpreted_notes(nodes) == ["not compiled, and therefore several times slower: n2"]
 
 
 def test_status_truncates_long_node_names_only_on_terminal() -> None:

@@ -13,7 +13,7 @@ import pytest
 from kvnode.metrics import definitions as families
 from kvnode.metrics import server
 from kvnode.metrics.collectors import Sample
-from kvnode.metrics.server import SCRAPES_MAX, MetricsServer, parse
+from kvnode.metrics.server import SCRAPES_MAX, MetricsServer, RunningNode, parse
 
 METRICS = b"GET /metrics HTTP/1.1\r\nHost: h\r\n\r\n"
 
@@ -47,7 +47,6 @@ class FakeMetrics:
     """A fake metrics source that counts its reads and can raise an error."""
 
     def __init__(self) -> None:
-        self.node_name = "n<1>"
         self.error: Exception | None = None
         self.reads = 0
 
@@ -66,7 +65,9 @@ class Endpoint:
         node_loop: Any = loop
         self.values = values
         self.loop = loop
-        self.server = MetricsServer(listen, metrics, node_loop)
+        self.problem = ""
+        self.server = MetricsServer(listen, "n<1>", node_loop)
+        self.server.node = RunningNode(metrics, lambda: self.problem)
         self.address = ""
 
     async def send(self, request: bytes = METRICS) -> bytes:
@@ -125,6 +126,33 @@ async def test_scrape_honours_openmetrics_and_gzip_accept_headers() -> None:
         assert headers["content-type"].startswith("application/openmetrics-text; version=1.0.0")
         assert headers["content-encoding"] == "gzip"
         assert gzip.decompress(body).endswith(b"# EOF\n")
+
+
+async def probe(endpoint: Endpoint, path: str) -> tuple[int, str]:
+    """Return the status and the text of the response to a GET request."""
+    status, _, body = split_response(await endpoint.send(METRICS.replace(b"/metrics", path.encode())))
+    return status, body.decode().strip()
+
+
+async def test_starting_node_is_alive_but_not_ready_even_while_its_event_loop_is_blocked() -> None:
+    async with running_endpoint(responsive=False) as endpoint:
+        endpoint.server.node = "the node is starting"
+        answers = [await probe(endpoint, path) for path in ("/livez", "/readyz", "/metrics")]
+        assert answers == [(status, "the node is starting") for status in (200, 503, 503)]
+
+
+async def test_node_that_is_not_ready_is_still_alive() -> None:
+    async with running_endpoint() as endpoint:
+        assert await probe(endpoint, "/readyz") == (200, "ok")
+        endpoint.problem = "no leader of shard 3"
+        assert await probe(endpoint, "/readyz") == (503, "no leader of shard 3")
+        assert await probe(endpoint, "/livez") == (200, "ok")
+
+
+async def test_running_node_with_a_stuck_event_loop_is_not_alive(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvnode.metrics.server.LOOP_WAIT_MAX", 0.05)
+    async with running_endpoint(responsive=False) as endpoint:
+        assert (await probe(endpoint, "/livez"))[0] == 503
 
 
 async def test_head_request_returns_headers_without_body() -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from kvnode import types
 from kvnode.doctor.dependencies import check_software, slow_libraries
 from kvnode.doctor.finding import Finding, Severity, format_size, ok, problem, run_check, skipped, warning
 from kvnode.doctor.report import as_json, lines, show
@@ -119,6 +120,7 @@ def test_pure_python_dependencies_are_reported_as_slow() -> None:
     (found,) = check_software("kvwire")
     assert found.severity in (Severity.OK, Severity.WARNING)
     assert "transport kvwire" in found.found
+    assert ("(interpreted)" in found.found) == types.__file__.endswith(".py")
 
 
 def test_severity_values_are_stable() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 import re
 
 import pytest
@@ -11,6 +12,7 @@ from kvctl.report import palette
 from kvctl.report.gather import EVENT_NAMES
 from kvctl.traces.format import WAIT_DESCRIPTIONS
 from kvctl.traces.latency import STAGES
+from kvnode.api.methods import METHODS
 
 # Machado, Oliveira and Fernandes (2009), severity 1.0, on linear RGB.
 VISIONS = {
@@ -99,3 +101,12 @@ def test_css_defines_every_class_once_per_theme() -> None:
         assert len(names) == len(set(names))
         assert {palette.stage_class(stage) for stage in palette.STAGES} <= set(names)
         assert {"s-rest", "o-put", "o-rest", "n-0", "n-rest"} <= set(names)
+
+
+@pytest.mark.parametrize("theme", ["light", "dark"])
+def test_every_operation_of_a_node_has_its_own_colour(theme: str) -> None:
+    assert {method.label for method in METHODS} | {"watch"} == set(palette.OPERATIONS)
+    colours = {**palette.OPERATIONS, "unknown": palette.OPERATION}
+    seen = {name: lab(getattr(colour, theme), "usual") for name, colour in colours.items()}
+    pairs = itertools.combinations(seen, 2)
+    assert [(a, b) for a, b in pairs if math.dist(seen[a], seen[b]) < DIFFERENCE_MIN] == []
