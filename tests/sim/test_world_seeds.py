@@ -38,7 +38,6 @@ PURPOSES = {
         "transactions ok",
         "eventual applied",
         "keys expired",
-        "contended locks acquired",
         "rights taken away",
         "backups verified, restored and exported",
         "changes of replicas",
