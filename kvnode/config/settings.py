@@ -39,6 +39,7 @@ from kvnode.config.fields import (
     Size,
 )
 from kvnode.config.sources import (
+    DEFAULT,
     ConfigError,
     ConfigSources,
     ConflictingSettings,
@@ -65,8 +66,27 @@ PRESETS: Mapping[str, Tree] = {
         "storage": {"ballast_size_bytes": 0},
         "log": {"format": "console"},
     },
+    "container": {
+        "node": {
+            "name": "n1",
+            "listen": "0.0.0.0:7401",
+            # The node cannot know on which host and port it is published, and a guess such as 127.0.0.1:7401
+            # could lead clients to another cluster. This name never resolves (RFC 6761), so clients keep
+            # using the address that they were given.
+            "advertise": "container.invalid:7401",
+            "data_dir": "/var/lib/kvnode/data",
+        },
+        "cluster": {"id": "container", "replication_factor": 1},
+        "security": {"allow_insecure": True},
+        "log": {"format": "console"},
+        "metrics": {"listen": "0.0.0.0:9401"},
+    },
 }
-"""Named groups of settings. `local` is a single node without replication, for experiments."""
+"""Named groups of settings for a single node without replication.
+
+`local` listens on loopback, for experiments. `container` is the default of the container image. It accepts
+plaintext connections on all addresses, so it cannot be combined with other members.
+"""
 
 
 class Section(BaseModel):
@@ -186,7 +206,8 @@ class Security(Section):
     allow_insecure: bool = False
     """Accept plaintext connections on a non-loopback address.
 
-    Anyone who can reach the port can then read, change and delete all data.
+    Anyone who can reach the port can then read, change and delete all data. The node logs a warning at
+    startup.
     """
     audit_writes: bool = False
     """Record the keys of writes in the audit log, up to 200 lines per second.
@@ -515,6 +536,8 @@ class Config(Section):
         if preset and preset not in PRESETS:
             raise ConfigError([f"unknown preset {preset!r}; valid presets: {', '.join(PRESETS)}"])
         sources = read_sources(Config, preset, PRESETS.get(preset, {}), path, flags, environ)
+        if preset == "container":
+            _check_container_preset(sources)
         try:
             return Config.model_validate(sources.tree), sources
         except ValidationError as error:
@@ -547,6 +570,16 @@ class Config(Section):
                 hidden = "# a secret: " if value == _MASKED_SECRET else ""
                 lines.append(f"{hidden}{_toml_key(name)} = {_toml_value(value)}{comment}")
         return "\n".join(lines[1:]) + "\n"
+
+
+def _check_container_preset(sources: ConfigSources) -> None:
+    """Keep a configured cluster from inheriting `allow_insecure` from the image's default command."""
+    if (origin := sources.origin("cluster.members")) != DEFAULT:
+        problem = (
+            f"cluster.members: cannot be set (from {origin}) with the preset container, which runs a single "
+            "node and allows plaintext. Give the container the command `run`, without --preset"
+        )
+        raise ConfigError([problem])
 
 
 def _check_security(config: Config) -> Iterator[tuple[str, str]]:

@@ -24,6 +24,7 @@ from typing import Any
 import structlog
 import uvloop
 
+from kvcommon.addresses import is_loopback
 from kvnode import __version__, is_compiled
 from kvnode.api.bootstrap_server import BootstrapServer
 from kvnode.api.fault_service import FaultService
@@ -179,6 +180,7 @@ class Process:
         self._certificates = CertificateReloader(config, self._authenticator, self._on_certificates)
         env = self._open_environment()
         log_fields = self._serve_metrics()
+        self._warn_if_insecure()
         self._tasks.start(self._certificates.watch_files(), "certificates")
         injector = self._make_injector(env) if config.faults.enabled else None
         node = await self._make_node(injector.env if injector else env)
@@ -230,6 +232,16 @@ class Process:
             self._notifier, loop, self._status, lambda: node.lifecycle.ticks, env.log_worker
         )
         self._watchdog.start()
+
+    def _warn_if_insecure(self) -> None:
+        security = self._config.security
+        requires_tls = security.credentials and security.tls_mode == "require"
+        if not requires_tls and not is_loopback(self._config.node.listen):
+            logger.warning(
+                "insecure mode: anyone who can reach the port can read, change and delete all data; "
+                "see docs/security.md to require TLS",
+                listen=self._config.node.listen,
+            )
 
     def _make_injector(self, env: Environment) -> Injector:
         """Return the fault injector. It wraps the node's environment, so it is created before the node."""

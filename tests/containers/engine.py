@@ -1,0 +1,166 @@
+"""Runs Podman with its own storage and namespaces, so that the tests leave nothing on the host.
+
+The engine has its own network namespace. Its bridges, firewall rules and published ports are real, but only
+commands that `Engine.run` starts can reach them. When the engine closes, its PID namespace ends every process
+that is left.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.support import harness
+from tests.support.source_files import ROOT
+
+SUITE = "bookworm"
+PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}:/usr/sbin:/sbin:{ROOT}/build/tools/bin"
+PROGRAMS = (
+    *("podman", "runc", "catatonit", "debootstrap", "docker-compose", "iptables", "ip", "unshare", "nsenter"),
+    *("/usr/lib/podman/netavark", "/usr/lib/podman/aardvark-dns", "curl"),
+)
+TIMEOUT_S = 540.0
+
+# These settings need neither systemd nor permission to raise resource limits.
+_CONTAINERS_CONF = """
+[containers]
+default_ulimits = ["nofile=4096:4096", "nproc=4096:4096"]
+log_driver = "k8s-file"
+
+[network]
+network_backend = "netavark"
+network_config_dir = "{directory}/networks"
+
+[engine]
+runtime = "runc"
+cgroup_manager = "cgroupfs"
+events_logger = "file"
+"""
+_STORAGE_CONF = """
+[storage]
+driver = "overlay"
+graphroot = "/var/lib/containers/storage"
+runroot = "/run/containers/storage"
+"""
+# The empty /run hides the host's systemd from Podman. The storage is in memory, because overlayfs cannot use
+# a directory that is itself on overlayfs, as in a CI job's container.
+_INIT = """
+resolvers=$(cat /etc/resolv.conf)
+for directory in /run /dev/shm /var/lib/containers; do mkdir -p $directory; mount -t tmpfs tmpfs $directory; done
+if [ ! -e /etc/resolv.conf ]; then echo "$resolvers" | install -D /dev/stdin "$(readlink -m /etc/resolv.conf)"; fi
+mount --make-rshared /
+ip link set lo up
+podman system service --time 0 unix:///run/podman.sock &
+exec catatonit -P
+"""
+_DEBOOTSTRAP = """
+mkdir "$1/root"; mount -t tmpfs -o mode=755 tmpfs "$1/root"
+debootstrap --variant=minbase --include=python3,python3-venv "$2" "$1/root"
+rm -rf "$1"/root/var/cache/apt/archives/*.deb
+tar -C "$1/root" --one-file-system -cf "$1/base.tar" .
+"""
+
+
+def skip_reason() -> str:
+    """Return the reason why this machine cannot run the engine, or "" if it can."""
+    if os.geteuid() != 0:
+        return "needs root, for namespaces and mounts"
+    if missing := [name for name in PROGRAMS if not shutil.which(name, path=PATH)]:
+        return f"needs {', '.join(missing)}; run make tools"
+    attempt = subprocess.run(["unshare", "--net", "--mount", "true"], capture_output=True, text=True)
+    return f"needs permission to create namespaces: {attempt.stderr}" if attempt.returncode else ""
+
+
+def base_archive(scratch: Path) -> Path:
+    """Return the cached root file system of a minimal Debian with Python. No registry is needed for it."""
+    archive = ROOT / "build" / f"debian-{SUITE}.tar"
+    archive.parent.mkdir(exist_ok=True)
+    with archive.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not archive.exists():
+            command = ["unshare", "--mount", "sh", "-euc", _DEBOOTSTRAP, "sh", scratch, SUITE]
+            subprocess.run(command, env=os.environ | {"PATH": PATH}, check=True, timeout=TIMEOUT_S)
+            shutil.move(scratch / "base.tar", archive.with_suffix(".part"))
+            archive.with_suffix(".part").rename(archive)
+    return archive
+
+
+class Engine:
+    """A shell on the engine's host, which has the commands `podman` and `docker compose`."""
+
+    def __init__(self, unshare_pid: int, environment: dict[str, str]) -> None:
+        self._namespaces = f"/proc/{unshare_pid}/ns"
+        self._environment = environment
+
+    def attempt(self, commands: str, cwd: Path = Path("/"), *, online: bool = False) -> tuple[int, str]:
+        """Run commands until one fails, and return the exit code and all output.
+
+        With `online`, the commands use the machine's network instead of the engine's, as a build must.
+        """
+        enter = [f"--mount={self._namespaces}/mnt", f"--pid={self._namespaces}/pid_for_children"]
+        if not online:
+            enter.append(f"--net={self._namespaces}/net")
+        done = subprocess.run(
+            ["nsenter", *enter, "env", f"--chdir={cwd}", "bash", "-o", "pipefail", "-ec", commands],
+            env=self._environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=TIMEOUT_S,
+        )
+        return done.returncode, done.stdout
+
+    def run(self, commands: str, cwd: Path = Path("/"), *, online: bool = False) -> str:
+        """Run commands like `attempt`, assert that they succeed, and return their output."""
+        exit_code, printed = self.attempt(commands, cwd, online=online)
+        assert exit_code == 0, f"exit code {exit_code}: {commands}\n{printed}"
+        return printed
+
+    def until_succeeds(self, commands: str, cwd: Path = Path("/")) -> None:
+        """Repeat read-only commands until they succeed."""
+        harness.until(lambda: self.attempt(commands, cwd)[0] == 0, 120, commands)
+
+    def remove_containers(self) -> None:
+        """Print the end of every container's log, and remove all containers, volumes and networks."""
+        print(self.run("for id in $(podman ps -aq); do podman logs --names --tail 20 $id || true; done"))
+        self.run("podman rm --all --force --time 0; podman volume prune --force; podman network prune --force")
+
+
+@contextmanager
+def start_engine(directory: Path) -> Iterator[Engine]:
+    """Start an engine without images, with its configuration in `directory`."""
+    (directory / "containers.conf").write_text(_CONTAINERS_CONF.format(directory=directory))
+    (directory / "storage.conf").write_text(_STORAGE_CONF)
+    # Docker's command line only passes `docker compose` on to this program.
+    (directory / "docker").write_text('#!/bin/sh\n[ "$1" = compose ] && shift && exec docker-compose "$@"\n')
+    (directory / "docker").chmod(0o755)
+    inherited = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith(("KV", "XDG_", "COMPOSE_", "DOCKER_", "CONTAINER"))
+    }
+    environment = inherited | {
+        "PATH": f"{directory}:{PATH}",
+        "HOME": str(directory),
+        "LC_ALL": "C.UTF-8",
+        "CONTAINERS_CONF": str(directory / "containers.conf"),
+        "CONTAINERS_STORAGE_CONF": str(directory / "storage.conf"),
+        "DOCKER_HOST": "unix:///run/podman.sock",
+    }
+    namespaces = ["--net", "--mount", "--pid", "--kill-child", "--mount-proc"]
+    command = ["unshare", *namespaces, "sh", "-euc", _INIT]
+    with subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL) as unshare:
+        try:
+            socket = Path(f"/proc/{unshare.pid}/root/run/podman.sock")
+            harness.until(lambda: unshare.poll() is not None or socket.exists(), what="Podman's socket")
+            assert unshare.returncode is None, "the engine did not start"
+            yield Engine(unshare.pid, environment)
+        finally:
+            unshare.kill()
