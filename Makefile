@@ -61,34 +61,21 @@ LOWEST_TESTS := tests/integration/test_serve.py \
 	tests/sim/directed/metrics/test_metrics.py
 # The tests find grpcurl in .venv.
 LOWEST_PYTEST := PATH="$$PATH:$(CURDIR)/$(BIN)" .venv-lowest/bin/python -m pytest -q -n $(JOBS) --dist loadfile
-# The directories of `make install`, each below DESTDIR.
-DESTDIR ?=
-appdir ?= /opt/kvnode
-bindir ?= /usr/local/bin
-unitdir ?= /usr/lib/systemd/system
-sysusersdir ?= /usr/lib/sysusers.d
-tmpfilesdir ?= /usr/lib/tmpfiles.d
-examplesdir ?= /usr/share/kvnode/examples
-# A directory with the output of `make wheels`. If it is set, `make install` does not compile.
-WHEELS ?=
-# The interpreter that installed nodes run with.
-SYSTEM_PYTHON ?= /usr/bin/python3
-INSTALLER = "$(SYSTEM_PYTHON)" -B tools/install.py
-DIRECTORIES := destdir appdir bindir unitdir sysusersdir tmpfilesdir examplesdir
-destdir = $(DESTDIR)
+# The output directory of `make dist` and `make deb`.
+DIST ?= dist
 # The tests start hundreds of Python processes, so always let them cache bytecode.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-slow lock upgrade newest lowest-venv run demo quick test test-sources test-slow tools workflows compiled-wheels wheel-venv coverage check fmt lint type proto proto-check house-rules unit unit-lowest packaging golden fuzz properties fuzz-wire sim sim-replay sim-soak nemesis endurance mutants integration systemd-test bench curves bench-wire compiled interpreted wheels install uninstall clean
+.PHONY: help setup setup-slow lock upgrade newest lowest-venv run demo quick test test-sources test-slow tools workflows compiled-wheels wheel-venv coverage check fmt lint type proto proto-check house-rules unit unit-lowest packaging golden fuzz properties fuzz-wire sim sim-replay sim-soak nemesis endurance mutants integration systemd-test bench curves bench-wire compiled interpreted dist deb clean
 
 help: ## Print this list.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 setup: $(STAMP) ## Create or update .venv with the server, the client, kvctl and the development tools.
 
-setup-slow: $(SLOW_STAMP) ## Add Playwright and uv to .venv. They are large, and `make test` does not need them.
+setup-slow: $(SLOW_STAMP) ## Add Playwright, uv and cibuildwheel to .venv. They are large, and `make test` does not need them.
 
 $(BIN)/pip:
 	@test -n "$(PYTHON)" || { echo "kvnode needs Python 3.11 or newer, but none was found. Set PYTHON=/path/to/python3." >&2; exit 1; }
@@ -99,7 +86,7 @@ $(BIN)/pip:
 
 # A dependency without a wheel for this Python needs its own build requirements, so only our packages skip build isolation.
 $(STAMP): constraints.txt pyproject.toml client/pyproject.toml | $(BIN)/pip
-	$(REQUIREMENTS) "kvnode[dev]" "kvnode-client[cli]" > $(VENV)/requirements.txt
+	$(REQUIREMENTS) "kvnode[dev]" > $(VENV)/requirements.txt
 	$(INSTALL) setuptools --requirement $(VENV)/requirements.txt
 	$(INSTALL) --no-build-isolation --no-deps -e ./client -e .
 	@touch $@
@@ -131,7 +118,7 @@ lowest-venv: setup-slow ## Create .venv-lowest with the lowest dependency versio
 
 newest: ## Run the dependency tests in .venv-newest with the newest versions, ignoring constraints.txt.
 	"$(PYTHON)" -m venv --clear .venv-newest
-	.venv-newest/bin/python -m pip install --quiet --disable-pip-version-check -e "./client[cli]" -e ".[dev]"
+	.venv-newest/bin/python -m pip install --quiet --disable-pip-version-check -e ".[dev]"
 	.venv-newest/bin/python -m pytest -q -n $(JOBS) --dist worksteal $(DEPENDENCY_TESTS)
 
 run: setup ## Run a single-node cluster in the foreground on 127.0.0.1:7401, with its data in build/local.
@@ -209,7 +196,7 @@ unit-lowest: lowest-venv ## Run the unit and component tests, and a cluster, wit
 	$(LOWEST_PYTEST) tests/unit tests/component tests/sim/directed \
 		$(patsubst %,tests/integration/test_%.py,serve transactions trace_commands)
 
-packaging: wheel-venv ## Test the wheels, `make install` and `make uninstall`.
+packaging: wheel-venv ## Test the files that `make dist` builds.
 	$(WHEEL_PYTEST) -q tests/packaging
 
 golden: setup ## Compare the protocols' message traces with the golden files.
@@ -266,14 +253,11 @@ compiled: setup ## Compile the hot modules in place, for up to three times the s
 interpreted: ## Undo `make compiled`, so that edits of the compiled modules take effect again.
 	$(BIN)/python tools/compiled.py --clean
 
-wheels: setup ## Build the wheels of kvnode and kvnode-client into dist/.
-	$(BIN)/python tools/wheels.py dist
+dist: | $(BIN)/pip ## Build the sdists, the pure and the compiled wheels, and the Debian package into dist/, in about seven minutes.
+	@$(BIN)/python -B -m tools.dist "$(DIST)"
 
-install: ## Install or upgrade kvnode in /opt/kvnode, with its programs and systemd files, below DESTDIR if it is set.
-	@$(INSTALLER) install --wheels="$(WHEELS)" $(foreach name,$(DIRECTORIES),--$(name)="$($(name))")
-
-uninstall: ## Remove the files of `make install`. Configuration and data are kept.
-	@$(INSTALLER) uninstall $(foreach name,$(DIRECTORIES),--$(name)="$($(name))")
+deb: | $(BIN)/pip ## Build only the Debian package into dist/, in about six minutes.
+	@$(BIN)/python -B -m tools.dist "$(DIST)" --only-deb
 
 clean: ## Remove all build output, caches and virtual environments.
 	rm -rf $(VENV) .venv-proto .venv-lowest .venv-newest .venv-wheel build client/build dist *.egg-info client/*.egg-info

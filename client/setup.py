@@ -1,6 +1,5 @@
 """Adds the mypyc extension modules to the build. All other settings are in pyproject.toml."""
 
-import os
 import sys
 from pathlib import Path
 
@@ -9,10 +8,6 @@ from setuptools import setup
 # tools/ is beside this file in a source distribution, and one level up in a clone.
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tools"))
 sys.path.insert(0, str(Path(__file__).resolve().parent / "tools"))
-from compiled import commands, extensions
+from compiled import CLIENT, setup_arguments
 
-setup(
-    ext_modules=extensions("client"),
-    cmdclass=commands("client"),
-    options={"build_ext": {"parallel": os.cpu_count()}},
-)
+setup(**setup_arguments({".": CLIENT}))

@@ -8,7 +8,7 @@ __version__ = "0.1.0"
 def is_compiled() -> bool:
     """Return True if the hot paths of the server and of its transport are extension modules.
 
-    A build without a C compiler, and an editable installation, run the same code several times slower.
+    The pure Python wheel and an editable installation run the same code up to three times slower.
     """
     specs = map(find_spec, ("kvnode.types", "kvwire.core.frames"))
     return all(spec is not None and not str(spec.origin).endswith(".py") for spec in specs)

@@ -13,6 +13,8 @@ import signal
 import sys
 from types import FrameType
 
+from kvnode import __version__
+
 
 def main() -> int:
     """Run the command and return its exit code."""
@@ -21,9 +23,29 @@ def main() -> int:
             signal.signal(number, _exit_immediately)
         # grpcio's core writes plain text to standard error, which would corrupt a log of JSON lines.
         os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+    if problem := _installation_problem():
+        print(f"kvnode: {problem}", file=sys.stderr)
+        return os.EX_CONFIG
     from kvnode.process.command import main as command
 
     return command()
+
+
+def _installation_problem() -> str:
+    """Return a message if the distribution kvnode-client has replaced or removed files of this one."""
+    try:
+        from kvcommon import __version__ as client_version
+    except ImportError:
+        found = "are missing"
+    else:
+        if client_version == __version__:
+            return ""
+        found = f"have version {client_version}"
+    return (
+        f"the server has version {__version__}, but the client packages {found}. This happens when"
+        " kvnode-client is installed or removed beside kvnode, which already contains it. Uninstall both,"
+        " and install only kvnode."
+    )
 
 
 def _exit_immediately(number: int, frame: FrameType | None) -> None:

@@ -1,6 +1,6 @@
 """Lists the modules that mypyc compiles, and builds them as extension modules.
 
-    python tools/compiled.py            # compile both packages in place
+    python tools/compiled.py            # compile the modules in place
     python tools/compiled.py --clean    # remove the compiled modules
 
 The listed modules are the hot paths of a busy node, and the same sources also run interpreted. They have no
@@ -10,21 +10,25 @@ Python. See docs/adr/0011-compiled-by-mypyc.md.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import subprocess
 import sys
 import sysconfig
 import tempfile
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parent.parent
 BUILD = "build/compiled"
-"""The directory for generated C sources and object files, relative to each package."""
-OFF = "KVNODE_COMPILED"
-"""The environment variable that selects pure Python wheels when it is set to 0."""
+"""The directory for generated C sources and object files, relative to each key of `PACKAGES`."""
+SWITCH = "KVNODE_COMPILED"
+"""The environment variable that makes a build compile the modules when it is set to 1."""
+MYPYC = "mypy>=2.4,<2.5"
+"""The additional build requirement of a compiled build."""
 OPT_LEVEL = "KVNODE_OPT_LEVEL"
 """The environment variable for the C compiler's optimization level, which defaults to 2."""
 
@@ -194,43 +198,69 @@ SERVER = (
     "kvnode/watch/watcher_group.py",
 )
 PACKAGES = {"client": CLIENT, ".": SERVER}
-"""The compiled modules, by the directory of their setup.py."""
+"""The compiled modules, by the directory that their paths are relative to."""
+NO_COMPILER = (
+    "cannot compile kvnode, because there is no C compiler or no Python.h."
+    " On Debian, run: apt-get install gcc python3-dev"
+)
 
 
-def extensions(package: str) -> list[Any]:
-    """Return the extension modules for setuptools, or none if compiling is disabled or impossible."""
-    if not {"bdist_wheel", "build_ext"} & set(sys.argv) or os.environ.get(OFF) == "0":
-        return []
+def setup_arguments(packages: Mapping[str, Sequence[str]]) -> dict[str, Any]:
+    """Return the arguments of `setup()`, which compile the modules if `SWITCH` is set to 1.
+
+    Args:
+        packages: The modules to compile, by their directory relative to setup.py.
+    """
+    arguments: dict[str, Any] = {"cmdclass": _commands()}
+    setting = os.environ.get(SWITCH) or "0"
+    if setting not in ("0", "1"):
+        sys.exit(f"{SWITCH} is {setting!r}, but it must be 1 to compile, or 0 for pure Python")
+    if setting == "0":
+        return arguments
     if not can_compile():
-        print("No C compiler or Python.h was found. The package will run interpreted, which is slower.")
-        print("To compile it on Debian, run: apt-get install gcc python3-dev")
-        return []
+        sys.exit(NO_COMPILER)
+    # The installer first asks for the build requirements, so mypyc is not available in every call.
+    arguments["setup_requires"] = [MYPYC] if "egg_info" in sys.argv else []
+    if {"bdist_wheel", "build_ext"} & set(sys.argv):
+        arguments["options"] = {"build_ext": {"parallel": os.cpu_count()}}
+        arguments["ext_modules"] = [
+            extension for directory, files in packages.items() for extension in _extensions(directory, files)
+        ]
+    return arguments
+
+
+def _extensions(directory: str, modules: Sequence[str]) -> list[Any]:
+    """Generate the C sources of `modules`, and return their extension modules for setuptools."""
     from mypyc.build import mypycify
 
-    files = [f"--config-file={ROOT}/tools/mypyc.ini", *PACKAGES[package]]
+    files = [f"--config-file={ROOT}/tools/mypyc.ini", *modules]
     # Build one library per top-level package, so that its modules call each other directly and share one copy
     # of mypyc's runtime.
-    tops = sorted({module.split("/")[0] for module in PACKAGES[package]})
+    tops = sorted({module.split("/")[0] for module in modules})
     groups: list[tuple[list[str], str | None]] = [
-        ([module for module in PACKAGES[package] if module.startswith(f"{top}/")], f"{top}.compiled")
-        for top in tops
+        ([module for module in modules if module.startswith(f"{top}/")], f"{top}.compiled") for top in tops
     ]
     level = os.environ.get(OPT_LEVEL, "2")
-    modules: list[Any] = mypycify(
-        files, opt_level=level, debug_level="0", separate=groups, multi_file=True, target_dir=BUILD
-    )
-    for extension in modules:
+    # Tracebacks show the paths that mypyc was given, and Python looks for them relative to sys.path.
+    with contextlib.chdir(directory):
+        extensions: list[Any] = mypycify(
+            files, opt_level=level, debug_level="0", separate=groups, multi_file=True, target_dir=BUILD
+        )
+    for extension in extensions:
         # The extra include directory works around findings/mypyc_group_in_a_package.sh.
-        extension.include_dirs = [*extension.include_dirs, f"{BUILD}/{extension.name.split('.')[0]}"]
+        includes = [*extension.include_dirs, f"{BUILD}/{extension.name.split('.')[0]}"]
+        extension.include_dirs = [str(Path(directory, path)) for path in includes]
+        extension.sources = [str(Path(directory, path)) for path in extension.sources]
+        extension.depends = [str(Path(directory, path)) for path in extension.depends]
         extension.extra_compile_args = [*extension.extra_compile_args, "-fvisibility=hidden", "-fno-plt"]
         if extension.name.startswith("kvclient."):
             # This library calls kvcommon's, so it has to work around findings/mypyc_group_calls_group.sh.
             extension.extra_compile_args.append("-fcommon")
-    return modules
+    return extensions
 
 
-def commands(package: str) -> dict[str, Any]:
-    """Return the setuptools commands that replace the standard ones for `package`, a key of `PACKAGES`."""
+def _commands() -> dict[str, Any]:
+    """Return the setuptools commands that replace the standard ones."""
     from setuptools.command.build_ext import build_ext
     from setuptools.command.sdist import sdist
 
@@ -242,19 +272,10 @@ def commands(package: str) -> dict[str, Any]:
 
         def make_release_tree(self, base_dir: str, files: list[str]) -> None:
             super().make_release_tree(base_dir, files)
-            inputs = [ROOT / "tools/compiled.py", ROOT / "tools/mypyc.ini"]
-            if package == ".":  # mypyc compiles the server against the types of the client.
-                inputs += [
-                    file
-                    for top in ("kvapi", "kvclient", "kvcommon", "kvwire")
-                    for file in (ROOT / "client" / top).rglob("*.py*")
-                ]
-            for file in inputs:
-                if file.suffix != ".pyc":
-                    copy = Path(base_dir, file.relative_to(ROOT))
-                    copy.parent.mkdir(parents=True, exist_ok=True)
-                    copy.unlink(missing_ok=True)  # It may be a hard link to the original.
-                    shutil.copy(file, copy)
+            Path(base_dir, "tools").mkdir(exist_ok=True)
+            for name in ("tools/compiled.py", "tools/mypyc.ini"):
+                Path(base_dir, name).unlink(missing_ok=True)  # It may be a hard link to the original.
+                shutil.copy(ROOT / name, Path(base_dir, name))
 
     class ParallelBuildExt(build_ext):
         """A build_ext command that compiles the files of one library in parallel."""
@@ -298,17 +319,13 @@ def clean() -> None:
 
 
 def main() -> int:
-    """Compile both packages in place. With `--clean`, only remove the compiled modules."""
+    """Compile the modules in place. With `--clean`, only remove the compiled modules."""
     clean()
     if sys.argv[1:] == ["--clean"]:
         return 0
-    for package in PACKAGES:
-        directories = [f"--build-temp={BUILD}/temp", f"--build-lib={BUILD}/lib"]
-        command = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace", *directories]
-        result = subprocess.run(command, cwd=ROOT / package)
-        if result.returncode:
-            return result.returncode
-    return 0
+    directories = [f"--build-temp={BUILD}/temp", f"--build-lib={BUILD}/lib"]
+    command = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace", *directories]
+    return subprocess.run(command, cwd=ROOT, env={**os.environ, SWITCH: "1"}).returncode
 
 
 if __name__ == "__main__":

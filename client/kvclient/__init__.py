@@ -74,6 +74,7 @@ from kvclient.types import (
     WriteStatus,
 )
 from kvclient.uri import parse_uri
+from kvcommon import __version__
 from kvcommon.credentials import Credentials
 
 if TYPE_CHECKING:
@@ -124,7 +125,6 @@ _LAZY = {
 }
 """The module of each class that is imported at its first use, because most programs use only one client."""
 
-__version__ = "0.1.0"
 
 __all__ = [
     "AsyncBatch",

@@ -15,6 +15,7 @@ from typing import Annotated, Any
 import typer
 from typer.main import get_group
 
+from kvcommon import __version__
 from kvcommon.interrupts import interruptible
 from kvctl.cli.errors import ExitCode
 from kvctl.cli.options import (
@@ -114,12 +115,7 @@ program = typer.Typer(
 def show_version(requested: bool) -> None:
     """Print the version and exit if --version was given."""
     if requested:
-        from importlib.metadata import PackageNotFoundError, version
-
-        try:
-            print(f"kvctl {version('kvnode-client')}")
-        except PackageNotFoundError:
-            print("kvctl (version unknown: the package is not installed)")
+        print(f"kvctl {__version__}")
         raise SystemExit(0)
 
 

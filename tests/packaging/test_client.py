@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvctl.playground.cluster import Playground
-from tests.packaging.stage import built
+from tests.packaging.stage import pure_wheel
 from tests.support import harness
 from tools import wheels
 
@@ -77,7 +77,7 @@ def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
     python = directory / "venv" / "bin" / "python"
     pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check", "--python", python]
     subprocess.run(
-        [*pip, "install", "--no-compile", "--constraint", wheels.CONSTRAINTS, built()["kvnode_client"]],
+        [*pip, "install", "--no-compile", "--constraint", wheels.CONSTRAINTS, pure_wheel("kvnode-client")],
         env=wheels.ENVIRONMENT,
         check=True,
     )

@@ -11,9 +11,10 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.packaging.stage import ROOT, VENV
+from tests.packaging.stage import VENV
 from tests.support import harness
 from tests.support.cluster import start_cluster
+from tests.support.source_files import ROOT
 from tools.compiled import PACKAGES, can_compile
 
 

@@ -35,7 +35,7 @@ def _needed(*names: str) -> dict[str, str]:
 def test_every_installed_dependency_matches_its_pinned_version() -> None:
     """This includes the transitive and the development dependencies."""
     pinned = dict(re.findall(r"^([\w-]+)==(\S+)", wheels.CONSTRAINTS.read_text(), re.MULTILINE))
-    installed = _needed("kvnode[dev]", "kvnode-client[cli]", "setuptools")
+    installed = _needed("kvnode[dev]", "setuptools")
     assert {"grpcio", "cryptography", "cffi"} <= installed.keys()
     assert {name: pinned.get(name) for name in installed} == installed
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.metadata
+import sys
 import tomllib
 import zipfile
 from email.message import Message
@@ -12,14 +13,11 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from tests.packaging.stage import ROOT, built
-from tests.support.source_files import imports, parse, python_files
+from tests.support.source_files import ROOT, imports, parse, python_files
 from tools import wheels
 
-PACKAGES = {
-    "kvnode": ("kvnode",),
-    "kvnode_client": ("client/kvapi", "client/kvclient", "client/kvcommon", "client/kvctl", "client/kvwire"),
-}
+CLIENT = ("client/kvapi", "client/kvclient", "client/kvcommon", "client/kvctl", "client/kvwire")
+PACKAGES = {"kvnode": ("kvnode", *CLIENT), "kvnode_client": CLIENT}
 _SHARED = {
     "google.protobuf": "protobuf",
     "google.rpc": "googleapis-common-protos",
@@ -41,7 +39,7 @@ BOTH = pytest.mark.parametrize("name", PACKAGES)
 @BOTH
 def test_wheel_contains_exactly_its_packages(name: str) -> None:
     """Data files such as stubs and style sheets are included. Tests and other packages are not."""
-    inside = set(zipfile.ZipFile(built()[name]).namelist())
+    inside = set(zipfile.ZipFile(_wheel(name)).namelist())
     wanted = {
         str(file.relative_to((ROOT / package).parent))
         for package in PACKAGES[name]
@@ -54,7 +52,7 @@ def test_wheel_contains_exactly_its_packages(name: str) -> None:
 
 @BOTH
 def test_wheel_metadata_matches_pyproject(name: str) -> None:
-    metadata = _metadata(built()[name])
+    metadata = _metadata(_wheel(name))
     project = tomllib.loads(
         (ROOT / ("pyproject.toml" if name == "kvnode" else "client/pyproject.toml")).read_text()
     )["project"]
@@ -66,7 +64,7 @@ def test_wheel_metadata_matches_pyproject(name: str) -> None:
     found = {Requirement(requirement) for requirement in metadata.get_all("Requires-Dist", [])}
     assert {requirement for requirement in found if "extra" not in str(requirement.marker)} == wanted
     programs = (
-        zipfile.ZipFile(built()[name]).read(f"{name}-{wheels.version()}.dist-info/entry_points.txt").decode()
+        zipfile.ZipFile(_wheel(name)).read(f"{name}-{wheels.version()}.dist-info/entry_points.txt").decode()
     )
     assert [line.partition(" =")[0] for line in programs.splitlines() if "=" in line] == list(
         project["scripts"]
@@ -76,18 +74,16 @@ def test_wheel_metadata_matches_pyproject(name: str) -> None:
 @BOTH
 def test_wheel_contains_license(name: str) -> None:
     """Apache-2.0 requires the full text in every distribution, and tools read the SPDX expression."""
-    metadata = _metadata(built()[name])
+    metadata = _metadata(_wheel(name))
     assert (metadata["License-Expression"], metadata.get_all("License-File")) == ("Apache-2.0", ["LICENSE"])
-    text = zipfile.ZipFile(built()[name]).read(f"{name}-{wheels.version()}.dist-info/licenses/LICENSE")
+    text = zipfile.ZipFile(_wheel(name)).read(f"{name}-{wheels.version()}.dist-info/licenses/LICENSE")
     assert text == (ROOT / "LICENSE").read_bytes()
 
 
 @BOTH
 def test_wheel_does_not_pin_requirements(name: str) -> None:
     """Pinned versions apply only to development. A requirement may only have lower and upper bounds."""
-    found = [
-        Requirement(requirement) for requirement in _metadata(built()[name]).get_all("Requires-Dist", [])
-    ]
+    found = [Requirement(requirement) for requirement in _metadata(_wheel(name)).get_all("Requires-Dist", [])]
     assert found
     bound = [
         str(requirement)
@@ -102,7 +98,7 @@ def test_wheel_does_not_pin_requirements(name: str) -> None:
     [
         (("client/kvapi", "client/kvclient", "client/kvcommon", "client/kvwire"), ("kvnode-client",)),
         (("client/kvctl",), ("kvnode-client[cli]",)),
-        (("kvnode",), ("kvnode", "kvnode-client")),
+        (PACKAGES["kvnode"], ("kvnode",)),
     ],
 )
 def test_imports_of_each_package_are_declared_as_requirements(
@@ -122,6 +118,31 @@ def test_imports_of_each_package_are_declared_as_requirements(
             if found and not found & declared:
                 missing.add(f"{file.relative_to(ROOT)} imports {module} of {' or '.join(sorted(found))}")
     assert not missing, "\n".join(sorted(missing))
+
+
+def test_server_distribution_has_the_dependencies_of_the_client_within_their_bounds() -> None:
+    """It contains the client's packages, so it must not allow a version that they do not support."""
+    server = {found.name: found.specifier for found in map(Requirement, wheels.requirements("kvnode"))}
+    for needed in map(Requirement, wheels.requirements("kvnode-client[cli]")):
+        bounds = {part.operator: part.version for part in server[needed.name]}
+        assert bounds[">="] in needed.specifier, needed
+        assert all(bounds.get("<") == part.version for part in needed.specifier if part.operator == "<"), (
+            needed
+        )
+
+
+def test_lowest_supported_setuptools_builds_the_same_files(tmp_path: Path) -> None:
+    lowest = [requirement.replace(">=", "==") for requirement in wheels.build_requirements()]
+    with wheels.temporary_environment(sys.executable, lowest, pinned=False) as builder:
+        for name in wheels.PROJECTS:
+            built = wheels.build_wheel(builder, wheels.sdist(name), tmp_path / name)
+            assert sorted(zipfile.ZipFile(built).namelist()) == sorted(
+                zipfile.ZipFile(_wheel(name)).namelist()
+            )
+
+
+def _wheel(name: str) -> Path:
+    return wheels.pure_wheel(name.replace("_", "-"))
 
 
 def _providers(module: str, providers: dict[str, list[str]]) -> set[str]:

@@ -17,7 +17,7 @@ from tests.systemd.sandbox.requirements import skip_reason
 
 @pytest.fixture(scope="session")
 def installed() -> Path:
-    """Return the staged output of `make install`, which the machines mount."""
+    """Return the unpacked Debian package, which the machines mount."""
     if reason := skip_reason() or stage.build_skip_reason():
         pytest.skip(f"cannot boot a systemd sandbox: {reason}")
     return stage.staged()

@@ -5,9 +5,10 @@ programs of the real machine, except for these stubs:
 
 - `ssh HOST COMMAND...` runs the command as root in that machine and passes standard input on. There is no
   sshd.
-- `make install DESTDIR=stage` copies the installation that tests/packaging/stage.py built for all tests. A
-  second call renames the environment of the same release, which looks like an upgrade on disk.
-- `make setup` creates `.venv` with the staged kvctl.
+- `scp FILE HOST:PATH` copies a file in the same way.
+- `make deb` copies the package that was built for all tests into dist/. A second call copies the same files
+  with a higher version.
+- `kvctl` runs from the unpacked package.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from pathlib import Path
 from tests.systemd.sandbox.machine import Machine
 from tests.systemd.sandbox.namespaces import ENVIRONMENT
 from tests.systemd.sandbox.network import Network
+from tools import deb, wheels
 
 TIMEOUT_S = 90.0
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -32,34 +34,22 @@ host=$1
 shift
 exec nsenter --target "$(cat @hosts@/"$host")" --all --wdns=/root {_LOGIN} bash -c "$*"
 """
+_SCP = """#!/bin/bash
+# scp FILE HOST:PATH
+[ $# = 2 ] && exec ssh "${2%%:*}" "cat > ${2#*:}" < "$1"
+"""
 _MAKE = """#!/bin/bash
-# make install DESTDIR=stage; make setup
+# make deb
 set -eu
-case "$*" in
-"install DESTDIR=stage")
-	old=$(readlink stage/opt/kvnode || true)
-	rm -rf stage
-	cp -al @stage@ stage 2> /dev/null || { rm -rf stage && cp -a @stage@ stage; }
-	if [ -n "$old" ]; then
-		new=$(readlink stage/opt/kvnode)
-		grep -rlI --exclude-dir=lib "$new" stage/opt | xargs sed -i "s/$new/$new-b/g"
-		mv "stage/opt/$new" "stage/opt/$new-b"
-		ln -sfn "$new-b" stage/opt/kvnode
-	fi
-	version=$(basename "$(readlink stage/opt/kvnode)" | cut -d- -f2)
-	echo "install: kvnode $version is in $PWD/stage/opt/kvnode"
-	;;
-setup)
-	/usr/bin/python3 -m venv --without-pip .venv
-	echo @stage@/opt/kvnode/lib/python3*/site-packages > "$(echo .venv/lib/python3*/site-packages)/stage.pth"
-	sed "1c#!$PWD/.venv/bin/python" @stage@/opt/kvnode/bin/kvctl > .venv/bin/kvctl
-	chmod +x .venv/bin/kvctl
-	;;
-*)
-	echo "the make stub does not support: make $*" >&2
-	exit 2
-	;;
-esac
+[ "$*" = deb ]
+if [ -e dist ]; then package=@upgrade@; else package=@package@; fi
+mkdir -p dist
+rm -f dist/kvnode*.deb
+cp "$package" dist
+ls dist/*.deb
+"""
+_KVCTL = """#!/bin/bash
+exec @stage@/opt/kvnode/bin/python -I @stage@/opt/kvnode/bin/kvctl "$@"
 """
 _SESSION = """
 trap 'code=$?; { declare -px; printf "cd %q\\n" "$PWD"; } > @state@; exit $code' EXIT
@@ -86,13 +76,14 @@ class Workstation:
     def __init__(self, network: Network, stage: Path, directory: Path, hosts: Mapping[str, Machine]) -> None:
         self._network = network
         paths = {"hosts": directory / "hosts", "stage": stage, "state": directory / "state"}
+        paths |= {"package": deb.package(), "upgrade": deb.package(f"{wheels.version()}+next")}
         self._home = directory / "kvnode"
         programs = directory / "programs"
         for path in (self._home, programs, paths["hosts"]):
             path.mkdir()
         for name, machine in hosts.items():
             (paths["hosts"] / name).write_text(f"{machine.pid}\n")
-        for name, text in {"ssh": _SSH, "make": _MAKE}.items():
+        for name, text in {"ssh": _SSH, "scp": _SCP, "make": _MAKE, "kvctl": _KVCTL}.items():
             (programs / name).write_text(_substitute(text, paths))
             (programs / name).chmod(0o755)
         self._path = f"{programs}:{ENVIRONMENT['PATH']}"

@@ -64,7 +64,7 @@ def check_config(files: PlaygroundFiles, record: ClusterRecord) -> None:
     if "No module named kvnode" in completed.stderr:
         raise PlaygroundError(
             "kvnode is not installed, but the playground needs it to run the nodes",
-            hint='in a clone of the kvnode repository, run: pip install "./client[cli]" .',
+            hint="in a clone of the kvnode repository, run: pip install .",
         )
     problems = [
         line.removeprefix("kvnode: ").replace(f" (from {draft})", "")

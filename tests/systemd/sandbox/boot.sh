@@ -6,8 +6,8 @@
 # ROOT    an empty directory, over which the machine's root (a tmpfs) is mounted in this namespace only
 # NAME    the machine's host name
 # CGROUP  the name of the machine's cgroup
-# STAGE   the output of `make install DESTDIR=STAGE`. Its usr/ is overlaid on the host's /usr and its opt/
-#         becomes /opt, both read-only. If STAGE is empty, nothing is installed and both are writable.
+# STAGE   the unpacked Debian package. Its usr/ is overlaid on the host's /usr and its opt/
+#         becomes /opt, both read-only. If STAGE is empty, kvnode is not installed, and apt can install it.
 set -eu
 export ROOT=$1 NAME=$2 CGROUP=$3 STAGE=$4
 
@@ -39,6 +39,10 @@ in_the_machine() {
 	else
 		mkdir -p .usr/written .usr/work
 		mount -t overlay -o lowerdir=/usr,upperdir=.usr/written,workdir=.usr/work usr usr
+		mkdir -p .dpkg/{written,work} var/lib/{dpkg,apt/lists} var/{cache,log}/apt etc/apt/{apt.conf,preferences,sources.list}.d
+		mount -t overlay -o lowerdir=/var/lib/dpkg,upperdir=.dpkg/written,workdir=.dpkg/work dpkg var/lib/dpkg
+		: >var/lib/dpkg/statoverride # It names users and groups that exist only on the host.
+		: >var/lib/dpkg/triggers/File # The host's other packages must not react to the installation.
 	fi
 
 	# Create a minimal /etc with the users root and nobody. systemd-sysusers creates the others.

@@ -42,8 +42,8 @@ class Machine:
         """Boot the machine and wait until systemd has finished starting.
 
         Args:
-            stage: The output of `make install`. With None, nothing is installed, and /usr and /opt are
-                writable.
+            stage: The unpacked Debian package. With None, kvnode is not installed, and the machine has a
+                writable /usr and /opt, and a private copy of the host's package database.
             directory: An empty directory to mount the root over. The console log is written next to it.
             name: The host name.
         """
