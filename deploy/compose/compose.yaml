@@ -67,14 +67,16 @@ services:
     cap_add: [CHOWN, DAC_OVERRIDE, FOWNER]
     network_mode: none
     tmpfs: [/tmp]
-    entrypoint: []
+    # Podman 4.3 ignores an empty entry point, so env runs the command.
+    entrypoint: [env]
     command:
       - sh
       - -ec
       - |
         # The CA is put in place last, so an interrupted run starts over.
         if [ ! -d /pki/authority ]; then
-          kvctl cert new /tmp/pki n1=n1:7401 n2=n2:7401 n3=n3:7401 --host localhost --host 127.0.0.1 > /dev/null
+          kvctl cert new /tmp/pki n1=n1:7401 n2=n2:7401 n3=n3:7401 --host localhost --host 127.0.0.1 \
+            > /tmp/log 2>&1 || { cat /tmp/log; exit 1; }
           cd /tmp/pki
           chown -R 10001:10001 admin n1 n2 n3
           cp -a admin n1 n2 n3 /pki

@@ -20,7 +20,7 @@ from tests.support import harness
 from tests.support.source_files import ROOT
 
 SUITE = "bookworm"
-PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}:/usr/sbin:/sbin:{ROOT}/build/tools/bin"
+PATH = f"{Path(sys.executable).parent}:{ROOT}/build/tools/compose/bin:{os.environ['PATH']}:/usr/sbin:/sbin"
 PROGRAMS = (
     *("podman", "runc", "catatonit", "debootstrap", "docker-compose", "iptables", "ip", "unshare", "nsenter"),
     *("/usr/lib/podman/netavark", "/usr/lib/podman/aardvark-dns", "curl"),
@@ -152,6 +152,8 @@ def start_engine(directory: Path) -> Iterator[Engine]:
         "LC_ALL": "C.UTF-8",
         "CONTAINERS_CONF": str(directory / "containers.conf"),
         "CONTAINERS_STORAGE_CONF": str(directory / "storage.conf"),
+        # Podman schedules health checks with systemd, so the tests run them with `podman healthcheck run`.
+        "DISABLE_HC_SYSTEMD": "true",
         "DOCKER_HOST": "unix:///run/podman.sock",
     }
     namespaces = ["--net", "--mount", "--pid", "--kill-child", "--mount-proc"]

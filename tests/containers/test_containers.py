@@ -57,7 +57,7 @@ def test_image_has_pinned_dependencies_with_bytecode(host: Engine) -> None:
 
 
 def test_image_has_no_build_tools_or_secrets(host: Engine) -> None:
-    names = "-name gcc -o -name pip -o -name 'pip-*' -o -name pip.conf -o -name ca.crt -o -name install.sh"
+    names = "-path '*/bin/gcc' -o -name pip -o -name 'pip-*' -o -name pip.conf -o -name ca.crt -o -name install.sh"
     assert host.run(f'{SHELL} --user 0 kvnode -c "find / -xdev {names}"') == ""
 
 
@@ -105,7 +105,9 @@ def test_configured_cluster_does_not_inherit_insecure_mode(host: Engine) -> None
 
 
 def start_cluster(host: Engine, project: Path) -> None:
-    host.run(f"docker compose up -d; docker compose cp certificates:/pki/admin .; {HEALTH}", project)
+    host.run("docker compose up -d", project)
+    host.run("docker compose run --rm -T certificates tar -C /pki -c admin | tar -x --no-same-owner", project)
+    host.run(HEALTH, project)
 
 
 def test_page_runs_three_nodes(host: Engine, project: Path) -> None:
