@@ -4,6 +4,8 @@ Invariants:
 - An outdated map costs an extra hop but never correctness, because any node accepts any request.
 - The seed addresses always remain candidates. An advertised address is used only after it has responded,
   because it may be unreachable behind port forwarding, a tunnel or a load balancer.
+- Only a seed can introduce another cluster. On the client's host, an advertised address such as
+  127.0.0.1:7401 may belong to an unrelated cluster.
 - The map is replaced as a whole and never by an older epoch, and a leader is updated by a single assignment.
   Threads therefore need no lock.
 """
@@ -73,7 +75,7 @@ class ShardMap:
         return len(self.leaders)
 
     def is_of_another_cluster(self, other: ShardMap) -> bool:
-        """Return True if the maps share no data directory. The cluster was then recreated."""
+        """Return True if the maps share no data directory, for example after the cluster was recreated."""
         return bool(self.directories and other.directories) and self.directories.isdisjoint(other.directories)
 
 
@@ -84,6 +86,8 @@ class Router:
         self.endpoints = tuple(endpoints)
         self.health = Health(rng)
         self.map: ShardMap | None = None
+        self._foreign: frozenset[str] = frozenset()
+        """The advertised addresses at which another cluster has responded."""
 
     @property
     def nodes(self) -> tuple[str, ...]:
@@ -118,7 +122,9 @@ class Router:
     def nearest(self, now: float, avoid: str | None = None) -> str:
         """Return the nearest usable node, or else the failed node that is due for a probe first."""
         nodes = self.nodes
-        return self.health.nearest(nodes, now, avoid) or self.health.next_to_probe(nodes, avoid)
+        return self.health.nearest(nodes, now, avoid) or self.health.next_to_probe(
+            [node for node in nodes if node not in self._foreign], avoid
+        )
 
     def shard_for(self, call: Call) -> int | None:
         """Return the shard of `call`, or None if it has none or the shard is unknown."""
@@ -126,6 +132,15 @@ class Router:
         if shard_map is None or call.anchor is None or not shard_map.leaders:
             return None
         return shard_of(call.anchor, shard_map.shards)
+
+    def accept_source(self, node: str, topology: cluster_pb2.TopologyResponse) -> bool:
+        """Return False if `node` is not a seed and has returned another cluster's map, and remember that."""
+        shard_map = self.map
+        if node in self.endpoints or shard_map is None:
+            return True
+        is_foreign = ShardMap(topology).is_of_another_cluster(shard_map)
+        self._foreign = self._foreign | {node} if is_foreign else self._foreign - {node}
+        return not is_foreign
 
     def load(self, topology: cluster_pb2.TopologyResponse, now: float) -> bool:
         """Install a map, but keep known leaders of newer terms. Return False if it is outdated or empty."""

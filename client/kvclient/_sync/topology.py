@@ -123,7 +123,10 @@ class TopologyFetcher:
 
         def on_topology(topology: cluster_pb2.TopologyResponse | None, error: KvError | None) -> None:
             now = time.monotonic()
-            if topology is not None:
+            if topology is not None and not self._router.accept_source(node, topology):
+                self._router.health.on_probe_failed(node, now)
+                error = Unavailable("the address belongs to another cluster", definite=True, node=node)
+            elif topology is not None:
                 self._router.health.of(node).on_probe_succeeded()
                 self._request_ids.on_clock(topology.hlc)
                 if not self._router.load(topology, now):

@@ -90,6 +90,18 @@ def test_map_of_a_recreated_cluster_replaces_the_old_map() -> None:
     assert router.map.leaders == ["h:1"]
 
 
+def test_advertised_address_of_another_cluster_is_not_even_a_last_resort() -> None:
+    router = Router(("tunnel:1",), ConstantRandom())
+    router.load(topology(directories="ours"), 0.0)
+    for number in range(1, 5):
+        assert not router.accept_source(f"h:{number}", topology(directories="theirs"))
+    router.health.on_failure("tunnel:1", 0.0)
+    assert router.node_for(STRONG, 0.0, "tunnel:1") == "tunnel:1"
+    assert router.accept_source("h:2", topology(directories="ours"))
+    assert router.node_for(STRONG, 0.0, "tunnel:1") == "h:2"
+    assert router.accept_source("tunnel:1", topology(directories="recreated"))
+
+
 def test_unknown_outcome_caused_by_a_lost_connection_marks_the_node_unusable(router: Router) -> None:
     router.on_error(WRITE, "h:1", unknown(errors.Unavailable("gone", reason=CONNECTION_LOST)), 0.0, 0.0)
     assert not router.health.is_usable("h:1", 0.01)
