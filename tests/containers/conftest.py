@@ -36,7 +36,9 @@ def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
 def clone(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a copy of the working tree, without the files that a user or a build has left in it."""
     clone = tmp_path_factory.mktemp("clone") / "kvnode"
-    left = shutil.ignore_patterns(".git", ".venv*", ".*_cache", ".env", "admin", "build", "dist", "__pycache__")
+    left = shutil.ignore_patterns(
+        ".git", ".venv*", ".*_cache", ".env", "admin", "build", "dist", "__pycache__"
+    )
     shutil.copytree(ROOT, clone, ignore=left, symlinks=True)
     return clone
 

@@ -48,12 +48,12 @@ driver = "overlay"
 graphroot = "/var/lib/containers/storage"
 runroot = "/run/containers/storage"
 """
-# The empty /run hides the host's systemd from Podman. The storage is in memory, because overlayfs cannot use
-# a directory that is itself on overlayfs, as in a CI job's container.
+# The empty /run hides the host's systemd from Podman, and possibly the target of /etc/resolv.conf. The
+# storage is in memory, because overlayfs cannot use a directory on overlayfs, as in a CI job's container.
 _INIT = """
 resolvers=$(cat /etc/resolv.conf)
-for directory in /run /dev/shm /var/lib/containers; do mkdir -p $directory; mount -t tmpfs tmpfs $directory; done
-if [ ! -e /etc/resolv.conf ]; then echo "$resolvers" | install -D /dev/stdin "$(readlink -m /etc/resolv.conf)"; fi
+for directory in /run /dev/shm /var/lib/containers; do mount --mkdir -t tmpfs tmpfs $directory; done
+[ -e /etc/resolv.conf ] || echo "$resolvers" | install -D /dev/stdin "$(readlink -m /etc/resolv.conf)"
 mount --make-rshared /
 ip link set lo up
 podman system service --time 0 unix:///run/podman.sock &
@@ -130,7 +130,9 @@ class Engine:
     def remove_containers(self) -> None:
         """Print the end of every container's log, and remove all containers, volumes and networks."""
         print(self.run("for id in $(podman ps -aq); do podman logs --names --tail 20 $id || true; done"))
-        self.run("podman rm --all --force --time 0; podman volume prune --force; podman network prune --force")
+        self.run(
+            "podman rm --all --force --time 0; podman volume prune --force; podman network prune --force"
+        )
 
 
 @contextmanager

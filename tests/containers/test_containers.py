@@ -1,4 +1,4 @@
-"""Tests the image and the compose file with Podman. They share one file, so that one worker builds the image."""
+"""Tests the image and the compose file with Podman, in one file so that only one worker builds the image."""
 
 from __future__ import annotations
 
@@ -36,13 +36,20 @@ def test_build_installs_the_wheel_that_fits(host: Engine, build_log: str) -> Non
     assert host.run(f'{SHELL} kvnode -c "{check}"') == "True\n"
 
 
-def test_build_without_a_wheel_installs_the_sources(host: Engine, clone: Path, build: str, tmp_path: Path) -> None:
-    """The builder stage also shows that the ignore file keeps other files of the clone out of the build."""
+def test_build_without_a_wheel_installs_the_sources(
+    host: Engine, clone: Path, build: str, tmp_path: Path
+) -> None:
+    """The secret pip.conf leaves out the dependencies, which saves time and shows that pip reads it."""
     fresh = shutil.copytree(clone, tmp_path / "clone", ignore=shutil.ignore_patterns("dist"))
+    (pip_conf,) = re.findall(r"id=pip\.conf,src=(\S+)", build)
+    (tmp_path / "pip.conf").write_text(f"{Path(pip_conf).read_text()}[install]\nno-deps = true\n")
     command = re.sub(r"( -t \S+)+", " --build-arg COMPILE=0 --target builder -t builder", build)
-    assert "installing the sources as pure Python" in host.run(command, fresh, online=True)
-    check = "/opt/kvnode/bin/kvnode version; /opt/kvnode/bin/kvctl --help > /dev/null; find /src -name secret.key"
-    assert host.run(f"{SHELL} builder -ec '{check}'") == f"kvnode {__version__}\n"
+    log = host.run(command.replace(pip_conf, f"{tmp_path}/pip.conf"), fresh, online=True)
+    assert "installing the sources as pure Python" in log
+    packages = host.run(f"{SHELL} builder -c 'ls /opt/kvnode/lib/*/site-packages'").split()
+    assert {"kvapi", "kvclient", "kvctl", "kvnode"} <= set(packages)
+    assert "grpc" not in packages
+    assert host.run(f"{SHELL} builder -c 'find /src -name secret.key'") == "", "the ignore file has no effect"
 
 
 def test_image_has_pinned_dependencies_with_bytecode(host: Engine) -> None:
@@ -57,8 +64,9 @@ def test_image_has_pinned_dependencies_with_bytecode(host: Engine) -> None:
 
 
 def test_image_has_no_build_tools_or_secrets(host: Engine) -> None:
-    names = "-path '*/bin/gcc' -o -name pip -o -name 'pip-*' -o -name pip.conf -o -name ca.crt -o -name install.sh"
-    assert host.run(f'{SHELL} --user 0 kvnode -c "find / -xdev {names}"') == ""
+    files = host.run(f"{SHELL} --user 0 kvnode -c 'find / -xdev'").splitlines()
+    unwanted = re.compile(r".*/(bin/gcc|pip|pip-.*|pip\.conf|ca\.crt|install\.sh)")
+    assert list(filter(unwanted.fullmatch, files)) == []
 
 
 # ---- a single node -----------------------------------------------------------------------------------------
@@ -81,13 +89,13 @@ def test_single_node_is_unprivileged_warns_and_stops_cleanly(host: Engine) -> No
 
 
 def test_client_of_one_node_never_reaches_another_on_the_default_port(host: Engine) -> None:
-    """If the second node advertised 127.0.0.1:7401, its clients would switch to the first."""
+    """If the second node advertised 127.0.0.1:7401, kvctl would back up the first instead."""
     for port in (7401, 7500):
         host.run(f"podman run -d -p 127.0.0.1:{port}:7401 kvnode")
     for port in (7401, 7500):
         host.run(f"kvctl health --wait 120 --endpoints 127.0.0.1:{port}")
-    write = "kv = kvclient.connect_sync('kv://127.0.0.1:7500?timeout=30'); [kv.put(f'{n}', '') for n in range(200)]"
-    host.run(f'python -c "import kvclient; {write}"')
+    connect = "import kvclient; kv = kvclient.connect_sync('kv://127.0.0.1:7500?timeout=30')"
+    host.run(f'python -c "{connect}; [kv.put(str(n), str(n)) for n in range(200)]"')
     count = "kvctl backup - --timeout 30 --endpoints 127.0.0.1:{} | kvctl backup verify -"
     assert "intact  200 keys" in host.run(count.format(7500))
     assert "intact  0 keys" in host.run(count.format(7401))
@@ -110,17 +118,33 @@ def start_cluster(host: Engine, project: Path) -> None:
     host.run(HEALTH, project)
 
 
+def check_isolation(host: Engine, project: Path) -> None:
+    """Check that the nodes require TLS and see only their own keys."""
+    assert "requires TLS" in host.attempt("kvctl get greeting --endpoints 127.0.0.1:7401")[1]
+    assert "insecure" not in host.run("docker compose logs", project)
+    for node in NODES:
+        (container,) = json.loads(host.run(f"podman inspect kvnode-{node}-1"))
+        mounts = {mount["Name"]: mount["RW"] for mount in container["Mounts"]}
+        assert mounts == {f"kvnode_{node}-data": True, f"kvnode_{node}-tls": False}
+        assert container["HostConfig"]["ReadonlyRootfs"]
+        files = host.run(f"podman exec kvnode-{node}-1 ls -A /etc/kvnode/tls")
+        assert files.split() == ["ca.crt", "tls.crt", "tls.key"]
+
+
 def test_page_runs_three_nodes(host: Engine, project: Path) -> None:
     follow("compose", host, project)
     assert host.run("podman ps --all --quiet; podman volume ls --quiet") == ""
 
 
 def test_client_loses_no_write_through_a_kill_and_a_restart(host: Engine, project: Path) -> None:
-    """Finally n2 is killed too, so that every write needs the restarted n1."""
+    """Then n2 is killed, so that every write needs the restarted n1. Without n3, n1 is unhealthy."""
     start_cluster(host, project)
+    check_isolation(host, project)
     written = project / "written"
     written.touch()
-    command = f"python {Path(__file__).with_name('writer.py')} 'kv://{ENDPOINTS}?credentials=admin&timeout=60'"
+    command = (
+        f"python {Path(__file__).with_name('writer.py')} 'kv://{ENDPOINTS}?credentials=admin&timeout=60'"
+    )
     with ThreadPoolExecutor() as pool:
         writer = pool.submit(host.run, command, project)
         try:
@@ -141,19 +165,6 @@ def test_client_loses_no_write_through_a_kill_and_a_restart(host: Engine, projec
     host.run("docker compose kill n3", project)
     harness.until(lambda: host.attempt("podman healthcheck run kvnode-n1-1")[0] == 1)
     assert "shard" in host.attempt("podman exec kvnode-n1-1 kvnode-ready")[1]
-
-
-def test_nodes_require_tls_and_see_only_their_own_key(host: Engine, project: Path) -> None:
-    start_cluster(host, project)
-    assert "requires TLS" in host.attempt("kvctl get greeting --endpoints 127.0.0.1:7401")[1]
-    assert "insecure" not in host.run("docker compose logs", project)
-    for node in NODES:
-        (container,) = json.loads(host.run(f"podman inspect kvnode-{node}-1"))
-        mounts = {mount["Name"]: mount["RW"] for mount in container["Mounts"]}
-        assert mounts == {f"kvnode_{node}-data": True, f"kvnode_{node}-tls": False}
-        assert container["HostConfig"]["ReadonlyRootfs"]
-        files = host.run(f"podman exec kvnode-{node}-1 ls -A /etc/kvnode/tls")
-        assert files.split() == ["ca.crt", "tls.crt", "tls.key"]
 
 
 def test_ports_are_published_on_loopback_only(engine: Engine, project: Path) -> None:

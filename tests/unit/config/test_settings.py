@@ -291,6 +291,14 @@ def test_toml_dump_round_trips() -> None:
     assert again == config
 
 
+def test_container_preset_rejects_members_from_any_source(file: Path) -> None:
+    """Otherwise a cluster would inherit `allow_insecure` from the image's default command."""
+    assert Config.load(None, {}, {}, "container").security.allow_insecure
+    for path, environ in ((file, {}), (None, {"KVNODE_CLUSTER__MEMBERS__N2": "n2:7401"})):
+        with pytest.raises(ConfigError, match=r"cluster\.members: cannot be set .* without --preset"):
+            Config.load(path, {}, environ, "container")
+
+
 def test_members_default_to_the_node_itself() -> None:
     config = Config.load(None, {}, {}, "local")
     assert config.cluster.members == {"n1": "127.0.0.1:7401"}
