@@ -295,7 +295,7 @@ def _commands() -> dict[str, Any]:
 
 def can_compile() -> bool:
     """Return whether this machine has a C compiler and the headers of this Python."""
-    compiler = (sysconfig.get_config_var("CC") or "cc").split()
+    compiler = (os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc").split()
     include = sysconfig.get_path("include")
     with tempfile.TemporaryDirectory() as scratch:
         source = Path(scratch, "probe.c")

@@ -64,8 +64,7 @@ def environment() -> Path:
             if not script.name.startswith("python"):
                 script.unlink()
         for program in ("kvnode", "kvctl"):
-            # The option -I keeps PYTHONPATH and the user's packages out of the programs.
-            script = f"#!{PREFIX}/bin/python -I\nimport sys\nfrom {program}.__main__ import main\nsys.exit(main())\n"
+            script = f"#!{PREFIX}/bin/python\nfrom {program}.__main__ import main\nraise SystemExit(main())\n"
             (target / "bin" / program).write_text(script)
         configuration = target / "pyvenv.cfg"
         configuration.write_text(configuration.read_text().replace(str(target), PREFIX))

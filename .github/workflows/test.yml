@@ -3,7 +3,9 @@ name: test
 
 on:
   push:
+    branches: ["**"]
   pull_request:
+  workflow_call: # The release workflow tests each tag.
 
 permissions:
   contents: read

@@ -1,4 +1,4 @@
-"""Tests that the README's commands work as written, and that a new cluster starts with balanced leaders."""
+"""Tests that the README and the quick start work as written, and that new clusters have balanced leaders."""
 
 from __future__ import annotations
 
@@ -19,39 +19,56 @@ from tests.support.source_files import ROOT
 
 pytestmark = pytest.mark.any_transport
 
+README = (ROOT / "README.md").read_text()
+PLAYGROUND, WITH_TLS = (ROOT / "docs/quickstart.md").read_text().split("## Run nodes with TLS")
 
-def readme_commands(first_block: str, last_block: str) -> str:
-    """Return the README's shell blocks, from the one containing `first_block` to the one with `last_block`.
 
-    The ports 7401 to 7403 are replaced by free ones.
+def script_of(text: str) -> str:
+    """Return the shell and Python blocks of a page as one shell script, with free ports for 7401 to 7403.
+
+    The block that installs kvnode is left out, because tests/packaging runs it.
     """
-    found = re.findall(r"^```(\w*)\n(.*?)^```$", (ROOT / "README.md").read_text(), re.DOTALL | re.MULTILINE)
-    blocks = [text for language, text in found if not language]
-    first, last = (
-        next(i for i, text in enumerate(blocks) if words in text) for words in (first_block, last_block)
+    found = re.findall(r"^```(sh|python)\n(.*?)^```$", text, re.DOTALL | re.MULTILINE)
+    script = "".join(
+        code if language == "sh" else f"python - <<'END'\n{code}END\n"
+        for language, code in found
+        if "pip install" not in code
     )
     base_port = free_base_port(3)
-    return re.sub(
-        r"\b740([123])\b", lambda port: str(base_port + int(port[1]) - 1), "".join(blocks[first : last + 1])
-    )
+    return re.sub(r"\b740([123])\b", lambda port: str(base_port + int(port[1]) - 1), script)
 
 
-def test_readme_playground_commands_work_in_their_order(tmp_path: Path, grpcurl: Path) -> None:
-    """The kvctl and grpcurl commands succeed in order. The test's own environment replaces `make setup`."""
-    commands = readme_commands("kvctl cluster up", "grpcurl -plaintext").partition(
-        "source .venv/bin/activate\n"
-    )[2]
+def run_in_playground(text: str, place: Path) -> str:
+    """Run the blocks of a page that starts the playground `play`, and return their output."""
     try:
-        exit_code, printed = run(commands, tmp_path)
+        exit_code, printed = run(script_of(text), place)
     finally:
-        run("kvctl cluster down --dir play", tmp_path)
+        run("kvctl cluster down --dir play", place)
     assert exit_code == 0, printed
+    return printed
+
+
+def test_readme_example_works(tmp_path: Path) -> None:
+    printed = run_in_playground(README, tmp_path)
+    assert "\nhello\nThis process holds the lock" in printed
+
+
+def test_readme_ratios_are_those_of_the_saved_benchmark() -> None:
+    ratios = re.findall(r"^\| Throughput: (.*?) \| (×[\d.]+) ", README, re.MULTILINE)
+    assert ratios
+    page = (ROOT / "docs/performance.md").read_text()
+    assert [workload for workload, ratio in ratios if f"| {workload} | {ratio} " not in page] == []
+
+
+def test_quick_start_works_in_its_order(tmp_path: Path, grpcurl: Path) -> None:
+    printed = run_in_playground(PLAYGROUND, tmp_path)
+    assert "\nsold\n" in printed
     assert "kvapi.v1.KV" in printed
 
 
-def test_readme_cluster_with_certificates_runs_from_the_generated_files(tmp_path: Path) -> None:
+def test_quick_start_cluster_with_certificates_runs_from_the_generated_files(tmp_path: Path) -> None:
     """The nodes start from the files that `kvctl cert new` wrote, without root or any copying."""
-    commands = readme_commands("kvctl cert new", "kvnode run --config orders/n1.toml")
+    commands = script_of(WITH_TLS)
     # The doctor also exits with 1 for a problem of the host, such as slow fsyncs caused by other tests.
     commands = re.sub(r"(?m)^kvnode doctor [^#\n]*", r"\g<0> -o json > doctor.json || [ $? = 1 ] ", commands)
     stop_nodes = "trap 'kill $(jobs -p) 2>/dev/null || true; wait' EXIT"

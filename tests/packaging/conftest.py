@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvctl.playground.cluster import Playground
+from tests.packaging.shell import Shell
 from tests.packaging.stage import build_skip_reason, python_of, staged
 from tests.support.cluster import create_cluster
 
@@ -27,3 +28,9 @@ def node(stage: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Play
     directory = tmp_path_factory.mktemp("node") / "cluster"
     with create_cluster(directory, 1, 2, None, command=command) as running:
         yield running
+
+
+@pytest.fixture
+def shell(tmp_path: Path) -> Shell:
+    """Return a shell with a new virtual environment."""
+    return Shell.create(tmp_path / "home")

@@ -1,4 +1,4 @@
-"""Provides the built packages to tests: the wheels, an environment with them, and the unpacked Debian package.
+"""Provides the wheels, an environment with the compiled one, and the unpacked Debian package to tests.
 
     python -m tests.packaging.stage wheels    # Only compile the wheel.
     python -m tests.packaging.stage venv      # Also install it into .venv-wheel.

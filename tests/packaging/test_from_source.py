@@ -1,38 +1,29 @@
-"""Tests the documented install commands in a clone, and building from both source distributions."""
+"""Tests the documented commands that install from a clone."""
 
 from __future__ import annotations
 
 import re
-import shlex
 import shutil
-import subprocess
-import sys
-import tarfile
 from pathlib import Path
 
 import pytest
 
+from tests.packaging.shell import Shell
 from tests.support.source_files import ROOT, python_files
 from tools import wheels
-from tools.compiled import OFF, OPT_LEVEL, can_compile
+from tools.compiled import OPT_LEVEL, SWITCH
 
-SERVER_CHECK = "kvnode config check --preset local --settings-only"
 COMMANDS = {
-    "pip install ./client": "python -I -c 'import kvclient'",
-    'pip install "./client[cli]"': "kvctl cluster --help",
-    'pip install "./client[cli]" .': f"kvctl --version && {SERVER_CHECK}",
+    "pip install .",
+    "uv tool install .",
+    "pip install ./client",
+    'pip install "./client[cli]"',
+    "pip install dist/kvnode-*manylinux*.whl",
+    "pip install dist/kvnode_client-*-py3-none-any.whl",
 }
-"""Each documented install command, and a shell command that must work afterwards."""
-
-
-def shell(command: str, directory: Path, venv: Path, variables: dict[str, str]) -> None:
-    """Run a shell command in `directory` with `venv` first on the path, and assert that it succeeds."""
-    environment = wheels.ENVIRONMENT | variables | {"PIP_CONSTRAINT": str(wheels.CONSTRAINTS)}
-    # Compiling the dependencies to bytecode would take longer than installing them.
-    environment["PIP_COMPILE"] = "0"
-    environment["PATH"] = f"{venv / 'bin'}:/usr/bin:/bin"
-    done = subprocess.run(command, shell=True, cwd=directory, env=environment, capture_output=True, text=True)
-    assert done.returncode == 0, f"{command}\n{done.stdout[-5000:]}\n{done.stderr[-5000:]}"
+"""The install commands that this module and test_dist.py run."""
+NO_COMPILER = "export CC=/bin/false"
+WHERE_IS_KVWIRE = "python -I -c 'import kvwire.core.frames as module; print(module.__file__)'"
 
 
 @pytest.fixture
@@ -42,53 +33,48 @@ def clone(tmp_path: Path) -> Path:
     return tmp_path / "clone"
 
 
-@pytest.fixture
-def venv(tmp_path: Path) -> Path:
-    """Return a new virtual environment that contains only pip."""
-    subprocess.run([sys.executable, "-m", "venv", tmp_path / "venv"], env=wheels.ENVIRONMENT, check=True)
-    return tmp_path / "venv"
-
-
 def test_documents_and_messages_name_only_tested_install_commands() -> None:
     """kvnode is not on PyPI, so `pip install kvnode-client` would fail or install an unrelated package."""
-    pages = [
-        ROOT / "README.md",
-        ROOT / "client/README.md",
-        *(ROOT / "docs").rglob("*.md"),
-        *(ROOT / "systemd").rglob("*.md"),
-    ]
+    pages = [ROOT / "README.md", ROOT / "client/README.md", *(ROOT / "docs").rglob("*.md")]
     found = {
-        command.strip()
+        command.strip().replace('install ."', "install .").rstrip(",")
         for file in (*pages, *python_files("client", "kvnode"))
-        for command in re.findall(r"pip3? install [^#`'\n]*", file.read_text())
+        for command in re.findall(r"(?:pip3?|uv tool) install [^#`'\n]*", file.read_text())
         if not command.startswith("pip install uvloop")  # The doctor advises it, and it is on PyPI.
     }
-    assert found == set(COMMANDS)
+    assert found == COMMANDS
 
 
-@pytest.mark.parametrize("command", COMMANDS)
-def test_documented_install_command_works_in_a_clone(command: str, clone: Path, venv: Path) -> None:
-    """The modules are not compiled here; the test of the source distributions covers that."""
-    shell(f"{command} && {COMMANDS[command]}", clone, venv, {OFF: "0"})
-
-
-@pytest.mark.timeout(1200)
-def test_source_distributions_install_compiled_without_the_clone(
-    clone: Path, venv: Path, tmp_path: Path
+@pytest.mark.parametrize("command", ["pip install .", "uv tool install ."])
+def test_one_command_installs_both_programs_without_a_compiler(
+    command: str, clone: Path, shell: Shell
 ) -> None:
-    """Each archive contains everything that its build reads."""
-    dist = tmp_path / "dist"
-    build = f"import setuptools.build_meta as backend; backend.build_sdist({str(dist)!r})"
-    for project in wheels.PROJECTS.values():
-        subprocess.run([sys.executable, "-c", build], cwd=clone / project, check=True, capture_output=True)
+    shell.run(f"{NO_COMPILER}; {command}", clone)
     shutil.rmtree(clone)
-    server = dist / f"kvnode-{wheels.version()}.tar.gz"
-    client = dist / f"kvnode_client-{wheels.version()}.tar.gz"
-    with tarfile.open(server) as archive:
-        # Without the client's sources the build succeeds too, but mypyc treats their types as Any.
-        assert f"kvnode-{wheels.version()}/client/kvapi/v1/kv_pb2.pyi" in archive.getnames()
-    install = shlex.join(["pip", "install", f"{client}[cli]", str(server)])
-    shell(f"{install} && kvctl --version && {SERVER_CHECK}", tmp_path, venv, {OPT_LEVEL: "0"})
-    if can_compile():
-        for package in ("kvnode", "kvwire"):
-            assert list(venv.glob(f"lib/*/site-packages/{package}/**/*.so")), package
+    printed = shell.in_cluster("kvnode version; kvctl put greeting hello; kvctl get greeting; kvctl status")
+    assert {f"kvnode {wheels.version()}", "hello"} <= set(printed.splitlines())
+    assert "interpreted" in printed
+
+
+def test_sdk_installs_without_a_compiler_and_its_extra_adds_kvctl(clone: Path, shell: Shell) -> None:
+    assert shell.run(f"{NO_COMPILER}; pip install ./client; {WHERE_IS_KVWIRE}", clone).endswith(".py\n")
+    shell.run(f'{NO_COMPILER}; pip install "./client[cli]"; kvctl cluster --help', clone)
+
+
+def test_variable_makes_pip_fetch_mypyc_and_compile(clone: Path, shell: Shell) -> None:
+    """Both distributions share this build code. The cached wheels cover compiling the server."""
+    command = f"{OPT_LEVEL}=0 {SWITCH}=1 pip install ./client"
+    assert shell.run(f"{command}; {WHERE_IS_KVWIRE}", clone).endswith(".so\n")
+
+
+@pytest.mark.parametrize(
+    ("variables", "message"),
+    [
+        (f"{SWITCH}=1 CC=/bin/false", "apt-get install gcc python3-dev"),
+        (f"{SWITCH}=yes", "must be 1 to compile"),
+    ],
+)
+def test_build_that_cannot_compile_as_requested_fails(
+    variables: str, message: str, clone: Path, shell: Shell
+) -> None:
+    assert message in shell.run(f"{variables} pip install .", clone, exit_code=1)

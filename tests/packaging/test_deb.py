@@ -1,0 +1,48 @@
+"""Tests the files of the Debian package. tests/systemd/test_operations.py tests installing it."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+from kvctl.playground.cluster import Playground
+from tests.packaging.stage import python_of
+from tests.support import harness
+from tests.support.source_files import ROOT
+from tools import deb, wheels
+
+
+def test_files_contain_no_paths_of_the_build(stage: Path) -> None:
+    places = (f"--regexp={place}" for place in (f"{ROOT}/", "kvnode-build-"))
+    found = subprocess.run(["grep", "-rlF", *places, stage], capture_output=True, text=True)
+    assert (found.returncode, found.stdout) == (1, "")
+
+
+def test_files_belong_to_root_and_only_root_can_change_them(stage: Path) -> None:
+    """The service user must be able to read and run the files."""
+    entries = [line.split() for line in wheels.run("dpkg-deb", "--contents", deb.package()).splitlines()]
+    assert {owner for _, owner, *_ in entries} == {"root/root"}
+    assert {mode for mode, *_ in entries if not mode.startswith("l")} == {
+        "drwxr-xr-x",
+        "-rwxr-xr-x",
+        "-rw-r--r--",
+    }
+
+
+def test_every_module_has_bytecode(stage: Path) -> None:
+    """The service cannot write bytecode, so a module without it would be compiled at every start."""
+    sources = list((stage / "opt/kvnode/lib").rglob("*.py"))
+    assert len(sources) > 1000
+    assert [file for file in sources if not any(file.parent.glob(f"__pycache__/{file.stem}.*.pyc"))] == []
+
+
+def test_environment_has_no_installer(stage: Path) -> None:
+    """dpkg would not know about a package that pip added."""
+    assert not list(stage.glob("opt/kvnode/lib/*/site-packages/pip"))
+
+
+def test_packaged_node_is_compiled_and_packaged_kvctl_sees_it(stage: Path, node: Playground) -> None:
+    kvctl = [python_of(stage), "-I", "-B", "-m", "kvctl", "--endpoints", node.endpoints[0]]
+    wheels.run(*kvctl, "put", "greeting", "hello")
+    assert wheels.run(*kvctl, "get", "greeting") == "hello"
+    assert '"compiled":true' in harness.await_log(node, "n1", '"event":"serving"')
