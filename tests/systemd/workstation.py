@@ -23,7 +23,8 @@ from tests.systemd.sandbox.namespaces import ENVIRONMENT
 from tests.systemd.sandbox.network import Network
 from tools import deb, wheels
 
-TIMEOUT_S = 90.0
+TIMEOUT_S = 300.0
+"""The longest block upgrades three hosts in turn. The timeout only detects hangs."""
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _LOGIN = f"env -i HOME=/root USER=root LC_ALL=C.UTF-8 SYSTEMD_PAGER= SYSTEMD_COLORS=0 PATH={_PATH}"
 """The environment of a root login without a terminal."""
