@@ -20,7 +20,7 @@ from tests.support import harness
 from tests.support.source_files import ROOT
 
 SUITE = "bookworm"
-PATH = f"{Path(sys.executable).parent}:{ROOT}/build/tools/compose/bin:{os.environ['PATH']}:/usr/sbin:/sbin"
+PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}:/usr/sbin:/sbin:{ROOT}/build/tools/bin"
 PROGRAMS = (
     *("podman", "runc", "catatonit", "debootstrap", "docker-compose", "iptables", "ip", "unshare", "nsenter"),
     *("/usr/lib/podman/netavark", "/usr/lib/podman/aardvark-dns", "curl"),
