@@ -25,7 +25,9 @@ PROGRAMS = (
     *("podman", "runc", "catatonit", "debootstrap", "docker-compose", "iptables", "ip", "unshare", "nsenter"),
     *("/usr/lib/podman/netavark", "/usr/lib/podman/aardvark-dns", "curl"),
 )
-TIMEOUT_S = 540.0
+TIMEOUT_S = 1200.0
+"""The time limit of one command. On a very busy machine, debootstrap takes ten minutes."""
+_UNSHARE = ("unshare", "--mount", "--pid", "--kill-child", "--mount-proc")
 
 # These settings need neither systemd nor permission to raise resource limits.
 _CONTAINERS_CONF = """
@@ -84,7 +86,7 @@ def base_archive(scratch: Path) -> Path:
     with archive.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not archive.exists():
-            command = ["unshare", "--mount", "sh", "-euc", _DEBOOTSTRAP, "sh", scratch, SUITE]
+            command = [*_UNSHARE, "sh", "-euc", _DEBOOTSTRAP, "sh", scratch, SUITE]
             subprocess.run(command, env=os.environ | {"PATH": PATH}, check=True, timeout=TIMEOUT_S)
             shutil.move(scratch / "base.tar", archive.with_suffix(".part"))
             archive.with_suffix(".part").rename(archive)
@@ -158,8 +160,7 @@ def start_engine(directory: Path) -> Iterator[Engine]:
         "DISABLE_HC_SYSTEMD": "true",
         "DOCKER_HOST": "unix:///run/podman.sock",
     }
-    namespaces = ["--net", "--mount", "--pid", "--kill-child", "--mount-proc"]
-    command = ["unshare", *namespaces, "sh", "-euc", _INIT]
+    command = [*_UNSHARE, "--net", "sh", "-euc", _INIT]
     with subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL) as unshare:
         try:
             socket = Path(f"/proc/{unshare.pid}/root/run/podman.sock")

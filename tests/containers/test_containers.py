@@ -8,6 +8,7 @@ import shutil
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import pytest
 import yaml
 
 from kvnode import __version__
@@ -16,6 +17,9 @@ from tests.containers.page import PAGE, follow
 from tests.support import harness
 from tests.support.programs import program
 from tests.support.source_files import ROOT
+
+# The first test also waits for debootstrap and the build.
+pytestmark = pytest.mark.timeout(1800)
 
 NODES = ("n1", "n2", "n3")
 ENDPOINTS = "127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403"

@@ -40,17 +40,17 @@ async def test_client_ignores_another_cluster_at_an_advertised_address(
 ) -> None:
     """Behind a forwarded port, a node's loopback address can belong to a cluster on the client's host."""
     async with FakeCluster(nodes=1) as ours, FakeCluster(nodes=1) as theirs:
-        stranger = theirs.nodes["n1"]
+        other_node = theirs.nodes["n1"]
         for uid, cluster in (("ours", ours), ("theirs", theirs)):
             topology = cluster.topology()
             topology.members[0].uid = uid
-            topology.members[0].address = stranger.address
+            topology.members[0].address = other_node.address
             monkeypatch.setattr(cluster, "topology", lambda topology=topology: topology)
         async with kvclient.connect(ours.uri) as kv:
             # The second probe shows that the client has handled the response to the first.
-            while stranger.calls["Topology"] < 2 and not stranger.calls["Put"]:
+            while other_node.calls["Topology"] < 2 and not other_node.calls["Put"]:
                 await kv.put("k", "v")
-        assert stranger.calls["Put"] == 0
+        assert other_node.calls["Put"] == 0
 
 
 async def test_not_leader_error_redirects_the_put_to_the_leader(
