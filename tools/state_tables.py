@@ -24,6 +24,8 @@ TABLES: Mapping[str, Mapping[tuple[State, StrEnum], State]] = {
     "coordinator": coordinator.TRANSITIONS,
 }
 BLOCK = re.compile(r"(<!-- states: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+SPACING = "---\nconfig:\n  state: {nodeSpacing: 90, rankSpacing: 90}\n---"
+"""With Mermaid's default spacing, the labels of the arrows overlap."""
 
 
 def diagram(table: Mapping[tuple[State, StrEnum], State]) -> str:
@@ -31,14 +33,8 @@ def diagram(table: Mapping[tuple[State, StrEnum], State]) -> str:
     arrows: dict[tuple[State, State], list[str]] = {}
     for (before, event), after in table.items():
         arrows.setdefault((before, after), []).append(str(event))
-    lines = ["```mermaid", "stateDiagram-v2", f"    [*] --> {State.INIT}"]
+    lines = ["```mermaid", SPACING, "stateDiagram-v2", f"    [*] --> {State.INIT}"]
     lines += [f"    {before} --> {after}: {', '.join(events)}" for (before, after), events in arrows.items()]
-    final_states = [
-        state
-        for state in dict.fromkeys(table.values())
-        if not any(b is state and a is not state for b, a in arrows)
-    ]
-    lines += [f"    {state} --> [*]" for state in final_states]
     return "\n".join([*lines, "```", ""])
 
 
