@@ -168,6 +168,9 @@ async def test_forwarded_transaction_is_one_trace_across_all_its_nodes(cluster: 
     assert nodes_that_ran("prepare", coordinator) == set(others)
     assert nodes_that_ran("decide", coordinator) == {coordinator.span.instance}
     assert nodes_that_ran("resolve", coordinator) == set(others) - {coordinator.span.instance}
+    awaited = [child.stage for child in coordinator.children if not child.concurrent]
+    assert "prepare" in awaited
+    assert not {"decide", "resolve"} & set(awaited)
 
 
 async def test_eventual_write_is_linked_to_its_later_convergence_on_every_node(cluster: Playground) -> None:

@@ -25,6 +25,11 @@ LEGEND = (
     ("recovering", "recovering"),
     ("track", "unknown"),
 )
+MARKERS = (
+    ("election error", "election after a failure"),
+    ("election expected", "first election or transfer"),
+    ("start", "node start"),
+)
 
 
 def availability_section(report: Report) -> Markup:
@@ -76,11 +81,12 @@ def _timelines(found: Availability) -> Markup:
         tag("li", tag("svg", tag("rect", class_=class_, width=14, height=14), class_="key"), text)
         for class_, text in LEGEND
     ]
-    diamond = tag("path", d="M0 -5L5 0L0 5L-5 0z")
-    election = tag("svg", tag("svg", diamond, class_="mark election error", x="7", y="7"), class_="key")
+    for class_, text in MARKERS:
+        marker = tag("svg", timeline.DIAMOND, class_=f"mark {class_}", x="7", y="7")
+        legend.append(tag("li", tag("svg", marker, class_="key"), text))
     return tag(
         "figure",
-        tag("ul", *legend, tag("li", election, "election"), class_="legend"),
+        tag("ul", *legend, class_="legend"),
         table(headers, rows, caption="Availability over time", numeric=headers[2:], class_="lines"),
     )
 

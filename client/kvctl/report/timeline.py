@@ -22,7 +22,7 @@ from kvctl.report.markup import NOTHING, percent, tag, tip
 from kvctl.report.scales import Linear
 
 HEIGHT = 22
-STRIP_HEIGHT = 10
+DIAMOND = tag("path", d="M0 -5L5 0L0 5L-5 0z")
 NAME_SHARE = 0.1
 """A leader's name is drawn if its leadership covers at least this fraction of the window."""
 CAUSES = {
@@ -83,7 +83,7 @@ def events_strip(found: Availability | None, from_ms: int, to_ms: int) -> Markup
         if outage.interval.to_ms > from_ms and outage.interval.from_ms < to_ms
     ]
     shapes += [
-        _election(scale, election, STRIP_HEIGHT / 2)
+        _election(scale, election)
         for shard in found.shards
         for election in shard.elections
         if from_ms <= election.at_ms <= to_ms
@@ -91,7 +91,7 @@ def events_strip(found: Availability | None, from_ms: int, to_ms: int) -> Markup
     if not shapes:
         return NOTHING
     label = "Node outages and elections"
-    line = tag("svg", *shapes, class_="lane", height=STRIP_HEIGHT, role="img", aria_label=label)
+    line = tag("svg", *shapes, class_="lane", height=HEIGHT, role="img", aria_label=label)
     return tag("div", tag("span", "events"), line, class_="events")
 
 
@@ -133,7 +133,7 @@ def _leadership(
         yield tag("text", leader, x=percent((begin + end) / 2), y="15", text_anchor="middle", class_="name")
 
 
-def _election(scale: Linear, election: Election, middle: float = HEIGHT / 2) -> Markup:
+def _election(scale: Linear, election: Election) -> Markup:
     previous = f", previous leader {election.previous}" if election.previous else ""
     lines = [
         ("", "", time_text(election.at_ms)),
@@ -143,16 +143,13 @@ def _election(scale: Linear, election: Election, middle: float = HEIGHT / 2) -> 
     ]
     tooltip = tip(f"{election.leader} became the leader of shard {election.shard}", lines)
     style = "expected" if election.cause in ("TRANSFER", "START") else "error"
-    return _mark(scale, election.at_ms, f"election {style}", tooltip, middle)
+    return _mark(scale, election.at_ms, f"election {style}", tooltip)
 
 
-def _mark(scale: Linear, at_ms: int, class_: str, tooltip: str, middle: float = HEIGHT / 2) -> Markup:
+def _mark(scale: Linear, at_ms: int, class_: str, tooltip: str) -> Markup:
     """Render a diamond marker."""
-    size = min(5.0, middle)
-    shape = tag("path", d=f"M0 {-size:g}L{size:g} 0L0 {size:g}L{-size:g} 0z")
-    return tag(
-        "svg", shape, class_=f"mark {class_}", x=percent(scale.share(at_ms)), y=middle, data_tip=tooltip
-    )
+    x = percent(scale.share(at_ms))
+    return tag("svg", DIAMOND, class_=f"mark {class_}", x=x, y=HEIGHT / 2, data_tip=tooltip)
 
 
 def _when(interval: Interval) -> tuple[str, str, str]:

@@ -17,7 +17,21 @@ if TYPE_CHECKING:
 
 CONSISTENCIES = ("", "eventual", "strong", "session", "bounded")
 """Consistency names, indexed by the value of `kvapi.v1.Consistency`."""
-OPERATIONS = ("get", "put", "delete", "range", "txn", "batch", "operation")
+OPERATIONS = (
+    "get",
+    "put",
+    "delete",
+    "range",
+    "txn",
+    "batch",
+    "increment",
+    "watch",
+    "operation",
+    "grant",
+    "renew",
+    "revoke",
+    "leases",
+)
 """The client operations, as named in the nodes' metrics and spans."""
 STAGES = (
     "client",

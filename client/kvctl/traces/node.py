@@ -23,7 +23,7 @@ class Node:
     derived: bool = False
     """True if the node was inferred and has no span of its own."""
     concurrent: bool = False
-    """True if the parent did not block on this work: `append`, `resolve` and the SDK's `Batch`."""
+    """True if the parent did not block on this work: `append`, a second phase and the SDK's `Batch`."""
     children: list[Node] = field(default_factory=list)
     """The children, sorted by start time."""
 

@@ -111,11 +111,21 @@ def _attach(root: Node, children: dict[str, list[Node]], reached: set[str]) -> N
         for child in children.get(node.span.span_id, ()):
             if child.span.span_id not in reached:
                 reached.add(child.span.span_id)
-                child.concurrent = child.stage in _CONCURRENT_STAGES or (
-                    node.is_operation and child.span.kind == "client"
+                child.concurrent = (
+                    child.stage in _CONCURRENT_STAGES
+                    or _is_second_phase(node, child)
+                    or (node.is_operation and child.span.kind == "client")
                 )
                 node.children.append(child)
                 waiting.append(child)
+
+
+def _is_second_phase(parent: Node, child: Node) -> bool:
+    """Return True if `child` decides or resolves the transaction `parent` in the background.
+
+    A decision that the client waits for is below the stage `decide`, and not directly below the operation.
+    """
+    return parent.is_operation and not child.span.stage and child.stage in ("decide", "resolve")
 
 
 def _align(node: Node, shift_ns: int) -> None:
@@ -123,7 +133,12 @@ def _align(node: Node, shift_ns: int) -> None:
     node.start_ns += shift_ns
     node.end_ns += shift_ns
     for child in node.children:
-        _align(child, shift_ns if child.span.process == node.span.process else _skew(node, child))
+        if child.span.process == node.span.process:
+            _align(child, shift_ns)
+        elif _is_second_phase(node, child):  # It usually runs after its parent has ended.
+            _align(child, max(shift_ns, node.start_ns - child.start_ns))
+        else:
+            _align(child, _skew(node, child))
 
 
 def _skew(parent: Node, child: Node) -> int:

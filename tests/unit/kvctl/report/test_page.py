@@ -257,3 +257,13 @@ def test_waterfall_fades_rows_off_the_critical_path() -> None:
     assert (write.attributes["x"], write.attributes["width"]) == ("0%", "60%")
     assert "∥ append LOST" in parsed.all("table", "waterfall")[0].text
     assert "7 more spans with the least impact are not drawn." in parsed.all("details", "slow")[0].text
+
+
+def test_legend_of_the_timelines_explains_every_kind_of_marker() -> None:
+    """A marker on a timeline has a tooltip, and one in the legend has none."""
+    found = availability()
+    restarted = [replace(node, starts=(AT_MS + 30_000,)) for node in found.nodes]
+    marks = ParsedPage(page(report(availability=replace(found, nodes=restarted)))).all("svg", "mark")
+    drawn = {mark.attributes["class"] for mark in marks if "data-tip" in mark.attributes}
+    explained = {mark.attributes["class"] for mark in marks if "data-tip" not in mark.attributes}
+    assert drawn == explained

@@ -11,7 +11,7 @@ import pytest
 from kvctl.report import palette
 from kvctl.report.gather import EVENT_NAMES
 from kvctl.traces.format import WAIT_DESCRIPTIONS
-from kvctl.traces.latency import STAGES
+from kvctl.traces.latency import OPERATIONS, STAGES
 from kvnode.api.methods import METHODS
 
 # Machado, Oliveira and Fernandes (2009), severity 1.0, on linear RGB.
@@ -105,7 +105,7 @@ def test_css_defines_every_class_once_per_theme() -> None:
 
 @pytest.mark.parametrize("theme", ["light", "dark"])
 def test_every_operation_of_a_node_has_its_own_colour(theme: str) -> None:
-    assert {method.label for method in METHODS} | {"watch"} == set(palette.OPERATIONS)
+    assert {method.label for method in METHODS} | {"watch"} == set(OPERATIONS) == set(palette.OPERATIONS)
     colours = {**palette.OPERATIONS, "unknown": palette.OPERATION}
     seen = {name: lab(getattr(colour, theme), "usual") for name, colour in colours.items()}
     pairs = itertools.combinations(seen, 2)

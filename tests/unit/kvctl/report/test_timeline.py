@@ -80,6 +80,13 @@ def test_events_strip_is_clipped_to_window() -> None:
     assert timeline.events_strip(None, AT_MS, AT_MS + 1) == ""
 
 
+def test_outages_fit_into_the_events_strip() -> None:
+    page = ParsedPage(timeline.events_strip(availability(), WINDOW.from_ms, WINDOW.to_ms))
+    outage = page.all("rect", "failed")[0].attributes
+    height = page.all("svg", "lane")[0].attributes["height"]
+    assert float(outage["y"] or "") + float(outage["height"] or "") <= float(height or "")
+
+
 def test_timelines_handle_zero_length_window() -> None:
     found = availability()
     instant = Interval(AT_MS, AT_MS)

@@ -127,3 +127,16 @@ def test_path_of_a_transaction_descends_into_the_last_vote() -> None:
         ("admission", "n3"): 1,
         ("reply", "n1"): 1,
     }
+
+
+def test_path_of_a_transaction_omits_the_decision_and_resolution_that_nothing_awaits() -> None:
+    """The decision starts just before the response is sent, and must not hide the votes."""
+    scene = Scene()
+    server = scene.server("Txn", 0, 10, None, "n1")
+    scene.stages(server, "n1", 0, {"prepare": 9, "reply": 1})
+    scene.add("decide", 8.5, 14, server, node="n1")
+    scene.add("resolve", 15, 18, server, node="n2")
+    assert by_part(critical_path(build(scene.spans).roots[0])) == {
+        Part("prepare", "n1"): 9 * MS,
+        Part("reply", "n1"): 1 * MS,
+    }

@@ -315,3 +315,12 @@ def test_coverage_of_client_without_stages_is_zero() -> None:
     scene.client("Get", 0, 10)
     (one,) = coverage(build(scene.spans))
     assert one.share == 0
+
+
+@pytest.mark.parametrize(("skew_ms", "expected"), [(0, (15, 18)), (-400, (0, 3))])
+def test_resolution_may_follow_its_transaction_but_not_precede_it(
+    skew_ms: float, expected: tuple[float, float]
+) -> None:
+    scene = Scene(skew_ms={"n2": skew_ms})
+    scene.add("resolve", 15, 18, scene.server("Txn", 0, 10, None, "n1"), node="n2")
+    assert at_ms(find(build(scene.spans), "resolve")) == expected
