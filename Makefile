@@ -68,7 +68,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-slow lock upgrade newest lowest-venv run demo quick test test-sources test-slow tools workflows compiled-wheels wheel-venv coverage check fmt lint type proto proto-check house-rules unit unit-lowest packaging golden fuzz properties fuzz-wire sim sim-replay sim-soak nemesis endurance mutants integration systemd-test bench curves bench-wire compiled interpreted dist deb clean
+.PHONY: help setup setup-slow lock upgrade newest lowest-venv run demo quick test test-sources test-slow tools workflows compiled-wheels wheel-venv coverage check fmt lint type proto proto-check house-rules unit unit-lowest packaging golden fuzz properties fuzz-wire sim sim-replay sim-soak nemesis endurance mutants integration systemd-test bench curves pictures bench-wire compiled interpreted dist deb clean
 
 help: ## Print this list.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -243,6 +243,9 @@ bench: wheel-venv $(BENCH_STAMP) ## Compare the compiled wheels with etcd (on PA
 
 curves: setup ## Measure how throughput scales with clients, values, shards, nodes and keys. Try ARGS="--only shards".
 	$(BIN)/python benchmarks/curves.py $(ARGS)
+
+pictures: wheel-venv setup-slow ## Remake the screenshots and recordings in docs/images from real runs, in two minutes. This needs Chromium.
+	$(WHEEL_PYTHON) -m tools.pictures
 
 bench-wire: setup ## Compare kvwire with grpcio in five minutes. ARGS="--quick" takes one, and "--million" checks for leaks.
 	$(BIN)/python benchmarks/wire.py $(ARGS)

@@ -60,7 +60,7 @@ GROUP_TITLES = {
     "single": "One caller",
     "grpcio": "node.transport=grpcio",
 }
-WIDTH_INCHES = 9
+WIDTH_INCHES = 8
 LINE_INCHES = 0.25
 
 
@@ -90,6 +90,10 @@ def _use_log_scale(axes: Axes, title: str, steps: Sequence[float], prefix: str =
     axes.grid(axis="x")
 
 
+def _draw_guide(axes: Axes, position: int) -> None:
+    axes.axhline(position, color=GRAY, alpha=0.2, linewidth=0.8)
+
+
 def _plot(axes: Axes, position: float, figure: Figure, color: str, marker: str, label: str = "") -> None:
     axes.plot([figure.low, figure.high], [position, position], color=color, linewidth=1.5)
     axes.plot(figure.value, position, marker, color=color, markersize=5.5, label=label)
@@ -106,6 +110,7 @@ def draw_throughput(chart: matplotlib.figure.Figure, rows: Sequence[Row]) -> Non
     axes.axvline(1, color=GRAY, linewidth=1.5)
     for position, (_, _, figure) in zip(positions, lines, strict=True):
         color = BLUE if figure.value >= 1 else ORANGE
+        _draw_guide(axes, position)
         _plot(axes, position, figure, color, "D" if figure is mean else "o")
         axes.text(
             1.01,
@@ -127,12 +132,13 @@ def draw_latency(chart: matplotlib.figure.Figure, rows: Sequence[Row]) -> None:
     panels = chart.subplots(1, 2, sharex=True, sharey=True)
     positions = _label_lines(panels[0], [(row["group"], row["name"]) for row in rows])
     for axes, percentile in zip(panels, ("p50", "p99"), strict=True):
-        _use_log_scale(axes, f"{percentile} latency in ms (log scale)", (1,))
+        _use_log_scale(axes, "Latency in ms (log scale)", (1,))
+        axes.set_title(f"{percentile} (lower is better)", fontsize=10, fontweight="bold")
         for position, row in zip(positions, rows, strict=True):
             ours, theirs = (
                 spread(values(row, name, f"{percentile}_ms")) for name in (row["cluster"], "etcd")
             )
-            axes.axhline(position, color=GRAY, alpha=0.15, linewidth=0.8)
+            _draw_guide(axes, position)
             _plot(axes, position - 0.15, ours, BLUE, "o", "kvnode")
             _plot(axes, position + 0.15, theirs, ORANGE, "s", "etcd")
     handles, labels = panels[0].get_legend_handles_labels()
@@ -140,7 +146,7 @@ def draw_latency(chart: matplotlib.figure.Figure, rows: Sequence[Row]) -> None:
 
 
 def publish(results_path: Path, docs: Path = DOCS) -> None:
-    """Write the charts into `docs`, and refresh its performance.md."""
+    """Write the charts below `docs`, and refresh its performance.md."""
     results = json.loads(results_path.read_text(encoding="utf-8"))
     page = docs / "performance.md"
     text = refresh(page.read_text(encoding="utf-8"), sections(results))
@@ -148,6 +154,7 @@ def publish(results_path: Path, docs: Path = DOCS) -> None:
         for name, draw in ((THROUGHPUT_CHART, draw_throughput), (LATENCY_CHART, draw_latency)):
             chart = matplotlib.figure.Figure(layout="constrained")
             draw(chart, against_etcd(results["rows"]))
+            (docs / name).parent.mkdir(exist_ok=True)
             chart.savefig(docs / name, transparent=True, metadata={"Date": None})
     page.write_text(text, encoding="utf-8")
 

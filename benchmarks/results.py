@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 RESULTS = Path(__file__).resolve().with_name("results.json")
-THROUGHPUT_CHART = "performance-throughput.svg"
-LATENCY_CHART = "performance-latency.svg"
+THROUGHPUT_CHART = "images/performance-throughput.svg"
+LATENCY_CHART = "images/performance-latency.svg"
 GROUPS = ("core", "further", "single", "tls", "grpcio")
 CLUSTER_LABELS = {
     "kvnode": "kvnode",
