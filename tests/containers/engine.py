@@ -62,10 +62,10 @@ podman system service --time 0 unix:///run/podman.sock &
 exec catatonit -P
 """
 _DEBOOTSTRAP = """
-mkdir "$1/root"; mount -t tmpfs -o mode=755 tmpfs "$1/root"
-debootstrap --variant=minbase --include=python3,python3-venv "$2" "$1/root"
-rm -rf "$1"/root/var/cache/apt/archives/*.deb
-tar -C "$1/root" --one-file-system -cf "$1/base.tar" .
+mkdir "$1/tree"; mount -t tmpfs -o mode=755 tmpfs "$1/tree"
+debootstrap --variant=minbase --include=python3,python3-venv "$2" "$1/tree"
+rm -rf "$1"/tree/var/cache/apt/archives/*.deb
+tar -C "$1/tree" --one-file-system -cf "$1/base.tar" .
 """
 
 
@@ -163,7 +163,7 @@ def start_engine(directory: Path) -> Iterator[Engine]:
     command = [*_UNSHARE, "--net", "sh", "-euc", _INIT]
     with subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL) as unshare:
         try:
-            socket = Path(f"/proc/{unshare.pid}/root/run/podman.sock")
+            socket = Path(f"/proc/{unshare.pid}/root", "run/podman.sock")
             harness.until(lambda: unshare.poll() is not None or socket.exists(), what="Podman's socket")
             assert unshare.returncode is None, "the engine did not start"
             yield Engine(unshare.pid, environment)
