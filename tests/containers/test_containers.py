@@ -100,7 +100,7 @@ def test_client_of_one_node_never_reaches_another_on_the_default_port(host: Engi
         host.run(f"kvctl health --wait 120 --endpoints 127.0.0.1:{port}")
     connect = "import kvclient; kv = kvclient.connect_sync('kv://127.0.0.1:7500?timeout=30')"
     host.run(f'python -c "{connect}; [kv.put(str(n), str(n)) for n in range(200)]"')
-    count = "kvctl backup - --pause-ms 1000 --endpoints 127.0.0.1:{} | kvctl backup verify -"
+    count = "kvctl backup - --pause-ms 300 --endpoints 127.0.0.1:{} | kvctl backup verify -"
     assert "intact  200 keys" in host.run(count.format(7500))
     assert "intact  0 keys" in host.run(count.format(7401))
 
