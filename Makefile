@@ -8,6 +8,7 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.set-up
 SLOW_STAMP := $(VENV)/.set-up-slow
 BENCH_STAMP := $(VENV)/.set-up-bench
+DOCS_STAMP := $(VENV)/.set-up-docs
 PYTEST := $(BIN)/python -m pytest
 # Debian ships ensurepip in a separate package. Without it, the system's pip installs pip into .venv.
 VENV_OF_PYTHON = if "$(PYTHON)" -c 'import ensurepip' 2>/dev/null; then "$(PYTHON)" -m venv $(VENV); else \
@@ -68,7 +69,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-slow lock upgrade newest lowest-venv run demo quick test test-sources test-slow tools workflows compiled-wheels wheel-venv coverage check fmt lint type proto proto-check house-rules unit unit-lowest packaging golden fuzz properties fuzz-wire sim sim-replay sim-soak nemesis endurance mutants integration systemd-test bench curves bench-wire compiled interpreted dist deb clean
+.PHONY: help setup setup-slow lock upgrade newest lowest-venv run demo docs docs-serve docs-test quick test test-sources test-slow tools workflows compiled-wheels wheel-venv coverage check fmt lint type proto proto-check house-rules unit unit-lowest packaging golden fuzz properties fuzz-wire sim sim-replay sim-soak nemesis endurance mutants integration systemd-test bench curves bench-wire compiled interpreted dist deb clean
 
 help: ## Print this list.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -101,6 +102,11 @@ $(BENCH_STAMP): $(STAMP)
 	$(INSTALL) --requirement $(VENV)/requirements-bench.txt
 	@touch $@
 
+$(DOCS_STAMP): $(STAMP)
+	$(REQUIREMENTS) "kvnode[docs]" > $(VENV)/requirements-docs.txt
+	$(INSTALL) --requirement $(VENV)/requirements-docs.txt
+	@touch $@
+
 # `lock` and `upgrade` do not depend on `setup`, which fails while pyproject.toml contradicts constraints.txt.
 $(BIN)/uv: | $(BIN)/pip
 	$(INSTALL) uv
@@ -127,6 +133,15 @@ run: setup ## Run a single-node cluster in the foreground on 127.0.0.1:7401, wit
 demo: setup ## Start three nodes, inject failures, and show how the cluster recovers. TRANSPORT is kvwire or grpcio.
 	$(BIN)/kvctl demo $(if $(TRANSPORT),--transport $(TRANSPORT))
 
+docs: $(DOCS_STAMP) ## Build the documentation site into build/site. A broken link fails the build. This needs npm.
+	$(BIN)/python -m tools.docs_site build
+
+docs-serve: $(DOCS_STAMP) ## Preview the documentation site on 127.0.0.1:8000, and rebuild it when a page changes.
+	$(BIN)/python -m tools.docs_site serve
+
+docs-test: $(DOCS_STAMP) setup-slow ## Build the documentation site, check it against the code, and open it in Chromium.
+	$(PYTEST) -q tests/site
+
 quick: setup ## Check types, and run the lint, unit and golden tests that are not marked slow.
 	$(BIN)/mypy
 	$(PYTEST) -q $(PARALLEL) -m "not slow" tests/lint tests/unit tests/golden
@@ -138,7 +153,7 @@ test: ## Run the first tier in about ten minutes: all checks, the fast tests, an
 test-sources: setup ## Run the fast tests on the sources.
 	$(PYTEST) -q $(PARALLEL) -m "not slow" $(SOURCE_TESTS)
 
-test-slow: wheel-venv lowest-venv workflows ## Run the second tier: all other deterministic tests. Run `make tools` first.
+test-slow: wheel-venv lowest-venv workflows docs-test ## Run the second tier: all other deterministic tests. Run `make tools` first.
 	$(PYTEST) -q $(PARALLEL) -m slow $(SOURCE_TESTS)
 	$(WHEEL_PYTEST) -q $(PARALLEL) -m "not slow and not interpreted" $(REPEATED_TESTS)
 	$(LOWEST_PYTEST) $(LOWEST_TESTS)
@@ -261,5 +276,5 @@ deb: | $(BIN)/pip ## Build only the Debian package into dist/, in about six minu
 
 clean: ## Remove all build output, caches and virtual environments.
 	rm -rf $(VENV) .venv-proto .venv-lowest .venv-newest .venv-wheel build client/build dist *.egg-info client/*.egg-info
-	rm -rf .mypy_cache .pytest_cache .ruff_cache .hypothesis
+	rm -rf .cache .mypy_cache .pytest_cache .ruff_cache .hypothesis
 	find kvnode client tests tools -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -49,7 +49,7 @@ UV_VARIABLES = {
 
 def lock(*options: str) -> None:
     """Write constraints.txt, which is valid for every supported Python version and platform."""
-    requirements = wheels.requirements("kvnode[bench,dev,dist,fuzz,test-slow]")
+    requirements = wheels.requirements("kvnode[bench,dev,docs,dist,fuzz,test-slow]")
     compile_pins(
         [*requirements, *wheels.build_requirements()],
         wheels.CONSTRAINTS,

@@ -99,7 +99,7 @@ def check_generated() -> int:
 
 def check_style() -> int:
     """Lint the protos, compare them with their previous version in git, and return the exit code."""
-    buf, error = _buf()
+    buf, error = install_buf()
     if error:
         return _skip("lint and breaking changes", error)
     failed = subprocess.run([buf, "lint", "protos"], cwd=ROOT).returncode
@@ -153,7 +153,7 @@ def _generated(root: Path) -> dict[str, bytes]:
     }
 
 
-def _buf() -> tuple[Path, str]:
+def install_buf() -> tuple[Path, str]:
     """Install buf if necessary. Return its path and an error message, which is empty if buf is usable."""
     home = ENVIRONMENT / BUF.replace("/", "-")
     buf = home / "node_modules" / ".bin" / "buf"

@@ -39,7 +39,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     given = list(sys.argv[1:] if arguments is None else arguments)
     try:
         rest, flags = split_settings(given)
-        options = _parser().parse_args(rest)
+        options = build_parser().parse_args(rest)
         if options.command == "version":
             print(f"kvnode {__version__}")
             return 0
@@ -145,7 +145,8 @@ class _Parser(argparse.ArgumentParser):
         super().error(redact_message(message))
 
 
-def _parser() -> argparse.ArgumentParser:
+def build_parser() -> argparse.ArgumentParser:
+    """Return the parser of all arguments except the settings, which `split_settings` removes first."""
     source = _Parser(add_help=False)
     source.add_argument("--config", metavar="FILE", help="read the settings from this TOML file")
     source.add_argument(

@@ -11,6 +11,7 @@ from kvnode.errors import Corrupt, KvnodeError, UnusableDirectory, WrongCluster
 from kvnode.storage.disk import DiskFailed, OutOfSpace
 
 OK = 0
+"""The command succeeded, or the node stopped on request."""
 FAILED = 1
 """A failure that a restart may fix, such as a bug or a port or directory that is in use."""
 USAGE = 2

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -28,7 +27,7 @@ from kvctl.playground.cluster import Playground
 from kvctl.remote.admin import Admin
 from kvctl.traces.format import format_duration
 from kvctl.traces.latency import read_latency
-from tests.support import harness
+from tests.support import harness, programs
 from tests.support.cluster import STABLE_LEADERS, start_cluster
 from tests.support.synthetic_traces import Scene, trace_id_of, write
 
@@ -37,7 +36,6 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.any_transport
 
-BROWSERS = ("chromium", "chromium-browser", "google-chrome", "chrome")
 PUT = ("put", kv_pb2.CONSISTENCY_STRONG, "")
 PUTS = 60
 GETS = 40
@@ -60,11 +58,7 @@ class GeneratedReport:
 @pytest.fixture(scope="module")
 def browser_path() -> str:
     """Return the path of the system's Chromium. Skip the tests if it or Playwright is missing."""
-    pytest.importorskip("playwright", reason="Playwright is not installed: make setup-slow")
-    path = next(filter(None, map(shutil.which, BROWSERS)), None)
-    if path is None:
-        pytest.skip("Chromium is not installed: apt-get install chromium")
-    return path
+    return programs.chromium()
 
 
 @pytest.fixture(scope="module")

@@ -21,6 +21,16 @@ def program(name: str) -> str:
     return found
 
 
+def chromium() -> str:
+    """Return the path of the system's Chromium, or skip the test if it or Playwright is missing."""
+    pytest.importorskip("playwright", reason="Playwright is not installed: make setup-slow")
+    names = ("chromium", "chromium-browser", "google-chrome", "chrome")
+    path = next(filter(None, map(shutil.which, names)), None)
+    if path is None:
+        pytest.skip("Chromium is not installed: apt-get install chromium")
+    return path
+
+
 class Done(NamedTuple):
     """The exit code and the output of a program."""
 

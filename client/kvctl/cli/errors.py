@@ -27,18 +27,24 @@ class ExitCode(IntEnum):
     """The exit status of a command."""
 
     OK = 0
+    """The command succeeded. This includes deleting a key that does not exist."""
     NOT_FOUND = 1
     """The key, write or transaction does not exist."""
     USAGE = 2
     """The arguments are invalid, or the cluster rejected the request as invalid."""
     COMPARE_FAILED = 3
-    """The key has a different revision, or a sum would be out of bounds. Nothing was written."""
+    """The key has a different revision, a sum would be out of bounds, or a comparison is false in a
+    transaction without `else`. Nothing was written.
+    """
     UNAVAILABLE = 4
-    """No node is reachable, the shard has no leader, or the timeout expired. Nothing was written."""
+    """No node is reachable, the node has not joined a cluster yet, the shard has no leader, or the timeout
+    expired. Nothing was written.
+    """
     OUTCOME_UNKNOWN = 5
-    """The write may or may not have taken effect."""
+    """The write may or may not have taken effect. Read the key before you write again."""
     REFUSED = 6
-    """The request was rejected for overload, lack of space, a conflict or permissions. Nothing was written.
+    """The request was rejected because of overload, lack of space, a conflict, an impossible membership
+    change or missing permissions. Nothing was written.
     """
     INTERNAL = 7
     """A bug in the node or in kvctl, or corrupt data."""
@@ -58,7 +64,7 @@ class ExitCode(IntEnum):
     COMMAND_NOT_FOUND = 127
     """The command of `kvctl lock` does not exist. A shell uses the same code."""
     INTERRUPTED = 130
-    """Interrupted by Ctrl-C. `kvcommon.interrupts` changes this to 143 for SIGTERM and 129 for SIGHUP."""
+    """The command was interrupted by Ctrl-C. After SIGTERM the code is 143, and after SIGHUP it is 129."""
 
 
 CODES_BY_REASON = {

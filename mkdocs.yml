@@ -1,0 +1,150 @@
+# The documentation site. Build it with `make docs`, which first copies docs/ to `docs_dir` (tools/docs_site).
+site_name: kvnode
+site_description: A replicated key-value store in which every request chooses its consistency.
+docs_dir: build/site-source
+site_dir: build/site
+dev_addr: 127.0.0.1:8000
+strict: true # A broken link or anchor fails the build.
+
+nav:
+  - Get started:
+      - Overview: index.md
+      - Installation: install.md
+      - Quick start: quickstart.md
+      - Changelog: repository/CHANGELOG.md
+  - Concepts:
+      - Consistency levels: concepts/consistency.md
+      - Shards and keys: concepts/shards.md
+      - Transactions: concepts/transactions.md
+      - Guarantees: guarantees.md
+      - Performance: performance.md
+      - Scaling and limits: scaling.md
+      - Glossary: glossary.md
+  - Using it:
+      - Python SDK: sdk.md
+      - Watches: watch.md
+      - Locks, leases and expiry: locks.md
+      - Recipes: recipes.md
+      - Command line: cli.md
+  - Operating:
+      - Deploy:
+          - Operations guide: operations.md
+          - Containers: containers.md
+          - Kubernetes: kubernetes.md
+          - Security: security.md
+      - Maintain:
+          - Membership: members.md
+          - Backup and restore: backup.md
+      - Observe:
+          - Observability: observability.md
+          - Latency: latency.md
+          - Availability: availability.md
+          - Game days: game_days.md
+  - Reference:
+      - Settings: reference/settings.md
+      - kvctl: reference/kvctl.md
+      - kvnode: reference/kvnode.md
+      - Errors and exit codes: reference/errors.md
+      - Metrics: metrics.md
+      - gRPC API: reference/grpc.md
+      - Python SDK:
+          - Client for asyncio: reference/sdk/asyncio.md
+          - Blocking client: reference/sdk/blocking.md
+          - Types and helpers: reference/sdk/types.md
+          - Exceptions: reference/sdk/exceptions.md
+  - Internals:
+      - Architecture: architecture.md
+      - Design decisions: adr/index.md
+      - Protocols:
+          - Leader election: protocols/election.md
+          - Replication: protocols/replication.md
+          - Eventual writes: protocols/eventual.md
+          - Two-phase commit: protocols/two_phase_commit.md
+          - Membership: protocols/members.md
+          - Failure detection: protocols/failure_detection.md
+          - Gossip: protocols/gossip.md
+          - Storage: protocols/storage.md
+          - gRPC transport: protocols/wire.md
+          - Peer API: reference/peer_grpc.md
+      - Testing:
+          - Test suites: repository/tests/index.md
+          - Simulation: simulation.md
+          - Mutation testing: mutants.md
+          - Nemesis: nemesis.md
+          - Fuzzing: fuzzing.md
+      - Project:
+          - Contributing: repository/CONTRIBUTING.md
+          - Releasing: releasing.md
+          - Security policy: repository/SECURITY.md
+
+validation:
+  invalid_links: true
+  invalid_link_anchors: true
+
+theme:
+  name: material
+  font: false # Web fonts would need the internet.
+  icon:
+    logo: lucide/database
+  features:
+    - content.code.copy
+    - navigation.footer
+    - navigation.sections
+    - navigation.tabs
+    - navigation.tabs.sticky
+    - search.highlight
+    - toc.follow
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      toggle: { icon: lucide/sun, name: Switch to dark mode }
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      toggle: { icon: lucide/moon, name: Switch to light mode }
+
+extra_css:
+  - stylesheets/site.css
+
+extra:
+  polyfills:
+    - assets/npm/iframe-worker.js # Without a local copy, the offline plugin loads this script from a CDN.
+
+markdown_extensions:
+  - attr_list
+  - sane_lists
+  - tables
+  - pymdownx.highlight
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
+  - toc:
+      permalink: true
+      toc_depth: 3
+      slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } } # As on GitHub.
+
+plugins:
+  - search
+  - offline # The site, with its search, also works when it is opened as a file.
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [client]
+          options:
+            extensions: [tools/docs_site/docstrings.py]
+            filters: ["!^_"]
+            inherited_members: true
+            line_length: 80
+            members_order: source
+            preload_modules: [kvcommon]
+            separate_signature: true
+            show_bases: false
+            show_if_no_docstring: true
+            show_root_full_path: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+            show_symbol_type_heading: true
+            signature_crossrefs: true
+            docstring_section_style: list

@@ -1,0 +1,1 @@
+"""Builds the documentation site. See docs/adr/0028-documentation-site.md."""
