@@ -25,7 +25,7 @@ CONFIG = ROOT / "mkdocs.yml"
 SOURCE = ROOT / "build" / "site-source"
 NPM_CACHE = ROOT / "build" / "npm"
 SCRIPTS = {
-    # Keep the major version that the theme would load from a CDN, because its styles are written for that one.
+    # Keep the major version that the theme would load from a CDN, because its styles depend on it.
     pages.MERMAID: ("mermaid", "12.4.1", "dist/mermaid.min.js"),
     "assets/npm/iframe-worker.js": ("iframe-worker", "1.0.4", "shim/index.js"),
 }

@@ -1,4 +1,4 @@
-"""Collects the files of the site: everything in docs/, and the other files of the repository that it links to.
+"""Collects the files of the site: everything in docs/, and the other files that its pages link to.
 
 The project has no public URL that links to source files could point to. Each linked file therefore becomes a
 page below repository/, and each linked directory becomes a list of its files.
