@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterator
 from pathlib import Path
+
+import pytest
 
 from tests.support import programs
 
-TIMEOUT_MS = 120_000
+TIMEOUT_MS = 300_000
 INSTRUMENTATION = """
     // The theme puts each diagram into a closed shadow root, which a test could not inspect.
     const attachShadow = Element.prototype.attachShadow;
@@ -20,27 +24,48 @@ INSTRUMENTATION = """
 DIAGRAMS = "[...document.querySelectorAll('div.mermaid')].filter(div => div.shadowRoot.querySelector('svg'))"
 
 
-def test_search_diagrams_and_dark_mode_work_without_a_network(site: Path) -> None:
+def diagrams_of(page: Path) -> list[str]:
+    return re.findall(r'<pre class="mermaid">.*?</pre>', page.read_text(encoding="utf-8"), re.DOTALL)
+
+
+def test_pages_load_only_files_of_the_site(site: Path) -> None:
+    for page in site.rglob("*.html"):
+        if page.name != "404.html":  # Its paths start at the root of a web server.
+            html = page.read_text(encoding="utf-8")
+            sources = re.findall(r'<(?:(?:script|img)[^>]* src|link[^>]* href)="([^"]+)"', html)
+            assert [source for source in sources if not (page.parent / source).is_file()] == [], page
+            assert any(source.endswith("/mermaid.js") for source in sources) == bool(diagrams_of(page)), page
+
+
+@pytest.fixture
+def all_diagrams(site: Path) -> Iterator[Path]:
+    """Return a copy of a page that has the diagrams of all pages, because loading Mermaid is slow."""
+    model = site / "architecture.html"
+    others = [diagram for page in site.rglob("*.html") if page != model for diagram in diagrams_of(page)]
+    assert others
+    copy = site / "all-diagrams.html"
+    copy.write_text(model.read_text().replace("</article>", "".join(others) + "</article>"))
+    yield copy
+    copy.unlink()
+
+
+def test_search_diagrams_and_dark_mode_work_without_a_network(site: Path, all_diagrams: Path) -> None:
     executable = programs.chromium()
     from playwright.sync_api import sync_playwright
 
-    diagrams = {
-        page: page.read_text().count('<pre class="mermaid">') for page in sorted(site.rglob("*.html"))
-    }
-    assert diagrams[site / "architecture.html"] > 0
+    count = len(diagrams_of(all_diagrams))
     requests: list[str] = []
     with sync_playwright() as playwright, playwright.chromium.launch(executable_path=executable) as browser:
-        context = browser.new_context(offline=True, viewport={"width": 1400, "height": 900})
+        context = browser.new_context(offline=True, reduced_motion="reduce")
         context.set_default_timeout(TIMEOUT_MS)
         context.add_init_script(INSTRUMENTATION)
         context.on("request", lambda request: requests.append(request.url))
         page = context.new_page()
 
-        for path, count in diagrams.items():
-            if count:
-                page.goto(path.as_uri())
-                page.wait_for_function(f"window.failed || {DIAGRAMS}.length === {count}")
-                assert (page.page_errors(), page.evaluate(f"{DIAGRAMS}.length")) == ([], count), path.name
+        page.goto(all_diagrams.as_uri())
+        page.wait_for_function(f"window.failed || {DIAGRAMS}.length === {count}", polling=250)
+        assert page.page_errors() == []
+        assert page.evaluate(f"{DIAGRAMS}.length") == count
 
         page.goto((site / "index.html").as_uri())
         page.get_by_title("Switch to dark mode").click()

@@ -39,7 +39,7 @@ def words_of(text: str) -> set[str]:
 
 def test_no_section_is_left_ungenerated(site: Path) -> None:
     assert [
-        page.name for page in site.glob("reference/**/*.html") if "generates the" in page.read_text()
+        page.name for page in site.glob("reference/**/*.html") if "<code>make docs</code>" in page.read_text()
     ] == []
 
 
@@ -66,7 +66,7 @@ def test_every_public_name_of_the_sdk_is_documented(site: Path) -> None:
 def test_examples_in_docstrings_are_shown_as_code(site: Path) -> None:
     words = outline_of(site / "reference/sdk/asyncio.html").words
     assert "Example:" not in words
-    assert words[words.index("Examples:") :][:5] == ["Examples:", "</strong>", "<pre>", "async", "with"]
+    assert words[words.index("Examples:") :][:4] == ["Examples:", "<pre>", "async", "with"]
 
 
 def _kvctl_commands(command: Any, name: str) -> Iterator[tuple[str, Any]]:
