@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import html
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,15 +12,12 @@ import pytest
 from tests.support import programs
 
 TIMEOUT_MS = 300_000
-INSTRUMENTATION = """
+OPEN_SHADOW_ROOTS = """
     // The theme puts each diagram into a closed shadow root, which a test could not inspect.
     const attachShadow = Element.prototype.attachShadow;
     Element.prototype.attachShadow = function (options) {
         return attachShadow.call(this, {...options, mode: "open"});
     };
-    // Mermaid rejects a promise if a diagram is invalid.
-    addEventListener("unhandledrejection", () => { window.failed = true; });
-    addEventListener("error", () => { window.failed = true; });
 """
 DIAGRAMS = "[...document.querySelectorAll('div.mermaid')].filter(div => div.shadowRoot.querySelector('svg'))"
 
@@ -31,8 +29,8 @@ def diagrams_of(page: Path) -> list[str]:
 def test_pages_load_only_files_of_the_site(site: Path) -> None:
     for page in site.rglob("*.html"):
         if page.name != "404.html":  # Its paths start at the root of a web server.
-            html = page.read_text(encoding="utf-8")
-            sources = re.findall(r'<(?:(?:script|img)[^>]* src|link[^>]* href)="([^"]+)"', html)
+            text = page.read_text(encoding="utf-8")
+            sources = re.findall(r'<(?:(?:script|img)[^>]* src|link[^>]* href)="([^"]+)"', text)
             assert [source for source in sources if not (page.parent / source).is_file()] == [], page
             assert any(source.endswith("/mermaid.js") for source in sources) == bool(diagrams_of(page)), page
 
@@ -53,19 +51,21 @@ def test_search_diagrams_and_dark_mode_work_without_a_network(site: Path, all_di
     executable = programs.chromium()
     from playwright.sync_api import sync_playwright
 
-    count = len(diagrams_of(all_diagrams))
+    sources = [html.unescape(re.sub("<[^>]+>", "", diagram)) for diagram in diagrams_of(all_diagrams)]
     requests: list[str] = []
     with sync_playwright() as playwright, playwright.chromium.launch(executable_path=executable) as browser:
         context = browser.new_context(offline=True, reduced_motion="reduce")
         context.set_default_timeout(TIMEOUT_MS)
-        context.add_init_script(INSTRUMENTATION)
+        context.add_init_script(OPEN_SHADOW_ROOTS)
         context.on("request", lambda request: requests.append(request.url))
         page = context.new_page()
 
         page.goto(all_diagrams.as_uri())
-        page.wait_for_function(f"window.failed || {DIAGRAMS}.length === {count}", polling=250)
+        # The theme reports no error for an invalid diagram, so ask Mermaid's parser first.
+        for source in sources:
+            assert page.evaluate("text => mermaid.parse(text).then(() => '', String)", source) == "", source
+        page.wait_for_function(f"{DIAGRAMS}.length === {len(sources)}", polling=250)
         assert page.page_errors() == []
-        assert page.evaluate(f"{DIAGRAMS}.length") == count
 
         page.goto((site / "index.html").as_uri())
         page.get_by_title("Switch to dark mode").click()

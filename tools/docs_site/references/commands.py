@@ -86,9 +86,14 @@ def _kvnode_commands(parent: argparse.ArgumentParser) -> Iterator[str]:
                     for action in parser._actions
                     if not isinstance(action, argparse._HelpAction | argparse._SubParsersAction)
                 ]
-                usage = " ".join(parser.format_usage().split()[1:])
+                usage = re.sub(
+                    r"(\[-[^]]*\] )+", "[OPTIONS] ", " ".join(parser.format_usage().split()[1:]) + " "
+                )
                 yield blocks(
-                    f"## {parser.prog}", f"```text\n{usage}\n```", _sentence(choice.help), table(HEADER, rows)
+                    f"## {parser.prog}",
+                    f"```text\n{usage.strip()}\n```",
+                    _sentence(choice.help),
+                    table(HEADER, rows),
                 )
                 yield from _kvnode_commands(parser)
 
