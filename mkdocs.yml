@@ -29,8 +29,6 @@ nav:
   - Operating:
       - Deploy:
           - Operations guide: operations.md
-          - Containers: containers.md
-          - Kubernetes: kubernetes.md
           - Security: security.md
       - Maintain:
           - Membership: members.md
