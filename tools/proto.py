@@ -3,8 +3,9 @@
     python tools/proto.py generate
     python tools/proto.py check
 
-The generators have their own environment, `.venv-proto`, because grpcio-tools 1.76 needs protobuf 6 while
-kvnode also runs with protobuf 7. Code from an older compiler works with newer libraries, but not the reverse.
+Code from an older compiler works with newer libraries, but not the reverse. grpcio-tools 1.62 is the last
+release whose output runs with the oldest grpcio that the SDK supports (ADR 2). The generators have their own
+environment, `.venv-proto`.
 
 The lint and compatibility checks use `buf`, which is installed with npm. If a tool is unavailable, its checks
 are skipped with a message, or fail if NO_SKIPS is set.
@@ -23,22 +24,12 @@ ROOT = Path(__file__).resolve().parent.parent
 PROTOS = ROOT / "protos"
 GENERATED = ROOT / "client"
 ENVIRONMENT = ROOT / ".venv-proto"
-GENERATORS = (
-    "grpcio-tools==1.76.0",
-    "mypy-protobuf==5.1.0",
-    "protobuf==6.33.6",
-    "setuptools==80.9.0",
-    # These are indirect dependencies.
-    "grpcio==1.86.1",
-    "types-protobuf==7.35.1.20261215",
-    "typing-extensions==4.16.0",
-)
-GENERATOR_PYTHONS = ("3.11", "3.12", "3.13", "3.14")
+GENERATORS = ("grpcio-tools==1.62.3", "mypy-protobuf==5.1.0", "protobuf==6.33.6")
+"""These are installed without their declared dependencies, which conflict: grpcio-tools asks for protobuf 4,
+although its compiler imports no library, and mypy-protobuf fails to import with protobuf 4."""
+GENERATOR_PYTHONS = ("3.11", "3.12")
 """The Python versions for which grpcio-tools has wheels. On others, pip would compile protoc."""
-NO_PYTHON = (
-    f"the generators need Python {GENERATOR_PYTHONS[0]} to {GENERATOR_PYTHONS[-1]};"
-    " put one on PATH as python3.N"
-)
+NO_PYTHON = f"the generators need Python {' or '.join(GENERATOR_PYTHONS)}; put one on PATH as python3.N"
 BUF = "@bufbuild/buf@1.74.0"
 OUTPUTS = ("python_out", "pyi_out", "grpc_python_out", "mypy_grpc_out")
 
@@ -202,7 +193,7 @@ def _environment() -> Path:
         base = _base_python() or sys.exit(f"proto: {NO_PYTHON}")
         subprocess.run([base, "-m", "venv", "--clear", "--without-pip", ENVIRONMENT], check=True)
         pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check", "--python", python]
-        subprocess.run([*pip, "install", *GENERATORS], check=True)
+        subprocess.run([*pip, "install", "--no-deps", *GENERATORS], check=True)
         stamp.write_text(wanted)
     return python
 

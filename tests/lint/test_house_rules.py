@@ -22,7 +22,6 @@ CLIENT_MAY_IMPORT = {
         "kvapi",
         "kvwire",
         "grpc",
-        "grpc_status",
         "google",
         "opentelemetry",
         "xxhash",

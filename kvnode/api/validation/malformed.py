@@ -8,9 +8,11 @@ disk with those tracebacks.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import grpc
+from google.protobuf import descriptor_pool
 from google.protobuf.message import DecodeError
 
 from kvnode.errors import InvalidRequest
@@ -34,16 +36,30 @@ class DecodingServer:
 
     def __init__(self, server: Any) -> None:
         self._server = server
+        self._registered: set[tuple[str, str]] = set()
 
-    def add_generic_rpc_handlers(self, handlers: Iterable[grpc.GenericRpcHandler]) -> None:
-        """Ignore generic handlers, so that only methods that are registered by name are served."""
+    def add_generic_rpc_handlers(self, handlers: Iterable[Any]) -> None:
+        """Register each `grpc.ServiceRpcHandler` by method name, so that every method gets its checks.
+
+        The code in kvapi provides only this kind of handler, because its generator is old (ADR 2).
+        """
+        for handler in handlers:
+            service = descriptor_pool.Default().FindServiceByName(handler.service_name())
+            methods = {
+                name: handler.service(SimpleNamespace(method=f"/{service.full_name}/{name}"))
+                for name in service.methods_by_name
+            }
+            self.add_registered_method_handlers(service.full_name, methods)
 
     def add_registered_method_handlers(
         self, service: str, handlers: dict[str, grpc.RpcMethodHandler[Any, Any]]
     ) -> None:
         """Wrap and register the handlers of a service by method name."""
-        safe = {name: _safe(handler) for name, handler in handlers.items()}
-        self._server.add_registered_method_handlers(service, safe)
+        # The code of newer generators, such as that of the health service, registers a service in both ways.
+        safe = {name: _safe(each) for name, each in handlers.items() if (service, name) not in self._registered}
+        if safe:
+            self._registered.update((service, name) for name in safe)
+            self._server.add_registered_method_handlers(service, safe)
 
 
 def shape_of(handler: Any) -> str:
