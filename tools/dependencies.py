@@ -14,6 +14,7 @@ import re
 import shutil
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 if __name__ == "__main__":
@@ -60,18 +61,20 @@ def lock(*options: str) -> None:
     )
 
 
-def install_lowest() -> None:
-    """Install the lowest allowed version of each direct runtime dependency into `LOWEST_VENV`."""
-    requirements = wheels.requirements("kvnode", "kvnode-client[cli]")
-    pins = LOWEST_VENV / "requirements.txt"
-    uv("venv", "--allow-existing", f"--python={sys.executable}", LOWEST_VENV)
+def install_lowest(venv: Path, requirements: list[str], tools: Sequence[str], *options: str) -> None:
+    """Install the lowest allowed version of each requirement, and the test tools, into `venv`.
+
+    `options` are passed to uv's resolver.
+    """
+    pins = venv / "requirements.txt"
+    uv("venv", "--allow-existing", f"--python={sys.executable}", venv)
     # uv prefers the pins that are already in its output file, except for packages that it must "upgrade".
     # Test tools and indirect dependencies therefore keep their locked versions wherever those still fit.
     shutil.copy(wheels.CONSTRAINTS, pins)
     unpinned = [f"--upgrade-package={re.split('[<>=;]', requirement)[0]}" for requirement in requirements]
-    compile_pins([*requirements, *TEST_TOOLS], pins, "--resolution=lowest-direct", *unpinned)
-    uv("pip", "sync", f"--python={LOWEST_VENV}", pins)
-    site_packages = next(LOWEST_VENV.glob("lib/*/site-packages"))
+    compile_pins([*requirements, *tools], pins, "--resolution=lowest-direct", *unpinned, *options)
+    uv("pip", "sync", f"--python={venv}", pins)
+    site_packages = next(venv.glob("lib/*/site-packages"))
     (site_packages / "kvnode.pth").write_text(f"{wheels.ROOT}\n{wheels.ROOT / 'client'}\n")
 
 
@@ -109,6 +112,6 @@ if __name__ == "__main__":
         case ["upgrade"]:
             lock("--upgrade")
         case ["lowest"]:
-            install_lowest()
+            install_lowest(LOWEST_VENV, wheels.requirements("kvnode", "kvnode-client[cli]"), TEST_TOOLS)
         case _:
             sys.exit(__doc__)
