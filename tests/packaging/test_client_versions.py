@@ -62,6 +62,11 @@ def test_component_tests_pass(venv: Path) -> None:
     _pytest(venv, *(f"tests/component/kvclient/test_{name}.py" for name in COMPONENT_TESTS))
 
 
+def test_blocking_grpcio_channel_reconnects(venv: Path) -> None:
+    """This needs its own process, because any earlier use of `grpc.aio` polls all channels from then on."""
+    _pytest(venv, "tests/component/kvclient/test_transport.py", "-k", "has_refused_it")
+
+
 def test_scenarios_pass_against_nodes_with_tls(venv: Path, tmp_path: Path) -> None:
     """The nodes run in the normal environment. They also continue the traces that the scenarios start."""
     settings = STABLE_LEADERS | {"tracing.file": "spans.jsonl", "tracing.sample_ratio": 0.0}

@@ -15,6 +15,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import grpc
@@ -25,6 +26,7 @@ from kvclient._tracing import Metadata
 from kvclient.types import StrOrBytes
 from kvcommon.auth_channel import authenticated
 from kvcommon.credentials import Credentials
+from kvcommon.status import never_connected
 from kvcommon.transport import blocking_channel
 from kvcommon.watch_stream import BlockingWatchStream
 
@@ -45,6 +47,12 @@ IS_INTERRUPTIBLE = True
 """True, because a signal handler can raise an exception between any two steps."""
 WAKEUP_CHECK_S = 5.0
 """The interval at which waiters check for a wake-up that was lost because a signal handler raised."""
+_GRPCIO_RECONNECTS = tuple(map(int, grpc.__version__.split(".")[:2])) >= (1, 81)
+"""False if a blocking channel that has failed to connect may stay disconnected.
+
+An older grpcio polls such a channel only every 5 s, and by then each attempt to connect has timed out. A new
+channel is polled by its first RPC. See findings/grpcio_refused_once.sh.
+"""
 
 
 def Mutex() -> threading.Lock:
@@ -234,8 +242,8 @@ def open_channel(target: str, transport: str, credentials: Credentials) -> Chann
     transport = usable_transport(transport)
 
     def open_with(current: Credentials) -> Any:
-        inner = blocking_channel(target, OPTIONS, current, transport)
-        return _GrpcioChannel(inner) if transport == "grpcio" else inner
+        open_inner = partial(blocking_channel, target, OPTIONS, current, transport)
+        return _GrpcioChannel(open_inner, target) if transport == "grpcio" else open_inner()
 
     channel: Channel = authenticated(open_with, target, credentials)
     return channel
@@ -243,29 +251,54 @@ def open_channel(target: str, transport: str, credentials: Credentials) -> Chann
 
 @grpc.Channel.register
 class _GrpcioChannel:
-    """Runs the codecs of unary RPCs outside grpcio, which would swallow a signal handler's exception."""
+    """A blocking grpcio channel that works around two faults in unary RPCs.
 
-    def __init__(self, inner: Any) -> None:
-        self._inner = inner
+    It runs the codecs outside grpcio, which would swallow a signal handler's exception. With an old grpcio, it
+    also replaces an inner channel that has failed to connect.
+    """
+
+    def __init__(self, open_inner: Callable[[], Any], target: str) -> None:
+        self._open_inner = open_inner
+        self._target = target
+        self._inner = open_inner()
+        self._is_closed = False
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._inner, name)
 
-    def unary_unary(
-        self, path: str, request_serializer: Any, response_deserializer: Any, **options: Any
-    ) -> Any:
-        raw = self._inner.unary_unary(path, **options)
-        decoding = self._inner.unary_unary(path, response_deserializer=response_deserializer, **options)
+    def close(self) -> None:
+        self._is_closed = True
+        self._inner.close()
 
+    def unary_unary(self, path: str, request_serializer: Any, response_deserializer: Any) -> Any:
         def call(request: Any, **arguments: Any) -> Any:
-            return response_deserializer(raw(request_serializer(request), **arguments))
+            inner = self._inner
+            try:
+                response = inner.unary_unary(path)(request_serializer(request), **arguments)
+            except grpc.RpcError as error:
+                self._maybe_replace(inner, error)
+                raise
+            return response_deserializer(response)
 
         # A future's response is decoded on a grpcio thread, where no signal handler runs.
         def future(request: Any, **arguments: Any) -> Any:
-            return decoding.future(request_serializer(request), **arguments)
+            inner = self._inner
+            method = inner.unary_unary(path, response_deserializer=response_deserializer)
+            started = method.future(request_serializer(request), **arguments)
+            started.add_done_callback(partial(self._maybe_replace, inner))
+            return started
 
         call.future = future  # type: ignore[attr-defined]
         return call
+
+    def _maybe_replace(self, inner: Any, ended: Any) -> None:
+        """Replace `inner` if its RPC `ended` found no connection. It closes by itself after its last RPC."""
+        if _GRPCIO_RECONNECTS or inner is not self._inner or ended.code() is not grpc.StatusCode.UNAVAILABLE:
+            return
+        if never_connected(ended.details() or "", self._target):
+            self._inner = self._open_inner()
+            if self._is_closed:  # This check comes last, because another thread may be in `close`.
+                self._inner.close()
 
 
 def invoke(method: Any, request: Any, timeout: float | None, metadata: Metadata | None) -> Any:

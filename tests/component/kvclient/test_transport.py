@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import sys
 from contextlib import closing
 from types import SimpleNamespace
 
 import anyio
+import grpc
 import pytest
 
 import kvclient
+import kvwire
 from kvclient import errors
 from kvclient._backend import sync
 from kvcommon.credentials import NO_CREDENTIALS
@@ -157,3 +160,28 @@ async def test_exception_of_a_signal_handler_in_a_codec_reaches_the_caller(clust
         )
         with pytest.raises(TimeoutError):
             await asyncio.to_thread(method, b"", timeout=30)
+
+
+@pytest.mark.parametrize("is_future", [False, True])
+async def test_blocking_grpcio_channel_reaches_a_server_that_has_refused_it(is_future: bool) -> None:
+    """Before 1.81, grpcio needs a new channel for that. test_client_versions.py runs this test with 1.50."""
+    with socket.create_server(("127.0.0.1", 0)) as unused:
+        address = f"127.0.0.1:{unused.getsockname()[1]}"
+    server = kvwire.server()
+    with closing(sync.open_channel(address, "grpcio", NO_CREDENTIALS)) as channel:
+        method = channel.unary_unary("/a.B/C", request_serializer=bytes, response_deserializer=bytes)
+
+        def code() -> grpc.StatusCode:
+            with pytest.raises(grpc.RpcError) as caught:
+                method.future(b"", timeout=30).result() if is_future else method(b"", timeout=30)
+            return caught.value.code()
+
+        assert code() is grpc.StatusCode.UNAVAILABLE
+        server.add_insecure_port(address)
+        await server.start()
+        try:
+            async with asyncio.timeout(30):
+                while await asyncio.to_thread(code) is not grpc.StatusCode.UNIMPLEMENTED:
+                    await asyncio.sleep(0.05)
+        finally:
+            await server.stop(None)
