@@ -253,8 +253,8 @@ def open_channel(target: str, transport: str, credentials: Credentials) -> Chann
 class _GrpcioChannel:
     """A blocking grpcio channel that works around two faults in unary RPCs.
 
-    It runs the codecs outside grpcio, which would swallow a signal handler's exception. With an old grpcio, it
-    also replaces an inner channel that has failed to connect.
+    It runs the codecs outside grpcio, which would swallow a signal handler's exception. With an old grpcio,
+    it also replaces an inner channel that has failed to connect.
     """
 
     def __init__(self, open_inner: Callable[[], Any], target: str) -> None:
