@@ -23,7 +23,7 @@ from kvcommon.transport import TRANSPORTS
 from tests.support.doc_examples import Example, examples
 
 DIRECTORY = Path(os.environ["SCENARIO_DIRECTORY"])
-EXAMPLES = [*examples("sdk.md"), *examples("watch.md"), *examples("locks.md")]
+EXAMPLES = [*examples("watch.md"), *examples("locks.md")]
 EACH_CREDENTIAL = pytest.mark.parametrize("kind", ["certificate", "token"])
 
 
@@ -34,19 +34,18 @@ def uri(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: f"{example.page.stem}-{example.line}")
-def test_documented_example_runs(
-    uri: str, example: Example, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The examples cover the asyncio client's reads, writes, transactions, watches, leases and locks."""
-    monkeypatch.chdir(tmp_path)
+def test_documented_example_runs(uri: str, example: Example) -> None:
+    """The examples cover the asyncio client's watches, mirrors, leases, locks and elections."""
     example.run(uri)
 
 
 @EACH_CREDENTIAL
-async def test_asyncio_client_authenticates(uri: str, kind: str) -> None:
+async def test_asyncio_client_commits_within_its_permissions(uri: str, kind: str) -> None:
     async with kvclient.connect(uri, credentials=Credentials.read(DIRECTORY / kind)) as kv:
-        await kv.put("shop/greeting", kind)
-        assert (await kv.get("shop/greeting")).text == kind
+        await kv.put("shop/a", kind)
+        async with kv.transaction() as transaction:
+            transaction.put("shop/b", (await transaction.get("shop/a")).value)
+        assert [item.text async for item in kv.range(start="shop/a", end="shop/c")] == [kind, kind]
         with pytest.raises(kvclient.PermissionDenied):
             await kv.get("other")
 
@@ -81,9 +80,9 @@ def test_error_carries_the_details_that_the_node_sent(uri: str) -> None:
 
 def test_node_of_another_ca_is_rejected_with_an_explanation(uri: str) -> None:
     credentials = Credentials.read(DIRECTORY / "foreign")
-    with closing(kvclient.connect_sync(uri, credentials=credentials)) as kv:
-        with pytest.raises(kvclient.Unavailable, match="certificate is not trusted"):
-            kv.open()
+    kv = kvclient.connect_sync(uri, credentials=credentials)
+    with closing(kv), pytest.raises(kvclient.Unavailable, match="certificate is not trusted"):
+        kv.open()
 
 
 def test_traced_put_is_exported(uri: str) -> None:

@@ -29,7 +29,7 @@ TEST_TOOLS = (
     "pytest-timeout",
     "structlog",
 )
-COMPONENT_TESTS = ("bulk", "client", "increment", "results", "transport", "txn", "write_order")
+COMPONENT_TESTS = ("bulk", "client", "docs", "increment", "results", "transport", "txn", "write_order")
 """The SDK's component tests that import neither the server nor kvctl."""
 
 

@@ -56,11 +56,10 @@ class DecodingServer:
     ) -> None:
         """Wrap and register the handlers of a service by method name."""
         # The code of newer generators, such as that of the health service, registers a service in both ways.
-        safe = {
-            name: _safe(each) for name, each in handlers.items() if (service, name) not in self._registered
-        }
-        if safe:
-            self._registered.update((service, name) for name in safe)
+        names = [name for name in handlers if (service, name) not in self._registered]
+        if names:
+            self._registered.update((service, name) for name in names)
+            safe = {name: _safe(handlers[name]) for name in names}
             self._server.add_registered_method_handlers(service, safe)
 
 

@@ -6,6 +6,8 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
+from grpc_health.v1 import health_pb2_grpc
+
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
 from kvnode.api.auth.interceptor import AuthInterceptor
 from kvnode.api.validation.malformed import DecodingServer, MalformedRequest
@@ -28,3 +30,10 @@ async def test_server_that_ignores_registered_handlers_gets_safe_generic_ones() 
     assert deserialize(kv_pb2.GetRequest(key=b"k").SerializeToString()).key == b"k"
     assert isinstance(deserialize(b"\xff\xff"), MalformedRequest)
     assert generic.service(SimpleNamespace(method="/kvapi.v1.KV/Unknown")) is None
+
+
+def test_service_that_registers_in_both_ways_is_registered_once() -> None:
+    services: list[str] = []
+    server = SimpleNamespace(add_registered_method_handlers=lambda service, _: services.append(service))
+    health_pb2_grpc.add_HealthServicer_to_server(health_pb2_grpc.HealthServicer(), DecodingServer(server))
+    assert services == ["grpc.health.v1.Health"]
