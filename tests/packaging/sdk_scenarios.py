@@ -1,8 +1,9 @@
 """Uses the SDK against nodes with TLS. test_client_versions.py runs this file in another environment.
 
 That environment lacks the server's dependencies. KVCLIENT_CREDENTIALS names the admin's credentials,
-SCENARIO_URI the nodes, and SCENARIO_DIRECTORY a directory with the credentials `certificate`, `token` and
-`foreign`. The first two are those of a user who may use only keys and locks that start with "shop".
+SCENARIO_URIS has the cluster's URI for each transport, and SCENARIO_DIRECTORY contains the credentials
+`certificate`, `token` and `foreign`. The first two are those of a user who may use only keys and locks that
+start with "shop".
 """
 
 from __future__ import annotations
@@ -27,10 +28,10 @@ EXAMPLES = [*examples("watch.md"), *examples("locks.md")]
 EACH_CREDENTIAL = pytest.mark.parametrize("kind", ["certificate", "token"])
 
 
-@pytest.fixture(params=TRANSPORTS)
+@pytest.fixture(params=os.environ["SCENARIO_URIS"].split(), ids=TRANSPORTS)
 def uri(request: pytest.FixtureRequest) -> str:
     """Return the cluster's URI with each transport."""
-    return f"{os.environ['SCENARIO_URI']}?timeout=30&transport={request.param}"
+    return request.param
 
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: f"{example.page.stem}-{example.line}")

@@ -82,7 +82,8 @@ def test_scenarios_pass_against_nodes_with_tls(venv: Path, tmp_path: Path) -> No
 
         # This directory's conftest.py imports kvctl.
         scenarios = ("--noconftest", "tests/packaging/sdk_scenarios.py")
-        _pytest(venv, *scenarios, SCENARIO_URI=cluster.uri, SCENARIO_DIRECTORY=str(tmp_path))
+        uris = " ".join(harness.uri(cluster, transport=transport) for transport in TRANSPORTS)
+        _pytest(venv, *scenarios, SCENARIO_URIS=uris, SCENARIO_DIRECTORY=str(tmp_path))
         spans = [node.config_path.with_name("spans.jsonl") for node in cluster.nodes]
         for transport in TRANSPORTS:
             started = _trace_ids(tmp_path / f"{transport}.jsonl")
