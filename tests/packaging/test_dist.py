@@ -52,7 +52,7 @@ def test_each_form_of_the_server_runs_a_cluster_and_keeps_the_data_of_the_previo
     """Each installation replaces the previous one, as an upgrade does. The last one follows a removal."""
     shell.run("pip install dist/kvnode-*manylinux*.whl", built)
     assert "hello\n" in shell.run(f"{CHECK_WHEEL} {free_base_port(3)}", shell.home)
-    assert "interpreted" not in shell.in_cluster("kvctl put greeting kept; kvctl status")
+    assert "not compiled" not in shell.in_cluster("kvctl put greeting kept; kvctl status")
 
     shell.run("pip install --force-reinstall --no-deps dist/kvnode-*-py3-none-any.whl", built)
     assert "is not compiled" in shell.run(CHECK_WHEEL, shell.home, exit_code=1)

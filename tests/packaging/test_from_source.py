@@ -53,7 +53,7 @@ def test_one_command_installs_both_programs_without_a_compiler(
     shutil.rmtree(clone)
     printed = shell.in_cluster("kvnode version; kvctl put greeting hello; kvctl get greeting; kvctl status")
     assert {f"kvnode {wheels.version()}", "hello"} <= set(printed.splitlines())
-    assert "interpreted" in printed
+    assert "not compiled" in printed
 
 
 def test_sdk_installs_without_a_compiler_and_its_extra_adds_kvctl(clone: Path, shell: Shell) -> None:
