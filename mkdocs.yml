@@ -29,6 +29,8 @@ nav:
   - Operating:
       - Deploy:
           - Operations guide: operations.md
+          - Containers: containers.md
+          - Kubernetes: kubernetes.md
           - Security: security.md
       - Maintain:
           - Membership: members.md
