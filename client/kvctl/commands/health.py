@@ -78,6 +78,14 @@ def health(
 
 def check_health(context: Context) -> Health:
     """Fetch and evaluate every node's status. An unreachable cluster is reported as a problem."""
+    report = _check_once(context)
+    if not report.problems and not report.can_spare_a_node:
+        # The map is fetched before the statuses, so it may lack replicas that a restore has placed since.
+        return _check_once(context)
+    return report
+
+
+def _check_once(context: Context) -> Health:
     with context.admin() as admin:
         try:
             topology = admin.topology()

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any
+from contextlib import nullcontext
+from types import SimpleNamespace
+from typing import Any, NamedTuple
 
 import grpc
 import pytest
 
 from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
 from kvctl.cli.errors import CliError, ExitCode
-from kvctl.commands.health import LAG_ENTRIES_MAX, evaluate_health, format_health
+from kvctl.commands.health import LAG_ENTRIES_MAX, check_health, evaluate_health, format_health
 from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.fake_cluster import Fault
 from tests.support.fake_refusals import Refusal
@@ -44,6 +46,22 @@ def statuses(state: str = "ACTIVE", lag: int = 0) -> Answers:
                         status.lag[follower] = lag if (follower, shard) == ("n3", 0) else 0
         answers[name] = answer
     return answers
+
+
+class Member(NamedTuple):
+    name: str
+
+
+@pytest.mark.parametrize(("replicas", "can_spare_a_node"), [((2, 3), True), ((1, 1), False)])
+def test_verdict_of_too_few_replicas_needs_a_map_that_is_newer_than_the_statuses(
+    replicas: tuple[int, int], can_spare_a_node: bool
+) -> None:
+    """A restore can place its last replica between the request for the map and those for the statuses."""
+    maps = map(topology, replicas)
+    answers = {Member(name): answer for name, answer in statuses().items()}
+    admin = SimpleNamespace(topology=lambda: next(maps), statuses=lambda members: answers)
+    report = check_health(SimpleNamespace(admin=lambda: nullcontext(admin)))
+    assert (report.problems, report.can_spare_a_node) == ([], can_spare_a_node)
 
 
 def test_active_and_caught_up_nodes_are_healthy() -> None:
