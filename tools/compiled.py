@@ -261,6 +261,7 @@ def _extensions(directory: str, modules: Sequence[str]) -> list[Any]:
 
 def _commands() -> dict[str, Any]:
     """Return the setuptools commands that replace the standard ones."""
+    from setuptools.command.bdist_wheel import bdist_wheel
     from setuptools.command.build_ext import build_ext
     from setuptools.command.sdist import sdist
 
@@ -277,6 +278,17 @@ def _commands() -> dict[str, Any]:
                 Path(base_dir, name).unlink(missing_ok=True)  # It may be a hard link to the original.
                 shutil.copy(ROOT / name, Path(base_dir, name))
 
+    class CleanBdistWheel(bdist_wheel):
+        """A bdist_wheel command that first removes the output of earlier builds.
+
+        pip builds inside a clone, and setuptools would package the modules that have been deleted since.
+        """
+
+        def run(self) -> None:
+            for directory in (self.get_finalized_command("build").build_lib, self.bdist_dir):
+                shutil.rmtree(directory, ignore_errors=True)
+            super().run()
+
     class ParallelBuildExt(build_ext):
         """A build_ext command that compiles the files of one library in parallel."""
 
@@ -290,7 +302,7 @@ def _commands() -> dict[str, Any]:
                 self.compiler.compile = compile_in_parallel
                 super().build_extensions()
 
-    return {"build_ext": ParallelBuildExt, "sdist": SdistWithBuildInputs}
+    return {"bdist_wheel": CleanBdistWheel, "build_ext": ParallelBuildExt, "sdist": SdistWithBuildInputs}
 
 
 def can_compile() -> bool:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import re
 import shutil
+import sys
 from pathlib import Path
+from zipfile import ZipFile
 
 import pytest
 
 from tests.packaging.shell import Shell
 from tests.support.source_files import ROOT, python_files
-from tools import wheels
+from tools import dependencies, wheels
 from tools.compiled import OPT_LEVEL, SWITCH
 
 COMMANDS = {
@@ -40,7 +42,7 @@ def test_documents_and_messages_name_only_tested_install_commands() -> None:
         command.strip().replace('install ."', "install .").rstrip(",")
         for file in (*pages, *python_files("client", "kvnode"))
         for command in re.findall(r"(?:pip3?|uv tool) install [^#`'\n]*", file.read_text())
-        if not command.startswith("pip install uvloop")  # The doctor advises it, and it is on PyPI.
+        if not command.startswith(("pip install uvloop", "pip install hdrhistogram"))  # These are on PyPI.
     }
     assert found == COMMANDS
 
@@ -59,6 +61,29 @@ def test_one_command_installs_both_programs_without_a_compiler(
 def test_sdk_installs_without_a_compiler_and_its_extra_adds_kvctl(clone: Path, shell: Shell) -> None:
     assert shell.run(f"{NO_COMPILER}; pip install ./client; {WHERE_IS_KVWIRE}", clone).endswith(".py\n")
     shell.run(f'{NO_COMPILER}; pip install "./client[cli]"; kvctl cluster --help', clone)
+
+
+def test_second_build_in_a_clone_leaves_out_deleted_modules(clone: Path, tmp_path: Path) -> None:
+    """setuptools keeps the files of the first build in build/lib."""
+    module = clone / "kvnode/deleted.py"
+    module.touch()
+    with wheels.temporary_environment(sys.executable, wheels.build_requirements()) as builder:
+        first = wheels.build_wheel(builder, clone, tmp_path / "first")
+        module.unlink()
+        second = wheels.build_wheel(builder, clone, tmp_path / "second")
+    assert set(ZipFile(first).namelist()) - set(ZipFile(second).namelist()) == {"kvnode/deleted.py"}
+
+
+@pytest.mark.parametrize("python", ["3.11", "3.14"])
+@pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
+def test_every_dependency_has_a_wheel_for_the_released_platforms(
+    python: str, machine: str, tmp_path: Path
+) -> None:
+    """A dependency without a wheel would need a compiler."""
+    platform = (f"--python-version={python}", f"--python-platform={machine}-manylinux_2_28")
+    dependencies.compile_pins(
+        wheels.requirements("kvnode"), tmp_path / "pins", "--only-binary=:all:", *platform
+    )
 
 
 def test_variable_makes_pip_fetch_mypyc_and_compile(clone: Path, shell: Shell) -> None:

@@ -250,6 +250,11 @@ def not_installed(error: ModuleNotFoundError) -> CliError | None:
     package = (error.name or "").partition(".")[0]
     if not package or package.startswith("kv"):
         return None
+    if package == "hdrh":  # The package is a dependency only on the platforms for which it has wheels.
+        return usage(
+            "kvctl bench needs the package hdrhistogram, which is not installed",
+            "with a C compiler, run: pip install hdrhistogram",
+        )
     advice = 'in a clone of the kvnode repository, run: pip install "./client[cli]"'
     return usage(f"kvctl needs {package}, which is not installed; {advice}")
 
