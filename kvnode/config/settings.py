@@ -90,7 +90,7 @@ class Node(Section):
     """Settings that identify this node. This is the only section that must differ between nodes."""
 
     name: Name
-    """The node's name, which is a key of `cluster.members`.
+    """The node's name, which is a key of `cluster.members` or `cluster.seeds`.
 
     A member is tied to its data directory, so a node that has lost its disk must join as a new member.
     """
@@ -118,6 +118,12 @@ class Node(Section):
 
     The replicas of a shard are placed in different zones if there are enough zones. If empty, the node is a
     zone of its own.
+    """
+    reset_when_removed: bool = False
+    """Delete the data directory at startup if the node was removed from the cluster and has no replicas left.
+
+    The node then exits with code 1, and waits to be added at its next start. Use this where volumes outlive
+    their nodes, as in Kubernetes. The parent of `data_dir` must be writable and on the same file system.
     """
 
     @field_validator("advertise", mode="after")
@@ -149,6 +155,21 @@ class Cluster(Section):
     If empty, this node forms a cluster by itself. These nodes bootstrap the cluster. Afterwards the list only
     provides seed addresses, and `kvctl node list` shows the actual members.
     """
+    seeds: dict[Name, Address] = Field(default_factory=dict, max_length=NODES_MAX)
+    """The name and "host:port" of nodes that are added after the bootstrap. They may include this one.
+
+    An empty node contacts them in addition to `members`. The members bootstrap a cluster only if these nodes
+    also respond and are empty, because they may hold the data of a cluster whose first members lost theirs.
+    """
+
+    @property
+    def addresses(self) -> dict[str, str]:
+        """The "host:port" of every node in `members` and `seeds`, by name."""
+        return self.members | self.seeds
+
+    def setting_of(self, name: str) -> str:
+        """Return the path of the table that lists a node."""
+        return "cluster.seeds" if name in self.seeds else "cluster.members"
 
 
 class Security(Section):
@@ -522,8 +543,8 @@ class Config(Section):
 
     @property
     def peer_addresses(self) -> dict[str, str]:
-        """The "host:port" of every other node in `cluster.members`, by name."""
-        return {name: address for name, address in self.cluster.members.items() if name != self.node.name}
+        """The "host:port" of every other node in `cluster.members` and `cluster.seeds`, by name."""
+        return {name: address for name, address in self.cluster.addresses.items() if name != self.node.name}
 
     def summary(self) -> str:
         """Return a line such as "node n1 of cluster orders, 3 members, 8 shards"."""
@@ -579,19 +600,26 @@ def _check_security(config: Config) -> Iterator[tuple[str, str]]:
 
 def _check_members(config: Config) -> Iterator[tuple[str, str]]:
     node = config.node
-    members = config.cluster.members
+    cluster = config.cluster
+    members = cluster.addresses
+    for name in sorted(cluster.members.keys() & cluster.seeds.keys()):
+        yield f"cluster.seeds.{name}", "is also in cluster.members; list each node only once"
     if node.advertise.rpartition(":")[0] in WILDCARD_HOSTS:
         message = f"other hosts cannot reach {node.advertise}; set it to an address of this host"
         yield "node.advertise", message
     if node.name not in members:
         yield "cluster.members", f"must include this node, {node.name!r}, but lists only {', '.join(members)}"
     elif members[node.name] != node.advertise:
-        message = f"is {node.advertise!r}, but cluster.members lists {node.name!r} at {members[node.name]!r}"
+        table = cluster.setting_of(node.name)
+        message = f"is {node.advertise!r}, but {table} lists {node.name!r} at {members[node.name]!r}"
         yield "node.advertise", message
     owners: dict[str, str] = {}
     for name, address in members.items():
         if owners.setdefault(address, name) != name:
-            yield f"cluster.members.{name}", f"has the same address as {owners[address]!r}: {address}"
+            yield (
+                f"{cluster.setting_of(name)}.{name}",
+                f"has the same address as {owners[address]!r}: {address}",
+            )
 
 
 def _check_timings(config: Config) -> Iterator[tuple[str, str]]:

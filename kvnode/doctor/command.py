@@ -105,7 +105,7 @@ async def _probe_all(
         findings about fsync latency.
     """
     config = target.config
-    addresses = {**config.cluster.members, config.node.name: reachable(config.node.listen)}
+    addresses = {**config.cluster.addresses, config.node.name: reachable(config.node.listen)}
     with _progress(f"probing {len(addresses) - 1} peers and measuring fsync latency …"):
         fsync_check = asyncio.create_task(check_fsync_latency_with_timeout(target))
         peer_probes = await probe_nodes(config, addresses)

@@ -28,7 +28,7 @@ def check_peers(config: Config, answers: Mapping[str, ProbeOutcome]) -> list[Fin
     for name, answer in answers.items():
         if cluster is not None and name not in cluster.members:
             reason = f"the cluster has no member {name}, so nothing depends on it"
-            findings.append(skipped(f"peer {name}", f"{config.cluster.members[name]}: {reason}"))
+            findings.append(skipped(f"peer {name}", f"{config.cluster.addresses[name]}: {reason}"))
         else:
             findings.append(assess_peer(config, name, answer))
     return [*findings, assess_clocks(config.clock.skew_ms_max, responding_members(config, answers))]
@@ -69,10 +69,10 @@ async def probe_nodes(config: Config, addresses: Mapping[str, str]) -> dict[str,
 
 def assess_peer(config: Config, name: str, answer: ProbeOutcome) -> Finding:
     """Return the finding for the probe of the peer `name`."""
-    address = config.cluster.members[name]
+    address = config.cluster.addresses[name]
     title = f"peer {name}"
     where = f"{address}: "
-    setting = f"cluster.members.{name}"
+    setting = f"{config.cluster.setting_of(name)}.{name}"
     if isinstance(answer, ProbeFailure):
         found = where + answer.reason
         if answer.is_new:

@@ -33,7 +33,7 @@ PROCESS_SIZE_BYTES = 128 * MIB
 
 def files_needed(config: Config) -> tuple[int, int]:
     """Return the file descriptors that a node needs with no clients and with the most clients it admits."""
-    least = OWN_FILES + PEER_CONNECTIONS * (len(config.cluster.members) - 1)
+    least = OWN_FILES + PEER_CONNECTIONS * (len(config.cluster.addresses) - 1)
     scrapers = limits.METRICS_CONNECTIONS_MAX if config.metrics.listen else 0
     return least, least + kvwire.core.limits.CONNECTIONS_MAX + scrapers
 
@@ -83,7 +83,7 @@ def soft_limit(text: str) -> int:
 def memory_needed(config: Config) -> tuple[int, int]:
     """Return the bytes that a node needs with full memtables, and with full log tails and queues as well."""
     cluster = config.cluster
-    placed = make_shard_map(cluster.members, cluster.shards, cluster.replication_factor).replicas
+    placed = make_shard_map(cluster.addresses, cluster.shards, cluster.replication_factor).replicas
     shards = sum(config.node.name in replicas for replicas in placed)
     least = PROCESS_SIZE_BYTES + 2 * config.storage.memtable_size_bytes
     return least, least + shards * limits.LOG_TAIL_SIZE_BYTES_MAX + limits.PROPOSED_SIZE_BYTES_MAX

@@ -4,6 +4,7 @@ A cluster needs a majority to run, but all of its nodes to bootstrap. An empty n
 only if every node in its configuration responds and is also empty. The node whose name sorts first then
 writes the initial cluster map. If any node already has a map or does not respond, there is no bootstrap, so
 nodes that lost their disks can never outvote the node that has the data (invariant 22).
+The nodes in `cluster.seeds` can prevent a bootstrap in the same way, but are not part of the initial map.
 """
 
 from __future__ import annotations
@@ -92,7 +93,7 @@ class Bootstrapper:
 
     def __post_init__(self) -> None:
         self._name: NodeName = self.config.node.name
-        self._others = [name for name in self.config.cluster.members if name != self._name]
+        self._others = list(self.config.peer_addresses)
         self._settings = bootstrap_settings(self.config)
         self.wait_reason = ""
         """The reason why the node is not a member yet, with advice. Empty until the first poll completes."""
@@ -213,6 +214,7 @@ class Bootstrapper:
         others = {
             name: InitialMember(cluster.members[name], response.message.from_uid, response.zone)
             for name, response in replies.items()
+            if name in cluster.members
         }
         logger.info("bootstrapping the cluster", cluster=cluster.id, members=sorted([self._name, *others]))
         return _initial_map(self.config, self.uid, self.new_generation(), others)
@@ -237,4 +239,4 @@ def unconfigured_peers(config: Config, members: Iterable[NodeName]) -> list[str]
     same id, and answer that keys do not exist.
     """
     names = dict.fromkeys(node_of(name) for name in members)
-    return [name for name in names if name != config.node.name] if len(config.cluster.members) == 1 else []
+    return [] if config.peer_addresses else [name for name in names if name != config.node.name]

@@ -121,7 +121,7 @@ def split_settings(arguments: Sequence[str]) -> tuple[list[str], dict[str, str]]
             rest.append(argument)
             continue
         section, _, field = match[1].partition(".")
-        if not field.startswith("members."):  # Node names may contain hyphens.
+        if not field.startswith(("members.", "seeds.")):  # Node names may contain hyphens.
             field = field.replace("-", "_")
         path = f"{section.replace('-', '_')}.{field}"
         value = match[2] if match[2] is not None else next(remaining, None)

@@ -19,7 +19,7 @@ import uuid
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import structlog
 import uvloop
@@ -32,7 +32,7 @@ from kvnode.api.listener import Listener
 from kvnode.api.peer_service import PeerService
 from kvnode.config.settings import Config, ConfigError
 from kvnode.environment import Environment
-from kvnode.errors import UnusableDirectory
+from kvnode.errors import NotAMember, UnusableDirectory
 from kvnode.faults.injector import Injector
 from kvnode.membership.bootstrap import Bootstrapper, NoCluster, single_node_map, unconfigured_peers
 from kvnode.metrics import collectors
@@ -59,7 +59,7 @@ from kvnode.security.audit import Audit
 from kvnode.security.authenticator import Authenticator
 from kvnode.server import Server, build_metrics
 from kvnode.startup_errors import cannot_start
-from kvnode.storage.directory import STORE_NAME, lock_data_dir
+from kvnode.storage.directory import STORE_NAME, delete_data_dir, lock_data_dir
 from kvnode.storage.disk import RealDisk
 from kvnode.storage.store import LmdbStore
 from kvnode.types import Seconds
@@ -184,11 +184,7 @@ class Process:
         node = await self._make_node(injector.env if injector else env)
         self._node: Node = node
         if member_with(node.map, node.core.identity.uid) is None:
-            raise UnusableDirectory(
-                f"{config.node.name} was removed from cluster {config.cluster.id}. "
-                f"Delete {config.node.data_dir}. To rejoin, start with an empty data directory and run: "
-                f"kvctl node add {config.node.name}={config.node.advertise}"
-            )
+            self._exit_as_removed(has_replicas=not node.core.replica_set.is_empty)
         node.add_map_listener(self._on_map)
         listener = self._new_listener()
         metrics = self._build_metrics(listener)
@@ -231,6 +227,23 @@ class Process:
         )
         self._watchdog.start()
 
+    def _exit_as_removed(self, *, has_replicas: bool) -> NoReturn:
+        """End the start of a node that is no longer a member, after any reset of its data directory."""
+        node = self._config.node
+        removed = f"{node.name} was removed from cluster {self._config.cluster.id}"
+        # A node that was removed while it was down may have the only copy of some eventual writes. A node
+        # without configured peers would bootstrap a second cluster from an empty directory.
+        if node.reset_when_removed and not has_replicas and self._config.peer_addresses:
+            delete_data_dir(node.data_dir)
+            raise NotAMember(
+                f"{removed}, so {node.data_dir} has been deleted (node.reset_when_removed). "
+                "Start the node again, and it waits to be added"
+            )
+        raise UnusableDirectory(
+            f"{removed}. Delete {node.data_dir}. To rejoin, start with an empty data directory and run: "
+            f"kvctl node add {node.name}={node.advertise}"
+        )
+
     def _make_injector(self, env: Environment) -> Injector:
         """Return the fault injector. It wraps the node's environment, so it is created before the node."""
         return Injector(
@@ -253,7 +266,7 @@ class Process:
     async def _join(self, env: Environment, uid: str) -> ClusterMap:
         """Bootstrap a new cluster or wait to join an existing one. Return the cluster map."""
         config = self._config
-        if len(config.cluster.members) == 1:
+        if not config.peer_addresses:
             return single_node_map(config, uid, _new_generation())
         bootstrapper = Bootstrapper(
             config, uid, env.transport, self._loop, _new_generation, self._report_waiting

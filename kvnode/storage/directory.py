@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import pwd
 import re
+import shutil
 import stat
 from pathlib import Path
 
@@ -47,6 +48,20 @@ def lock_data_dir(directory: str | Path) -> int:
     finally:
         disk.close_all()
     return descriptor
+
+
+def delete_data_dir(directory: Path) -> None:
+    """Delete a data directory that this process has locked. Raise OSError if it cannot be renamed.
+
+    The directory is renamed first, so that a crash cannot leave a part of it for the next start to read.
+    """
+    directory = directory.resolve()
+    renamed = directory.with_name(f"{directory.name}.removed")
+    if renamed.exists():
+        shutil.rmtree(renamed)
+    directory.rename(renamed)
+    fsync_directory(str(directory.parent))
+    shutil.rmtree(renamed)
 
 
 def find_problem(path: str) -> str:

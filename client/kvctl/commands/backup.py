@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import os
+import re
 import sys
 import time
 from collections.abc import Iterable, Iterator
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -22,6 +25,9 @@ if TYPE_CHECKING:
 SYNC_INTERVAL_BYTES = 512 * 1024
 """The bytes to write between syncs. One large sync would stall the WAL of a node on the same disk."""
 CLOCK_TOLERANCE_S = 60
+ROTATED_NAME = re.compile(r"\d{8}T\d{6}Z\.kvb")
+"""The names of the backups that `--keep` writes and deletes."""
+UNVERIFIED_NAME = "unverified"
 StepTimeout = Annotated[float | None, timeout_option("Timeout for each step (default: 30).")]
 
 
@@ -48,6 +54,15 @@ def backup(
             help="With verify, exit with code 1 if the backup is older than this.",
         ),
     ] = None,
+    keep: Annotated[
+        int | None,
+        typer.Option(
+            "--keep",
+            min=1,
+            metavar="COUNT",
+            help="Treat FILE as a directory: add a verified backup, and keep only this many.",
+        ),
+    ] = None,
 ) -> Result:
     """Save a consistent snapshot of all keys, users and roles, or verify a backup file.
 
@@ -57,11 +72,38 @@ def backup(
     kvctl backup verify FILE reads the whole file and summarizes its contents. It exits with code 7 if the
     file is corrupt.
     """
-    if arguments[0] == "verify" and len(arguments) == 2:
+    if arguments[0] == "verify" and len(arguments) == 2 and keep is None:
         return _verify(context, arguments[1], max_age)
     if len(arguments) > 1 or arguments[0] == "verify" or max_age is not None:
         raise usage("expected kvctl backup FILE, or kvctl backup verify FILE [--max-age HOURS]")
+    if keep is not None:
+        return _rotate(context, Path(arguments[0]), keep, rate, pause_ms)
     return _save(context, output_name(arguments[0]), rate, pause_ms)
+
+
+def _rotate(context: Context, directory: Path, keep: int, rate: float, pause_ms: int) -> Result:
+    """Add a backup to a directory. Delete the oldest ones only after the new one has been read back."""
+    if not directory.is_dir():
+        raise usage(f"{directory} is not a directory", "with --keep, pass an existing directory")
+    for leftover in directory.glob(f"{UNVERIFIED_NAME}.*.part"):
+        leftover.unlink()
+    file = directory / time.strftime("%Y%m%dT%H%M%SZ.kvb", time.gmtime())
+    unverified = directory / UNVERIFIED_NAME
+    saved = _save(context, str(unverified), rate, pause_ms)
+    _verify(context, str(unverified), None)
+    unverified.replace(file)
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)  # The new name must be durable before an old backup is deleted.
+    finally:
+        os.close(descriptor)
+    # The new backup is kept even if a wrong clock gave another one a later name.
+    others = [path for path in directory.iterdir() if ROTATED_NAME.fullmatch(path.name) and path != file]
+    expired = sorted(others, reverse=True)[keep - 1 :]
+    for path in expired:
+        path.unlink()
+    data = {**saved.data, "file": str(file), "deleted": [str(path) for path in expired]}
+    return Result(data, [*saved.parts, f"verified {file}", *(f"deleted {path}" for path in expired)])
 
 
 def _save(context: Context, file: str, rate: float, pause_ms: int) -> Result:

@@ -7,7 +7,8 @@ its progress.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
+from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -51,6 +52,13 @@ ReplicationFactorOption = Annotated[
 ]
 
 group = command_group("node", CLUSTER, "Add, replace, drain and remove nodes.")
+
+
+class Direction(StrEnum):
+    """A kind of change that `kvctl node sync` makes."""
+
+    ADD = "add"
+    REMOVE = "remove"
 
 
 def _nodes(context: Context) -> cluster_pb2.NodesResponse:
@@ -284,6 +292,101 @@ def remove(
     The node may be up or down. A running node shuts down when it has been removed.
     """
     return _change(context, wait, _is_gone(node), remove={"name": node, "copies": replication_factor})
+
+
+@command(group, "sync")
+def sync(
+    context: Context,
+    nodes: Annotated[
+        list[str], typer.Argument(metavar="NODE=HOST:PORT...", help="All nodes that should be members.")
+    ],
+    only: Annotated[
+        Direction | None, typer.Option("--only", help="Only add nodes, or only remove nodes.")
+    ] = None,
+    wait: Annotated[
+        float,
+        typer.Option(
+            "--wait",
+            min=0,
+            metavar="SECONDS",
+            help="Time limit for the cluster to start and make the changes.",
+        ),
+    ] = 600,
+) -> Results:
+    """Add the listed nodes that are not members, and remove the members that are not listed.
+
+    Members are removed one at a time, and the command ends when they are gone. It waits for added nodes
+    only if a removal needs them. It never replaces a node that has lost its data, and does not undo a drain.
+    """
+    wanted = {}
+    for name, _, address in (node.partition("=") for node in nodes):
+        if not name or not address or name in wanted:
+            raise usage(
+                "each node needs a unique name and an address",
+                "for example: n1=10.0.0.1:7401 n2=10.0.0.2:7401",
+            )
+        wanted[name] = parse_endpoints(address, name)[0]
+    deadline = time.monotonic() + wait
+    reported = ""
+    while True:
+        try:
+            step = next_sync_step(_nodes(context), wanted, only)
+            if step is None:
+                yield Result({"nodes": list(wanted)}, [Notice("no further changes are needed")])
+                return
+            if isinstance(step, str):
+                obstacle = step
+            else:
+                obstacle = "the last change is not visible yet"
+                yield from _change(context, False, lambda current: True, **step)
+        except CliError as error:
+            # The cluster may still be starting, and every change is safe to repeat.
+            if error.code not in (ExitCode.UNAVAILABLE, ExitCode.OUTCOME_UNKNOWN):
+                raise
+            step = obstacle = error.message
+        if isinstance(step, str) and step != reported and not context.as_json:
+            reported = step
+            yield Result(parts=[Notice(f"waiting: {step}")])
+        if time.monotonic() >= deadline:
+            raise CliError(
+                ExitCode.UNAVAILABLE,
+                "DEADLINE_EXCEEDED",
+                f"not done after {wait:g} s: {obstacle}",
+                "accepted changes continue in the background; see kvctl node list, and repeat the command",
+            )
+        time.sleep(POLL_INTERVAL_S)
+
+
+def next_sync_step(
+    current: cluster_pb2.NodesResponse, wanted: Mapping[str, str], only: Direction | None
+) -> dict[str, dict[str, str]] | str | None:
+    """Return the next change for `kvctl node sync`, or what it waits for, or None if it is done."""
+    from kvapi.v1.cluster_pb2 import MEMBER_PLAN_REMOVE
+
+    # The list also has the nodes that ask to join. Only those have both a data directory and a reason to wait.
+    members = [node for node in current.nodes if not (node.member.uid and node.waits_for)]
+    staying = [node for node in members if node.plan != MEMBER_PLAN_REMOVE]
+    missing = [name for name in wanted if not any(_matches(node, name) for node in staying)]
+    surplus = [node for node in members if not any(_matches(node, name) for name in wanted)]
+    if only is Direction.ADD:
+        surplus = []
+    if surplus and len(wanted) < current.copies:
+        raise CliError(
+            ExitCode.REFUSED,
+            "CHANGE_REFUSED",
+            f"the replication factor is {current.copies}, but only {len(wanted)} nodes would be left",
+            "keep more nodes, or first run kvctl node replication-factor",
+        )
+    if missing and only is not Direction.REMOVE:
+        return {"add": {"name": missing[0], "address": wanted[missing[0]]}}
+    invited = [node for node in staying if node.waits_for and node not in surplus]
+    if surplus and invited and len(wanted) - len(invited) < current.copies:
+        return f"{invited[0].member.name} must join before a member can be removed: start it"
+    for node in surplus:
+        if node.plan == MEMBER_PLAN_REMOVE:
+            progress = f"{node.member.name} still has {count_text(len(node.shards), 'shard')}"
+            return "; ".join(filter(None, (progress, current.waits_for)))
+    return {"remove": {"name": surplus[-1].member.name}} if surplus else None
 
 
 @command(group, "compact")

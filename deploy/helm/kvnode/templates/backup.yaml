@@ -1,0 +1,43 @@
+{{- if .Values.backup.enabled }}
+{{- $name := printf "%s-backup" (include "kvnode.name" .) }}
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: {{ $name }}
+  labels: {{- include "kvnode.labels" . | nindent 4 }}
+spec:
+  schedule: {{ quote .Values.backup.schedule }}
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec:
+      backoffLimit: 2
+      activeDeadlineSeconds: {{ int .Values.backup.timeoutSeconds }}
+      template:
+        {{- include "kvnode.kvctlPod" (dict
+          "root" .
+          "args" (list "backup" "/var/lib/kvnode-backup" "--keep" (toString (int .Values.backup.keep)))
+          "secret" .Values.backup.credentialsSecret
+          "claim" (.Values.backup.existingClaim | default $name)) | nindent 8 }}
+{{- if not .Values.backup.existingClaim }}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: {{ $name }}
+  labels: {{- include "kvnode.labels" . | nindent 4 }}
+  annotations:
+    helm.sh/resource-policy: keep
+spec: {{- include "kvnode.claim" .Values.backup | nindent 2 }}
+---
+# Only mounts the claim. Many storage classes bind a claim when a pod first uses it, so `--wait` would
+# otherwise wait until the first scheduled backup.
+{{- $pod := include "kvnode.kvctlPod" (dict "root" . "args" (list "--version") "claim" $name) }}
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ include "kvnode.name" . }}-bind-{{ sha256sum $pod | trunc 8 }}
+  labels: {{- include "kvnode.labels" . | nindent 4 }}
+spec:
+  template: {{- $pod | nindent 4 }}
+{{- end }}
+{{- end }}

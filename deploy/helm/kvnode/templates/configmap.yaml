@@ -1,0 +1,32 @@
+{{- $name := include "kvnode.name" . }}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}
+  labels: {{- include "kvnode.labels" . | nindent 4 }}
+data:
+  kvnode.toml: |
+    {{- include "kvnode.settings" . | trim | nindent 4 }}
+
+    # The first three pods cannot bootstrap a second cluster while one of these pods has data or is down.
+    [cluster.seeds]
+    {{- range $index := untilStep 3 (int .Values.replicas) 1 }}
+    {{ $name }}-{{ $index }} = "{{ $name }}-{{ $index }}{{ include "kvnode.addressSuffix" $ }}"
+    {{- end }}
+  # The init container runs this script. The kubelet updates the mounted files while it waits.
+  wait.sh: |
+    wait_for() {
+      eval "$1" || echo "$2"
+      until eval "$1"; do sleep 1; done
+    }
+    trap 'exit 1' TERM
+    wait_for 'grep -q "^$POD_NAME = " /etc/kvnode/config/kvnode.toml' \
+      "$POD_NAME is not part of the release {{ .Release.Name }}. To add it, run helm upgrade with --set replicas=$((${POD_NAME##*-} + 1))."
+    {{- if ne .Values.tls.mode "none" }}
+    wait_for 'test -s "/etc/kvnode/tls/$POD_NAME/tls.crt"' \
+      {{- if eq .Values.tls.mode "secrets" }}
+      "$POD_NAME has no certificate. Issue one with kvctl cert node, and store it in the secret $POD_NAME-tls."
+      {{- else }}
+      "$POD_NAME has no certificate yet. If this persists, run: kubectl describe certificate $POD_NAME"
+      {{- end }}
+    {{- end }}

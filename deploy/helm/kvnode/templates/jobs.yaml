@@ -1,0 +1,53 @@
+{{- $name := include "kvnode.name" . }}
+{{- $sync := list "node" "sync" "--wait" (toString (int .Values.jobs.membersTimeoutSeconds)) }}
+{{- range $index := until (int .Values.replicas) }}
+{{- $pod := printf "%s-%d" $name $index }}
+{{- $sync = append $sync (printf "%s=%s%s" $pod $pod (include "kvnode.addressSuffix" $)) }}
+{{- end }}
+# Removes members before Helm deletes their pods. If this fails, Helm changes nothing.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ $name }}-remove-members
+  labels: {{- include "kvnode.labels" . | nindent 4 }}
+  annotations:
+    # Tools that render the chart always see an installation, and would run a pre-upgrade hook before it.
+    helm.sh/hook: {{ ternary "pre-rollback" "pre-upgrade,pre-rollback" .Release.IsInstall }}
+    helm.sh/hook-weight: "1"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  backoffLimit: 0
+  template:
+    {{- include "kvnode.kvctlPod" (dict "root" . "args" (concat $sync (list "--only" "remove"))) | nindent 4 }}
+{{- if and .Release.IsUpgrade .Values.jobs.requireHealthy }}
+---
+# With Parallel pod management, a rolling update waits only for the pods that it has already replaced. It
+# would stop the last pod even if the first one is down.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ $name }}-check-health
+  labels: {{- include "kvnode.labels" . | nindent 4 }}
+  annotations:
+    helm.sh/hook: pre-upgrade
+    helm.sh/hook-weight: "2"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  backoffLimit: 0
+  template:
+    {{- $args := list "health" "--wait" (toString (int .Values.jobs.healthTimeoutSeconds)) }}
+    {{- include "kvnode.kvctlPod" (dict "root" . "args" $args) | nindent 4 }}
+{{- end }}
+{{- if gt (int .Values.replicas) 3 }}
+{{- $pod := include "kvnode.kvctlPod" (dict "root" . "args" (concat $sync (list "--only" "add"))) }}
+---
+# Invites the pods after the first three. It is not a hook, because `--wait` runs those only after the pods
+# are ready. A job is immutable and runs once, so each revision has its own.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ $name }}-add-{{ printf "%d %s" .Release.Revision $pod | sha256sum | trunc 8 }}
+  labels: {{- include "kvnode.labels" . | nindent 4 }}
+spec:
+  template: {{- $pod | nindent 4 }}
+{{- end }}

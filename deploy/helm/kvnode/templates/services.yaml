@@ -1,0 +1,28 @@
+{{- $name := include "kvnode.name" . }}
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-headless
+  labels:
+    {{- include "kvnode.labels" . | nindent 4 }}
+    app.kubernetes.io/component: headless
+spec:
+  clusterIP: None
+  # A node becomes ready only after its peers have reached it by name.
+  publishNotReadyAddresses: true
+  selector: {{- include "kvnode.selector" . | nindent 4 }}
+  ports:
+    - {name: grpc, port: 7401, targetPort: grpc, appProtocol: tcp}
+    - {name: metrics, port: 9401, targetPort: metrics, appProtocol: http}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}
+  labels:
+    {{- include "kvnode.labels" . | nindent 4 }}
+    app.kubernetes.io/component: client
+spec:
+  selector: {{- include "kvnode.selector" . | nindent 4 }}
+  ports:
+    - {name: grpc, port: 7401, targetPort: grpc, appProtocol: tcp}

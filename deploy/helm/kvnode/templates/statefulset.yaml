@@ -1,0 +1,129 @@
+{{- $name := include "kvnode.name" . }}
+{{- $hasTls := ne .Values.tls.mode "none" }}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  labels: {{- include "kvnode.labels" . | nindent 4 }}
+  annotations:
+    kvnode/fixed-values: {{ include "kvnode.fixedValues" . | quote }}
+spec:
+  replicas: {{ .Values.replicas }}
+  serviceName: {{ $name }}-headless
+  # No node is ready without a majority, so the pods must not wait for each other to start.
+  podManagementPolicy: Parallel
+  updateStrategy:
+    type: RollingUpdate
+  minReadySeconds: {{ .Values.minReadySeconds }}
+  selector:
+    matchLabels: {{- include "kvnode.selector" . | nindent 6 }}
+  # Nothing in this template may depend on `replicas`, or scaling would restart the pods.
+  template:
+    metadata:
+      labels: {{- toYaml (merge (include "kvnode.selector" . | fromYaml) .Values.podLabels) | nindent 8 }}
+      annotations:
+        checksum/settings: {{ include "kvnode.settings" . | sha256sum | quote }}
+        {{- with .Values.podAnnotations }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+    spec:
+      {{- include "kvnode.pod" . | nindent 6 }}
+      {{- $term := dict
+        "topologyKey" .Values.antiAffinity.topologyKey
+        "labelSelector" (dict "matchLabels" (include "kvnode.selector" . | fromYaml)) }}
+      {{- if eq .Values.antiAffinity.mode "required" }}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution: {{- toYaml (list $term) | nindent 12 }}
+      {{- else if eq .Values.antiAffinity.mode "preferred" }}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm: {{- toYaml $term | nindent 16 }}
+      {{- end }}
+      {{- with .Values.topologySpreadConstraints }}
+      topologySpreadConstraints: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      initContainers:
+        - name: wait
+          {{- include "kvnode.container" . | nindent 10 }}
+          command: [/bin/sh, /etc/kvnode/config/wait.sh]
+          env:
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          volumeMounts:
+            - {name: config, mountPath: /etc/kvnode/config, readOnly: true}
+            {{- if $hasTls }}
+            - {name: tls, mountPath: /etc/kvnode/tls, readOnly: true}
+            {{- end }}
+      containers:
+        - name: kvnode
+          {{- include "kvnode.container" . | nindent 10 }}
+          command: [kvnode, run, --config, /etc/kvnode/config/kvnode.toml]
+          env:
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: KVNODE_NODE__NAME
+              value: $(POD_NAME)
+            - name: KVNODE_NODE__ADVERTISE
+              value: $(POD_NAME){{ include "kvnode.addressSuffix" . }}
+            {{- if $hasTls }}
+            - name: KVNODE_SECURITY__CREDENTIALS
+              value: /etc/kvnode/tls/$(POD_NAME)
+            {{- end }}
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          ports:
+            - {name: grpc, containerPort: 7401}
+            - {name: metrics, containerPort: 9401}
+          # The startup probe covers only the start of Python, because /livez succeeds during a WAL replay.
+          startupProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 1
+            timeoutSeconds: 5
+            failureThreshold: 300
+          livenessProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 2
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/kvnode}
+            - {name: config, mountPath: /etc/kvnode/config, readOnly: true}
+            {{- if $hasTls }}
+            - {name: tls, mountPath: /etc/kvnode/tls, readOnly: true}
+            {{- end }}
+      volumes:
+        - name: config
+          configMap:
+            name: {{ $name }}
+        {{- if $hasTls }}
+        # All pods share one template, so each mounts the secrets of all possible nodes and uses its own.
+        - name: tls
+          projected:
+            defaultMode: 288 # 0440
+            sources:
+              {{- range $index := until (int .Values.replicasMax) }}
+              - secret:
+                  name: {{ $name }}-{{ $index }}-tls
+                  optional: true
+                  items:
+                    {{- range list "ca.crt" "tls.crt" "tls.key" }}
+                    - {key: {{ . }}, path: {{ $name }}-{{ $index }}/{{ . }}}
+                    {{- end }}
+              {{- end }}
+        {{- end }}
+  # The claims keep the default retention policy. With `whenScaled: Delete`, `kubectl scale` would delete data.
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec: {{- include "kvnode.claim" .Values.persistence | nindent 8 }}
