@@ -256,3 +256,21 @@ async def test_corrupt_value_is_repaired_or_reported_by_salvage_but_never_served
     with new:
         async with harness.connect(new) as kv:
             assert await read_all(kv) == {key: row for key, row in expected.items() if key != b"k"}
+
+
+def test_keep_deletes_the_oldest_backups_only_after_a_new_one_has_succeeded(tmp_path: Path) -> None:
+    directory = tmp_path / "backups"
+    directory.mkdir()
+    names = ["20010101T000000Z.kvb", "20020101T000000Z.kvb", "29990101T000000Z.kvb", "monday.kvb"]
+    for name in names:
+        (directory / name).touch()
+    with start_cluster(nodes=1, directory=tmp_path) as cluster:
+        cluster.stop("n1")
+        kvctl(cluster, "backup", directory, "--keep", 1, "--timeout", 1, exit_code=4)
+        assert sorted(path.name for path in directory.iterdir()) == names
+        cluster.up()
+        new = Path(kvctl(cluster, "backup", directory, "--keep", 3)["file"])
+        assert {path.name for path in directory.iterdir()} == {new.name, *names[1:]}
+        new = Path(kvctl(cluster, "backup", directory, "--keep", 1)["file"])
+        assert {path.name for path in directory.iterdir()} == {new.name, "monday.kvb"}
+        kvctl(cluster, "backup", "verify", new)

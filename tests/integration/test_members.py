@@ -18,6 +18,7 @@ from kvclient.errors import DeadlineExceeded, OutcomeUnknown, Unavailable
 from kvctl.playground.cluster import Playground, PlaygroundError
 from tests.support import harness
 from tests.support.cluster import start_cluster
+from tests.support.restored import kvnode
 
 TIMEOUT_S = 120
 
@@ -171,3 +172,21 @@ def test_playground_outlives_the_removal_of_a_node(filled: Playground) -> None:
     kvctl(filled, "cluster", "remove", "n4")
     assert filled.names == ["n1", "n2", "n3"]
     assert not data_path.exists()
+
+
+def test_removed_node_resets_its_directory_only_if_it_has_handed_over_its_replicas() -> None:
+    """A node that was down during its removal may have the only copy of eventual writes."""
+    with start_cluster(nodes=5, shards=2, settings={"node.reset_when_removed": True}) as cluster:
+        holders = [node["member"]["name"] for node in wait_for_rebalance(cluster)["nodes"] if node.get("shards")]
+        dead, running = (cluster.node(name) for name in holders[-2:])
+        cluster.stop(dead.name)
+        staying = [f"{node.name}={node.address}" for node in cluster.nodes if node.name not in holders[-2:]]
+        kvctl(cluster, "node", "remove", dead.name, "--wait")
+        kvctl(cluster, "node", "sync", *staying)
+        harness.until(lambda: cluster.node(running.name).state != "running", what="the removed node's exit")
+        assert len(wait_for_rebalance(cluster)["nodes"]) == 3
+        kvnode("run", "--config", running.config_path, exit_code=1)
+        assert not list(running.data_path.parent.glob("data*"))
+        kvnode("run", "--config", dead.config_path)  # It learns of its removal, and stops.
+        kvnode("run", "--config", dead.config_path, exit_code=65)
+        assert dead.data_path.exists()

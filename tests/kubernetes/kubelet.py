@@ -48,13 +48,12 @@ class Pod:
     reason: str = ""
     """The latest response to the readiness probe."""
     failed_readiness_probes: int = 0
-    """The number of consecutive times that a running node has reported that it is not ready."""
+    """The number of consecutive readiness probes that have failed."""
     exit_codes: list[int] = field(default_factory=list)
     was_killed_by_probe: bool = False
     stopping: threading.Event = field(default_factory=threading.Event)
     reported: object = None
     thread: threading.Thread = field(init=False)
-    process: subprocess.Popen[bytes] | None = None
 
     @property
     def name(self) -> str:
@@ -169,7 +168,7 @@ class Kubelet:
             pod.reported = phase, is_ready
 
     def _link_names(self, pod: Pod) -> None:
-        """Make the pod's directory available under the names that `kubectl exec` and `kubectl logs` accept."""
+        """Link the names that `kubectl exec` and `kubectl logs` accept to the pod's directory."""
         (pod.directory / "log").touch()
         names = [pod.name]
         for owner in pod.manifest["metadata"].get("ownerReferences", ()):
@@ -276,7 +275,7 @@ class Kubelet:
         script.write_text(self._exec_script(pod, container, environment, network_pid))
         command = [_expand(word, environment) for word in (*container["command"], *container.get("args", ()))]
         with (pod.directory / "log").open("ab") as log:
-            process = pod.process = subprocess.Popen(
+            process = subprocess.Popen(
                 ["sh", script, *command], stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
         try:

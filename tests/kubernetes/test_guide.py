@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.kubernetes.control_plane import ApiError
 from tests.kubernetes.kubelet import Kubelet, Pod
 from tests.kubernetes.workstation import Workstation, until
 from tests.support.doc_commands import blocks, difference
@@ -97,9 +98,9 @@ def update_with_stale_dns(guide: Guide) -> None:
         try:
             until(lambda: guide.node(2) is not before[2] or update.done(), "the restart of pod 2")
             restarted = guide.node(2)
-            until(
-                lambda: restarted.failed_readiness_probes >= 4 or before[1].stopping.is_set(), "failed probes"
-            )
+            until(lambda: '"serving"' in restarted.log or before[1].stopping.is_set(), "the end of its start")
+            enough = restarted.failed_readiness_probes + 3
+            until(lambda: restarted.failed_readiness_probes >= enough or before[1].stopping.is_set(), "probes")
             assert not before[1].stopping.is_set()
         finally:
             guide.kubelet.stale_names.clear()
@@ -129,7 +130,7 @@ def replace_volume(guide: Guide) -> None:
     assert "orders-kvnode-check-health" in output
     eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "orders-kvnode-0"}}
     path = f"/api/v1/namespaces/{guide.kubelet.namespace}/pods/orders-kvnode-0/eviction"
-    with pytest.raises(Exception, match="would violate the pod's disruption budget"):
+    with pytest.raises(ApiError, match="would violate the pod's disruption budget"):
         guide.kubelet.plane.request("POST", path, eviction)
     guide.follow("Confirm the replacement")
     assert guide.members() == ["0", "1~2", "2"]

@@ -363,7 +363,7 @@ def next_sync_step(
     """Return the next change for `kvctl node sync`, or what it waits for, or None if it is done."""
     from kvapi.v1.cluster_pb2 import MEMBER_PLAN_REMOVE
 
-    # The list also has the nodes that ask to join. Only those have both a data directory and a reason to wait.
+    # The list also has the nodes that ask to join. Only those have both a uid and a reason to wait.
     members = [node for node in current.nodes if not (node.member.uid and node.waits_for)]
     staying = [node for node in members if node.plan != MEMBER_PLAN_REMOVE]
     missing = [name for name in wanted if not any(_matches(node, name) for node in staying)]

@@ -114,6 +114,13 @@ def test_members_from_all_sources_are_merged(file: Path) -> None:
     assert list(config.cluster.members) == ["n1", "n2", "n3", "n4", "n5"]
 
 
+def test_seeds_are_peers_but_must_not_repeat_a_member(file: Path) -> None:
+    config = Config.load(file, {"cluster.seeds.n4": "127.0.0.1:7404"}, {})
+    assert list(config.peer_addresses) == ["n2", "n3", "n4"]
+    with pytest.raises(ConfigError, match=r"cluster\.seeds\.n2: is also in cluster\.members"):
+        Config.load(file, {"cluster.seeds.n2": "127.0.0.1:7404"}, {})
+
+
 def test_misspelled_field_error_has_path_source_and_suggestion(file: Path) -> None:
     (problem,) = problems(extended(file, "[failure_detection]\nheartbeat_intervall_ms = 5\n"))
     assert problem.startswith("failure_detection.heartbeat_intervall_ms: unknown field")

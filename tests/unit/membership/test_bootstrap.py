@@ -149,6 +149,41 @@ async def test_empty_nodes_do_not_bootstrap_if_a_peer_knows_the_cluster(hosts: H
     assert hosts.founded == 0
 
 
+def with_seed(name: str) -> Config:
+    """Return a configuration in which n1 and n2 bootstrap the cluster, and n3 is added later."""
+    members = {each: MEMBERS[each] for each in ("n1", "n2")}
+    return Config(
+        security=Security(allow_insecure=True),
+        node=NodeConfig(name=name, listen=MEMBERS[name], data_dir="nowhere"),
+        cluster=Cluster(id="unit", shards=4, members=members, seeds={"n3": MEMBERS["n3"]}),
+    )
+
+
+@on_hosts
+async def test_bootstrap_waits_for_a_seed_but_does_not_make_it_a_member(hosts: Hosts) -> None:
+    starting = [hosts.start(with_seed(name)) for name in ("n1", "n2")]
+    assert "n3 does not respond" in await hosts.wait_reasons["n1"].get()
+    seed = hosts.start(with_seed("n3"))
+    first = await starting[0]
+    assert [member.name for member in first.members] == ["n1", "n2"]
+    hosts.set_member("n1", first)
+    await asyncio.sleep(LONG)
+    assert not seed.done()
+    assert hosts.founded == 1
+
+
+@on_hosts
+async def test_members_that_all_lost_their_disks_do_not_bootstrap_if_a_seed_has_data(hosts: Hosts) -> None:
+    before = bootstrap_map(make_config("n1"))
+    for member in before.members[:2]:
+        member.uid = "lost"
+    hosts.set_member("n3", before)
+    for name in ("n1", "n2"):
+        hosts.start(with_seed(name))
+    await asyncio.sleep(LONG)
+    assert hosts.founded == 0
+
+
 @on_hosts
 async def test_unknown_node_waits_to_be_added(hosts: Hosts) -> None:
     """The node prints the command that adds it, and joins as soon as one member has the newer map."""
