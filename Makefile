@@ -31,7 +31,7 @@ PARALLEL_FILES = -n $(CLUSTER_WORKERS) --dist loadfile
 SOURCE_TESTS := $(addprefix tests/,lint unit component golden fuzz wire sim nemesis)
 # These tests run on the compiled wheels. `make test` runs those with the marker `smoke`.
 # The packaging tests come first, because one of their files compiles for minutes and would otherwise finish alone.
-WHEEL_TESTS := $(addprefix tests/,packaging systemd integration)
+WHEEL_TESTS := $(addprefix tests/,packaging kubernetes systemd integration)
 # These tests of the sources are repeated on the compiled wheels, because mypyc gives some Python code another meaning.
 REPEATED_TESTS := $(addprefix tests/,unit golden sim/directed component/kvwire component/storage)
 # With PYTHONSAFEPATH, `python -m kvnode` does not find the sources in the working directory.

@@ -177,7 +177,9 @@ def test_playground_outlives_the_removal_of_a_node(filled: Playground) -> None:
 def test_removed_node_resets_its_directory_only_if_it_has_handed_over_its_replicas() -> None:
     """A node that was down during its removal may have the only copy of eventual writes."""
     with start_cluster(nodes=5, shards=2, settings={"node.reset_when_removed": True}) as cluster:
-        holders = [node["member"]["name"] for node in wait_for_rebalance(cluster)["nodes"] if node.get("shards")]
+        holders = [
+            node["member"]["name"] for node in wait_for_rebalance(cluster)["nodes"] if node.get("shards")
+        ]
         dead, running = (cluster.node(name) for name in holders[-2:])
         cluster.stop(dead.name)
         staying = [f"{node.name}={node.address}" for node in cluster.nodes if node.name not in holders[-2:]]

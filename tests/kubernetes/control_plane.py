@@ -146,7 +146,12 @@ def start_control_plane(directory: Path) -> Iterator[ControlPlane]:
             command = ["setpriv", "--pdeathsig", "KILL", *plane.enter_network, tool(name), *arguments]
             with (directory / f"{name}.log").open("wb") as log:
                 process = subprocess.Popen(
-                    command, cwd=directory, env={"PATH": os.defpath}, stdout=log, stderr=log
+                    command,
+                    cwd=directory,
+                    env={"PATH": os.defpath},
+                    stdout=log,
+                    stderr=log,
+                    start_new_session=True,
                 )
             stack.callback(process.wait)
             stack.callback(process.kill)

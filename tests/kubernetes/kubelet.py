@@ -276,7 +276,11 @@ class Kubelet:
         command = [_expand(word, environment) for word in (*container["command"], *container.get("args", ()))]
         with (pod.directory / "log").open("ab") as log:
             process = subprocess.Popen(
-                ["sh", script, *command], stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                ["sh", script, *command],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
             )
         try:
             if container in pod.manifest["spec"]["containers"]:

@@ -35,9 +35,7 @@ def wait_for_reason(kubelet: Kubelet, numbers: range, text: str) -> None:
 def test_cluster_survives_restart_of_all_pods_and_is_never_bootstrapped_twice(
     workstation: Workstation, kubelet: Kubelet
 ) -> None:
-    workstation.run(
-        "helm install kvnode deploy/helm/kvnode --set tls.mode=cert-manager,replicas=4,cluster.shards=2"
-    )
+    workstation.run("helm install kvnode deploy/helm/kvnode --set tls.mode=cert-manager,replicas=4")
     until(
         lambda: any("has no certificate yet" in pod.log for pod in running(kubelet, range(4))), "the advice"
     )

@@ -52,7 +52,7 @@ class Guide:
         """Return the names of the members without their common prefix, once no shard is moving."""
 
         def settled() -> list[str]:
-            listed = json.loads(self.workstation.run(f"{KVCTL} node list -o json"))
+            listed = json.loads(self.workstation.run(f"{KVCTL} node list -o json --timeout 60"))
             names = [node["member"]["name"].removeprefix("orders-kvnode-") for node in listed["nodes"]]
             return [] if listed.get("moving") else names
 
@@ -100,7 +100,9 @@ def update_with_stale_dns(guide: Guide) -> None:
             restarted = guide.node(2)
             until(lambda: '"serving"' in restarted.log or before[1].stopping.is_set(), "the end of its start")
             enough = restarted.failed_readiness_probes + 3
-            until(lambda: restarted.failed_readiness_probes >= enough or before[1].stopping.is_set(), "probes")
+            until(
+                lambda: restarted.failed_readiness_probes >= enough or before[1].stopping.is_set(), "probes"
+            )
             assert not before[1].stopping.is_set()
         finally:
             guide.kubelet.stale_names.clear()

@@ -44,8 +44,9 @@ class Workstation:
         """The directory for the namespace's kubelet."""
         plane.create_namespace(namespace)
         values = shutil.copytree(CHART, directory / "deploy/helm/kvnode") / "values.yaml"
-        # Without this delay, only the readiness probe holds a rolling update.
-        values.write_text(values.read_text().replace("minReadySeconds: 10", "minReadySeconds: 0"))
+        # Without the delay, only the readiness probe holds a rolling update. Fewer shards move sooner.
+        text = values.read_text().replace("minReadySeconds: 10", "minReadySeconds: 0")
+        values.write_text(text.replace("shards: 8", "shards: 4"))
         programs = directory / "bin"
         programs.mkdir()
         (programs / "helm").symlink_to(tool("helm"))

@@ -35,7 +35,12 @@ def test_listed_node_is_added_unless_it_stays_a_member(more: list[NodeShards]) -
 
 @pytest.mark.parametrize(
     "more",
-    [[invited("n4")], [joined("n4", plan=MEMBER_PLAN_DRAIN)], [joined("n4"), asking("n4")], [joined("n4"), asking("n5")]],
+    [
+        [invited("n4")],
+        [joined("n4", plan=MEMBER_PLAN_DRAIN)],
+        [joined("n4"), asking("n4")],
+        [joined("n4"), asking("n5")],
+    ],
     ids=["invited", "drained", "lost disk", "stranger"],
 )
 def test_nothing_changes_if_the_members_are_the_listed_nodes(more: list[NodeShards]) -> None:
