@@ -41,10 +41,14 @@ def test_cluster_survives_restart_of_all_pods_and_is_never_bootstrapped_twice(
     )
     kubelet.controllers.append(partial(issue_certificates, kubelet))
     workstation.run(f"kubectl rollout status statefulset/kvnode; {KVCTL} put greeting hello")
-    before = running(kubelet, range(4))
+
+    # A pod from `kubectl scale` waits, and the upgrade that it asks for restarts no pod.
+    workstation.run("kubectl scale statefulset kvnode --replicas 5")
+    before = until(lambda: running(kubelet, range(5)), "the fifth pod")
+    until(lambda: "run helm upgrade with --set replicas=5" in before[4].log, "the advice")
     workstation.run("helm upgrade kvnode deploy/helm/kvnode --reuse-values --set replicas=5 --wait")
-    assert running(kubelet, range(4)) == before
-    assert [pod.exit_codes for pod in before] == [[]] * 4
+    assert running(kubelet, range(5)) == before
+    assert [pod.exit_codes for pod in before] == [[]] * 5
 
     workstation.run("kubectl delete pods --selector app.kubernetes.io/component=node")
     until(lambda: sum(pod.is_ready for pod in running(kubelet, range(5))) == 5, "all pods to be ready")

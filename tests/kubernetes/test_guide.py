@@ -79,14 +79,12 @@ class Guide:
 
 
 def add_node(guide: Guide) -> None:
-    """A pod from `kubectl scale` waits. The upgrade then adds it without a restart of any pod."""
-    guide.workstation.run("kubectl scale statefulset orders-kvnode --replicas 4")
-    before = guide.nodes(4)
-    until(lambda: "run helm upgrade with --set replicas=4" in before[3].log, "the advice")
+    """The upgrade adds a member without a restart of any pod."""
+    before = guide.nodes(3)
     guide.follow("Add nodes")
     assert guide.members() == ["0", "1", "2", "3"]
-    assert guide.nodes(4) == before
-    assert [pod.exit_codes for pod in before] == [[]] * 4
+    assert guide.nodes(3) == before
+    assert [pod.exit_codes for pod in guide.nodes(4)] == [[]] * 4
 
 
 def update_with_stale_dns(guide: Guide) -> None:
