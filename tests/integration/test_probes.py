@@ -13,6 +13,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from kvctl.playground.cluster import Node
 from kvctl.playground.files import PlaygroundError
+from tests.integration.launcher import node_command
 from tests.support import harness
 from tests.support.cluster import create_cluster
 
@@ -66,5 +67,22 @@ def test_node_is_always_alive_but_ready_only_with_a_majority(tmp_path: Path) -> 
         assert answers(cluster.node("n1")) == ALIVE
         cluster.start("n2")
         wait_for(READY)
+    finally:
+        cluster.down(timeout_s=5)
+
+
+@pytest.mark.any_transport
+def test_node_is_alive_but_not_ready_during_an_endless_wal_replay(tmp_path: Path) -> None:
+    """The replay keeps the event loop's thread busy, and never releases the GIL by itself."""
+    began = tmp_path / "began"
+    replay = f"lambda records, notifier: [open({str(began)!r}, 'w'), any(False for _ in iter(int, 1))]"
+    command = node_command(f"daemon.report_replay_progress = {replay}")
+    cluster = create_cluster(tmp_path / "cluster", 1, 1, {"metrics.listen": "127.0.0.1:0"}, command=command)
+    try:
+        with pytest.raises(PlaygroundError, match="not ready"):
+            cluster.start("n1", timeout_s=0.1)
+        harness.until(began.exists, what="the replay")
+        assert get(cluster.node("n1"), "/livez") == (200, "the node is starting\n")
+        assert get(cluster.node("n1"), "/readyz")[0] == 503
     finally:
         cluster.down(timeout_s=5)

@@ -141,6 +141,15 @@ def test_upgrade_cannot_change_a_fixed_value(workstation: Workstation) -> None:
         assert f"{value.partition('=')[0]} cannot change" in output
 
 
+def test_cluster_that_is_down_can_be_reconfigured_but_not_shrunk(workstation: Workstation) -> None:
+    """No pod runs in this test, so every hook times out."""
+    workstation.run("helm install orders deploy/helm/kvnode --set replicas=4,jobs.requireHealthy=false")
+    upgrade = "helm upgrade orders deploy/helm/kvnode --reuse-values"
+    workstation.run(f"{upgrade} --set config.log.level=debug")
+    workstation.run("kubectl scale statefulset orders-kvnode --replicas 3")
+    assert "pre-upgrade hooks failed" in workstation.fail(f"{upgrade} --set replicas=3 --timeout 1s")
+
+
 def test_installation_does_not_ignore_or_overwrite_existing_volumes(workstation: Workstation) -> None:
     workstation.run("helm install orders deploy/helm/kvnode --set replicas=4")
     workstation.plane.wait_for(

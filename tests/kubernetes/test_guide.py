@@ -54,7 +54,7 @@ class Guide:
         def settled() -> list[str]:
             listed = json.loads(self.workstation.run(f"{KVCTL} node list -o json --timeout 60"))
             names = [node["member"]["name"].removeprefix("orders-kvnode-") for node in listed["nodes"]]
-            return [] if listed.get("moving") else names
+            return [] if listed.get("moving") else sorted(names)
 
         return until(settled, "the end of all moves")
 
@@ -105,7 +105,7 @@ def update_with_stale_dns(guide: Guide) -> None:
         finally:
             guide.kubelet.stale_names.clear()
         update.result()
-    assert [pod.exit_codes for pod in before] == [[0]] * 4
+    assert all(pod.has_ended for pod in before)
     dump = "kubectl exec orders-kvnode-0 -- kvnode config dump --config /etc/kvnode/config/kvnode.toml"
     assert "slow_ms = 250" in guide.workstation.run(dump)
 

@@ -41,7 +41,7 @@ def test_listed_node_is_added_unless_it_stays_a_member(more: list[NodeShards]) -
         [joined("n4"), asking("n4")],
         [joined("n4"), asking("n5")],
     ],
-    ids=["invited", "drained", "lost disk", "stranger"],
+    ids=["invited", "drained", "lost disk", "unlisted candidate"],
 )
 def test_nothing_changes_if_the_members_are_the_listed_nodes(more: list[NodeShards]) -> None:
     assert step(more, "n1 n2 n3 n4") is None

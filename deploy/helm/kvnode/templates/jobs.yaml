@@ -4,6 +4,9 @@
 {{- $pod := printf "%s-%d" $name $index }}
 {{- $sync = append $sync (printf "%s=%s%s" $pod $pod (include "kvnode.addressSuffix" $)) }}
 {{- end }}
+{{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $before := dig "metadata" "annotations" "kvnode/replicas" "" $live }}
+{{- $mayShrink := and .Release.IsUpgrade (or (not $before) (gt (int $before) (int .Values.replicas))) }}
 # Removes members before Helm deletes their pods. If this fails, Helm changes nothing.
 apiVersion: batch/v1
 kind: Job
@@ -11,8 +14,8 @@ metadata:
   name: {{ $name }}-remove-members
   labels: {{- include "kvnode.labels" . | nindent 4 }}
   annotations:
-    # Tools that render the chart always see an installation, and would run a pre-upgrade hook before it.
-    helm.sh/hook: {{ ternary "pre-rollback" "pre-upgrade,pre-rollback" .Release.IsInstall }}
+    # Other upgrades must work while the cluster is down. A rollback may start from any size.
+    helm.sh/hook: {{ ternary "pre-upgrade,pre-rollback" "pre-rollback" $mayShrink }}
     helm.sh/hook-weight: "1"
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:

@@ -7,6 +7,8 @@ metadata:
   labels: {{- include "kvnode.labels" . | nindent 4 }}
   annotations:
     kvnode/fixed-values: {{ include "kvnode.fixedValues" . | quote }}
+    # Unlike spec.replicas, this still gives the number of members after `kubectl scale`.
+    kvnode/replicas: {{ .Values.replicas | quote }}
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ $name }}-headless
@@ -122,7 +124,7 @@ spec:
                     {{- end }}
               {{- end }}
         {{- end }}
-  # The claims keep the default retention policy. With `whenScaled: Delete`, `kubectl scale` would delete data.
+  # The claims are retained. With `whenScaled: Delete`, `kubectl scale` would delete data.
   volumeClaimTemplates:
     - metadata:
         name: data
