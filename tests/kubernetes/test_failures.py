@@ -50,7 +50,9 @@ def test_cluster_survives_restart_of_all_pods_and_is_never_bootstrapped_twice(
     assert running(kubelet, range(5)) == before
     assert [pod.exit_codes for pod in before] == [[]] * 5
 
-    workstation.run("kubectl delete pods --selector app.kubernetes.io/component=node")
+    # kubectl can miss the deletion of a pod that is created again at once, and would then wait forever.
+    workstation.run("kubectl delete pods --selector app.kubernetes.io/component=node --wait=false")
+    until(lambda: all(pod.has_ended for pod in before), "all pods to stop")
     until(lambda: sum(pod.is_ready for pod in running(kubelet, range(5))) == 5, "all pods to be ready")
     assert workstation.run(f"{KVCTL} get greeting --timeout 60") == "hello\n"
 
