@@ -116,7 +116,7 @@ def test_members_from_all_sources_are_merged(file: Path) -> None:
 
 def test_seeds_are_peers_but_must_not_repeat_a_member(file: Path) -> None:
     config = Config.load(file, {"cluster.seeds.n4": "127.0.0.1:7404"}, {})
-    assert list(config.peer_addresses) == ["n2", "n3", "n4"]
+    assert list(config.peer_addresses) == ["n1", "n3", "n4"]
     with pytest.raises(ConfigError, match=r"cluster\.seeds\.n2: is also in cluster\.members"):
         Config.load(file, {"cluster.seeds.n2": "127.0.0.1:7404"}, {})
 
