@@ -26,6 +26,9 @@ VARIANTS: dict[str, Object] = {
         "antiAffinity": {"mode": "none"},
         "admin": {"enabled": False},
         "podDisruptionBudget": {"enabled": False},
+        "podSecurityContext": None,
+        "podLabels": None,
+        "config": None,
         "backup": {"enabled": True, "existingClaim": "backups"},
         "restore": {"claim": "backups", "file": "monday.kvb"},
     },
@@ -148,6 +151,37 @@ def test_cluster_that_is_down_can_be_reconfigured_but_not_shrunk(workstation: Wo
     workstation.run(f"{upgrade} --set config.log.level=debug")
     workstation.run("kubectl scale statefulset orders-kvnode --replicas 3")
     assert "pre-upgrade hooks failed" in workstation.fail(f"{upgrade} --set replicas=3 --timeout 1s")
+
+
+def test_job_of_an_unfinished_removal_is_stopped_by_the_next_change(workstation: Workstation) -> None:
+    """No pod runs in this test, so the job stays active, and the next change must not need the cluster."""
+    chart = "orders deploy/helm/kvnode --set jobs.requireHealthy=false,replicas"
+    deadlines = "kubectl get jobs --output jsonpath={..activeDeadlineSeconds}"
+    workstation.run(f"helm install {chart}=4")
+    for change in (f"helm upgrade {chart}=4", f"helm uninstall orders; helm install {chart}=4"):
+        workstation.fail(f"helm upgrade {chart}=3 --timeout 1s")
+        assert workstation.run(deadlines) == "3660"
+        workstation.run(change)
+        assert "sync-members" not in workstation.run("kubectl get jobs")
+
+
+def test_removal_does_not_start_before_the_health_check_has_passed(workstation: Workstation) -> None:
+    workstation.run("helm install orders deploy/helm/kvnode --set replicas=4")
+    output = workstation.fail("helm upgrade orders deploy/helm/kvnode --set replicas=3 --timeout 1s")
+    assert "check-health" in output
+    assert "sync-members" not in workstation.run("kubectl get jobs")
+
+
+def test_output_without_hooks_can_be_applied_repeatedly_and_removes_no_member(
+    workstation: Workstation,
+) -> None:
+    template = "helm template orders deploy/helm/kvnode --no-hooks --set backup.enabled=true"
+    for values in ("replicas=4", "replicas=5,image.tag=next"):
+        output = workstation.run(f"{template},{values} | kubectl apply --filename -")
+        assert re.findall(r"^job.batch/orders-kvnode-(\w+)-\w+ created", output, re.MULTILINE) == [
+            "bind",
+            "add",
+        ]
 
 
 def test_installation_does_not_ignore_or_overwrite_existing_volumes(workstation: Workstation) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from functools import partial
 
 import pytest
@@ -35,7 +36,12 @@ def wait_for_reason(kubelet: Kubelet, numbers: range, text: str) -> None:
 def test_cluster_survives_restart_of_all_pods_and_is_never_bootstrapped_twice(
     workstation: Workstation, kubelet: Kubelet
 ) -> None:
-    workstation.run("helm install kvnode deploy/helm/kvnode --set tls.mode=cert-manager,replicas=4")
+    # The notes say how to repair an installation whose pods have never become ready.
+    install = "helm install kvnode deploy/helm/kvnode --set tls.mode=cert-manager,replicas=4"
+    notes = workstation.run(f"{install},config.log.level=wrong")
+    until(lambda: running(kubelet, range(4)), "the first pods")
+    (uninstall,) = re.findall(r"helm .* uninstall .*", notes)
+    workstation.run(f"{uninstall}; {install}")
     until(
         lambda: any("has no certificate yet" in pod.log for pod in running(kubelet, range(4))), "the advice"
     )

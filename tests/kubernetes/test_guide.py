@@ -110,13 +110,22 @@ def update_with_stale_dns(guide: Guide) -> None:
     assert "slow_ms = 250" in guide.workstation.run(dump)
 
 
+def roll_back_failed_removal(guide: Guide) -> None:
+    """Helm gives up, but its job removes the node. The rollback adds the node again."""
+    guide.workstation.fail(f"{UPGRADE} --set replicas=3,jobs.requireHealthy=false --timeout 1ms")
+    until(lambda: guide.node(3).exit_codes, "the removed node to exit")
+    guide.workstation.run("helm rollback orders")
+    assert guide.members() == ["0", "1", "2", "3~2"]
+    guide.workstation.run(f"{KVCTL} health --wait 120")
+
+
 def remove_node_and_reuse_its_volume(guide: Guide) -> None:
     """The node comes back as a new member, and a rollback removes it again."""
     before = guide.nodes(3)
     guide.follow("Remove nodes")
     assert guide.members() == ["0", "1", "2"]
     guide.workstation.run(f"{UPGRADE} --set replicas=4 --wait")
-    assert "3~2" in guide.members()
+    assert "3~3" in guide.members()
     guide.workstation.run("helm rollback orders --wait")
     assert guide.members() == ["0", "1", "2"]
     assert guide.nodes(3) == before
@@ -142,7 +151,13 @@ def test_guide_works_and_loses_no_write(workstation: Workstation, kubelet: Kubel
     guide = Guide(workstation, kubelet)
     guide.follow("Install")
     writer = guide.start_writer()
-    for step in (add_node, update_with_stale_dns, remove_node_and_reuse_its_volume, replace_volume):
+    for step in (
+        add_node,
+        update_with_stale_dns,
+        roll_back_failed_removal,
+        remove_node_and_reuse_its_volume,
+        replace_volume,
+    ):
         step(guide)
         written = writer.log
         until(lambda written=written: writer.log != written or writer.has_ended, "another write")

@@ -54,7 +54,7 @@ The settings of all nodes that do not depend on `replicas`, as TOML. The first t
 bootstrap members, so that no node ever lists only itself.
 */}}
 {{- define "kvnode.settings" -}}
-{{- $settings := deepCopy .Values.config }}
+{{- $settings := deepCopy (.Values.config | default dict) }}
 {{- $own := dict
   "node" (dict "listen" "0.0.0.0:7401" "data_dir" "/var/lib/kvnode/data" "reset_when_removed" true)
   "metrics" (dict "listen" "0.0.0.0:9401") }}
@@ -86,7 +86,7 @@ enableServiceLinks: false
 securityContext:
   {{- $required := dict
     "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") }}
-  {{- toYaml (mergeOverwrite $required .Values.podSecurityContext) | nindent 2 }}
+  {{- toYaml (mergeOverwrite $required (.Values.podSecurityContext | default dict)) | nindent 2 }}
 {{- with .Values.image.pullSecrets }}
 imagePullSecrets: {{- toYaml . | nindent 2 }}
 {{- end }}
@@ -140,8 +140,10 @@ spec:
   {{- include "kvnode.pod" $root | nindent 2 }}
   {{- if .args }}
   restartPolicy: Never
-  {{- else }}
-  terminationGracePeriodSeconds: 1 # As process 1, sleep ignores SIGTERM.
+  {{- end }}
+  {{- if not .claim }}
+  # Process 1 ignores SIGTERM unless it has a handler, and a deleted job must not go on changing the members.
+  terminationGracePeriodSeconds: 1
   {{- end }}
   containers:
     - name: kvctl

@@ -11,10 +11,10 @@
 {{- if and .Release.IsInstall (lt $replicas (int .Values.cluster.replicationFactor)) }}
 {{- fail (printf "cluster.replicationFactor is %v, but replicas is only %d: raise replicas" .Values.cluster.replicationFactor $replicas) }}
 {{- end }}
-{{- if hasKey .Values.config "cluster" }}
+{{- if hasKey (.Values.config | default dict) "cluster" }}
 {{- fail "config.cluster is not allowed: use the values below cluster, and replicas" }}
 {{- end }}
-{{- if dig "node" "data_dir" "" .Values.config }}
+{{- if dig "node" "data_dir" "" (.Values.config | default dict) }}
 {{- fail "config.node.data_dir is not allowed, because the nodes would start without their data: remove it" }}
 {{- end }}
 
@@ -32,7 +32,7 @@
 {{- if regexMatch (printf "^data-%s-[0-9]+$" $name) .metadata.name }}
 {{- $ordinal := .metadata.name | splitList "-" | last | int }}
 {{- if $.Values.restore.file }}
-{{- fail (printf "the volume claim %s exists, but a restore needs new volumes: choose another release name" .metadata.name) }}
+{{- fail (printf "the volume claim %s exists, but a restore needs new volumes: choose another release name, or, if the claim is left from a failed restore, run: kubectl --namespace %s delete job/%s-restore pvc/%s" .metadata.name $.Release.Namespace $name .metadata.name) }}
 {{- else if ge $ordinal $replicas }}
 {{- fail (printf "the volume claim %s is left from an earlier installation and may hold data: install with at least %d replicas, or delete the claim if its node was removed" .metadata.name (add1 $ordinal)) }}
 {{- end }}

@@ -7,21 +7,42 @@
 {{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
 {{- $before := dig "metadata" "annotations" "kvnode/replicas" "" $live }}
 {{- $mayShrink := and .Release.IsUpgrade (or (not $before) (gt (int $before) (int .Values.replicas))) }}
-# Removes members before Helm deletes their pods. If this fails, Helm changes nothing.
+# Removes members before Helm deletes their pods. It also adds members, because a rollback must undo a removal
+# that failed halfway, and the add job of the earlier revision has already run.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ $name }}-remove-members
+  name: {{ $name }}-sync-members
   labels: {{- include "kvnode.labels" . | nindent 4 }}
   annotations:
     # Other upgrades must work while the cluster is down. A rollback may start from any size.
     helm.sh/hook: {{ ternary "pre-upgrade,pre-rollback" "pre-rollback" $mayShrink }}
-    helm.sh/hook-weight: "1"
+    helm.sh/hook-weight: "2"
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   backoffLimit: 0
+  # This also limits a pod that cannot start. The margin lets kvctl report its own timeout first.
+  activeDeadlineSeconds: {{ add (int .Values.jobs.membersTimeoutSeconds) 60 }}
   template:
-    {{- include "kvnode.kvctlPod" (dict "root" . "args" (concat $sync (list "--only" "remove"))) | nindent 4 }}
+    {{- include "kvnode.kvctlPod" (dict "root" . "args" $sync) | nindent 4 }}
+{{- if and (not $mayShrink) (lookup "batch/v1" "Job" .Release.Namespace (printf "%s-sync-members" $name)) }}
+---
+# The job above outlives a Helm command that times out, and would remove the members that this revision adds.
+# Helm deletes it to create this job of the same name, which completes without a pod.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ $name }}-sync-members
+  labels: {{- include "kvnode.labels" . | nindent 4 }}
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-weight: "0"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  completions: 0
+  template:
+    {{- include "kvnode.kvctlPod" (dict "root" . "args" (list "--version")) | nindent 4 }}
+{{- end }}
 {{- if and .Release.IsUpgrade .Values.jobs.requireHealthy }}
 ---
 # With Parallel pod management, a rolling update waits only for the pods that it has already replaced. It
@@ -33,7 +54,7 @@ metadata:
   labels: {{- include "kvnode.labels" . | nindent 4 }}
   annotations:
     helm.sh/hook: pre-upgrade
-    helm.sh/hook-weight: "2"
+    helm.sh/hook-weight: "1"
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   backoffLimit: 0

@@ -22,7 +22,7 @@ spec:
   # Nothing in this template may depend on `replicas`, or scaling would restart the pods.
   template:
     metadata:
-      labels: {{- toYaml (merge (include "kvnode.selector" . | fromYaml) .Values.podLabels) | nindent 8 }}
+      labels: {{- toYaml (merge (include "kvnode.selector" . | fromYaml) (.Values.podLabels | default dict)) | nindent 8 }}
       annotations:
         checksum/settings: {{ include "kvnode.settings" . | sha256sum | quote }}
         {{- with .Values.podAnnotations }}
