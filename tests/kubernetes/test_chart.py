@@ -144,22 +144,19 @@ def test_upgrade_cannot_change_a_fixed_value(workstation: Workstation) -> None:
         assert f"{value.partition('=')[0]} cannot change" in output
 
 
-def test_cluster_that_is_down_can_be_reconfigured_but_not_shrunk(workstation: Workstation) -> None:
-    """No pod runs in this test, so every hook times out."""
-    workstation.run("helm install orders deploy/helm/kvnode --set replicas=4,jobs.requireHealthy=false")
-    upgrade = "helm upgrade orders deploy/helm/kvnode --reuse-values"
-    workstation.run(f"{upgrade} --set config.log.level=debug")
-    workstation.run("kubectl scale statefulset orders-kvnode --replicas 3")
-    assert "pre-upgrade hooks failed" in workstation.fail(f"{upgrade} --set replicas=3 --timeout 1s")
-
-
-def test_job_of_an_unfinished_removal_is_stopped_by_the_next_change(workstation: Workstation) -> None:
-    """No pod runs in this test, so the job stays active, and the next change must not need the cluster."""
+def test_cluster_that_is_down_can_be_reconfigured_which_stops_an_unfinished_removal(
+    workstation: Workstation,
+) -> None:
+    """No pod runs in this test, so every hook that needs one times out, and its job stays active."""
     chart = "orders deploy/helm/kvnode --set jobs.requireHealthy=false,replicas"
     deadlines = "kubectl get jobs --output jsonpath={..activeDeadlineSeconds}"
     workstation.run(f"helm install {chart}=4")
-    for change in (f"helm upgrade {chart}=4", f"helm uninstall orders; helm install {chart}=4"):
-        workstation.fail(f"helm upgrade {chart}=3 --timeout 1s")
+    for change in (
+        # After `kubectl scale`, the next upgrade to three replicas must still remove the fourth member.
+        f"helm upgrade {chart}=4,config.log.level=debug; kubectl scale sts orders-kvnode --replicas 3",
+        f"helm uninstall orders; helm install {chart}=4",
+    ):
+        assert "pre-upgrade hooks failed" in workstation.fail(f"helm upgrade {chart}=3 --timeout 1s")
         assert workstation.run(deadlines) == "3660"
         workstation.run(change)
         assert "sync-members" not in workstation.run("kubectl get jobs")

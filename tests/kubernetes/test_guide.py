@@ -111,7 +111,7 @@ def update_with_stale_dns(guide: Guide) -> None:
 
 
 def roll_back_failed_removal(guide: Guide) -> None:
-    """Helm gives up, but its job removes the node. The rollback adds the node again."""
+    """Helm times out, but its job removes the node. The rollback adds the node again."""
     guide.workstation.fail(f"{UPGRADE} --set replicas=3,jobs.requireHealthy=false --timeout 1ms")
     until(lambda: guide.node(3).exit_codes, "the removed node to exit")
     guide.workstation.run("helm rollback orders")
