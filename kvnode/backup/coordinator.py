@@ -49,6 +49,7 @@ def header_of(cluster_id: str, cluster_map: ClusterMap, hlc: Hlc, taken_ms: int)
     header = backup_pb2.BackupHeader(
         release=__version__, cluster_id=cluster_id, hlc=hlc, taken_ms=taken_ms, access=cluster_map.access
     )
+    header.generation = cluster_map.history
     header.access.ClearField("tokens")
     header.nodes.extend(sorted(map(node_of, cluster_map.taken)))
     staying = {node_of(member.name) for member in cluster_map.members if member.plan != REMOVE}

@@ -144,6 +144,7 @@ class Node(Section):
 
     The node then exits with code 1, and waits to be added at its next start. Use this where volumes outlive
     their nodes, as in Kubernetes. The parent of `data_dir` must be writable and on the same file system.
+    A directory that contains other files is never deleted.
     """
 
     @field_validator("advertise", mode="after")

@@ -77,13 +77,14 @@ def check_seed_addresses(config: Config, members: Mapping[str, str]) -> list[Fin
 def check_member_addresses(config: Config, members: Mapping[str, str]) -> list[Finding]:
     """Compare the addresses in `cluster.members` with those in the cluster map, given as `members`."""
     findings = []
-    for name, configured in config.cluster.members.items():
+    for name, configured in config.cluster.addresses.items():
         if members.get(name, configured) == configured:
             continue
-        found = f"the cluster map has {name} at {members[name]}, but cluster.members.{name} is {configured}"
+        setting = f"{config.cluster.setting_of(name)}.{name}"
+        found = f"the cluster map has {name} at {members[name]}, but {setting} is {configured}"
         advice = (
             f"If {name} has moved, the map is updated once {name} is running and a peer has reached it at "
-            f"{configured}. Otherwise correct cluster.members.{name}"
+            f"{configured}. Otherwise correct {setting}"
         )
         findings.append(warning(ADDRESSES, found, advice))
     return findings

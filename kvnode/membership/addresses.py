@@ -108,7 +108,7 @@ class Addresses(Subsystem):
             )
 
     def _next_address(self, name: NodeName, route: _Route, link: Link) -> str:
-        configured = self.config.cluster.members.get(node_of(name), "")
+        configured = self.config.cluster.addresses.get(node_of(name), "")
         known = (route.mapped, link.advertised, configured)
         candidates = [address for address in dict.fromkeys(known) if address not in ("", self._own)]
         if route.address not in candidates:
@@ -183,7 +183,7 @@ class Addresses(Subsystem):
         """Log each difference between `cluster.members` and the map when it appears and disappears."""
         mapped = {node_of(member.name): member.address for member in self.controller.map.members}
         mapped[self.config.node.name] = self.shard_map.address(self.me)
-        configured = {**self.config.cluster.members, self.config.node.name: self._own}
+        configured = {**self.config.cluster.addresses, self.config.node.name: self._own}
         found = {
             name: (address, mapped[name])
             for name, address in configured.items()

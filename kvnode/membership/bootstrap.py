@@ -45,6 +45,8 @@ def bootstrap_settings(config: Config) -> str:
     """Describe the cluster settings on which all nodes must agree in order to bootstrap."""
     cluster = config.cluster
     members = ", ".join(f"{name}={address}" for name, address in sorted(cluster.members.items()))
+    if cluster.seeds:  # Only one member bootstraps, so it must know every seed that could prevent that.
+        members += f"; seeds {', '.join(sorted(cluster.seeds))}"
     return f"members {members}; {cluster.shards} shards; replication factor {cluster.replication_factor}"
 
 
@@ -148,6 +150,9 @@ class Bootstrapper:
             return error.message
         if response.message.cluster_id != self.config.cluster.id:
             return f"it belongs to cluster {response.message.cluster_id[:64]}"
+        # An empty node must not pass for the node that has the data, as it could with a stale DNS record.
+        if not response.HasField("map") and node_of(response.message.from_node) != name:
+            return f"{response.message.from_node[:64]} responds at its address"
         return response
 
     def _evaluate(self, responses: dict[NodeName, members_pb2.JoinResponse | str]) -> ClusterMap | None:

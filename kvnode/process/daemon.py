@@ -60,7 +60,13 @@ from kvnode.security.audit import Audit
 from kvnode.security.authenticator import Authenticator
 from kvnode.server import Server, build_metrics
 from kvnode.startup_errors import cannot_start
-from kvnode.storage.directory import STORE_NAME, delete_data_dir, lock_data_dir
+from kvnode.storage.directory import (
+    STORE_NAME,
+    delete_data_dir,
+    finish_deletion,
+    has_only_own_files,
+    lock_data_dir,
+)
 from kvnode.storage.disk import RealDisk
 from kvnode.storage.store import LmdbStore
 from kvnode.types import Seconds
@@ -235,7 +241,8 @@ class Process:
         removed = f"{node.name} was removed from cluster {self._config.cluster.id}"
         # A node that was removed while it was down may have the only copy of some eventual writes. A node
         # without configured peers would bootstrap a second cluster from an empty directory.
-        if node.reset_when_removed and not has_replicas and self._config.peer_addresses:
+        is_safe = not has_replicas and bool(self._config.peer_addresses)
+        if node.reset_when_removed and is_safe and has_only_own_files(node.data_dir):
             delete_data_dir(node.data_dir)
             raise NotAMember(
                 f"{removed}, so {node.data_dir} has been deleted (node.reset_when_removed). "
@@ -333,6 +340,8 @@ class Process:
         loop = self._loop
         directory = Path(config.node.data_dir)
         lock_data_dir(directory)  # The lock is held until the process exits.
+        if config.node.reset_when_removed:
+            finish_deletion(directory)
         self._tracing = tracing = Tracing(config.tracing, config.node.name, config.node.advertise)
         self._disk = RealDisk(directory, config.storage.quota_bytes, config.storage.ballast_size_bytes)
         credentials = self._certificates.for_peers

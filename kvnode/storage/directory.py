@@ -50,18 +50,30 @@ def lock_data_dir(directory: str | Path) -> int:
     return descriptor
 
 
+def has_only_own_files(directory: Path) -> bool:
+    """Return True if a node has created every entry of a data directory."""
+    return all(_OWN_FILE.fullmatch(name) for name in os.listdir(directory))
+
+
 def delete_data_dir(directory: Path) -> None:
     """Delete a data directory that this process has locked. Raise OSError if it cannot be renamed.
 
     The directory is renamed first, so that a crash cannot leave a part of it for the next start to read.
     """
-    directory = directory.resolve()
-    renamed = directory.with_name(f"{directory.name}.removed")
-    if renamed.exists():
+    resolved = directory.resolve()
+    resolved.rename(_renamed(resolved))
+    fsync_directory(str(resolved.parent))
+    finish_deletion(resolved)
+
+
+def finish_deletion(directory: Path) -> None:
+    """Delete what an interrupted `delete_data_dir` has left behind, if anything."""
+    if (renamed := _renamed(directory.resolve())).exists():
         shutil.rmtree(renamed)
-    directory.rename(renamed)
-    fsync_directory(str(directory.parent))
-    shutil.rmtree(renamed)
+
+
+def _renamed(directory: Path) -> Path:
+    return directory.with_name(f"{directory.name}.removed")
 
 
 def find_problem(path: str) -> str:

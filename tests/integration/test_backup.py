@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
+import os
 import random
 import shutil
 from contextlib import nullcontext
@@ -262,9 +264,10 @@ def test_keep_deletes_the_oldest_backups_only_after_a_new_one_has_succeeded(tmp_
     directory = tmp_path / "backups"
     directory.mkdir()
     names = ["20010101T000000Z.kvb", "20020101T000000Z.kvb", "29990101T000000Z.kvb", "monday.kvb"]
-    for name in names:
-        (directory / name).touch()
     with start_cluster(nodes=1, directory=tmp_path) as cluster:
+        kvctl(cluster, "backup", tmp_path / "first")
+        for name in names:
+            shutil.copy(tmp_path / "first", directory / name)
         cluster.stop("n1")
         kvctl(cluster, "backup", directory, "--keep", 1, "--timeout", 1, exit_code=4)
         assert sorted(path.name for path in directory.iterdir()) == names
@@ -274,3 +277,25 @@ def test_keep_deletes_the_oldest_backups_only_after_a_new_one_has_succeeded(tmp_
         new = Path(kvctl(cluster, "backup", directory, "--keep", 1)["file"])
         assert {path.name for path in directory.iterdir()} == {new.name, "monday.kvb"}
         kvctl(cluster, "backup", "verify", new)
+
+
+def test_keep_never_deletes_the_backups_of_a_cluster_that_was_lost(tmp_path: Path) -> None:
+    """After the loss of all disks, an empty cluster has the same id, and the scheduled backups continue."""
+    directory = tmp_path / "backups"
+    directory.mkdir()
+    (directory / "20020101T000000Z.kvb").write_text("not a backup")
+    with start_cluster(nodes=1, directory=tmp_path) as cluster:
+        kvctl(cluster, "backup", directory / "20010101T000000Z.kvb")
+        cluster.stop("n1")
+        shutil.rmtree(cluster.node("n1").data_path)
+        cluster.up()
+        result = kvctl(cluster, "backup", directory, "--keep", 1)
+        assert (result["deleted"], len(result["other_backups"]), len(list(directory.iterdir()))) == ([], 2, 3)
+
+        descriptor = os.open(directory, os.O_RDONLY)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            error = kvctl(cluster, "backup", directory, "--keep", 1, exit_code=6)["error"]
+        finally:
+            os.close(descriptor)
+        assert "another backup" in error["message"]

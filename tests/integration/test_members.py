@@ -187,8 +187,14 @@ def test_removed_node_resets_its_directory_only_if_it_has_handed_over_its_replic
         kvctl(cluster, "node", "sync", *staying)
         harness.until(lambda: cluster.node(running.name).state != "running", what="the removed node's exit")
         assert len(wait_for_rebalance(cluster)["nodes"]) == 3
+        (running.data_path / "notes.txt").touch()
+        kvnode("run", "--config", running.config_path, exit_code=65)
+        (running.data_path / "notes.txt").unlink()
         kvnode("run", "--config", running.config_path, exit_code=1)
         assert not list(running.data_path.parent.glob("data*"))
+        interrupted_reset = dead.data_path.with_suffix(".removed")
+        interrupted_reset.mkdir()
         kvnode("run", "--config", dead.config_path)  # It learns of its removal, and stops.
+        assert not interrupted_reset.exists()
         kvnode("run", "--config", dead.config_path, exit_code=65)
         assert dead.data_path.exists()

@@ -63,7 +63,7 @@ class EndBackupResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class BackupHeader(_message.Message):
-    __slots__ = ("release", "cluster_id", "hlc", "cut", "access", "pending_eventual", "losses", "taken_ms", "nodes", "removed_nodes", "sequence_offset")
+    __slots__ = ("release", "cluster_id", "hlc", "cut", "access", "pending_eventual", "losses", "taken_ms", "nodes", "removed_nodes", "sequence_offset", "generation")
     RELEASE_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     HLC_FIELD_NUMBER: _ClassVar[int]
@@ -75,6 +75,7 @@ class BackupHeader(_message.Message):
     NODES_FIELD_NUMBER: _ClassVar[int]
     REMOVED_NODES_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
     release: str
     cluster_id: str
     hlc: int
@@ -86,7 +87,8 @@ class BackupHeader(_message.Message):
     nodes: _containers.RepeatedScalarFieldContainer[str]
     removed_nodes: _containers.RepeatedScalarFieldContainer[str]
     sequence_offset: int
-    def __init__(self, release: _Optional[str] = ..., cluster_id: _Optional[str] = ..., hlc: _Optional[int] = ..., cut: _Optional[_Iterable[int]] = ..., access: _Optional[_Union[_access_pb2.AccessRules, _Mapping]] = ..., pending_eventual: _Optional[int] = ..., losses: _Optional[_Iterable[str]] = ..., taken_ms: _Optional[int] = ..., nodes: _Optional[_Iterable[str]] = ..., removed_nodes: _Optional[_Iterable[str]] = ..., sequence_offset: _Optional[int] = ...) -> None: ...
+    generation: int
+    def __init__(self, release: _Optional[str] = ..., cluster_id: _Optional[str] = ..., hlc: _Optional[int] = ..., cut: _Optional[_Iterable[int]] = ..., access: _Optional[_Union[_access_pb2.AccessRules, _Mapping]] = ..., pending_eventual: _Optional[int] = ..., losses: _Optional[_Iterable[str]] = ..., taken_ms: _Optional[int] = ..., nodes: _Optional[_Iterable[str]] = ..., removed_nodes: _Optional[_Iterable[str]] = ..., sequence_offset: _Optional[int] = ..., generation: _Optional[int] = ...) -> None: ...
 
 class BackupChunk(_message.Message):
     __slots__ = ("keys", "values", "revisions", "create_revisions", "versions", "hlcs", "ttls_ms", "leases")

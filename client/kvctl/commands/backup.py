@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import os
-import re
 import sys
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -25,9 +24,6 @@ if TYPE_CHECKING:
 SYNC_INTERVAL_BYTES = 512 * 1024
 """The bytes to write between syncs. One large sync would stall the WAL of a node on the same disk."""
 CLOCK_TOLERANCE_S = 60
-ROTATED_NAME = re.compile(r"\d{8}T\d{6}Z\.kvb")
-"""The names of the backups that `--keep` writes and deletes."""
-UNVERIFIED_NAME = "unverified"
 StepTimeout = Annotated[float | None, timeout_option("Timeout for each step (default: 30).")]
 
 
@@ -81,32 +77,33 @@ def backup(
     return _save(context, output_name(arguments[0]), rate, pause_ms)
 
 
-def _rotate(context: Context, directory: Path, keep: int, rate: float, pause_ms: int) -> Result:
-    """Add a backup to a directory. Delete the oldest ones only after the new one has been read back."""
-    if not directory.is_dir():
-        raise usage(f"{directory} is not a directory", "with --keep, pass an existing directory")
-    for leftover in directory.glob(f"{UNVERIFIED_NAME}.*.part"):
-        leftover.unlink()
-    file = directory / time.strftime("%Y%m%dT%H%M%SZ.kvb", time.gmtime())
-    unverified = directory / UNVERIFIED_NAME
-    saved = _save(context, str(unverified), rate, pause_ms)
-    _verify(context, str(unverified), None)
-    unverified.replace(file)
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)  # The new name must be durable before an old backup is deleted.
-    finally:
-        os.close(descriptor)
-    # The new backup is kept even if a wrong clock gave another one a later name.
-    others = [path for path in directory.iterdir() if ROTATED_NAME.fullmatch(path.name) and path != file]
-    expired = sorted(others, reverse=True)[keep - 1 :]
-    for path in expired:
-        path.unlink()
-    data = {**saved.data, "file": str(file), "deleted": [str(path) for path in expired]}
-    return Result(data, [*saved.parts, f"verified {file}", *(f"deleted {path}" for path in expired)])
+def _rotate(context: Context, path: Path, keep: int, rate: float, pause_ms: int) -> Result:
+    """Add a backup to a directory. Go below `keep` old backups only after the new one has been read back."""
+    from kvctl.formats.backup_directory import BackupDirectory
+
+    with BackupDirectory(path) as directory:
+        # If `keep` was lowered because the disk is full, the new backup needs the space of the surplus ones.
+        saved = _save(context, str(directory.unverified), rate, pause_ms, partial(directory.prune, keep))
+        _verify(context, str(directory.unverified), None)
+        file = directory.accept(keep)
+    deleted = [str(old) for old in directory.deleted]
+    others = [str(other) for other in directory.others]
+    lines = [f"verified {file}", *(f"deleted {old}" for old in deleted)]
+    if others:
+        lines.append(
+            f"kept {count_text(len(others), 'file')} of another cluster or generation, such as {others[0]}"
+        )
+    data = {**saved.data, "file": str(file), "deleted": deleted, "other_backups": others}
+    return Result(data, [*saved.parts, *lines])
 
 
-def _save(context: Context, file: str, rate: float, pause_ms: int) -> Result:
+def _save(
+    context: Context,
+    file: str,
+    rate: float,
+    pause_ms: int,
+    on_begun: Callable[[BackupHeader], None] = lambda header: None,
+) -> Result:
     from kvcommon.backup_format import encode_backup
     from kvctl.remote.backup_stream import BackupStream
 
@@ -118,6 +115,7 @@ def _save(context: Context, file: str, rate: float, pause_ms: int) -> Result:
         BackupStream(context, b"", rate * 1024 * 1024, pause_ms) as stream,
         track_progress("Saving", "key", context.as_json) as progress,
     ):
+        on_begun(stream.begun.header)
         stream.begun.header.taken_ms = int(time.time() * 1000)  # This host usually verifies the age, too.
         for part in encode_backup(stream.begun.header, _counted(stream, progress)):
             target.write(part)

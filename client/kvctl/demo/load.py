@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
 from kvclient import AsyncClient, KvError, OutcomeUnknown
-from kvctl.bench.latency import Latency
+from kvcommon.histogram import rank
 from kvctl.bench.samples import LATENCY_CODE
 
 IN_FLIGHT_MAX = 1024
@@ -100,11 +100,11 @@ class Latencies:
         """Return one table row for each kind of operation that has been recorded."""
         rows = []
         for kind, latencies_us in self._latencies_us.items():
-            latency = Latency()
-            latency.record(latencies_us)
-            if found := latency.summary():
-                figures = (found.average, found.min, found.max, found.p50, found.p95, found.p99)
-                rows.append(LatencyRow(*kind, latency.count, self._failed[kind], *figures))
+            if ordered_ms := sorted(latency_us / 1e3 for latency_us in latencies_us):
+                count = len(ordered_ms)
+                percentiles = (ordered_ms[rank(count, percent) - 1] for percent in (50, 95, 99))
+                figures = (sum(ordered_ms) / count, ordered_ms[0], ordered_ms[-1], *percentiles)
+                rows.append(LatencyRow(*kind, count, self._failed[kind], *figures))
         return rows
 
 

@@ -173,6 +173,27 @@ async def test_bootstrap_waits_for_a_seed_but_does_not_make_it_a_member(hosts: H
 
 
 @on_hosts
+async def test_empty_node_cannot_answer_for_another_one(hosts: Hosts) -> None:
+    """With a stale DNS record, the address of the node that has the data can lead to an empty node."""
+    for name in ("n1", "n2"):
+        hosts.start(with_seed(name))
+    hosts.handlers["n3"] = hosts.handlers["n2"]
+    await asyncio.sleep(LONG)
+    assert hosts.founded == 0
+    assert "n2 responds at its address" in await hosts.wait_reasons["n1"].get()
+
+
+@on_hosts
+async def test_seed_prevents_a_bootstrap_even_if_the_first_member_does_not_list_it(hosts: Hosts) -> None:
+    first = with_seed("n1")
+    hosts.start(first.model_copy(update={"cluster": first.cluster.model_copy(update={"seeds": {}})}))
+    hosts.start(with_seed("n2"))
+    await asyncio.sleep(LONG)
+    assert hosts.founded == 0
+    assert "n2 has different cluster settings" in await hosts.wait_reasons["n1"].get()
+
+
+@on_hosts
 async def test_members_that_all_lost_their_disks_do_not_bootstrap_if_a_seed_has_data(hosts: Hosts) -> None:
     before = bootstrap_map(make_config("n1"))
     for member in before.members[:2]:
