@@ -31,8 +31,8 @@ PARALLEL_FILES = -n $(CLUSTER_WORKERS) --dist loadfile
 # These tests run on the sources. `make test` leaves out those with the marker `slow`.
 SOURCE_TESTS := $(addprefix tests/,lint unit component golden fuzz wire sim nemesis)
 # These tests run on the compiled wheels. `make test` runs those with the marker `smoke`.
-# The packaging tests come first, because some of their files take minutes and would otherwise finish alone.
-WHEEL_TESTS := $(addprefix tests/,packaging containers kubernetes systemd integration)
+DEPLOYMENT_TESTS := $(addprefix tests/,packaging containers kubernetes)
+CLUSTER_TESTS := $(addprefix tests/,systemd integration)
 # These tests of the sources are repeated on the compiled wheels, because mypyc gives some Python code another meaning.
 REPEATED_TESTS := $(addprefix tests/,unit golden sim/directed component/kvwire component/storage)
 # With PYTHONSAFEPATH, `python -m kvnode` does not find the sources in the working directory.
@@ -148,17 +148,18 @@ quick: setup ## Check types, and run the lint, unit and golden tests that are no
 
 test: ## Run the first tier in about ten minutes: all checks, the fast tests, and a few real clusters.
 	$(MAKE) --no-print-directory --jobs 3 --output-sync=target wheel-venv lint type proto-check test-sources
-	$(WHEEL_PYTEST) $(PARALLEL_FILES) -m smoke $(WHEEL_TESTS)
+	$(WHEEL_PYTEST) $(PARALLEL_FILES) -m smoke $(DEPLOYMENT_TESTS) $(CLUSTER_TESTS)
 
 test-sources: setup ## Run the fast tests on the sources.
 	$(PYTEST) -q $(PARALLEL) -m "not slow" $(SOURCE_TESTS)
 
 test-slow: wheel-venv lowest-venv workflows docs-test ## Run the second tier: all other deterministic tests. Run `make tools` first.
+	$(WHEEL_PYTEST) -q $(PARALLEL_FILES) --no-loadscope-reorder -m "not smoke" $(DEPLOYMENT_TESTS)
 	$(PYTEST) -q $(PARALLEL) -m slow $(SOURCE_TESTS)
 	$(WHEEL_PYTEST) -q $(PARALLEL) -m "not slow and not interpreted" $(REPEATED_TESTS)
 	$(LOWEST_PYTEST) $(LOWEST_TESTS)
 	KVNODE_TRANSPORT=grpcio $(WHEEL_PYTEST) -q $(PARALLEL_FILES) -m "not any_transport" tests/integration
-	$(WHEEL_PYTEST) $(PARALLEL_FILES) --no-loadscope-reorder -m "not smoke" $(WHEEL_TESTS)
+	$(WHEEL_PYTEST) $(PARALLEL_FILES) --no-loadscope-reorder -m "not smoke" $(CLUSTER_TESTS)
 
 tools: ## Install the programs that `make test-slow` needs. It needs Debian or Ubuntu, root and micromamba.
 	.ci/install-tools

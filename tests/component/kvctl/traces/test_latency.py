@@ -222,7 +222,7 @@ def test_latency_after_restart_shows_period_per_node(run: Run, cluster: AdminClu
 def test_latency_rejects_unknown_operation(run: Run, cluster: AdminCluster) -> None:
     """The error lists the valid operations. A valid operation without requests is not an error."""
     result = run("latency", "--operation", "set")
-    assert (result.code, "get, operation, put, range, txn" in result.err) == (2, True)
+    assert (result.code, "get, grant, increment, leases, operation, put" in result.err) == (2, True)
     assert "no requests" in run("latency", "--operation", "TXN").out
 
 
