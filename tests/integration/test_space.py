@@ -17,10 +17,15 @@ import kvclient
 from kvclient.errors import NoSpace
 from kvctl.playground.cluster import Playground
 from tests.support import harness, secured
-from tests.support.cluster import start_cluster
+from tests.support.cluster import create_cluster, start_cluster
 
 MIB = 1 << 20
-SETTINGS = {**harness.SMALL_STORAGE, "storage.segment_size_bytes": MIB, "storage.memtable_size_bytes": MIB}
+SETTINGS = {
+    **harness.SMALL_STORAGE,
+    "storage.segment_size_bytes": MIB,
+    "storage.memtable_size_bytes": MIB,
+    "tracing.file": "",  # The spans of a few randomly sampled batches would fill a small file system.
+}
 
 
 def kvctl(cluster: Playground, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -71,6 +76,16 @@ def test_full_file_system_is_emptied_and_compacted(transport: str) -> None:
         cluster.kill("n1")
         cluster.start("n1")
         assert [item.key for item in kv.range(prefix="", timeout=20)] == [b"kept", b"later"]
+
+
+@pytest.mark.any_transport
+def test_playground_can_be_purged_on_a_full_file_system() -> None:
+    with harness.small_file_system(MIB) as directory:
+        cluster = create_cluster(directory / "cluster", 1, 1, SETTINGS)
+        with pytest.raises(OSError, match="No space left"):
+            (directory / "filler").write_bytes(bytes(MIB))
+        cluster.down(purge=True)
+        assert not (directory / "cluster" / "cluster.json").exists()
 
 
 def test_store_above_a_lowered_quota_is_emptied_after_a_restart() -> None:
@@ -138,7 +153,7 @@ def test_writes_resume_after_scattered_deletes() -> None:
     """Deleting three of ten random keys empties few pages, so the node must repack its store."""
     with (
         harness.small_file_system(16 * MIB) as directory,
-        start_cluster(1, {**SETTINGS, "tracing.file": ""}, directory, shards=1) as cluster,
+        start_cluster(1, SETTINGS, directory, shards=1) as cluster,
         harness.connect_sync(cluster) as kv,
     ):
         fill(cluster, kv, 800)

@@ -117,8 +117,8 @@ def test_every_setting_is_documented_with_a_variable_and_a_flag_that_work(site: 
             assert ("Reloadable: yes" in text) == (path in RELOADABLE or section == "security"), path
             variable, flag = re.search(r"Variable: (\S+) · Flag: (\S+)", text).groups()
             if isinstance(value, dict):
-                variable, flag = variable.replace("NAME", "N1"), flag.replace("NAME", "n1")
-                value = value["n1"]
+                node, value = next(iter(value.items()), ("n2", "127.0.0.1:7402"))
+                variable, flag = variable.replace("NAME", node.upper()), flag.replace("NAME", node)
             given = "" if name == "otlp_headers" else str(value)
             _, origins = Config.load_with_origins(None, {}, {variable: given}, "local")
             assert variable in origins.origin(path)

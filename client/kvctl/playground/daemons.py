@@ -14,6 +14,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 
 from kvctl.playground import process
@@ -131,7 +132,8 @@ class Daemons:
                     # A paused process handles SIGTERM only after it has been resumed.
                     process.send_signal(running, signal.SIGCONT)
         results = {name: _wait_for_exit(running, began, timeout_s) for name, running in processes.items()}
-        with self._files.edit() as record:
+        # Stopping must work on a full disk. A node whose stop is not recorded only appears to have crashed.
+        with suppress(OSError), self._files.edit() as record:
             for name, (_, ended) in results.items():
                 if ended and record.nodes[name].process == processes[name]:
                     record.nodes[name].process = None
