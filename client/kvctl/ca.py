@@ -137,6 +137,8 @@ class CertificateAuthority:
         text = _ca_pem(issuer)
         _check_trust_domain(trust_domain)
         (directory / CA_DIR).mkdir(0o700, parents=True)
+        # The directory is often created inside a Git repository, which must not pick up the private keys.
+        (directory / ".gitignore").write_text("*\n")
         _write(directory / CA_DIR / "current.pem", text)
         authority = cls(directory)
         if trust_domain:

@@ -134,7 +134,9 @@ def up(
     """
     from kvctl.playground.cluster import Playground, PlaygroundError
     from kvctl.playground.files import parse_setting
+    from kvctl.remote.channels import environment_credentials
 
+    environment_credentials()  # Invalid credentials would otherwise be noticed after the nodes have started.
     began = time.monotonic()
     added = dict(parse_setting(text) for text in settings or ())
     directory = directory_of(context.directory)

@@ -27,6 +27,14 @@ In gRPC, `min_reconnect_backoff_ms` is the time allowed for one connection attem
 """
 
 
+def environment_credentials() -> Credentials:
+    """Return the credentials that the environment names, or raise a usage error if they are invalid."""
+    try:
+        return Credentials.of_environment()
+    except InvalidArgument as error:
+        raise usage(error.message) from None
+
+
 class Channels:
     """Opens one channel per address on demand, and closes them all when used as a context manager."""
 
@@ -65,7 +73,7 @@ class Channels:
         if address not in self._channels:
             try:
                 open_with = partial(blocking_channel, address, OPTIONS)
-                self._channels[address] = authenticated(open_with, address, Credentials.of_environment())
+                self._channels[address] = authenticated(open_with, address, environment_credentials())
             except InvalidArgument as error:
                 raise usage(error.message) from None
         return self._channels[address]

@@ -130,6 +130,15 @@ def test_daemon_that_dies_at_start_shows_its_log(
     )
 
 
+def test_up_with_invalid_credentials_starts_nothing(
+    run: Run, directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KVCLIENT_CREDENTIALS", str(directory.with_name("deleted")))
+    result = run("cluster", "up", "--base-port", str(free_base_port(3)), "--dir", str(directory))
+    assert (result.code, "credentials" in result.err) == (2, True)
+    assert not directory.exists()
+
+
 def test_failed_up_of_a_new_cluster_leaves_nothing_behind(run: Run, directory: Path) -> None:
     """The error names the port that is in use, and a retry can choose other ports."""
     port = free_base_port(3)

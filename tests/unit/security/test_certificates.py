@@ -39,6 +39,7 @@ def test_certificates_pass_a_strict_verifier_and_expire_on_different_days(
     policy.build_client_verifier().verify(issued["admin"].parsed, [])
     assert round((issued["n2"].expires - issued["n1"].expires) / 86_400) == 7
     assert {path.stat().st_mode & 0o077 for path in authority.directory.glob("*/*")} == {0}
+    assert (authority.directory / ".gitignore").read_text() == "*\n"
     assert diagnosis(directory) == ""
 
 
