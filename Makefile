@@ -69,7 +69,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-slow lock upgrade newest lowest-venv run demo docs docs-serve docs-test quick test test-sources test-slow tools workflows compiled-wheels wheel-venv coverage check fmt lint type proto proto-check house-rules unit unit-lowest packaging golden fuzz properties fuzz-wire sim sim-replay sim-soak nemesis endurance mutants integration systemd-test bench curves pictures bench-wire compiled interpreted dist deb clean
+.PHONY: help setup setup-slow lock upgrade newest lowest-venv frameworks-venv frameworks run demo docs docs-serve docs-test quick test test-sources test-slow tools workflows compiled-wheels wheel-venv coverage check fmt lint type proto proto-check house-rules unit unit-lowest packaging golden fuzz properties fuzz-wire sim sim-replay sim-soak nemesis endurance mutants integration systemd-test bench curves pictures bench-wire compiled interpreted dist deb clean
 
 help: ## Print this list.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -122,6 +122,9 @@ upgrade: $(BIN)/uv ## Move constraints.txt to the newest allowed versions, show 
 lowest-venv: setup-slow ## Create .venv-lowest with the lowest dependency versions that pyproject.toml allows.
 	$(BIN)/python tools/dependencies.py lowest
 
+frameworks-venv: setup-slow ## Create .venv-frameworks with Django, Celery and the other frameworks that have an adapter.
+	$(BIN)/python tools/dependencies.py frameworks
+
 newest: ## Run the dependency tests in .venv-newest with the newest versions, ignoring constraints.txt.
 	"$(PYTHON)" -m venv --clear .venv-newest
 	.venv-newest/bin/python -m pip install --quiet --disable-pip-version-check -e ".[dev]"
@@ -153,13 +156,16 @@ test: ## Run the first tier in about ten minutes: all checks, the fast tests, an
 test-sources: setup ## Run the fast tests on the sources.
 	$(PYTEST) -q $(PARALLEL) -m "not slow" $(SOURCE_TESTS)
 
-test-slow: wheel-venv lowest-venv workflows docs-test ## Run the second tier: all other deterministic tests. Run `make tools` first.
+test-slow: wheel-venv lowest-venv workflows docs-test frameworks ## Run the second tier: all other deterministic tests. Run `make tools` first.
 	$(WHEEL_PYTEST) -q $(PARALLEL_FILES) --no-loadscope-reorder -m "not smoke" $(DEPLOYMENT_TESTS)
 	$(PYTEST) -q $(PARALLEL) -m slow $(SOURCE_TESTS)
 	$(WHEEL_PYTEST) -q $(PARALLEL) -m "not slow and not interpreted" $(REPEATED_TESTS)
 	$(LOWEST_PYTEST) $(LOWEST_TESTS)
 	KVNODE_TRANSPORT=grpcio $(WHEEL_PYTEST) -q $(PARALLEL_FILES) -m "not any_transport" tests/integration
 	$(WHEEL_PYTEST) $(PARALLEL_FILES) --no-loadscope-reorder -m "not smoke" $(CLUSTER_TESTS)
+
+frameworks: frameworks-venv ## Test the adapters with their frameworks' own test suites, and test the example.
+	.venv-frameworks/bin/python -m pytest -q $(PARALLEL_FILES) tests/frameworks
 
 tools: ## Install the programs that `make test-slow` needs. It needs Debian or Ubuntu, root and micromamba.
 	.ci/install-tools

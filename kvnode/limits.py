@@ -244,6 +244,9 @@ in smaller entries.
 """
 GC_TOMBSTONES_MAX = 1_000
 """The tombstones that one log entry garbage-collects. This bounds the time to apply the entry."""
+DELETE_PREFIX_KEYS_MAX = 1_000
+DELETE_PREFIX_SIZE_BYTES_MAX: Final = 4 * 1024 * 1024
+"""One log entry deletes no further keys of a prefix once it has read this size, or the count above."""
 APPLY_ENTRIES_MAX: Final = 256
 """The entries applied per event loop iteration, so that a shard that is catching up leaves time for
 heartbeats.

@@ -36,6 +36,8 @@ ROOTS: tuple[Any, ...] = (
     failure_detection_pb2.HeartbeatResponse,
     kv_pb2.BatchRequest,
     kv_pb2.BatchResponse,
+    kv_pb2.DeletePrefixRequest,
+    kv_pb2.DeletePrefixResponse,
     kv_pb2.SessionToken,
     kv_pb2.TxnRequest,
     kv_pb2.TxnResponse,

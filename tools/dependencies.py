@@ -3,6 +3,7 @@
     python tools/dependencies.py lock       # add and remove pins in constraints.txt, and keep the others
     python tools/dependencies.py upgrade    # move every pin to the newest allowed version
     python tools/dependencies.py lowest     # install the lowest allowed versions into .venv-lowest
+    python tools/dependencies.py frameworks # install the adapters' frameworks into .venv-frameworks
 
 The lock file is constraints.txt instead of uv.lock, because pip can read it and it names no package index.
 """
@@ -23,6 +24,8 @@ if __name__ == "__main__":
 from tools import wheels
 
 LOWEST_VENV = wheels.ROOT / ".venv-lowest"
+FRAMEWORKS_VENV = wheels.ROOT / ".venv-frameworks"
+FRAMEWORKS = "kvnode[celery,django,key-value,langgraph,limits,test-frameworks]"
 TEST_TOOLS = (
     "anyio",
     "hypothesis",
@@ -50,7 +53,7 @@ UV_VARIABLES = {
 
 def lock(*options: str) -> None:
     """Write constraints.txt, which is valid for every supported Python version and platform."""
-    requirements = wheels.requirements("kvnode[bench,dev,docs,dist,fuzz,test-slow]")
+    requirements = wheels.requirements("kvnode[bench,dev,docs,dist,fuzz,test-slow]", FRAMEWORKS)
     compile_pins(
         [*requirements, *wheels.build_requirements()],
         wheels.CONSTRAINTS,
@@ -76,6 +79,17 @@ def install_lowest(venv: Path, requirements: list[str], tools: Sequence[str], *o
     uv("pip", "sync", f"--python={venv}", pins)
     site_packages = next(venv.glob("lib/*/site-packages"))
     (site_packages / "kvnode.pth").write_text(f"{wheels.ROOT}\n{wheels.ROOT / 'client'}\n")
+
+
+def install_frameworks() -> None:
+    """Install the project and the frameworks of its adapters, with their locked versions.
+
+    They have their own environment, because their pytest plugins would slow down all other tests.
+    """
+    uv("venv", "--allow-existing", f"--python={sys.executable}", FRAMEWORKS_VENV)
+    install = ("pip", "install", f"--python={FRAMEWORKS_VENV}", f"--constraint={wheels.CONSTRAINTS}")
+    uv(*install, *wheels.requirements(FRAMEWORKS), *wheels.build_requirements())
+    uv(*install, "--no-build-isolation", "--no-deps", f"--editable={wheels.ROOT}")
 
 
 def compile_pins(requirements: list[str], output: Path, *options: str) -> None:
@@ -113,5 +127,7 @@ if __name__ == "__main__":
             lock("--upgrade")
         case ["lowest"]:
             install_lowest(LOWEST_VENV, wheels.requirements("kvnode", "kvnode-client[cli]"), TEST_TOOLS)
+        case ["frameworks"]:
+            install_frameworks()
         case _:
             sys.exit(__doc__)

@@ -49,7 +49,7 @@ from kvclient.errors import (
     WrongCluster,
     WrongShard,
 )
-from kvclient.expressions import Compare, Delete, Get, Increment, Key, Operation, Put, Range
+from kvclient.expressions import Compare, Delete, Expire, Get, Increment, Key, Operation, Put, Range
 from kvclient.types import (
     Consistency,
     DeleteResult,
@@ -157,6 +157,7 @@ __all__ = [
     "DeliveryLatency",
     "Duration",
     "Election",
+    "Expire",
     "Get",
     "GetResult",
     "Increment",

@@ -127,10 +127,16 @@ def delete_result_from(pb: kv_pb2.DeleteResponse) -> DeleteResult:
     return _delete_result(found, pb.revision, operation_id, pb.acks, served_from(pb.served))
 
 
+def previous_from(pb: kv_pb2.DeleteResponse, key: bytes) -> Value | None:
+    """Decode the value that a delete of `key` has returned, or None if the key did not exist."""
+    pb.previous.served.CopyFrom(pb.served)
+    return value_from(pb.previous, key)
+
+
 def increment_result_from(pb: kv_pb2.IncrementResponse) -> IncrementResult:
     value = pb.value if pb.HasField("value") else None
     return _increment_result(
-        value, pb.out_of_bounds, pb.revision, pb.operation_id, pb.acks, served_from(pb.served)
+        value, pb.out_of_bounds, pb.revision, pb.operation_id, pb.acks, served_from(pb.served), _ttl(pb)
     )
 
 
@@ -157,6 +163,8 @@ def txn_result_from(pb: kv_pb2.TxnResponse, keys: Sequence[bytes]) -> TxnResult:
         kind = result.WhichOneof("result")
         if kind == "get":
             results.append(value_from(result.get, keys[index]))
+        elif kind == "put" and result.put.HasField("found"):
+            results.append(result.put.found)
         elif kind in _TXN_DECODERS:
             results.append(_TXN_DECODERS[kind](getattr(result, kind)))
         else:
@@ -202,5 +210,5 @@ def change_from(event: kv_pb2.WatchEvent, response: kv_pb2.WatchResponse, unread
     )
 
 
-def _ttl(pb: kv_pb2.GetResponse | kv_pb2.KeyValue) -> float | None:
+def _ttl(pb: kv_pb2.GetResponse | kv_pb2.KeyValue | kv_pb2.IncrementResponse) -> float | None:
     return pb.ttl_ms / 1e3 if pb.HasField("ttl_ms") else None

@@ -37,6 +37,13 @@ def ttl_ms(ttl: Duration | None) -> int:
     return 0 if ttl is None else math.ceil(seconds("ttl", ttl, KEY_TTL_S) * 1e3 - 1e-6)
 
 
+def required_ttl_ms(ttl: Duration) -> int:
+    """Work like `ttl_ms`, but reject None, which would silently remove a key's TTL."""
+    if ttl is None:
+        raise invalid("ttl", "is None; use persist() to remove a key's TTL")
+    return ttl_ms(ttl)
+
+
 def lease_number(lease: int | None) -> int:
     """Validate a lease id and return it. None becomes 0."""
     if lease is not None and not (is_whole(lease) and 0 < lease < 1 << 63):

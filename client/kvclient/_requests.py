@@ -58,6 +58,9 @@ GET_RESERVED = Method("Get")
 """A get that may wait for a reservation. It is never batched, because the whole batch would wait."""
 PUT = Method("Put", is_write=True, batched="put")
 DELETE = Method("Delete", is_write=True, batched="delete")
+POP = Method("Delete", is_write=True)
+"""A delete that returns the value. It is never batched, because a batch's response is limited in size."""
+DELETE_PREFIX = Method("DeletePrefix", is_write=True)
 INCREMENT = Method("Increment", is_write=True, batched="increment")
 RANGE = Method("Range")
 OPERATION = Method("Operation")
@@ -187,6 +190,25 @@ def delete_call(key: StrOrBytes, consistency: Consistency, if_revision: int | No
     request = kv_pb2.DeleteRequest(key=raw, consistency=int(consistency))  # type: ignore[arg-type]
     _set_write_options(request, consistency, if_revision, acks)
     return Call(DELETE, request, raw, consistency, len(raw) + 64)
+
+
+def ttl_call(key: StrOrBytes, ttl_ms: int, *, extend_only: bool = False) -> Call:
+    """Build a put that changes only the TTL of a key. A `ttl_ms` of 0 removes it."""
+    raw = key_bytes(key)
+    request = kv_pb2.PutRequest(key=raw, ttl_ms=ttl_ms, keep_value=True, extend_only=extend_only)
+    return Call(PUT, request, raw, _STRONG, len(raw) + 64)
+
+
+def pop_call(key: StrOrBytes) -> Call:
+    raw = key_bytes(key)
+    return Call(POP, kv_pb2.DeleteRequest(key=raw, previous=True), raw, _STRONG)
+
+
+def delete_prefix_call(prefix: StrOrBytes, page_token: bytes) -> Call:
+    """Build a request that deletes one page of keys. An empty prefix selects all keys."""
+    raw = _bytes("prefix", prefix)
+    request = kv_pb2.DeletePrefixRequest(prefix=raw, all_keys=not raw, paged=True, page_token=page_token)
+    return Call(DELETE_PREFIX, request, None, _STRONG)
 
 
 def increment_call(

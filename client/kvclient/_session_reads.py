@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from google.protobuf.message import DecodeError
 
 from kvapi.v1 import kv_pb2
-from kvclient._requests import DELETE, GET, GET_RESERVED, INCREMENT, PUT, RANGE, TXN, TXN_READ_ONLY, Call
+from kvclient._requests import DELETE, GET, GET_RESERVED, INCREMENT, POP, PUT, RANGE, TXN, TXN_READ_ONLY, Call
 
 READS_MAX = 1_024
 """Beyond this number, the oldest reads count as reads of all keys. Some watches then start too early."""
@@ -88,7 +88,7 @@ class SessionReads:
             self._add(
                 Span.of_key(request.key), _Read({response.served.shard: response.served.revision}, True)
             )
-        elif call.method is PUT or call.method is DELETE or call.method is INCREMENT:
+        elif call.method in (PUT, DELETE, POP, INCREMENT):
             # A strong write's response may be sent after later entries, so its own revision counts.
             key = response.key if call.method is PUT and request.sequential else request.key
             position = response.revision or response.served.revision

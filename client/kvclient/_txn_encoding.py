@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvapi.v1 import kv_pb2
 from kvclient._requests import increment_request, invalid
-from kvclient.expressions import Compare, Delete, Get, Increment, Operation, Put, Range
+from kvclient.expressions import Compare, Delete, Expire, Get, Increment, Operation, Put, Range
 
 _OPERATORS = {
     "==": kv_pb2.COMPARE_OPERATOR_EQUAL,
@@ -37,6 +37,9 @@ def encode_operation(operation: Operation) -> kv_pb2.BatchOperation:
             return kv_pb2.BatchOperation(get=kv_pb2.GetRequest(key=operation.key))
         case Delete():
             return kv_pb2.BatchOperation(delete=kv_pb2.DeleteRequest(key=operation.key))
+        case Expire():
+            put = kv_pb2.PutRequest(key=operation.key, ttl_ms=operation.ttl_ms, keep_value=True)
+            return kv_pb2.BatchOperation(put=put)
         case Increment():
             increment = increment_request(operation.key, operation.by, operation.min, operation.max)
             increment.ttl_ms = operation.ttl_ms
@@ -69,7 +72,7 @@ def checked_operations(branch: str, operations: tuple[Operation, ...]) -> tuple[
             hint = "; pass them one by one, or with *" if isinstance(operation, (list, tuple)) else ""
             raise invalid(
                 branch,
-                f"expected kvclient.Put, Get, Delete, Increment or Range, "
+                f"expected kvclient.Put, Get, Delete, Expire, Increment or Range, "
                 f"got {type(operation).__name__}{hint}",
             )
     return operations

@@ -217,6 +217,22 @@ class Delete:
 
 
 @dataclass(frozen=True, slots=True, init=False)
+class Expire:
+    """A change of a key's TTL in a transaction. The key keeps its value, and a missing key is not created.
+
+    Args:
+        key: 1 to 400 bytes. A str is encoded as UTF-8.
+        ttl: Seconds after which the key is deleted. With None, the key no longer expires.
+    """
+
+    key: bytes
+    ttl_ms: int
+
+    def __init__(self, key: StrOrBytes, ttl: Duration | None) -> None:
+        _set(self, key=key_bytes(key), ttl_ms=ttl_ms(ttl))
+
+
+@dataclass(frozen=True, slots=True, init=False)
 class Increment:
     """An addition to the integer that a key holds, in a transaction. A missing key counts as 0.
 
@@ -277,7 +293,7 @@ class Range:
         _set(self, prefix=request.prefix, limit=limit, keys_only=keys_only)
 
 
-Operation = Put | Get | Delete | Increment | Range
+Operation = Put | Get | Delete | Expire | Increment | Range
 """Any operation of a transaction's branch."""
 
 

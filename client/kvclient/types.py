@@ -269,13 +269,18 @@ class IncrementResult:
     """The number of replicas that have stored an eventual increment durably."""
     served: Served
     """The replica that accepted the increment."""
+    ttl_remaining: float | None = None
+    """The seconds until the key expires. It is None without a TTL, and for an eventual increment."""
 
     def __bool__(self) -> bool:
         return not self.out_of_bounds
 
 
-TxnOpResult = PutResult | DeleteResult | IncrementResult | Value | None | RangePage
-"""The result of one operation of a transaction. A `Get` of a missing key yields None."""
+TxnOpResult = PutResult | DeleteResult | IncrementResult | Value | None | RangePage | bool
+"""The result of one operation of a transaction.
+
+A `Get` of a missing key yields None. An `Expire` yields True if the key exists.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -33,7 +33,8 @@ from kvctl.cli.parser import Program
 from kvctl.cli.stdio import discard_output, prepare
 
 COMMANDS = {
-    **dict.fromkeys(("put", "set", "get", "del", "delete", "rm", "cas"), "keys"),
+    **dict.fromkeys(("put", "set", "get", "del", "delete", "rm", "pop", "cas"), "keys"),
+    **dict.fromkeys(("expire", "touch", "persist", "ping"), "keys"),
     **dict.fromkeys(("incr", "increment", "range", "ls", "write-status"), "keys"),
     "watch": "watch",
     "lock": "lock",

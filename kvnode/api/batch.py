@@ -110,6 +110,11 @@ class Batch(Operation):
             problem = f"an operation is empty or of an unknown kind; this server supports {known}"
             self.store(number, encode_error(InvalidRequest("operations", problem)))
             return
+        if operation.delete is not None and operation.delete.previous:
+            # A result that does not fit into the response could not be sent again, as that of a read can.
+            problem = "not allowed inside a batch; call Delete for each key"
+            self.store(number, encode_error(InvalidRequest("previous", problem)))
+            return
         timeline = self.instrumentation.start_batch_item(
             kind, request.consistency or STRONG, self.context.timeline, operation.traceparent, number
         )

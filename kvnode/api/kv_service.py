@@ -20,6 +20,7 @@ from kvnode.api.methods import Method
 from kvnode.api.validation import kv, lease, txn
 from kvnode.codec.messages import (
     BatchRequest,
+    DeletePrefixRequest,
     DeleteRequest,
     GetRequest,
     IncrementRequest,
@@ -30,9 +31,10 @@ from kvnode.codec.messages import (
 from kvnode.errors import KvnodeError
 from kvnode.observability.rpc import RpcInstrumentation, trailers_of
 from kvnode.routing.operation import CoroutineOperation, Operation, Services, cancellation_error, unexpected
+from kvnode.routing.prefix_deletion import DeletePrefix, DeletePrefixPage
 from kvnode.routing.range_read import RangeRead
 from kvnode.routing.reads import Get
-from kvnode.routing.writes import Delete, EventualWrite, Increment, Put
+from kvnode.routing.writes import ChangeTtl, Delete, EventualWrite, GetAndDelete, Increment, Put
 from kvnode.runtime.call import Call
 from kvnode.runtime.request_context import UNACCOUNTED, RequestContext, time_to_serve
 from kvnode.transactions.coordinators import Coordinators
@@ -145,6 +147,8 @@ class KvService:
             proposer.check_generation(request.session)
             if request.consistency == EVENTUAL:
                 return EventualWrite(services, context, request)
+            if request.keep_value:
+                return ChangeTtl(services, context, request)
             return Put(services, context, request)
         if isinstance(request, GetRequest):
             kv.check_get(request)
@@ -155,6 +159,8 @@ class KvService:
             proposer.check_generation(request.session)
             if request.consistency == EVENTUAL:
                 return EventualWrite(services, context, request)
+            if request.previous:
+                return GetAndDelete(services, context, request)
             return Delete(services, context, request)
         if isinstance(request, IncrementRequest):
             kv.check_increment(request)
@@ -174,6 +180,12 @@ class KvService:
         if isinstance(request, BatchRequest):
             kv.check_batch(request)
             return Batch(services, context, request, self.operation_for, self.instrumentation)
+        if isinstance(request, DeletePrefixRequest):
+            kv.check_delete_prefix(request)
+            proposer.check_generation(request.session)
+            if request.paged:
+                return DeletePrefixPage(services, context, request)
+            return DeletePrefix(services, context, request)
         serve = (
             services.router.operation if isinstance(request, kv_pb2.OperationRequest) else self._leases.serve
         )

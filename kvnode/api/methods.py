@@ -11,6 +11,7 @@ from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.codec.messages import (
     BatchRequest,
+    DeletePrefixRequest,
     DeleteRequest,
     GetRequest,
     IncrementRequest,
@@ -24,6 +25,7 @@ from kvnode.errors import InvalidRequest
 WRITE_REQUESTS: Final = (
     PutRequest,
     DeleteRequest,
+    DeletePrefixRequest,
     IncrementRequest,
     kv_pb2.GrantRequest,
     kv_pb2.RenewRequest,
@@ -69,6 +71,7 @@ METHODS: Final = (
     Method("Put", PutRequest.decode),
     Method("Get", GetRequest.decode),
     Method("Delete", DeleteRequest.decode),
+    Method("DeletePrefix", DeletePrefixRequest.decode),
     Method("Increment", IncrementRequest.decode),
     Method("Range", RangeRequest.decode),
     Method("Batch", BatchRequest.decode),

@@ -585,8 +585,10 @@ class PutRequest(protobuf.Message):
     __slots__ = (
         "acks",
         "consistency",
+        "extend_only",
         "if_revision",
         "keep_ttl",
+        "keep_value",
         "key",
         "key_text",
         "lease",
@@ -617,6 +619,8 @@ class PutRequest(protobuf.Message):
         ttl_ms: int = 0,
         sequential: bool = False,
         keep_ttl: bool = False,
+        keep_value: bool = False,
+        extend_only: bool = False,
     ) -> None:
         self.key = key
         self.value = value
@@ -632,6 +636,8 @@ class PutRequest(protobuf.Message):
         self.ttl_ms = ttl_ms
         self.sequential = sequential
         self.keep_ttl = keep_ttl
+        self.keep_value = keep_value
+        self.extend_only = extend_only
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -663,6 +669,10 @@ class PutRequest(protobuf.Message):
             protobuf.write_boolean(out, 13, self.sequential)
         if self.keep_ttl:
             protobuf.write_boolean(out, 14, self.keep_ttl)
+        if self.keep_value:
+            protobuf.write_boolean(out, 15, self.keep_value)
+        if self.extend_only:
+            protobuf.write_boolean(out, 16, self.extend_only)
         return out.getvalue()
 
     @staticmethod
@@ -708,6 +718,10 @@ class PutRequest(protobuf.Message):
                 decoded.sequential = reader.boolean()
             elif tag == 112:
                 decoded.keep_ttl = reader.boolean()
+            elif tag == 120:
+                decoded.keep_value = reader.boolean()
+            elif tag == 128:
+                decoded.extend_only = reader.boolean()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -860,7 +874,17 @@ class GetRequest(protobuf.Message):
 class DeleteRequest(protobuf.Message):
     """The message `kvapi.v1.DeleteRequest`."""
 
-    __slots__ = ("acks", "consistency", "if_revision", "key", "key_text", "request", "session", "text")
+    __slots__ = (
+        "acks",
+        "consistency",
+        "if_revision",
+        "key",
+        "key_text",
+        "previous",
+        "request",
+        "session",
+        "text",
+    )
     REQUEST_FIELD: Final = 8
 
     def __init__(
@@ -874,6 +898,7 @@ class DeleteRequest(protobuf.Message):
         acks: int = 0,
         session: bytes = b"",
         request: RequestId | None = None,
+        previous: bool = False,
     ) -> None:
         self.key = key
         self.consistency = consistency
@@ -883,6 +908,7 @@ class DeleteRequest(protobuf.Message):
         self.acks = acks
         self.session = session
         self.request = request
+        self.previous = previous
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -902,6 +928,8 @@ class DeleteRequest(protobuf.Message):
             protobuf.write_blob(out, 7, self.session)
         if self.request is not None:
             protobuf.write_blob(out, 8, self.request.encode())
+        if self.previous:
+            protobuf.write_boolean(out, 9, self.previous)
         return out.getvalue()
 
     @staticmethod
@@ -935,6 +963,8 @@ class DeleteRequest(protobuf.Message):
                 decoded.session = reader.blob()
             elif tag == 66 and decoded.request is None:
                 decoded.request = RequestId.read(reader, reader.enter())
+            elif tag == 72:
+                decoded.previous = reader.boolean()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -1436,7 +1466,7 @@ class Served(protobuf.Message):
 class PutResponse(protobuf.Message):
     """The message `kvapi.v1.PutResponse`."""
 
-    __slots__ = ("acks", "key", "operation_id", "revision", "served")
+    __slots__ = ("acks", "found", "key", "operation_id", "revision", "served")
     SERVED_FIELD: Final = 15
 
     def __init__(
@@ -1446,12 +1476,14 @@ class PutResponse(protobuf.Message):
         operation_id: str = "",
         acks: int = 0,
         key: bytes = b"",
+        found: bool | None = None,
         served: Served | None = None,
     ) -> None:
         self.revision = revision
         self.operation_id = operation_id
         self.acks = acks
         self.key = key
+        self.found = found
         self.served = served
 
     def encode(self) -> bytes:
@@ -1464,6 +1496,8 @@ class PutResponse(protobuf.Message):
             protobuf.write_uint32(out, 3, self.acks)
         if len(self.key):
             protobuf.write_blob(out, 4, self.key)
+        if self.found is not None:
+            protobuf.write_boolean(out, 5, self.found)
         if self.served is not None:
             protobuf.write_blob(out, 15, self.served.encode())
         return out.getvalue()
@@ -1491,6 +1525,8 @@ class PutResponse(protobuf.Message):
                 decoded.acks = reader.uint32()
             elif tag == 34:
                 decoded.key = reader.blob()
+            elif tag == 40:
+                decoded.found = reader.boolean()
             elif tag == 122 and decoded.served is None:
                 decoded.served = Served.read(reader, reader.enter())
             else:
@@ -1623,7 +1659,8 @@ class GetResponse(protobuf.Message):
 class DeleteResponse(protobuf.Message):
     """The message `kvapi.v1.DeleteResponse`."""
 
-    __slots__ = ("acks", "found", "operation_id", "revision", "served")
+    __slots__ = ("acks", "found", "operation_id", "previous", "revision", "served")
+    PREVIOUS_FIELD: Final = 5
     SERVED_FIELD: Final = 15
 
     def __init__(
@@ -1633,12 +1670,14 @@ class DeleteResponse(protobuf.Message):
         revision: int = 0,
         operation_id: str = "",
         acks: int = 0,
+        previous: GetResponse | None = None,
         served: Served | None = None,
     ) -> None:
         self.found = found
         self.revision = revision
         self.operation_id = operation_id
         self.acks = acks
+        self.previous = previous
         self.served = served
 
     def encode(self) -> bytes:
@@ -1651,6 +1690,8 @@ class DeleteResponse(protobuf.Message):
             protobuf.write_text(out, 3, self.operation_id)
         if self.acks:
             protobuf.write_uint32(out, 4, self.acks)
+        if self.previous is not None:
+            protobuf.write_blob(out, 5, self.previous.encode())
         if self.served is not None:
             protobuf.write_blob(out, 15, self.served.encode())
         return out.getvalue()
@@ -1678,6 +1719,8 @@ class DeleteResponse(protobuf.Message):
                 decoded.operation_id = reader.text()
             elif tag == 32:
                 decoded.acks = reader.uint32()
+            elif tag == 42 and decoded.previous is None:
+                decoded.previous = GetResponse.read(reader, reader.enter())
             elif tag == 122 and decoded.served is None:
                 decoded.served = Served.read(reader, reader.enter())
             else:
@@ -1910,7 +1953,7 @@ class RangeResponse(protobuf.Message):
 class IncrementResponse(protobuf.Message):
     """The message `kvapi.v1.IncrementResponse`."""
 
-    __slots__ = ("acks", "operation_id", "out_of_bounds", "revision", "served", "value")
+    __slots__ = ("acks", "operation_id", "out_of_bounds", "revision", "served", "ttl_ms", "value")
     SERVED_FIELD: Final = 15
 
     def __init__(
@@ -1921,6 +1964,7 @@ class IncrementResponse(protobuf.Message):
         revision: int = 0,
         operation_id: str = "",
         acks: int = 0,
+        ttl_ms: int | None = None,
         served: Served | None = None,
     ) -> None:
         self.value = value
@@ -1928,6 +1972,7 @@ class IncrementResponse(protobuf.Message):
         self.revision = revision
         self.operation_id = operation_id
         self.acks = acks
+        self.ttl_ms = ttl_ms
         self.served = served
 
     def encode(self) -> bytes:
@@ -1942,6 +1987,8 @@ class IncrementResponse(protobuf.Message):
             protobuf.write_text(out, 4, self.operation_id)
         if self.acks:
             protobuf.write_uint32(out, 5, self.acks)
+        if self.ttl_ms is not None:
+            protobuf.write_uint64(out, 6, self.ttl_ms)
         if self.served is not None:
             protobuf.write_blob(out, 15, self.served.encode())
         return out.getvalue()
@@ -1971,6 +2018,8 @@ class IncrementResponse(protobuf.Message):
                 decoded.operation_id = reader.text()
             elif tag == 40:
                 decoded.acks = reader.uint32()
+            elif tag == 48:
+                decoded.ttl_ms = reader.uint64()
             elif tag == 122 and decoded.served is None:
                 decoded.served = Served.read(reader, reader.enter())
             else:
@@ -2107,6 +2156,134 @@ class BatchResponse(protobuf.Message):
             tag = reader.uint64()
             if tag == 10:
                 decoded.results.append(BatchResult.read(reader, reader.enter()))
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class DeletePrefixRequest(protobuf.Message):
+    """The message `kvapi.v1.DeletePrefixRequest`."""
+
+    __slots__ = ("all_keys", "page_token", "paged", "prefix", "prefix_text", "request", "session")
+    REQUEST_FIELD: Final = 7
+
+    def __init__(
+        self,
+        *,
+        prefix: bytes = b"",
+        prefix_text: str = "",
+        all_keys: bool = False,
+        paged: bool = False,
+        page_token: bytes = b"",
+        session: bytes = b"",
+        request: RequestId | None = None,
+    ) -> None:
+        self.prefix = prefix
+        self.prefix_text = prefix_text
+        self.all_keys = all_keys
+        self.paged = paged
+        self.page_token = page_token
+        self.session = session
+        self.request = request
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if len(self.prefix):
+            protobuf.write_blob(out, 1, self.prefix)
+        if self.prefix_text:
+            protobuf.write_text(out, 2, self.prefix_text)
+        if self.all_keys:
+            protobuf.write_boolean(out, 3, self.all_keys)
+        if self.paged:
+            protobuf.write_boolean(out, 4, self.paged)
+        if len(self.page_token):
+            protobuf.write_blob(out, 5, self.page_token)
+        if len(self.session):
+            protobuf.write_blob(out, 6, self.session)
+        if self.request is not None:
+            protobuf.write_blob(out, 7, self.request.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> DeletePrefixRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return DeletePrefixRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.DeletePrefixRequest, data)
+        return DeletePrefixRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> DeletePrefixRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = DeletePrefixRequest()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.prefix = reader.blob()
+            elif tag == 18:
+                decoded.prefix_text = reader.text()
+            elif tag == 24:
+                decoded.all_keys = reader.boolean()
+            elif tag == 32:
+                decoded.paged = reader.boolean()
+            elif tag == 42:
+                decoded.page_token = reader.blob()
+            elif tag == 50:
+                decoded.session = reader.blob()
+            elif tag == 58 and decoded.request is None:
+                decoded.request = RequestId.read(reader, reader.enter())
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class DeletePrefixResponse(protobuf.Message):
+    """The message `kvapi.v1.DeletePrefixResponse`."""
+
+    __slots__ = ("deleted", "next_page_token", "served")
+    SERVED_FIELD: Final = 15
+
+    def __init__(
+        self, *, deleted: int = 0, next_page_token: bytes = b"", served: Served | None = None
+    ) -> None:
+        self.deleted = deleted
+        self.next_page_token = next_page_token
+        self.served = served
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.deleted:
+            protobuf.write_uint64(out, 1, self.deleted)
+        if len(self.next_page_token):
+            protobuf.write_blob(out, 2, self.next_page_token)
+        if self.served is not None:
+            protobuf.write_blob(out, 15, self.served.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> DeletePrefixResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return DeletePrefixResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.DeletePrefixResponse, data)
+        return DeletePrefixResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> DeletePrefixResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = DeletePrefixResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.deleted = reader.uint64()
+            elif tag == 18:
+                decoded.next_page_token = reader.blob()
+            elif tag == 122 and decoded.served is None:
+                decoded.served = Served.read(reader, reader.enter())
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -4163,6 +4340,53 @@ class ExpireCommand(protobuf.Message):
         return decoded
 
 
+class DeletePrefixCommand(protobuf.Message):
+    """The message `kvapi.v1.DeletePrefixCommand`."""
+
+    __slots__ = ("limit", "prefix", "start")
+
+    def __init__(self, *, prefix: bytes = b"", start: bytes = b"", limit: int = 0) -> None:
+        self.prefix = prefix
+        self.start = start
+        self.limit = limit
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if len(self.prefix):
+            protobuf.write_blob(out, 1, self.prefix)
+        if len(self.start):
+            protobuf.write_blob(out, 2, self.start)
+        if self.limit:
+            protobuf.write_uint32(out, 3, self.limit)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> DeletePrefixCommand:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return DeletePrefixCommand.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.DeletePrefixCommand, data)
+        return DeletePrefixCommand.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> DeletePrefixCommand:
+        """Read the message that extends to the offset `end`."""
+        decoded = DeletePrefixCommand()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.prefix = reader.blob()
+            elif tag == 18:
+                decoded.start = reader.blob()
+            elif tag == 24:
+                decoded.limit = reader.uint32()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
 class Command(protobuf.Message):
     """The message `kvapi.v1.Command`."""
 
@@ -4174,6 +4398,7 @@ class Command(protobuf.Message):
         "configure",
         "decide",
         "delete",
+        "delete_prefix",
         "expire",
         "forget",
         "grant",
@@ -4206,6 +4431,7 @@ class Command(protobuf.Message):
     GRANT_FIELD: Final = 18
     REVOKE_FIELD: Final = 19
     EXPIRE_FIELD: Final = 20
+    DELETE_PREFIX_FIELD: Final = 23
 
     def __init__(
         self,
@@ -4231,6 +4457,7 @@ class Command(protobuf.Message):
         expire: ExpireCommand | None = None,
         age_ms: int = 0,
         begins_history: bool = False,
+        delete_prefix: DeletePrefixCommand | None = None,
     ) -> None:
         self.hlc = hlc
         self.term_start = term_start
@@ -4253,6 +4480,7 @@ class Command(protobuf.Message):
         self.expire = expire
         self.age_ms = age_ms
         self.begins_history = begins_history
+        self.delete_prefix = delete_prefix
 
     @property
     def has_operation(self) -> bool:
@@ -4274,6 +4502,7 @@ class Command(protobuf.Message):
             or self.grant is not None
             or self.revoke is not None
             or self.expire is not None
+            or self.delete_prefix is not None
         )
 
     def encode(self) -> bytes:
@@ -4320,6 +4549,8 @@ class Command(protobuf.Message):
             protobuf.write_uint64(out, 21, self.age_ms)
         if self.begins_history:
             protobuf.write_boolean(out, 22, self.begins_history)
+        if self.delete_prefix is not None:
+            protobuf.write_blob(out, 23, self.delete_prefix.encode())
         return out.getvalue()
 
     @staticmethod
@@ -4396,6 +4627,9 @@ class Command(protobuf.Message):
                 decoded.age_ms = reader.uint64()
             elif tag == 176:
                 decoded.begins_history = reader.boolean()
+            elif tag == 186 and not has_operation:
+                has_operation = True
+                decoded.delete_prefix = DeletePrefixCommand.read(reader, reader.enter())
             else:
                 raise UnusualEncoding
         reader.leave(end)

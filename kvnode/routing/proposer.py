@@ -19,6 +19,7 @@ from kvnode.runtime.driver import Driver
 from kvnode.runtime.space import Space
 from kvnode.shard.evaluate import locks_of
 from kvnode.shard.growth import Growth, growth_of, part_of
+from kvnode.shard.prefix_deletion import PrefixPage
 from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
 from kvnode.types import Change, Hlc, Index, NodeName, Shard
@@ -121,6 +122,10 @@ class Proposer:
         version = replica.machine.version(key)
         return version is not None and version.value is not None
 
+    def deletes_per_entry_max(self, count: int) -> int:
+        """Return `count`, or less if the node has no room to flush that many deletes."""
+        return self._space.rows_per_shard_max(count)
+
     def propose(self, replica: Replica, command: Command, waiter: Any, timeline: Timeline) -> Index:
         """Propose a command and return its log index. `waiter` receives the result.
 
@@ -143,7 +148,8 @@ class Proposer:
         data = command.encode()
         size = self._proposal_bytes.total + len(data)
         limits.admit(size, limits.PROPOSED_SIZE_BYTES_MAX, "bytes of writes are waiting", node=self._me)
-        self._check_space(replica, growth_of(command, lambda key: self._frees(replica, key)), len(data))
+        growth = growth_of(command, lambda key: self._frees(replica, key))
+        self._check_space(replica, growth, len(data) + _kept_bytes(replica, command))
         timeline.enter(WAL_QUEUE)
         index = replica.raft.log.last_index + 1
         replica.propose([(waiter, data)])
@@ -206,6 +212,20 @@ class Proposer:
         self.driver.wake(replica.shard)
 
 
+def _kept_bytes(replica: Replica, command: Command) -> int:
+    """Return the size of the values that the command writes again although it does not contain them."""
+    part = part_of(command)
+    if part is None:
+        return 0
+    size_bytes = 0
+    for operation in part.then + part.otherwise:
+        put = operation.put
+        if put is not None and put.keep_value and size_bytes <= limits.TRANSACTION_RESULTS_SIZE_BYTES_MAX:
+            version = replica.machine.version(put.key)
+            size_bytes += 0 if version is None else len(version.value or b"")
+    return size_bytes
+
+
 def _verify_rows(replica: Replica, command: Command) -> None:
     """Read the command's rows, so that a corrupt one raises `CorruptRow` before the proposal."""
     machine = replica.machine
@@ -215,6 +235,8 @@ def _verify_rows(replica: Replica, command: Command) -> None:
             machine.sequences.next_number(command.put.key, replica.applied + 1)
     elif command.delete is not None:
         machine.version(command.delete.key)
+    elif command.delete_prefix is not None:
+        PrefixPage(machine, command.delete_prefix)
     elif (part := part_of(command)) is not None:
         for operation in part.then + part.otherwise:
             if operation.put is not None and operation.put.sequential:

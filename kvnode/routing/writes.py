@@ -7,15 +7,18 @@ from typing import Any
 
 from kvnode.codec.messages import (
     BatchOperation,
+    BatchResult,
     Command,
     DeleteCommand,
     DeleteRequest,
     DeleteResponse,
+    GetRequest,
     IncrementRequest,
     IncrementResponse,
     PutCommand,
     PutRequest,
     PutResponse,
+    RequestId,
     Served,
     TransactCommand,
     TransactionPart,
@@ -27,6 +30,7 @@ from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing.operation import Operation, Services
 from kvnode.routing.planner import Forward, Serve, WaitForLeader
+from kvnode.routing.responses import add_text
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.client_sessions import TxnResult, WriteResult
 from kvnode.shard.counters import number_of
@@ -156,6 +160,57 @@ class Delete(StrongWrite):
         return DeleteResponse(found=written.existed, revision=written.revision, served=served)
 
 
+class ChangeTtl(Put):
+    """A put with `keep_value`. It is a transaction of one log entry, which does not contain the value."""
+
+    def command(self) -> Command:
+        """Return a `TransactCommand`."""
+        request = self._put
+        put = PutRequest(
+            key=request.key,
+            ttl_ms=request.ttl_ms,
+            lease=request.lease,
+            keep_value=True,
+            extend_only=request.extend_only,
+        )
+        return _transact([BatchOperation(put=put)], request.request)
+
+    def response(self, replica: Replica, result: Any) -> Message:
+        """Return a `PutResponse`."""
+        response = only_result(result).put
+        if response is None:
+            raise reused_request_id()
+        response.served = self.services.responses.served(
+            replica, STRONG, self._put.session, response.revision or None
+        )
+        return response
+
+
+class GetAndDelete(Delete):
+    """A delete with `previous`. It is a transaction of one log entry, so a retry gets the same value."""
+
+    def command(self) -> Command:
+        """Return a `TransactCommand`."""
+        key = self._delete.key
+        branch = [BatchOperation(get=GetRequest(key=key)), BatchOperation(delete=DeleteRequest(key=key))]
+        return _transact(branch, self._delete.request)
+
+    def response(self, replica: Replica, result: Any) -> Message:
+        """Return a `DeleteResponse`."""
+        request = self._delete
+        read, deleted = _results(result, 2)
+        previous = read.get
+        response = deleted.delete
+        if previous is None or response is None:
+            raise reused_request_id()
+        if previous.found:
+            if request.text:
+                add_text(previous, request.key)
+            response.previous = previous
+        response.served = self.services.responses.served(replica, STRONG, request.session, response.revision)
+        return response
+
+
 class Increment(StrongWrite):
     """A strong increment. It is a transaction of one log entry, so it leaves no locks behind."""
 
@@ -185,21 +240,40 @@ class Increment(StrongWrite):
 
     def response(self, replica: Replica, result: Any) -> Message:
         """Return an `IncrementResponse`."""
-        results = TxnResponse.decode(result.response).results if isinstance(result, TxnResult) else []
-        response = results[0].increment if len(results) == 1 else None
+        response = only_result(result).increment
         if response is None:
-            raise InvalidRequest(
-                "request",
-                "this request id was already used for a request that was not an increment; use a new id",
-            )
+            raise reused_request_id()
         token = self._increment.session
         response.served = self.services.responses.served(replica, STRONG, token, response.revision)
         return response
 
 
+def _transact(branch: list[BatchOperation], request: RequestId | None) -> Command:
+    return Command(transact=TransactCommand(part=TransactionPart(then=branch)), request=request)
+
+
+def reused_request_id() -> InvalidRequest:
+    """Return the error for a request whose id has the stored result of another kind of request."""
+    return InvalidRequest(
+        "request", "this request id was already used for another kind of request; use a new id"
+    )
+
+
+def _results(result: object, count: int) -> list[BatchResult]:
+    results = TxnResponse.decode(result.response).results if isinstance(result, TxnResult) else []
+    if len(results) != count:
+        raise reused_request_id()
+    return results
+
+
+def only_result(result: object) -> BatchResult:
+    """Return the result of an entry that is a transaction of one operation."""
+    return _results(result, 1)[0]
+
+
 def _write_result(result: object) -> WriteResult:
     if not isinstance(result, WriteResult):
-        raise InvalidRequest("request", "this request id was already used for a transaction; use a new id")
+        raise reused_request_id()
     return result
 
 

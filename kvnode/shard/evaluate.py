@@ -96,7 +96,12 @@ def effects_of(operations: Operations, state: State, known: Versions) -> list[Wr
         if (put := operation.put) is not None:
             old = _version_of(put.key, state, known)
             lifetime = state.expiry.lifetime(put.ttl_ms, put.lease, old if put.keep_ttl else None)
-            writes.append(Write(put.key, put.value, old, lifetime))
+            if not put.keep_value:
+                writes.append(Write(put.key, put.value, old, lifetime))
+            elif old is not None and old.value is not None:
+                if put.extend_only and (old.lease or not 0 < old.expires < lifetime[0]):
+                    lifetime = (old.expires, old.lease)
+                writes.append(Write(put.key, old.value, old, lifetime))
         elif (delete := operation.delete) is not None:
             writes.append(Write(delete.key, None, _version_of(delete.key, state, known), (0, 0)))
         elif (increment := operation.increment) is not None:
@@ -245,11 +250,18 @@ class ReadSet:
         """
         results: Results = []
         size = 0
+        kept_bytes = 0
         for operation in operations:
             if (put := operation.put) is not None:
-                result = BatchResult(
-                    put=PutResponse(revision=revision, key=put.key if put.sequential else b"")
-                )
+                written = PutResponse(revision=revision, key=put.key if put.sequential else b"")
+                if put.keep_value:
+                    version = self._version(put.key)
+                    kept = None if version is None else version.value
+                    written.found = kept is not None
+                    written.revision = 0 if kept is None else revision
+                    kept_bytes += len(kept or b"")
+                    _check_kept_bytes(kept_bytes)
+                result = BatchResult(put=written)
             elif operation.delete is not None:
                 version = self._version(operation.delete.key)
                 found = version is not None and version.value is not None
@@ -277,11 +289,17 @@ class ReadSet:
         version = self._version(request.key)
         number = number_of(request.key, version)
         total = added(request, number)
+        ttl_ms = None if version is None else self._state.expiry.left_ms(version)
         if total is not None:
-            return IncrementResponse(value=total, revision=revision)
+            if ttl_ms is None or not keeps_ttl(request):
+                ttl_ms = request.ttl_ms or None
+            return IncrementResponse(value=total, revision=revision, ttl_ms=ttl_ms)
         found = version is not None and version.value is not None
         return IncrementResponse(
-            value=number, out_of_bounds=True, revision=version.revision if version and found else 0
+            value=number,
+            out_of_bounds=True,
+            revision=version.revision if version and found else 0,
+            ttl_ms=ttl_ms,
         )
 
     def _range(self, request: RangeRequest) -> RangeResponse:
@@ -323,6 +341,16 @@ class ReadSet:
                 response.items.append(item)
         response.count = len(response.items)
         return response
+
+
+def _check_kept_bytes(size_bytes: int) -> None:
+    """Bound the work of a small request, because changing a key's TTL writes its whole row again."""
+    if size_bytes > limits.TRANSACTION_RESULTS_SIZE_BYTES_MAX:
+        raise InvalidRequest(
+            "then",
+            f"the values whose TTL is changed have more than {limits.TRANSACTION_RESULTS_SIZE_BYTES_MAX} "
+            "bytes in one shard; change fewer keys in one transaction",
+        )
 
 
 def _holds(compare: Compare, version: Version | None) -> bool:

@@ -41,6 +41,8 @@ def growth_of(command: Command, exists: Callable[[bytes], bool]) -> Growth:
         return Growth.ADDS
     if command.delete is not None:
         return Growth.FREES if exists(command.delete.key) else Growth.RESIDUE
+    if command.delete_prefix is not None:
+        return Growth.FREES
     part = part_of(command)
     if part is None:
         return Growth.ESSENTIAL

@@ -19,12 +19,15 @@ from kvapi.v1 import kv_pb2
 from kvcommon.lease_ids import OWNER_MAX
 from kvnode import limits
 from kvnode.codec.messages import (
+    BatchResult,
     Command,
     DecideCommand,
+    DeletePrefixCommand,
     ExpireCommand,
     GrantCommand,
     PrepareCommand,
     PutCommand,
+    RangeResponse,
     RequestId,
     ResolveCommand,
     SessionPosition,
@@ -71,6 +74,7 @@ from kvnode.shard.event_buffer import EventBuffer, Source
 from kvnode.shard.expiry import Due, Expiry
 from kvnode.shard.leases import lease_id
 from kvnode.shard.placement import PlacementState, Table
+from kvnode.shard.prefix_deletion import PrefixPage
 from kvnode.shard.row_layout import (
     CLIENT,
     DATA,
@@ -447,6 +451,8 @@ class StateMachine:
             return self._on_revoke(index, command.revoke.lease)
         if command.expire is not None:
             return self._on_expire(index, command.expire)
+        if command.delete_prefix is not None:
+            return self._on_delete_prefix(index, now, command.delete_prefix)
         return self._execute_maintenance(index, command)
 
     def _execute_maintenance(self, index: Index, command: Command) -> ApplyResult:
@@ -507,6 +513,16 @@ class StateMachine:
         lifetime = self.expiry.lifetime(ttl_ms, lease, old if keep_ttl else None)
         self._strong_write(index, index, hlc, key, value, old, lifetime)
         return WriteResult(index, existed)
+
+    def _on_delete_prefix(self, index: Index, now: Hlc, command: DeletePrefixCommand) -> TxnResult | Locked:
+        """Delete one page of keys. The result has the form of a range, so that it is stored for retries."""
+        page = PrefixPage(self, command)
+        if self.transactions.locks and (locked := self._locked(page.locks)) is not None:
+            return locked
+        for key, old in page.versions.items():
+            self._strong_write(index, index, now, key, None, old, (0, 0))
+        deleted = RangeResponse(count=len(page.versions), next_page_token=page.next_start)
+        return TxnResult(TxnResponse(results=[BatchResult(range=deleted)]).encode())
 
     def _locked(self, wanted: Locks) -> Locked | None:
         holders = self.transactions.locks.conflicts(wanted)

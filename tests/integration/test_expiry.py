@@ -167,6 +167,18 @@ def test_kvctl_keeps_or_removes_ttls_as_asked(cluster: Playground, sync_client: 
     sync_client.delete_prefix("keep/")
 
 
+def test_kvctl_changes_a_ttl_and_pops_a_key(cluster: Playground, sync_client: kvclient.Client) -> None:
+    sync_client.put("change/k", "value")
+    for arguments, expected in ((("expire", 2000), 2000), (("touch", 1000), 2000), (("touch", 3000), 3000)):
+        assert run(cluster, arguments[0], "change/k", arguments[1]).returncode == 0
+        assert round(sync_client.get("change/k").ttl_remaining, -3) == expected
+    assert run(cluster, "persist", "change/k").stdout == "ok  does not expire\n"
+    assert sync_client.get("change/k").ttl_remaining is None
+    assert run(cluster, "pop", "change/k").stdout == "value\n"
+    assert [run(cluster, command, "change/k").returncode for command in ("pop", "persist")] == [1, 1]
+    assert run(cluster, "ping").stdout.startswith("ok  ")
+
+
 def test_kvctl_lock_returns_exit_code_of_its_command(
     cluster: Playground, sync_client: kvclient.Client
 ) -> None:

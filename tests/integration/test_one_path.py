@@ -188,6 +188,7 @@ REQUESTS: dict[str, st.SearchStrategy[dict[str, Any]]] = {
     "Put": merged(put, text, one_of(*write_modes, *conditions), sometimes(*bad_writes, {"ttl_ms": 1})),
     "Get": get,
     "Delete": merged(key, text, one_of(*write_modes, *conditions), sometimes(*bad_writes)),
+    "DeletePrefix": merged(prefix, one_of({}, {"paged": True}), sometimes({"page_token": b"x"})),
     "Increment": merged(increment, one_of(*write_modes), sometimes(*bad_writes, {"min": 2, "max": 1})),
     "Range": range_,
     "Batch": st.fixed_dictionaries({"operations": batch}),
@@ -226,7 +227,9 @@ TOUR = [
     Step("Txn", {"then": [{"increment": {"key_text": name}} for name in (FIRST, SECOND)]}),
     Step("Batch", {"operations": [{"get": {"key_text": name}} for name in ("secret/s", FIRST)]}, True),
     Step("Range", {"prefix": b"own/", "text": True}, wants_timing=True, is_compressed=True),
-    Step("Delete", {"key_text": SECOND}),
+    Step("Put", {"key_text": SECOND, "keep_value": True, "ttl_ms": HOUR_MS}),
+    Step("Delete", {"key_text": SECOND, "previous": True, "text": True}),
+    Step("DeletePrefix", {"prefix_text": SECOND}, is_limited=True),
     Step("Revoke", {"lease": Latest.LEASE}, is_limited=True),
     Step("Get", {"key_text": FIRST}),
 ]
@@ -263,6 +266,7 @@ def comparable(value: Any, leases: list[int]) -> Any:
         return [comparable(item, leases) for item in value]
     shown = SEQUENCE_NUMBER.sub("<sequence number>", repr(value))
     shown = re.sub(r"(revision|expected) [1-9]\d*", r"\1 <position>", shown)
+    shown = re.sub(r"of client [0-9a-f]{8}", "of client <id>", shown)
     return re.sub(r"\d{4,}", lambda number: _lease_name(int(number[0]), leases), shown)
 
 
@@ -347,7 +351,7 @@ class Run:
                 asked = kv_pb2.OperationRequest(operation_id=response.operation_id)
                 while self._kv.Operation(asked, timeout=TIMEOUT_S).state == kv_pb2.OPERATION_STATE_PENDING:
                     self._catch_up()
-        if method in ("Put", "Delete", "Increment", "Batch", "Txn", "Revoke"):
+        if method in ("Put", "Delete", "DeletePrefix", "Increment", "Batch", "Txn", "Revoke"):
             self._catch_up()
 
 

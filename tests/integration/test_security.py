@@ -75,7 +75,7 @@ MAY_CALL = {
     "Cluster.Locate Cluster.Topology Cluster.Members Access.WhoAmI Health.Check Health.Watch": KNOWN,
     "KV.Batch KV.Txn KV.Renew": KNOWN,
     "ServerReflection.ServerReflectionInfo Health.List": KNOWN,
-    "KV.Put KV.Delete KV.Increment KV.Grant KV.Revoke": {"admin", "n2"},
+    "KV.Put KV.Delete KV.DeletePrefix KV.Increment KV.Grant KV.Revoke": {"admin", "n2"},
     "KV.Operation": {"writer", "rival", "admin", "n2"},
     "KV.Get KV.Range KV.Watch KV.Leases Cluster.Superseded Cluster.Transactions Cluster.Traces": {
         "auditor",
@@ -368,6 +368,16 @@ async def test_request_that_was_authorized_by_older_rules_is_not_served(secure: 
         assert [result.error.reason for result in results] == ["UNAVAILABLE"] * 2
         relay.access_epoch = current
         assert not (await relay.response(get)).found
+
+
+def test_deleting_a_prefix_requires_write_permission_for_all_of_it(secure: SecureCluster) -> None:
+    for who, request, outcome in (
+        ("writer", {"prefix": b"shop/none/"}, "OK"),
+        ("writer", {"prefix_text": "shop"}, DENIED),
+        ("writer", {"all_keys": True}, DENIED),
+        ("auditor", {"prefix": b"shop/none/"}, DENIED),
+    ):
+        assert secure.outcome(who, "KV.DeletePrefix", request, "n1") == outcome
 
 
 def test_only_owner_can_use_lease_through_any_node(secure: SecureCluster) -> None:

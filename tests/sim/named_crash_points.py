@@ -144,15 +144,21 @@ BACKUP_POINTS = _messages(
 REPAIR_POINTS = _messages(("Repair",), ())
 """These need a store with missing rows, which only a mutant can cause."""
 ACCESS_POINTS = _messages((), ("ChangeAccess",))
+PREFIX_POINTS = (
+    *_messages(("forwarded DeletePrefix",), ("DeletePrefix",)),
+    *_both(["apply of delete_prefix"]),
+)
+"""Only directed tests reach these."""
 COMMON = (
     *_messages(BETWEEN_NODES, FROM_CLIENTS),
     *_both(f"logging of {name}" for name in RECORDS),
     *_both(DISK_OPERATIONS),
-    *_both(f"apply of {name}" for name in COMMANDS),
+    *_both(f"apply of {name}" for name in COMMANDS if name != "delete_prefix"),
     *_both(STEPS),
     *ROLES,
 )
-CRASH_POINTS = (*COMMON, *BACKUP_POINTS, *ACCESS_POINTS, *REPAIR_POINTS)
+"""The points from which every scenario draws. A change of this list changes the runs of the saved seeds."""
+CRASH_POINTS = (*COMMON, *BACKUP_POINTS, *ACCESS_POINTS, *PREFIX_POINTS, *REPAIR_POINTS)
 """All crash points. A run that reaches an unlisted one fails."""
 
 

@@ -164,6 +164,9 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
     async def Delete(self, request: kv_pb2.DeleteRequest, context: Any) -> kv_pb2.DeleteResponse:
         return await self._serve("Delete", context, lambda: self.delete(request))  # type: ignore[no-any-return]
 
+    async def DeletePrefix(self, request: kv_pb2.DeletePrefixRequest, context: Any) -> Any:
+        return await self._serve("DeletePrefix", context, lambda: self.delete_prefix(request))
+
     async def Increment(self, request: kv_pb2.IncrementRequest, context: Any) -> kv_pb2.IncrementResponse:
         return await self._serve("Increment", context, lambda: self.increment(request))  # type: ignore[no-any-return]
 
@@ -244,6 +247,22 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         shard, found, revision = self._write(request, None)
         return kv_pb2.DeleteResponse(
             found=found, revision=revision, served=self._strong(shard, request.session)
+        )
+
+    def delete_prefix(self, request: kv_pb2.DeletePrefixRequest) -> kv_pb2.DeletePrefixResponse:
+        """Delete one page, which here is a whole shard."""
+        shard = self.cluster.shards[int(request.page_token or b"0")]
+        rows = shard.tables[-1].items()
+        keys = [key for key, record in rows if key.startswith(request.prefix) and record.value is not None]
+        for key in keys:
+            self._refuse("delete", key)
+        for key in keys:
+            shard.append(key, None, strong=True)
+        following = shard.number + 1
+        return kv_pb2.DeletePrefixResponse(
+            deleted=len(keys),
+            next_page_token=b"%d" % following if following < len(self.cluster.shards) else b"",
+            served=self._strong(shard.number, request.session),
         )
 
     def increment(self, request: kv_pb2.IncrementRequest) -> kv_pb2.IncrementResponse:

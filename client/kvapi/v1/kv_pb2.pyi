@@ -189,7 +189,7 @@ class RequestId(_message.Message):
     def __init__(self, session: _Optional[bytes] = ..., sequence: _Optional[int] = ..., acknowledged: _Optional[int] = ..., started: _Optional[int] = ...) -> None: ...
 
 class PutRequest(_message.Message):
-    __slots__ = ("key", "value", "consistency", "key_text", "value_text", "text", "if_revision", "acks", "session", "request", "lease", "ttl_ms", "sequential", "keep_ttl")
+    __slots__ = ("key", "value", "consistency", "key_text", "value_text", "text", "if_revision", "acks", "session", "request", "lease", "ttl_ms", "sequential", "keep_ttl", "keep_value", "extend_only")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
@@ -204,6 +204,8 @@ class PutRequest(_message.Message):
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     SEQUENTIAL_FIELD_NUMBER: _ClassVar[int]
     KEEP_TTL_FIELD_NUMBER: _ClassVar[int]
+    KEEP_VALUE_FIELD_NUMBER: _ClassVar[int]
+    EXTEND_ONLY_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     value: bytes
     consistency: Consistency
@@ -218,21 +220,25 @@ class PutRequest(_message.Message):
     ttl_ms: int
     sequential: bool
     keep_ttl: bool
-    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., key_text: _Optional[str] = ..., value_text: _Optional[str] = ..., text: bool = ..., if_revision: _Optional[int] = ..., acks: _Optional[int] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., lease: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., sequential: bool = ..., keep_ttl: bool = ...) -> None: ...
+    keep_value: bool
+    extend_only: bool
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., key_text: _Optional[str] = ..., value_text: _Optional[str] = ..., text: bool = ..., if_revision: _Optional[int] = ..., acks: _Optional[int] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., lease: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., sequential: bool = ..., keep_ttl: bool = ..., keep_value: bool = ..., extend_only: bool = ...) -> None: ...
 
 class PutResponse(_message.Message):
-    __slots__ = ("revision", "operation_id", "acks", "key", "served")
+    __slots__ = ("revision", "operation_id", "acks", "key", "found", "served")
     REVISION_FIELD_NUMBER: _ClassVar[int]
     OPERATION_ID_FIELD_NUMBER: _ClassVar[int]
     ACKS_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
+    FOUND_FIELD_NUMBER: _ClassVar[int]
     SERVED_FIELD_NUMBER: _ClassVar[int]
     revision: int
     operation_id: str
     acks: int
     key: bytes
+    found: bool
     served: Served
-    def __init__(self, revision: _Optional[int] = ..., operation_id: _Optional[str] = ..., acks: _Optional[int] = ..., key: _Optional[bytes] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
+    def __init__(self, revision: _Optional[int] = ..., operation_id: _Optional[str] = ..., acks: _Optional[int] = ..., key: _Optional[bytes] = ..., found: bool = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
 
 class Turn(_message.Message):
     __slots__ = ("transaction", "waited_ms", "wait", "over", "within_ms")
@@ -295,7 +301,7 @@ class GetResponse(_message.Message):
     def __init__(self, found: bool = ..., value: _Optional[bytes] = ..., revision: _Optional[int] = ..., create_revision: _Optional[int] = ..., version: _Optional[int] = ..., hlc: _Optional[int] = ..., tentative: bool = ..., key_text: _Optional[str] = ..., value_text: _Optional[str] = ..., ttl_ms: _Optional[int] = ..., lease: _Optional[int] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
 
 class DeleteRequest(_message.Message):
-    __slots__ = ("key", "consistency", "key_text", "text", "if_revision", "acks", "session", "request")
+    __slots__ = ("key", "consistency", "key_text", "text", "if_revision", "acks", "session", "request", "previous")
     KEY_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
     KEY_TEXT_FIELD_NUMBER: _ClassVar[int]
@@ -304,6 +310,7 @@ class DeleteRequest(_message.Message):
     ACKS_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
+    PREVIOUS_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     consistency: Consistency
     key_text: str
@@ -312,21 +319,52 @@ class DeleteRequest(_message.Message):
     acks: int
     session: bytes
     request: RequestId
-    def __init__(self, key: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., key_text: _Optional[str] = ..., text: bool = ..., if_revision: _Optional[int] = ..., acks: _Optional[int] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ...) -> None: ...
+    previous: bool
+    def __init__(self, key: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., key_text: _Optional[str] = ..., text: bool = ..., if_revision: _Optional[int] = ..., acks: _Optional[int] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., previous: bool = ...) -> None: ...
 
 class DeleteResponse(_message.Message):
-    __slots__ = ("found", "revision", "operation_id", "acks", "served")
+    __slots__ = ("found", "revision", "operation_id", "acks", "previous", "served")
     FOUND_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
     OPERATION_ID_FIELD_NUMBER: _ClassVar[int]
     ACKS_FIELD_NUMBER: _ClassVar[int]
+    PREVIOUS_FIELD_NUMBER: _ClassVar[int]
     SERVED_FIELD_NUMBER: _ClassVar[int]
     found: bool
     revision: int
     operation_id: str
     acks: int
+    previous: GetResponse
     served: Served
-    def __init__(self, found: bool = ..., revision: _Optional[int] = ..., operation_id: _Optional[str] = ..., acks: _Optional[int] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
+    def __init__(self, found: bool = ..., revision: _Optional[int] = ..., operation_id: _Optional[str] = ..., acks: _Optional[int] = ..., previous: _Optional[_Union[GetResponse, _Mapping]] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
+
+class DeletePrefixRequest(_message.Message):
+    __slots__ = ("prefix", "prefix_text", "all_keys", "paged", "page_token", "session", "request")
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    PREFIX_TEXT_FIELD_NUMBER: _ClassVar[int]
+    ALL_KEYS_FIELD_NUMBER: _ClassVar[int]
+    PAGED_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    SESSION_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_FIELD_NUMBER: _ClassVar[int]
+    prefix: bytes
+    prefix_text: str
+    all_keys: bool
+    paged: bool
+    page_token: bytes
+    session: bytes
+    request: RequestId
+    def __init__(self, prefix: _Optional[bytes] = ..., prefix_text: _Optional[str] = ..., all_keys: bool = ..., paged: bool = ..., page_token: _Optional[bytes] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ...) -> None: ...
+
+class DeletePrefixResponse(_message.Message):
+    __slots__ = ("deleted", "next_page_token", "served")
+    DELETED_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    SERVED_FIELD_NUMBER: _ClassVar[int]
+    deleted: int
+    next_page_token: bytes
+    served: Served
+    def __init__(self, deleted: _Optional[int] = ..., next_page_token: _Optional[bytes] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
 
 class IncrementRequest(_message.Message):
     __slots__ = ("key", "key_text", "by", "min", "max", "consistency", "acks", "session", "request", "ttl_ms", "keep_ttl")
@@ -355,20 +393,22 @@ class IncrementRequest(_message.Message):
     def __init__(self, key: _Optional[bytes] = ..., key_text: _Optional[str] = ..., by: _Optional[int] = ..., min: _Optional[int] = ..., max: _Optional[int] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., acks: _Optional[int] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., ttl_ms: _Optional[int] = ..., keep_ttl: bool = ...) -> None: ...
 
 class IncrementResponse(_message.Message):
-    __slots__ = ("value", "out_of_bounds", "revision", "operation_id", "acks", "served")
+    __slots__ = ("value", "out_of_bounds", "revision", "operation_id", "acks", "ttl_ms", "served")
     VALUE_FIELD_NUMBER: _ClassVar[int]
     OUT_OF_BOUNDS_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
     OPERATION_ID_FIELD_NUMBER: _ClassVar[int]
     ACKS_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
     SERVED_FIELD_NUMBER: _ClassVar[int]
     value: int
     out_of_bounds: bool
     revision: int
     operation_id: str
     acks: int
+    ttl_ms: int
     served: Served
-    def __init__(self, value: _Optional[int] = ..., out_of_bounds: bool = ..., revision: _Optional[int] = ..., operation_id: _Optional[str] = ..., acks: _Optional[int] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
+    def __init__(self, value: _Optional[int] = ..., out_of_bounds: bool = ..., revision: _Optional[int] = ..., operation_id: _Optional[str] = ..., acks: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
 
 class RangeRequest(_message.Message):
     __slots__ = ("prefix", "start", "end", "consistency", "limit", "page_token", "keys_only", "count_only", "prefix_text", "start_text", "end_text", "text", "session", "max_staleness_ms", "shard", "reverse")

@@ -41,6 +41,11 @@ class KVStub(object):
                 request_serializer=kvapi_dot_v1_dot_kv__pb2.DeleteRequest.SerializeToString,
                 response_deserializer=kvapi_dot_v1_dot_kv__pb2.DeleteResponse.FromString,
                 )
+        self.DeletePrefix = channel.unary_unary(
+                '/kvapi.v1.KV/DeletePrefix',
+                request_serializer=kvapi_dot_v1_dot_kv__pb2.DeletePrefixRequest.SerializeToString,
+                response_deserializer=kvapi_dot_v1_dot_kv__pb2.DeletePrefixResponse.FromString,
+                )
         self.Increment = channel.unary_unary(
                 '/kvapi.v1.KV/Increment',
                 request_serializer=kvapi_dot_v1_dot_kv__pb2.IncrementRequest.SerializeToString,
@@ -126,6 +131,14 @@ class KVServicer(object):
     def Delete(self, request, context):
         """Deletes one key. Deleting a missing key succeeds. Fails with COMPARE_FAILED (FAILED_PRECONDITION) if
         `if_revision` does not match.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeletePrefix(self, request, context):
+        """Deletes all keys with a prefix. This is a series of strong writes, so it is not atomic: keys that other
+        clients write in the meantime may remain. After an error, repeat the call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -229,6 +242,11 @@ def add_KVServicer_to_server(servicer, server):
                     servicer.Delete,
                     request_deserializer=kvapi_dot_v1_dot_kv__pb2.DeleteRequest.FromString,
                     response_serializer=kvapi_dot_v1_dot_kv__pb2.DeleteResponse.SerializeToString,
+            ),
+            'DeletePrefix': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeletePrefix,
+                    request_deserializer=kvapi_dot_v1_dot_kv__pb2.DeletePrefixRequest.FromString,
+                    response_serializer=kvapi_dot_v1_dot_kv__pb2.DeletePrefixResponse.SerializeToString,
             ),
             'Increment': grpc.unary_unary_rpc_method_handler(
                     servicer.Increment,
@@ -350,6 +368,23 @@ class KV(object):
         return grpc.experimental.unary_unary(request, target, '/kvapi.v1.KV/Delete',
             kvapi_dot_v1_dot_kv__pb2.DeleteRequest.SerializeToString,
             kvapi_dot_v1_dot_kv__pb2.DeleteResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def DeletePrefix(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/kvapi.v1.KV/DeletePrefix',
+            kvapi_dot_v1_dot_kv__pb2.DeletePrefixRequest.SerializeToString,
+            kvapi_dot_v1_dot_kv__pb2.DeletePrefixResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

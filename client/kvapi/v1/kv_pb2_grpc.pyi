@@ -65,6 +65,10 @@ class KVStub:
     """Deletes one key. Deleting a missing key succeeds. Fails with COMPARE_FAILED (FAILED_PRECONDITION) if
     `if_revision` does not match.
     """
+    DeletePrefix: _grpc.UnaryUnaryMultiCallable[_kv_pb2.DeletePrefixRequest, _kv_pb2.DeletePrefixResponse]
+    """Deletes all keys with a prefix. This is a series of strong writes, so it is not atomic: keys that other
+    clients write in the meantime may remain. After an error, repeat the call.
+    """
     Increment: _grpc.UnaryUnaryMultiCallable[_kv_pb2.IncrementRequest, _kv_pb2.IncrementResponse]
     """Atomically adds to the integer in a key. A strong increment returns the sum, or fails with NOT_A_NUMBER
     (FAILED_PRECONDITION) if the value is not an integer.
@@ -129,6 +133,10 @@ class KVAsyncStub(KVStub):
     Delete: _aio.UnaryUnaryMultiCallable[_kv_pb2.DeleteRequest, _kv_pb2.DeleteResponse]  # type: ignore[assignment]
     """Deletes one key. Deleting a missing key succeeds. Fails with COMPARE_FAILED (FAILED_PRECONDITION) if
     `if_revision` does not match.
+    """
+    DeletePrefix: _aio.UnaryUnaryMultiCallable[_kv_pb2.DeletePrefixRequest, _kv_pb2.DeletePrefixResponse]  # type: ignore[assignment]
+    """Deletes all keys with a prefix. This is a series of strong writes, so it is not atomic: keys that other
+    clients write in the meantime may remain. After an error, repeat the call.
     """
     Increment: _aio.UnaryUnaryMultiCallable[_kv_pb2.IncrementRequest, _kv_pb2.IncrementResponse]  # type: ignore[assignment]
     """Atomically adds to the integer in a key. A strong increment returns the sum, or fails with NOT_A_NUMBER
@@ -209,6 +217,16 @@ class KVServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_kv_pb2.DeleteResponse, _abc.Awaitable[_kv_pb2.DeleteResponse]]:
         """Deletes one key. Deleting a missing key succeeds. Fails with COMPARE_FAILED (FAILED_PRECONDITION) if
         `if_revision` does not match.
+        """
+
+    @_abc_1.abstractmethod
+    def DeletePrefix(
+        self,
+        request: _kv_pb2.DeletePrefixRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_kv_pb2.DeletePrefixResponse, _abc.Awaitable[_kv_pb2.DeletePrefixResponse]]:
+        """Deletes all keys with a prefix. This is a series of strong writes, so it is not atomic: keys that other
+        clients write in the meantime may remain. After an error, repeat the call.
         """
 
     @_abc_1.abstractmethod

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from kvclient._backend import async_ as _backend
-from kvclient._requests import Call, delete_call, invalid, quoted
+from kvclient._requests import Call, delete_call, delete_prefix_call, invalid, key_bytes, quoted
 from kvclient._write_order import RecentWrites, last_puts
 from kvclient.errors import KvError
-from kvclient.types import Consistency, Duration, KeyValue, RangePage
+from kvclient.types import Consistency, Duration, KeyValue, RangePage, StrOrBytes
 
 ExecuteMany = Callable[[list[Call], Duration | None], Awaitable[list[Any | KvError]]]
 
@@ -88,23 +88,44 @@ async def read_range(
             left -= len(page.items)
 
 
-async def delete_range(
+async def delete_many(
+    execute_many: ExecuteMany, keys: Iterable[StrOrBytes], consistency: Consistency, timeout: Duration | None
+) -> int:
+    """Delete keys, and return the number of those that existed. Raise the first error."""
+    calls = [delete_call(key, consistency, None, None) for key in dict.fromkeys(map(key_bytes, keys))]
+    deleted = 0
+    for result in await execute_many(calls, timeout):
+        if isinstance(result, KvError):
+            raise result
+        # An eventual delete does not report whether it found the key.
+        deleted += result.found or consistency is Consistency.EVENTUAL
+    return deleted
+
+
+async def delete_pages(
+    execute: Callable[[Call, Duration | None], Awaitable[Any]], prefix: StrOrBytes, timeout: Duration | None
+) -> AsyncIterator[int]:
+    """Have the servers delete the keys with a prefix, and yield the number of keys in each page."""
+    token = b""
+    while True:
+        page = await execute(delete_prefix_call(prefix, token), timeout)
+        yield page.deleted
+        token = page.next_page_token
+        if not token:
+            return
+
+
+async def delete_listed(
     read_page: Callable[..., Awaitable[RangePage]],
     execute_many: ExecuteMany,
     consistency: Consistency,
     timeout: Duration | None,
-) -> int:
-    """Delete the keys of a range page by page, and return their number. Raise the first error."""
-    deleted = 0
+) -> AsyncIterator[int]:
+    """Read the keys of a range and delete each of them, and yield the number of keys in each page."""
     token = b""
     while True:
         page = await read_page(page_token=token)
-        calls = [delete_call(item.key, consistency, None, None) for item in page.items]
-        for result in await execute_many(calls, timeout):
-            if isinstance(result, KvError):
-                raise result
-            # An eventual delete does not report whether it found the key.
-            deleted += result.found or consistency is Consistency.EVENTUAL
+        yield await delete_many(execute_many, [item.key for item in page.items], consistency, timeout)
         token = page.next_page_token
         if not token:
-            return deleted
+            return

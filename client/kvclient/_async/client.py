@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import time
 from collections.abc import AsyncIterator
 from typing import Literal
 
@@ -110,6 +111,25 @@ class AsyncClient(AsyncKeyspace):
             replicas=tuple(response.replicas),
             epoch=response.epoch,
         )
+
+    async def ping(self, *, timeout: Duration | None = None) -> float:
+        """Check that a node responds and accepts the client's credentials.
+
+        This needs no permission, and it does not show that a majority is up. To check that, read a key.
+
+        Args:
+            timeout: Seconds for all attempts together. None uses the client's default.
+
+        Returns:
+            The seconds until the response, including the time to connect and to retry.
+
+        Raises:
+            Unavailable: No node could be reached.
+            Unauthenticated: The node rejected the credentials.
+        """
+        started = time.monotonic()
+        await self.locate("-", timeout=timeout)
+        return time.monotonic() - started
 
     def statistics(self) -> Statistics:
         """Report the outcomes and latencies of this client's operations. A forked child counts from zero.

@@ -17,7 +17,7 @@ from kvclient._async.put_leases import lease_id
 from kvclient._async.transaction import AsyncOptimisticTransaction
 from kvclient._async.txn import AsyncTxn
 from kvclient._backend import async_ as _backend
-from kvclient._lease_requests import LeaseHandle, expiring
+from kvclient._lease_requests import LeaseHandle, expiring, required_ttl_ms
 from kvclient._requests import Call, consistency_of, invalid, quoted, read_consistency
 from kvclient._reservation import Reservation
 from kvclient.errors import Conflict, DeadlineExceeded, KvError
@@ -358,15 +358,65 @@ class AsyncOperations:
         call = requests.delete_call(key, consistency_of(consistency), if_revision, acks)
         return decoding.delete_result_from(await self._execute(call, timeout))
 
+    async def pop(self, key: StrOrBytes, *, timeout: Duration | None = None) -> types.Value | None:
+        """Delete a key and return its value. Of several concurrent callers, only one gets the value.
+
+        Args:
+            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            timeout: Seconds for all attempts together. None uses the client's default.
+
+        Returns:
+            The key as it was before the deletion, or None if it did not exist.
+
+        Raises:
+            OutcomeUnknown: The key may or may not have been deleted.
+
+        Example:
+            if (code := await kv.pop("reset-code/7")) is not None:
+                print(code.text)
+        """
+        call = requests.pop_call(key)
+        raw = call.request.key
+        return decoding.previous_from(await self._execute(call, timeout), raw)
+
+    async def delete_many(
+        self,
+        keys: Iterable[StrOrBytes],
+        *,
+        consistency: WriteConsistency = Consistency.STRONG,
+        timeout: Duration | None = None,
+    ) -> int:
+        """Delete several keys concurrently. The deletes are independent and not atomic.
+
+        Args:
+            keys: The keys to delete. They need not exist.
+            consistency: "strong" or "eventual", as for `put`.
+            timeout: Seconds for all deletes together. None applies the client's default to each chunk of
+                keys.
+
+        Returns:
+            The number of keys that existed. Eventual deletes cannot know that, so they all count.
+
+        Raises:
+            InvalidArgument: A key is invalid. Nothing was deleted.
+            KvError: The error of the first delete that failed. Other keys may be deleted.
+        """
+        if isinstance(keys, (str, bytes)):
+            raise invalid(
+                "keys", f"expected several keys, got the single key {quoted(keys)}; use delete for one key"
+            )
+        return await bulk.delete_many(self._execute_many, keys, consistency_of(consistency), timeout)
+
     async def delete_prefix(
         self,
         prefix: StrOrBytes,
         *,
         all_keys: bool = False,
         consistency: WriteConsistency = Consistency.STRONG,
+        on_progress: Callable[[int], object] | None = None,
         timeout: Duration | None = None,
     ) -> int:
-        """Delete all keys that start with `prefix`, page by page.
+        """Delete all keys that start with `prefix`. The servers delete up to 1,000 keys per log entry.
 
         This is not atomic. After an error some keys may be deleted, and keys that other clients write in the
         meantime may remain.
@@ -374,14 +424,16 @@ class AsyncOperations:
         Args:
             prefix: The prefix of the keys to delete.
             all_keys: Must be True if, and only if, `prefix` is empty. This guards against accidents.
-            consistency: "strong" or "eventual", as for `put`.
-            timeout: Seconds for reading one page, and again for deleting it. None uses the client's default.
+            consistency: "strong" or "eventual", as for `put`. An eventual deletion works without a leader,
+                but is much slower, because the client lists the keys and deletes each of them.
+            on_progress: A function that receives the number of keys deleted so far, after each page.
+            timeout: Seconds for each page of keys. None uses the client's default.
 
         Returns:
             The number of deleted keys.
 
         Raises:
-            KvError: The first error of a read or a delete.
+            KvError: The error of the page that failed. Call the method again to delete the rest.
         """
         resolved = consistency_of(consistency)
         if not isinstance(prefix, (str, bytes, bytearray, memoryview)):
@@ -393,16 +445,81 @@ class AsyncOperations:
             raise invalid(
                 "prefix", "is empty, which selects every key; add all_keys=True if that is intended"
             )
-        is_session = self._default_read is Consistency.SESSION
-        read_page = partial(
-            self.range_page,
-            prefix=prefix,
-            limit=requests.RANGE_LIMIT_MAX,
-            keys_only=True,
-            consistency=Consistency.SESSION if is_session and resolved is Consistency.EVENTUAL else resolved,
-            timeout=timeout,
-        )
-        return await bulk.delete_range(read_page, self._execute_many, resolved, timeout)
+        if resolved is Consistency.STRONG:
+            pages = bulk.delete_pages(self._execute, prefix, timeout)
+        else:
+            is_session = self._default_read is Consistency.SESSION
+            read_page = partial(
+                self.range_page,
+                prefix=prefix,
+                limit=requests.RANGE_LIMIT_MAX,
+                keys_only=True,
+                consistency=Consistency.SESSION if is_session else Consistency.EVENTUAL,
+                timeout=timeout,
+            )
+            pages = bulk.delete_listed(read_page, self._execute_many, resolved, timeout)
+        deleted = 0
+        async for count in pages:
+            deleted += count
+            if on_progress is not None:
+                on_progress(deleted)
+        return deleted
+
+    async def expire(self, key: StrOrBytes, ttl: Duration, *, timeout: Duration | None = None) -> bool:
+        """Give a key a new TTL, which replaces its TTL or lease. The value is not sent again.
+
+        This is a strong write: the key gets a new revision, and watches report a put.
+
+        Args:
+            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            ttl: Seconds from now after which the key is deleted.
+            timeout: Seconds for all attempts together. None uses the client's default.
+
+        Returns:
+            True if the key exists. A missing key is not created.
+
+        Raises:
+            OutcomeUnknown: The TTL may or may not have been changed.
+        """
+        return bool((await self._execute(requests.ttl_call(key, required_ttl_ms(ttl)), timeout)).found)
+
+    async def touch(self, key: StrOrBytes, ttl: Duration, *, timeout: Duration | None = None) -> bool:
+        """Keep a key for at least `ttl` more seconds. Unlike `expire`, this never shortens its life.
+
+        A key that expires later, has a lease or does not expire stays that way. The key gets a new revision
+        in any case.
+
+        Args:
+            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            ttl: Seconds from now for which the key must be kept.
+            timeout: Seconds for all attempts together. None uses the client's default.
+
+        Returns:
+            True if the key exists. A missing key is not created.
+
+        Raises:
+            OutcomeUnknown: The TTL may or may not have been extended.
+
+        Example:
+            is_logged_in = await kv.touch("session/7", 1800)
+        """
+        call = requests.ttl_call(key, required_ttl_ms(ttl), extend_only=True)
+        return bool((await self._execute(call, timeout)).found)
+
+    async def persist(self, key: StrOrBytes, *, timeout: Duration | None = None) -> bool:
+        """Remove a key's TTL or lease, so that it no longer expires. The key gets a new revision.
+
+        Args:
+            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            timeout: Seconds for all attempts together. None uses the client's default.
+
+        Returns:
+            True if the key exists, even if it had no TTL.
+
+        Raises:
+            OutcomeUnknown: The TTL may or may not have been removed.
+        """
+        return bool((await self._execute(requests.ttl_call(key, 0), timeout)).found)
 
     async def increment(
         self,

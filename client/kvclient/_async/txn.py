@@ -54,7 +54,7 @@ class AsyncTxn:
         """Add operations that run if all comparisons hold.
 
         Args:
-            *operations: Instances of `Put`, `Get`, `Delete`, `Increment` or `Range`.
+            *operations: Instances of `Put`, `Get`, `Delete`, `Expire`, `Increment` or `Range`.
 
         Returns:
             This transaction, for chaining.
@@ -69,7 +69,7 @@ class AsyncTxn:
         """Add operations that run if a comparison does not hold.
 
         Args:
-            *operations: Instances of `Put`, `Get`, `Delete`, `Increment` or `Range`.
+            *operations: Instances of `Put`, `Get`, `Delete`, `Expire`, `Increment` or `Range`.
 
         Returns:
             This transaction, for chaining.

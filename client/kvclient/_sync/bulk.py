@@ -3,14 +3,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from kvclient._backend import sync as _backend
-from kvclient._requests import Call, delete_call, invalid, quoted
+from kvclient._requests import Call, delete_call, delete_prefix_call, invalid, key_bytes, quoted
 from kvclient._write_order import RecentWrites, last_puts
 from kvclient.errors import KvError
-from kvclient.types import Consistency, Duration, KeyValue, RangePage
+from kvclient.types import Consistency, Duration, KeyValue, RangePage, StrOrBytes
 
 ExecuteMany = Callable[[list[Call], Duration | None], list[Any | KvError]]
 
@@ -86,23 +86,44 @@ def read_range(read_page: Callable[..., RangePage], limit: int | None, page_item
             left -= len(page.items)
 
 
-def delete_range(
+def delete_many(
+    execute_many: ExecuteMany, keys: Iterable[StrOrBytes], consistency: Consistency, timeout: Duration | None
+) -> int:
+    """Delete keys, and return the number of those that existed. Raise the first error."""
+    calls = [delete_call(key, consistency, None, None) for key in dict.fromkeys(map(key_bytes, keys))]
+    deleted = 0
+    for result in execute_many(calls, timeout):
+        if isinstance(result, KvError):
+            raise result
+        # An eventual delete does not report whether it found the key.
+        deleted += result.found or consistency is Consistency.EVENTUAL
+    return deleted
+
+
+def delete_pages(
+    execute: Callable[[Call, Duration | None], Any], prefix: StrOrBytes, timeout: Duration | None
+) -> Iterator[int]:
+    """Have the servers delete the keys with a prefix, and yield the number of keys in each page."""
+    token = b""
+    while True:
+        page = execute(delete_prefix_call(prefix, token), timeout)
+        yield page.deleted
+        token = page.next_page_token
+        if not token:
+            return
+
+
+def delete_listed(
     read_page: Callable[..., RangePage],
     execute_many: ExecuteMany,
     consistency: Consistency,
     timeout: Duration | None,
-) -> int:
-    """Delete the keys of a range page by page, and return their number. Raise the first error."""
-    deleted = 0
+) -> Iterator[int]:
+    """Read the keys of a range and delete each of them, and yield the number of keys in each page."""
     token = b""
     while True:
         page = read_page(page_token=token)
-        calls = [delete_call(item.key, consistency, None, None) for item in page.items]
-        for result in execute_many(calls, timeout):
-            if isinstance(result, KvError):
-                raise result
-            # An eventual delete does not report whether it found the key.
-            deleted += result.found or consistency is Consistency.EVENTUAL
+        yield delete_many(execute_many, [item.key for item in page.items], consistency, timeout)
         token = page.next_page_token
         if not token:
-            return deleted
+            return

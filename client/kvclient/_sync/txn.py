@@ -55,7 +55,7 @@ class Txn:
         """Add operations that run if all comparisons hold.
 
         Args:
-            *operations: Instances of `Put`, `Get`, `Delete`, `Increment` or `Range`.
+            *operations: Instances of `Put`, `Get`, `Delete`, `Expire`, `Increment` or `Range`.
 
         Returns:
             This transaction, for chaining.
@@ -70,7 +70,7 @@ class Txn:
         """Add operations that run if a comparison does not hold.
 
         Args:
-            *operations: Instances of `Put`, `Get`, `Delete`, `Increment` or `Range`.
+            *operations: Instances of `Put`, `Get`, `Delete`, `Expire`, `Increment` or `Range`.
 
         Returns:
             This transaction, for chaining.

@@ -1,4 +1,4 @@
-"""The key-value commands: `kvctl put`, `get`, `del`, `cas`, `incr`, `range` and `write-status`.
+"""The key-value commands: `kvctl put`, `get`, `del`, `range`, and the others that read or write keys.
 
 Only results go to standard output. Details on how a request was served go to standard error, on a terminal.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -23,7 +23,6 @@ from kvctl.cli.output import Notice, Part, Result, note, verbatim
 from kvctl.cli.progress import track_progress
 from kvctl.cli.stdio import read_input
 from kvctl.cli.table import Table
-from kvctl.remote.delete_prefix import delete_all, keys_text
 from kvctl.remote.store import open_client
 
 if TYPE_CHECKING:
@@ -31,6 +30,7 @@ if TYPE_CHECKING:
 
 PAGE_LIMIT = 100
 PAGE_LIMIT_MAX = 1_000
+PREVIEW_KEYS = 3
 SETTLE_POLL_S = 0.05
 
 
@@ -72,6 +72,7 @@ StalenessOption = Annotated[
 TtlOption = Annotated[
     float | None, typer.Option("--ttl", min=0.1, metavar="SECONDS", help="Delete the key after this time.")
 ]
+TtlArgument = Annotated[float, typer.Argument(metavar="SECONDS", min=0.1, help="The TTL, counted from now.")]
 KeepTtlOption = Annotated[
     bool | None,
     typer.Option(
@@ -79,6 +80,9 @@ KeepTtlOption = Annotated[
         help="Keep the key's TTL or lease; --ttl then applies only if it has none. "
         "Default: on for incr, and with --if-revision unless --ttl is given.",
     ),
+]
+RawOption = Annotated[
+    bool, typer.Option("--raw", "-r", help="Print the exact bytes of the value, without a newline.")
 ]
 SessionOption = Annotated[
     Path | None,
@@ -161,9 +165,7 @@ def get(
     consistency: ReadConsistencyOption = ReadConsistency.STRONG,
     max_staleness: StalenessOption = None,
     session: SessionOption = None,
-    raw: Annotated[
-        bool, typer.Option("--raw", "-r", help="Print the exact bytes of the value, without a newline.")
-    ] = False,
+    raw: RawOption = False,
 ) -> Result:
     """Read a key and print its value.
 
@@ -194,10 +196,10 @@ def get(
 @command(app, "del", "delete", "rm", takes_bytes=True, panel=KEYS)
 def delete(
     context: Context,
-    key: Annotated[
-        str,
-        typer.Argument(metavar="[KEY]", help="Key to delete, unless --prefix is given.", show_default=False),
-    ] = "",
+    keys: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[KEY]...", help="Keys to delete, unless --prefix is given."),
+    ] = None,
     prefix: Annotated[str | None, typer.Option("--prefix", help="Delete all keys with this prefix.")] = None,
     yes: Annotated[
         bool, typer.Option("--yes", "-y", help="With --prefix, skip the confirmation. Required in scripts.")
@@ -207,21 +209,27 @@ def delete(
     if_revision: RevisionOption = None,
     session: SessionOption = None,
 ) -> Result:
-    """Delete a key, or all keys with a prefix.
+    """Delete keys, or all keys with a prefix.
 
-    Deleting a key that does not exist succeeds. With --prefix, the command previews the keys and asks for
-    confirmation, and --timeout applies to each request.
+    Deleting a key that does not exist succeeds. Several keys are not deleted atomically. With --prefix, the
+    command previews the keys and asks for confirmation, and --timeout applies to each request.
     """
     if prefix is not None:
-        if key or acks or if_revision is not None or session or consistency is not WriteConsistency.STRONG:
+        if keys or acks or if_revision is not None or session or consistency is not WriteConsistency.STRONG:
             raise usage(
                 "--prefix cannot be combined with KEY, --acks, --consistency, --if-revision or --session",
                 "for example kvctl del --prefix user/",
             )
         return _delete_all(context, context.encoding.decode(prefix, "--prefix"), yes)
-    if not key:
+    if not keys or not all(keys):
         raise usage("either KEY or --prefix is required", "kvctl del KEY; kvctl del --prefix PREFIX")
-    name = context.encoding.decode(key, "KEY")
+    name, *others = (context.encoding.decode(key, "KEY") for key in keys)
+    if others:
+        if acks or if_revision is not None:
+            raise usage("--acks and --if-revision apply to a single key", "run kvctl del for each key")
+        with open_client(context) as client, _session(client, session) as target:
+            deleted = target.delete_many([name, *others], consistency=consistency.value)
+        return Result({"deleted": deleted}, [f"deleted  {count_text(deleted, 'key')}"])
     with open_client(context) as client, _session(client, session) as target:
         result = target.delete(name, consistency=consistency.value, acks=acks, if_revision=if_revision)
     text = f"deleted  revision {result.revision}" if result.found else "did not exist"
@@ -240,7 +248,10 @@ def _delete_all(context: Context, prefix: bytes, yes: bool) -> Result:
     with open_client(context) as client:
         count = client.count(prefix=prefix)
         if count and not yes:
-            preview = keys_text(client, prefix, count, context.encoding)
+            first = list(client.range(prefix=prefix, limit=PREVIEW_KEYS, keys_only=True))
+            preview = ", ".join(context.encoding.shorten(item.key) for item in first)
+            if count > len(first):
+                preview += f" and {count - len(first):,} more"
             summary = f"{count_text(count, 'key')} with the prefix '{shown}': {preview}"
             if not (sys.stdin and sys.stdin.isatty()):
                 raise usage(f"this would delete {summary}", "nothing was deleted; pass --yes to confirm")
@@ -248,12 +259,83 @@ def _delete_all(context: Context, prefix: bytes, yes: bool) -> Result:
             if not typer.confirm("Delete them?", err=True):
                 return Result({**prefix_json, "deleted": 0}, ["nothing was deleted"])
         with track_progress("Deleting", "key", context.as_json) as progress:
-            for deleted in delete_all(client, prefix):
-                progress.advance_to(deleted, count)
+            client.delete_prefix(
+                prefix, all_keys=not prefix, on_progress=lambda deleted: progress.advance_to(deleted, count)
+            )
     return Result(
         {**prefix_json, "deleted": progress.number},
         [f"deleted  {progress}" if progress.number else "no key has this prefix"],
     )
+
+
+@command(app, "pop", takes_bytes=True, panel=KEYS)
+def pop(context: Context, key: KeyArgument, raw: RawOption = False) -> Result:
+    """Delete a key and print the value that it had.
+
+    Exits with code 1 if the key does not exist.
+    """
+    name = context.encoding.decode(key, "KEY")
+    with open_client(context) as client:
+        found = client.pop(name)
+    if found is None:
+        return _missing(context, name)
+    value = found.value if raw else context.encoding.format_value(found.value)
+    return Result({"found": True, **item_json(context, name, found)}, [value])
+
+
+def _missing(context: Context, key: bytes) -> Result:
+    if not context.as_json:
+        raise not_found(f"key '{context.encoding.encode(key)}' does not exist")
+    return Result({**context.encoding.json_field("key", key), "found": False}, exit_code=ExitCode.NOT_FOUND)
+
+
+def _change_ttl(context: Context, key: str, change: Callable[[Client, bytes], bool], text: str) -> Result:
+    name = context.encoding.decode(key, "KEY")
+    with open_client(context) as client:
+        is_found = change(client, name)
+    if not is_found:
+        return _missing(context, name)
+    return Result({**context.encoding.json_field("key", name), "found": True}, [f"ok  {text}"])
+
+
+@command(app, "expire", takes_bytes=True, panel=KEYS)
+def expire(context: Context, key: KeyArgument, ttl: TtlArgument) -> Result:
+    """Give a key a new TTL, and keep its value.
+
+    Exits with code 1 if the key does not exist.
+    """
+    text = f"expires in {duration_text(ttl)}"
+    return _change_ttl(context, key, lambda client, name: client.expire(name, ttl), text)
+
+
+@command(app, "touch", takes_bytes=True, panel=KEYS)
+def touch(context: Context, key: KeyArgument, ttl: TtlArgument) -> Result:
+    """Extend a key's TTL, but never shorten it.
+
+    A key that has a lease or does not expire stays that way. Exits with code 1 if the key does not exist.
+    """
+    text = f"TTL of at least {duration_text(ttl)}"
+    return _change_ttl(context, key, lambda client, name: client.touch(name, ttl), text)
+
+
+@command(app, "persist", takes_bytes=True, panel=KEYS)
+def persist(context: Context, key: KeyArgument) -> Result:
+    """Remove a key's TTL or lease, and keep its value.
+
+    Exits with code 1 if the key does not exist.
+    """
+    return _change_ttl(context, key, lambda client, name: client.persist(name), "does not expire")
+
+
+@command(app, "ping", panel=KEYS)
+def ping(context: Context) -> Result:
+    """Check that a node responds and accepts the credentials.
+
+    This does not show that a majority of the nodes is up. Use kvctl health for that.
+    """
+    with open_client(context) as client:
+        seconds = client.ping()
+    return Result({"seconds": seconds}, [f"ok  {duration_text(seconds)}"])
 
 
 @command(app, "cas", takes_bytes=True, panel=KEYS)
@@ -324,7 +406,8 @@ def incr(
         )
     if result.out_of_bounds:
         raise _out_of_bounds(f"key '{context.encoding.encode(name)}'", result.value or 0, by, low, high)
-    return _write_result(context, name, result, str(result.value), number=result.value)
+    ttl_json: dict[str, Any] = {} if result.ttl_remaining is None else {"ttl_s": result.ttl_remaining}
+    return _write_result(context, name, result, str(result.value), number=result.value, **ttl_json)
 
 
 def _out_of_bounds(key: str, number: int, by: int, low: int | None, high: int | None) -> CliError:

@@ -60,6 +60,7 @@ OPERATIONS: Mapping[str, Colour] = {
     "put": Colour("#0072b2", "#4aa8e0"),
     "get": Colour("#009e73", "#1fb98c"),
     "delete": Colour("#d55e00", "#ee8135"),
+    "deleteprefix": Colour("#e0218a", "#ff5fb0"),
     "range": Colour("#b0588f", "#dd93c0"),
     "txn": Colour("#b98000", "#e6ac2e"),
     "batch": Colour("#5d6674", "#aab3c0"),

@@ -21,6 +21,7 @@ OPERATIONS = (
     "get",
     "put",
     "delete",
+    "deleteprefix",
     "range",
     "txn",
     "batch",

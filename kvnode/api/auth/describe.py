@@ -13,7 +13,14 @@ from kvnode import limits
 from kvnode.api.auth import policy
 from kvnode.api.methods import may_write
 from kvnode.api.validation.txn import request_of
-from kvnode.codec.messages import BatchRequest, DeleteRequest, IncrementRequest, PutRequest, TxnRequest
+from kvnode.codec.messages import (
+    BatchRequest,
+    DeletePrefixRequest,
+    DeleteRequest,
+    IncrementRequest,
+    PutRequest,
+    TxnRequest,
+)
 
 
 def describe(request: Any) -> str | None:
@@ -24,6 +31,8 @@ def describe(request: Any) -> str | None:
         return ", ".join(f"{kind} {describe(item)}" for kind, item in items if may_write(item)) or None
     if isinstance(request, PutRequest | DeleteRequest | IncrementRequest):
         return repr(policy.key_of(request)[: policy.SHOWN_SIZE_BYTES_MAX])[1:]
+    if isinstance(request, DeletePrefixRequest):
+        return repr(policy.prefix_of(request)[: policy.SHOWN_SIZE_BYTES_MAX])[1:]
     if isinstance(request, access_pb2.ChangeAccessRequest) and request.HasField("add_token"):
         request = access_pb2.ChangeAccessRequest(add_token=request.add_token)
         request.add_token.ClearField("sha256")

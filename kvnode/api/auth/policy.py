@@ -20,6 +20,7 @@ from kvnode.codec.messages import (
     BatchOperation,
     BatchRequest,
     Compare,
+    DeletePrefixRequest,
     DeleteRequest,
     GetRequest,
     IncrementRequest,
@@ -82,6 +83,17 @@ def _write(caller: Principal, key: bytes) -> None:
 
 def _change(caller: Principal, request: DeleteRequest | IncrementRequest) -> None:
     _write(caller, key_of(request))
+
+
+def prefix_of(request: DeletePrefixRequest) -> bytes:
+    """Return the prefix of a request, from either its bytes form or its text form."""
+    return _either(request.prefix, request.prefix_text)
+
+
+def _delete_prefix(caller: Principal, request: DeletePrefixRequest) -> None:
+    prefix = prefix_of(request)
+    if not prefix.startswith(caller.permissions.write):
+        raise denied(caller, f"delete all keys with the prefix {prefix[:SHOWN_SIZE_BYTES_MAX]!r}")
 
 
 def _get(caller: Principal, request: GetRequest) -> None:
@@ -204,6 +216,7 @@ POLICIES: Mapping[str, MethodPolicy] = {
         Put=MethodPolicy(rule=_put, audited=WRITE),
         Get=MethodPolicy(rule=_get),
         Delete=MethodPolicy(rule=_change, audited=WRITE),
+        DeletePrefix=MethodPolicy(rule=_delete_prefix, audited=WRITE),
         Increment=MethodPolicy(rule=_change, audited=WRITE),
         Range=MethodPolicy(rule=_range),
         Batch=MethodPolicy(rule=_batch, audited=WRITE),

@@ -12,6 +12,7 @@ from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.codec.messages import (
     BatchRequest,
+    DeletePrefixRequest,
     DeleteRequest,
     GetRequest,
     IncrementRequest,
@@ -44,6 +45,21 @@ def check_put_data(request: PutRequest) -> None:
     request.value_text = ""
     check_key(request.key)
     check_value(request.value)
+    if request.keep_value:
+        _check_keep_value(request)
+    if request.extend_only and not (request.keep_value and request.ttl_ms):
+        raise InvalidRequest("extend_only", "allowed only together with keep_value and ttl_ms")
+
+
+def _check_keep_value(request: PutRequest) -> None:
+    if request.consistency == EVENTUAL:
+        raise InvalidRequest("keep_value", "allowed only for strong writes")
+    if request.if_revision is not None:
+        raise InvalidRequest(
+            "if_revision", "cannot be combined with keep_value; compare the revision in a transaction"
+        )
+    if len(request.value) or request.sequential or request.keep_ttl:
+        raise InvalidRequest("keep_value", "cannot be combined with a value, sequential or keep_ttl")
 
 
 def check_key_field(request: GetRequest | DeleteRequest | IncrementRequest) -> None:
@@ -57,6 +73,23 @@ def check_delete(request: DeleteRequest) -> None:
     """Validate a delete, and normalize its `key` and `consistency` in place."""
     check_key_field(request)
     _check_write(request)
+    if request.previous and (request.consistency == EVENTUAL or request.if_revision is not None):
+        raise InvalidRequest("previous", "allowed only for strong deletes without if_revision")
+
+
+def check_delete_prefix(request: DeletePrefixRequest) -> None:
+    """Validate the deletion of a prefix, and normalize its `prefix` in place."""
+    request.prefix = either("prefix", request.prefix, request.prefix_text)
+    request.prefix_text = ""
+    _check_lengths(request.prefix, b"", b"")
+    if not request.prefix and not request.all_keys:
+        raise InvalidRequest("prefix", "is empty, which selects every key; set all_keys if that is intended")
+    if request.prefix and request.all_keys:
+        raise InvalidRequest("prefix", "must be empty with all_keys")
+    check_session(request.session)
+    check_request_id(request.request)
+    if request.request is not None and not request.paged:
+        raise InvalidRequest("request", "only a paged deletion can have a request id")
 
 
 def check_increment(request: IncrementRequest) -> None:

@@ -169,18 +169,25 @@ def test_prefix_delete_asks_for_confirmation_on_terminal(
     assert run("range", "--count").out == f"{left}\n"
 
 
-def test_failed_prefix_delete_reports_progress_and_failed_key(
-    run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for key in ("a1", "a2", "a3"):
+def test_failed_prefix_delete_reports_progress(run: Run, cluster: AdminCluster) -> None:
+    *earlier, last = sorted(("a1", "a2", "a3"), key=cluster.shard_of)
+    assert cluster.shard_of(earlier[-1]) < cluster.shard_of(last)
+    for key in (*earlier, last):
         run("put", key, "v")
     for node in cluster.nodes.values():
-        node.refusals.append((lambda kind, key: (kind, key) == ("delete", b"a2"), NO_SPACE))
+        node.refusals.append((lambda kind, key: (kind, key) == ("delete", last.encode()), NO_SPACE))
     result = run("del", "--prefix", "a", "--yes")
     assert result.code == 6
     assert "Deleting stopped after 2 keys" in result.err
-    assert "key 'a2'" in result.err
-    assert run("range", "--keys-only").out == "a2\n"
+    assert run("range", "--keys-only").out == f"{last}\n"
+
+
+def test_several_keys_are_deleted_and_counted(run: Run, cluster: AdminCluster) -> None:
+    for key in "abc":
+        run("put", key, "v")
+    assert run("del", "a", "b", "--if-revision", "1").code == 2
+    assert run("del", "a", "b", "missing").out == "deleted  2 keys\n"
+    assert run("range", "--keys-only").out == "c\n"
 
 
 def test_delete_takes_either_a_key_or_a_prefix(run: Run, cluster: AdminCluster) -> None:

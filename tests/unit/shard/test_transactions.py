@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvapi.v1 import kv_pb2
+from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode import limits
 from kvnode.errors import InvalidRequest, Overloaded
 from kvnode.invariant import InvariantViolated
@@ -492,3 +492,21 @@ def test_decide_records_client_response_verbatim() -> None:
     machine.prepare(ONE, part(put()), request=request_id)
     machine.decide(ONE, response=response)
     assert machine.reloaded().transact(part(), request=request_id) == TxnResult(response)
+
+
+# ---- deleting a prefix -----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("operation", "is_locked"),
+    [(put(b"p/new"), True), (get(b"p/old"), True), (get(b"p/new"), False), (put(b"q"), False)],
+)
+def test_prefix_deletion_waits_for_readers_of_its_keys_and_for_writers_of_its_range(
+    operation: Any, is_locked: bool
+) -> None:
+    """A prepared transaction may already be acknowledged, so a key that it creates must be deleted too."""
+    machine = Machine()
+    machine.put(b"p/old")
+    machine.prepare(ONE, part(operation))
+    result = machine.do(replication_pb2.Command(delete_prefix={"prefix": b"p/", "limit": 10}))
+    assert (isinstance(result, Locked), machine.keys) == (is_locked, is_locked)

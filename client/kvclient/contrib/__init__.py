@@ -1,0 +1,1 @@
+"""Adapters for Python frameworks. Each module needs the extra that installs its framework."""
