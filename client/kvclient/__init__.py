@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 from opentelemetry.trace import TracerProvider
 
 from kvclient import errors, hashing
+from kvclient._requests import KEY_SIZE_BYTES_MAX, VALUE_SIZE_BYTES_MAX
 from kvclient.changes import Change, ChangeCause, ChangeKind, DeliveryLatency, Resync
 from kvclient.errors import (
     ClientClosed,
@@ -127,6 +128,8 @@ _LAZY = {
 
 
 __all__ = [
+    "KEY_SIZE_BYTES_MAX",
+    "VALUE_SIZE_BYTES_MAX",
     "AsyncBatch",
     "AsyncClient",
     "AsyncElection",

@@ -22,8 +22,10 @@ _STRONG = Consistency.STRONG  # Looking up an enum member costs as much as readi
 _EVENTUAL = Consistency.EVENTUAL
 _BOUNDED = Consistency.BOUNDED
 
-KEY_SIZE_BYTES_MAX = 400
-VALUE_SIZE_BYTES_MAX = 1024 * 1024
+KEY_SIZE_BYTES_MAX = 4096
+"""The size limit of a key in bytes. A str counts with its size in UTF-8."""
+VALUE_SIZE_BYTES_MAX = 1536 * 1024
+"""The size limit of a value in bytes, which is 1.5 MiB."""
 REQUEST_SIZE_BYTES_MAX = 4 * 1024 * 1024
 RANGE_LIMIT_MAX = 1_000
 TXN_OPERATIONS_MAX = 128

@@ -60,7 +60,7 @@ class Key:
     `InvalidArgument`.
 
     Args:
-        key: 1 to 400 bytes. A str is encoded as UTF-8.
+        key: 1 to 4,096 bytes. A str is encoded as UTF-8.
 
     Example:
         kv.txn().if_(Key("a").value == "x", Key("b").number > 5, Key("c").exists())
@@ -154,8 +154,8 @@ class Put:
     """A write of a key in a transaction.
 
     Args:
-        key: 1 to 400 bytes. A str is encoded as UTF-8.
-        value: Up to 1 MiB. Give either this or `json`.
+        key: 1 to 4,096 bytes. A str is encoded as UTF-8.
+        value: Up to 1.5 MiB. Give either this or `json`.
         json: A document to store as JSON instead of `value`.
         ttl: Seconds after which the key is deleted.
         lease: A lease or its id. The key is deleted when the lease ends.
@@ -193,7 +193,7 @@ class Get:
     """A read of a key in a transaction. It sees the state before the transaction's writes.
 
     Args:
-        key: 1 to 400 bytes. A str is encoded as UTF-8.
+        key: 1 to 4,096 bytes. A str is encoded as UTF-8.
     """
 
     key: bytes
@@ -207,7 +207,7 @@ class Delete:
     """A delete of a key in a transaction. The key need not exist.
 
     Args:
-        key: 1 to 400 bytes. A str is encoded as UTF-8.
+        key: 1 to 4,096 bytes. A str is encoded as UTF-8.
     """
 
     key: bytes
@@ -221,7 +221,7 @@ class Expire:
     """A change of a key's TTL in a transaction. The key keeps its value, and a missing key is not created.
 
     Args:
-        key: 1 to 400 bytes. A str is encoded as UTF-8.
+        key: 1 to 4,096 bytes. A str is encoded as UTF-8.
         ttl: Seconds after which the key is deleted. With None, the key no longer expires.
     """
 
@@ -240,7 +240,7 @@ class Increment:
     instead. In the `else_` branch, such an increment adds nothing.
 
     Args:
-        key: 1 to 400 bytes. A str is encoded as UTF-8.
+        key: 1 to 4,096 bytes. A str is encoded as UTF-8.
         by: The amount to add, which may be negative.
         min: The lowest allowed sum.
         max: The highest allowed sum.

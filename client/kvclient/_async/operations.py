@@ -85,7 +85,7 @@ class AsyncOperations:
         """Read a key.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             default: The result if the key does not exist.
             consistency: "strong", "eventual", "bounded" or, in a session, "session". Defaults to "strong", or
                 to "session" in a session.
@@ -119,7 +119,7 @@ class AsyncOperations:
         """Read a key, and report the serving replica even if the key does not exist.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             consistency: "strong", "eventual", "bounded" or, in a session, "session". Defaults to "strong", or
                 to "session" in a session.
             max_staleness: Seconds by which the serving replica may lag. It implies "bounded" consistency.
@@ -180,7 +180,7 @@ class AsyncOperations:
         """Check whether a key exists. This costs as much as `get`.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             consistency: "strong", "eventual", "bounded" or, in a session, "session". Defaults to "strong", or
                 to "session" in a session.
             max_staleness: Seconds by which the serving replica may lag. It implies "bounded" consistency.
@@ -210,8 +210,8 @@ class AsyncOperations:
         """Write a key.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
-            value: Up to 1 MiB. Give either this or `json`.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
+            value: Up to 1.5 MiB. Give either this or `json`.
             json: A document to store as JSON instead of `value`.
             ttl: Seconds after which the key is deleted. It is never deleted earlier.
             lease: A lease or its id. The key is deleted when the lease ends. The first use of a lease object
@@ -304,8 +304,8 @@ class AsyncOperations:
         """Write a key only if it is still at `revision`.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
-            value: The new value, up to 1 MiB.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
+            value: The new value, up to 1.5 MiB.
             revision: The expected revision, from an earlier read or write. 0 means that the key must not
                 exist.
             ttl: Seconds after which the key is deleted. This replaces the key's TTL or lease.
@@ -342,7 +342,7 @@ class AsyncOperations:
         """Delete a key. Deleting a key that does not exist is not an error.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             consistency: "strong" or "eventual", as for `put`.
             if_revision: Delete only if the key is at this revision. For strong deletes only.
             acks: The number of replicas that must store an eventual delete. The default is 1.
@@ -362,7 +362,7 @@ class AsyncOperations:
         """Delete a key and return its value. Of several concurrent callers, only one gets the value.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             timeout: Seconds for all attempts together. None uses the client's default.
 
         Returns:
@@ -471,7 +471,7 @@ class AsyncOperations:
         This is a strong write: the key gets a new revision, and watches report a put.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             ttl: Seconds from now after which the key is deleted.
             timeout: Seconds for all attempts together. None uses the client's default.
 
@@ -490,7 +490,7 @@ class AsyncOperations:
         in any case.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             ttl: Seconds from now for which the key must be kept.
             timeout: Seconds for all attempts together. None uses the client's default.
 
@@ -510,7 +510,7 @@ class AsyncOperations:
         """Remove a key's TTL or lease, so that it no longer expires. The key gets a new revision.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             timeout: Seconds for all attempts together. None uses the client's default.
 
         Returns:
@@ -540,7 +540,7 @@ class AsyncOperations:
         on a node that is cut off from the others, and later increments do not supersede it.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             by: The amount to add, which may be negative.
             min: Add nothing if the sum would be less than this. For strong increments only.
             max: Add nothing if the sum would be greater than this. For strong increments only.

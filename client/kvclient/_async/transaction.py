@@ -110,7 +110,7 @@ class AsyncOptimisticTransaction:
         `value`: its `revision` is 0, and its other fields are blank.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             default: The result if the key does not exist.
 
         Returns:
@@ -186,8 +186,8 @@ class AsyncOptimisticTransaction:
         """Write a key at commit. The last write of a key wins.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
-            value: Up to 1 MiB. Give either this or `json`.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
+            value: Up to 1.5 MiB. Give either this or `json`.
             json: A document to store as JSON instead of `value`.
             ttl: Seconds after which the key is deleted.
             lease: A lease or its id. The key is deleted when the lease ends.
@@ -207,7 +207,7 @@ class AsyncOptimisticTransaction:
         """Delete a key at commit.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
 
         Raises:
             InvalidArgument: The key is invalid, or the transaction is not open.
@@ -224,7 +224,7 @@ class AsyncOptimisticTransaction:
         The key need not be read, so concurrent increments do not conflict.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             by: The amount to add, which may be negative.
             ttl: Seconds after which the key is deleted. It applies only if the key has no TTL or lease yet.
             keep_ttl: If False, `ttl` replaces the key's TTL or lease.

@@ -73,8 +73,8 @@ class Batch:
         """Add a put. The arguments mean the same as in the client's `put`.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
-            value: Up to 1 MiB. Give either this or `json`.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
+            value: Up to 1.5 MiB. Give either this or `json`.
             json: A document to store as JSON instead of `value`.
             ttl: Seconds after which the key is deleted.
             lease: A lease or its id. The key is deleted when the lease ends.
@@ -110,7 +110,7 @@ class Batch:
         """Add a get.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             consistency: "strong", "eventual", "bounded" or, in a session, "session". Defaults to "strong", or
                 to "session" in a session.
             max_staleness: Seconds by which the serving replica may lag. It implies "bounded" consistency.
@@ -136,7 +136,7 @@ class Batch:
         """Add a delete.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             consistency: "strong" returns when a majority has stored the write, and "eventual" as soon as one
                 replica has.
             if_revision: Write only if the key is at this revision, where 0 means that it must not exist. For
@@ -168,7 +168,7 @@ class Batch:
         """Add an increment. The arguments mean the same as in the client's `increment`.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             by: The amount to add, which may be negative.
             min: Add nothing if the sum would be less than this.
             max: Add nothing if the sum would be greater than this.

@@ -86,7 +86,7 @@ class Operations:
         """Read a key.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             default: The result if the key does not exist.
             consistency: "strong", "eventual", "bounded" or, in a session, "session". Defaults to "strong", or
                 to "session" in a session.
@@ -120,7 +120,7 @@ class Operations:
         """Read a key, and report the serving replica even if the key does not exist.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             consistency: "strong", "eventual", "bounded" or, in a session, "session". Defaults to "strong", or
                 to "session" in a session.
             max_staleness: Seconds by which the serving replica may lag. It implies "bounded" consistency.
@@ -181,7 +181,7 @@ class Operations:
         """Check whether a key exists. This costs as much as `get`.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             consistency: "strong", "eventual", "bounded" or, in a session, "session". Defaults to "strong", or
                 to "session" in a session.
             max_staleness: Seconds by which the serving replica may lag. It implies "bounded" consistency.
@@ -211,8 +211,8 @@ class Operations:
         """Write a key.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
-            value: Up to 1 MiB. Give either this or `json`.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
+            value: Up to 1.5 MiB. Give either this or `json`.
             json: A document to store as JSON instead of `value`.
             ttl: Seconds after which the key is deleted. It is never deleted earlier.
             lease: A lease or its id. The key is deleted when the lease ends. The first use of a lease object
@@ -305,8 +305,8 @@ class Operations:
         """Write a key only if it is still at `revision`.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
-            value: The new value, up to 1 MiB.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
+            value: The new value, up to 1.5 MiB.
             revision: The expected revision, from an earlier read or write. 0 means that the key must not
                 exist.
             ttl: Seconds after which the key is deleted. This replaces the key's TTL or lease.
@@ -343,7 +343,7 @@ class Operations:
         """Delete a key. Deleting a key that does not exist is not an error.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             consistency: "strong" or "eventual", as for `put`.
             if_revision: Delete only if the key is at this revision. For strong deletes only.
             acks: The number of replicas that must store an eventual delete. The default is 1.
@@ -363,7 +363,7 @@ class Operations:
         """Delete a key and return its value. Of several concurrent callers, only one gets the value.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             timeout: Seconds for all attempts together. None uses the client's default.
 
         Returns:
@@ -472,7 +472,7 @@ class Operations:
         This is a strong write: the key gets a new revision, and watches report a put.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             ttl: Seconds from now after which the key is deleted.
             timeout: Seconds for all attempts together. None uses the client's default.
 
@@ -491,7 +491,7 @@ class Operations:
         in any case.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             ttl: Seconds from now for which the key must be kept.
             timeout: Seconds for all attempts together. None uses the client's default.
 
@@ -511,7 +511,7 @@ class Operations:
         """Remove a key's TTL or lease, so that it no longer expires. The key gets a new revision.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             timeout: Seconds for all attempts together. None uses the client's default.
 
         Returns:
@@ -541,7 +541,7 @@ class Operations:
         on a node that is cut off from the others, and later increments do not supersede it.
 
         Args:
-            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             by: The amount to add, which may be negative.
             min: Add nothing if the sum would be less than this. For strong increments only.
             max: Add nothing if the sum would be greater than this. For strong increments only.

@@ -35,11 +35,12 @@ SETTLE_POLL_S = 0.05
 
 
 KeyArgument = Annotated[
-    str, typer.Argument(metavar="KEY", help="Key of 1 to 400 bytes. A {tag} in the key determines its shard.")
+    str,
+    typer.Argument(metavar="KEY", help="Key of 1 to 4,096 bytes. A {tag} in the key determines its shard."),
 ]
 ValueArgument = Annotated[
     str,
-    typer.Argument(metavar="VALUE", help="Value of at most 1 MiB; - reads raw bytes from standard input."),
+    typer.Argument(metavar="VALUE", help="Value of at most 1.5 MiB; - reads raw bytes from standard input."),
 ]
 WriteConsistencyOption = Annotated[
     WriteConsistency, typer.Option("--consistency", "-c", help="Consistency level of the write.")
