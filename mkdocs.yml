@@ -26,6 +26,8 @@ nav:
       - Locks, leases and expiry: locks.md
       - Recipes: recipes.md
       - Command line: cli.md
+      - Frameworks:
+          - Django: frameworks/django.md
   - Operating:
       - Deploy:
           - Operations guide: operations.md

@@ -48,6 +48,14 @@ CLIENT_MAY_IMPORT = {
         "opentelemetry",
     ),
 }
+ADAPTER_MAY_IMPORT = {
+    "celery": ("celery", "kombu"),
+    "django": ("asgiref", "django"),
+    "key_value": ("key_value",),
+    "langgraph": ("langchain_core", "langgraph"),
+    "limits": ("limits",),
+}
+"""The packages that the extra of each module in kvclient.contrib installs."""
 
 
 def test_client_packages_import_only_their_dependencies() -> None:
@@ -57,10 +65,11 @@ def test_client_packages_import_only_their_dependencies() -> None:
     found = []
     for package, allowed in CLIENT_MAY_IMPORT.items():
         for file in python_files(f"client/{package}"):
+            frameworks = ADAPTER_MAY_IMPORT.get(file.stem, ()) if file.parent.name == "contrib" else ()
             for name, node in imports(parse(file)):
                 top = name.split(".")[0]
                 relative = isinstance(node, ast.ImportFrom) and node.level > 0
-                if not relative and top not in allowed and top not in sys.stdlib_module_names:
+                if not relative and top not in (*allowed, *frameworks, *sys.stdlib_module_names):
                     found.append(f"{place(file, node)} imports {name}")
     assert not found, "\n".join(found)
 
