@@ -238,19 +238,26 @@ def __dir__() -> list[str]:
 
 
 def connect(
-    uri: str, *, credentials: Credentials | None = None, tracer_provider: TracerProvider | None = None
+    uri: str | None = None,
+    *,
+    credentials: Credentials | None = None,
+    fail_fast: bool | None = None,
+    tracer_provider: TracerProvider | None = None,
 ) -> AsyncClient:
     """Create a client for asyncio.
 
     The client is bound to the event loop on which it is first used, so create one for each `asyncio.run`.
 
     Args:
-        uri: The addresses of one or more nodes, and optional settings: `kv://host:port,host:port?timeout=5`.
+        uri: The addresses of one or more nodes, an optional namespace and optional settings, as in
+            `kv://host:port,host:port/myapp?timeout=5`. Defaults to the environment variable KVCLIENT_URL.
             The setting `timeout` is the default for operations in seconds, `max_inflight` the number of
             concurrent RPCs per node (default 2), `transport` either "kvwire" (default) or "grpcio", and
             `credentials` a directory of TLS files.
         credentials: The certificates and the token for a secure cluster. By default they are read from the
             directory in `uri`, or else from the one in the environment variable KVCLIENT_CREDENTIALS.
+        fail_fast: If True, operations raise `Unavailable` at once while all nodes are known to be
+            unreachable. Defaults to the setting `fail_fast` in `uri`, or else False.
         tracer_provider: The OpenTelemetry provider for the client's spans. Defaults to the global one.
 
     Returns:
@@ -265,21 +272,28 @@ def connect(
     """
     from kvclient._async.client import AsyncClient
 
-    return AsyncClient(parse_uri(uri, credentials), tracer_provider)
+    return AsyncClient(parse_uri(uri, credentials, fail_fast), tracer_provider)
 
 
 def connect_sync(
-    uri: str, *, credentials: Credentials | None = None, tracer_provider: TracerProvider | None = None
+    uri: str | None = None,
+    *,
+    credentials: Credentials | None = None,
+    fail_fast: bool | None = None,
+    tracer_provider: TracerProvider | None = None,
 ) -> Client:
     """Create a blocking client, which any number of threads may share.
 
     Args:
-        uri: The addresses of one or more nodes, and optional settings: `kv://host:port,host:port?timeout=5`.
+        uri: The addresses of one or more nodes, an optional namespace and optional settings, as in
+            `kv://host:port,host:port/myapp?timeout=5`. Defaults to the environment variable KVCLIENT_URL.
             The setting `timeout` is the default for operations in seconds, `max_inflight` the number of
             concurrent RPCs per node (by default 2, but up to 8 callers never queue), `transport` either
             "kvwire" (default) or "grpcio", and `credentials` a directory of TLS files.
         credentials: The certificates and the token for a secure cluster. By default they are read from the
             directory in `uri`, or else from the one in the environment variable KVCLIENT_CREDENTIALS.
+        fail_fast: If True, operations raise `Unavailable` at once while all nodes are known to be
+            unreachable. Defaults to the setting `fail_fast` in `uri`, or else False.
         tracer_provider: The OpenTelemetry provider for the client's spans. Defaults to the global one.
 
     Returns:
@@ -294,4 +308,4 @@ def connect_sync(
     """
     from kvclient._sync.client import Client
 
-    return Client(parse_uri(uri, credentials), tracer_provider)
+    return Client(parse_uri(uri, credentials, fail_fast), tracer_provider)

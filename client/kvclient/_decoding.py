@@ -1,6 +1,7 @@
 """Converts response messages to the SDK's result types.
 
 Enum numbers that this client does not know become the UNSPECIFIED or NONE member, so that newer servers work.
+The parameter `prefix` is the prefix of the caller's namespace, which is removed from the keys.
 """
 
 from __future__ import annotations
@@ -80,17 +81,17 @@ def served_from(pb: kv_pb2.Served) -> Served:
     )
 
 
-def get_result_from(pb: kv_pb2.GetResponse, key: bytes) -> GetResult:
-    value = value_from(pb, key)
+def get_result_from(pb: kv_pb2.GetResponse, key: bytes, prefix: bytes) -> GetResult:
+    value = value_from(pb, key, prefix)
     return GetResult(value=value, served=served_from(pb.served) if value is None else value.served)
 
 
-def value_from(pb: kv_pb2.GetResponse, key: bytes) -> Value | None:
+def value_from(pb: kv_pb2.GetResponse, key: bytes, prefix: bytes = b"") -> Value | None:
     """Decode the response to a get of `key`. Return None if the key does not exist."""
     if not pb.found:
         return None
     return _value(
-        key,
+        key.removeprefix(prefix),
         pb.value,
         pb.revision,
         pb.create_revision,
@@ -103,9 +104,9 @@ def value_from(pb: kv_pb2.GetResponse, key: bytes) -> Value | None:
     )
 
 
-def key_value_from(pb: kv_pb2.KeyValue) -> KeyValue:
+def key_value_from(pb: kv_pb2.KeyValue, prefix: bytes = b"") -> KeyValue:
     return _key_value(
-        pb.key,
+        pb.key.removeprefix(prefix),
         pb.value,
         pb.revision,
         pb.create_revision,
@@ -117,8 +118,9 @@ def key_value_from(pb: kv_pb2.KeyValue) -> KeyValue:
     )
 
 
-def put_result_from(pb: kv_pb2.PutResponse) -> PutResult:
-    return _put_result(pb.revision, pb.operation_id, pb.acks, served_from(pb.served), pb.key)
+def put_result_from(pb: kv_pb2.PutResponse, prefix: bytes) -> PutResult:
+    key = pb.key.removeprefix(prefix)
+    return _put_result(pb.revision, pb.operation_id, pb.acks, served_from(pb.served), key)
 
 
 def delete_result_from(pb: kv_pb2.DeleteResponse) -> DeleteResult:
@@ -127,10 +129,10 @@ def delete_result_from(pb: kv_pb2.DeleteResponse) -> DeleteResult:
     return _delete_result(found, pb.revision, operation_id, pb.acks, served_from(pb.served))
 
 
-def previous_from(pb: kv_pb2.DeleteResponse, key: bytes) -> Value | None:
+def previous_from(pb: kv_pb2.DeleteResponse, key: bytes, prefix: bytes) -> Value | None:
     """Decode the value that a delete of `key` has returned, or None if the key did not exist."""
     pb.previous.served.CopyFrom(pb.served)
-    return value_from(pb.previous, key)
+    return value_from(pb.previous, key, prefix)
 
 
 def increment_result_from(pb: kv_pb2.IncrementResponse) -> IncrementResult:
@@ -140,24 +142,17 @@ def increment_result_from(pb: kv_pb2.IncrementResponse) -> IncrementResult:
     )
 
 
-def range_page_from(pb: kv_pb2.RangeResponse) -> RangePage:
+def range_page_from(pb: kv_pb2.RangeResponse, prefix: bytes) -> RangePage:
+    # A range in a transaction has no lower bound that excludes the key which equals the prefix.
     return RangePage(
-        items=tuple(map(key_value_from, pb.items)),
+        items=tuple([found for item in pb.items if (found := key_value_from(item, prefix)).key]),
         next_page_token=pb.next_page_token,
         served=tuple(map(served_from, pb.served)),
     )
 
 
-_TXN_DECODERS: dict[str, Callable[[Any], TxnOpResult]] = {
-    "put": put_result_from,
-    "delete": delete_result_from,
-    "increment": increment_result_from,
-    "range": range_page_from,
-}
-
-
-def txn_result_from(pb: kv_pb2.TxnResponse, keys: Sequence[bytes]) -> TxnResult:
-    """Decode a transaction's response. `keys` has the key of each operation of the branch that ran."""
+def txn_result_from(pb: kv_pb2.TxnResponse, keys: Sequence[bytes], prefix: bytes) -> TxnResult:
+    """Decode a transaction's response. `keys` has the unprefixed keys of the branch that ran."""
     results: list[TxnOpResult] = []
     for index, result in enumerate(pb.results):
         kind = result.WhichOneof("result")
@@ -165,8 +160,14 @@ def txn_result_from(pb: kv_pb2.TxnResponse, keys: Sequence[bytes]) -> TxnResult:
             results.append(value_from(result.get, keys[index]))
         elif kind == "put" and result.put.HasField("found"):
             results.append(result.put.found)
-        elif kind in _TXN_DECODERS:
-            results.append(_TXN_DECODERS[kind](getattr(result, kind)))
+        elif kind == "put":
+            results.append(put_result_from(result.put, prefix))
+        elif kind == "delete":
+            results.append(delete_result_from(result.delete))
+        elif kind == "increment":
+            results.append(increment_result_from(result.increment))
+        elif kind == "range":
+            results.append(range_page_from(result.range, prefix))
         else:
             raise InternalError("the transaction committed, but its response has a result of an unknown kind")
     return TxnResult(
@@ -177,26 +178,28 @@ def txn_result_from(pb: kv_pb2.TxnResponse, keys: Sequence[bytes]) -> TxnResult:
     )
 
 
-def write_status_from(pb: kv_pb2.OperationResponse) -> WriteStatus:
+def write_status_from(pb: kv_pb2.OperationResponse, prefix: bytes = b"") -> WriteStatus:
     return WriteStatus(
         state=_STATES.get(pb.state, WriteState.UNSPECIFIED),
         revision=pb.revision,
         reason=_REASONS.get(pb.reason, SupersededReason.NONE),
         superseded_by=pb.superseded_by,
-        key=pb.key,
+        key=pb.key.removeprefix(prefix),
         served=served_from(pb.served),
     )
 
 
-def change_from(event: kv_pb2.WatchEvent, response: kv_pb2.WatchResponse, unread_s: float) -> Change:
+def change_from(
+    event: kv_pb2.WatchEvent, response: kv_pb2.WatchResponse, unread_s: float, prefix: bytes
+) -> Change:
     """Decode an event of a watch response that arrived `unread_s` seconds ago."""
     served = response.served
     blocked_s = response.blocked_us / 1e6
     node_s = response.waited_us / 1e6 - blocked_s
     return _change(
         _KINDS[event.kind],
-        key_value_from(event.item),
-        key_value_from(event.previous) if event.HasField("previous") else None,
+        key_value_from(event.item, prefix),
+        key_value_from(event.previous, prefix) if event.HasField("previous") else None,
         _CAUSES.get(event.cause, ChangeCause.WRITE),
         served.shard,
         event.place,

@@ -3,6 +3,7 @@
 Invariants:
 - A failed node gets no operations until it has responded to a background probe, unless all nodes have failed.
 - After its backoff, a failed node is probed as soon as an operation would have been routed to it.
+- A node counts as unreachable only for `UNREACHABLE_S` after a failed attempt to reach it.
 """
 
 from __future__ import annotations
@@ -17,12 +18,18 @@ EXPLORATION: Final = 1 / 64
 """The share of choices that are random, so that the client notices when a slow node becomes fast again."""
 AVOID_S_MIN: Final = 0.1
 AVOID_S_MAX: Final = 2.0
+UNREACHABLE_S: Final = 5.0
+"""The time for which a failure to reach a node remains evidence.
+
+It exceeds the longest backoff and a probe together, so the evidence never lapses while operations arrive.
+A client that has been idle for longer tries the nodes again, because they may have recovered unnoticed.
+"""
 
 
 class NodeHealth:
     """The health of one node."""
 
-    __slots__ = ("failures", "is_usable", "latency_s", "probe_at")
+    __slots__ = ("failures", "is_usable", "latency_s", "probe_at", "unreachable_because", "unreachable_until")
 
     def __init__(self) -> None:
         self.is_usable = True
@@ -32,15 +39,24 @@ class NodeHealth:
         """The number of consecutive failures since the last successful operation."""
         self.probe_at = 0.0
         """The time at which an unusable node is due for a probe."""
+        self.unreachable_until = 0.0
+        self.unreachable_because = ""
+
+    def on_unreachable(self, now: float, message: str) -> None:
+        """Record that the node accepted no connection or did not respond to a probe."""
+        self.unreachable_because = message
+        self.unreachable_until = now + UNREACHABLE_S
 
     def on_response(self) -> None:
         """Record a successful operation."""
         self.is_usable = True
         self.failures = 0
+        self.unreachable_until = 0.0
 
     def on_probe_succeeded(self) -> None:
         """Mark the node as usable. Operations may still fail there, so the failure count is kept."""
         self.is_usable = True
+        self.unreachable_until = 0.0
 
     def on_latency(self, seconds: float) -> None:
         """Record the latency of a read."""

@@ -28,7 +28,7 @@ class LeaseHandle(ABC):
     """A lease object from `kv.lease`. Writes accept it in place of a lease id."""
 
     @abstractmethod
-    def id_for(self, key: StrOrBytes, *, timeout: Duration | None = None) -> Any:
+    def id_for_full_key(self, key: StrOrBytes, *, timeout: Duration | None = None) -> Any:
         """Return the lease's id in the shard of `key`. On asyncio the result must be awaited."""
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from kvclient._lease_requests import LEASE_TTL_S
+from kvclient._namespace import Namespace
 from kvclient._requests import RANGE_LIMIT_MAX, invalid, key_bytes, quoted, seconds, value_bytes, wait_seconds
 from kvclient.types import Duration, StrOrBytes
 
@@ -23,6 +24,7 @@ class LockOptions:
 
 
 def lock_options(
+    namespace: Namespace,
     name: StrOrBytes,
     limit: int,
     ttl: Duration,
@@ -35,7 +37,7 @@ def lock_options(
         raise invalid("on_loss", f"must be 'cancel' or 'notify', got {quoted(on_loss)}")
     ttl = seconds("ttl", ttl, LEASE_TTL_S)
     return LockOptions(
-        prefix=queue_prefix("lock", name),
+        prefix=namespace.full_key(queue_prefix("lock", name)),
         limit=checked_count("n", limit),
         ttl=ttl,
         wait_timeout=wait_seconds(wait_timeout),

@@ -206,10 +206,11 @@ def pop_call(key: StrOrBytes) -> Call:
     return Call(POP, kv_pb2.DeleteRequest(key=raw, previous=True), raw, _STRONG)
 
 
-def delete_prefix_call(prefix: StrOrBytes, page_token: bytes) -> Call:
+def delete_prefix_call(prefix: bytes, page_token: bytes) -> Call:
     """Build a request that deletes one page of keys. An empty prefix selects all keys."""
-    raw = _bytes("prefix", prefix)
-    request = kv_pb2.DeletePrefixRequest(prefix=raw, all_keys=not raw, paged=True, page_token=page_token)
+    request = kv_pb2.DeletePrefixRequest(
+        prefix=prefix, all_keys=not prefix, paged=True, page_token=page_token
+    )
     return Call(DELETE_PREFIX, request, None, _STRONG)
 
 
@@ -257,9 +258,9 @@ def range_call(
     check_flag("keys_only", keys_only)
     check_flag("reverse", reverse)
     request = kv_pb2.RangeRequest(
-        prefix=b"" if prefix is None else _bytes("prefix", prefix),
-        start=b"" if start is None else _bytes("start", start),
-        end=b"" if end is None else _bytes("end", end),
+        prefix=b"" if prefix is None else as_bytes("prefix", prefix),
+        start=b"" if start is None else as_bytes("start", start),
+        end=b"" if end is None else as_bytes("end", end),
         consistency=int(consistency),  # type: ignore[arg-type]
         limit=limit,
         page_token=token_bytes("page_token", page_token),
@@ -282,7 +283,9 @@ def watch_request(
 ) -> kv_pb2.WatchRequest:
     """Build a watch request with its keys and its consistency level."""
     bounds = {"prefix": prefix, "start": start, "end": end}
-    given: dict[str, Any] = {name: _bytes(name, bound) for name, bound in bounds.items() if bound is not None}
+    given: dict[str, Any] = {
+        name: as_bytes(name, bound) for name, bound in bounds.items() if bound is not None
+    }
     if (key is None) == (not given):
         raise invalid("key", 'give either a key, or prefix, start or end; prefix="" selects all keys')
     request = kv_pb2.WatchRequest(key=b"" if key is None else key_bytes(key), **given)
@@ -339,7 +342,7 @@ def write_status_call(operation_id: str) -> Call:
             "operation_id",
             f"expected the operation_id of an eventual write's result, got {type(operation_id).__name__}",
         )
-    _bytes("operation_id", operation_id)
+    as_bytes("operation_id", operation_id)
     if not operation_id:
         raise invalid("operation_id", "is empty; only eventual writes have an operation id")
     return Call(OPERATION, kv_pb2.OperationRequest(operation_id=operation_id), None, None)
@@ -355,7 +358,7 @@ def topology_call() -> Call:
 
 def key_bytes(key: StrOrBytes) -> bytes:
     """Validate a key and return it as bytes."""
-    raw = _bytes("key", key)
+    raw = as_bytes("key", key)
     if not 0 < len(raw) <= KEY_SIZE_BYTES_MAX:
         raise invalid("key", f"has {len(raw)} bytes; keys have 1 to {KEY_SIZE_BYTES_MAX}")
     return raw
@@ -363,7 +366,7 @@ def key_bytes(key: StrOrBytes) -> bytes:
 
 def value_bytes(value: StrOrBytes) -> bytes:
     """Validate a value and return it as bytes."""
-    raw = _bytes("value", value)
+    raw = as_bytes("value", value)
     if len(raw) > VALUE_SIZE_BYTES_MAX:
         raise invalid("value", f"has {len(raw)} bytes; values have at most {VALUE_SIZE_BYTES_MAX}")
     return raw
@@ -502,7 +505,8 @@ def is_whole(value: object) -> bool:
     return isinstance(value, int) and not isinstance(value, bool)
 
 
-def _bytes(field: str, data: StrOrBytes) -> bytes:
+def as_bytes(field: str, data: StrOrBytes) -> bytes:
+    """Validate the type of the argument `field` and return it as bytes."""
     if isinstance(data, bytes):
         return data
     if isinstance(data, str):

@@ -126,6 +126,10 @@ class Router:
             [node for node in nodes if node not in self._foreign], avoid
         )
 
+    def are_all_unreachable(self, now: float) -> bool:
+        """Return True if recent attempts to reach each of the known nodes have failed."""
+        return all(now < self.health.of(node).unreachable_until for node in self.nodes)
+
     def shard_for(self, call: Call) -> int | None:
         """Return the shard of `call`, or None if it has none or the shard is unknown."""
         shard_map = self.map
@@ -189,6 +193,8 @@ class Router:
             return False
         if reason in UNHEALTHY_REASONS:
             self.health.on_failure(node, now)
+        if reason == CONNECT_FAILED:
+            self.health.of(node).on_unreachable(now, error.message)
         shard_map = self.map
         shard = self.shard_for(call) if reason in ("NOT_LEADER", "NO_LEADER") else None
         if shard is not None and shard_map is not None:

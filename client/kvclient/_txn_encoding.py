@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from kvapi.v1 import kv_pb2
+from kvclient._namespace import ROOT, Namespace
 from kvclient._requests import increment_request, invalid
 from kvclient.expressions import Compare, Delete, Expire, Get, Increment, Operation, Put, Range
 
@@ -14,18 +15,25 @@ _OPERATORS = {
 }
 
 
-def encode_compare(compare: Compare) -> kv_pb2.Compare:
-    encoded = kv_pb2.Compare(key=compare.key, operator=_OPERATORS[compare.operator])
+def encode_compare(compare: Compare, namespace: Namespace = ROOT) -> kv_pb2.Compare:
+    key = compare.key if compare.has_full_key else namespace.full_key(compare.key)
+    encoded = kv_pb2.Compare(key=key, operator=_OPERATORS[compare.operator])
     setattr(encoded, compare.subject, compare.operand)
     return encoded
 
 
-def encode_operation(operation: Operation) -> kv_pb2.BatchOperation:
+def encode_operation(operation: Operation, namespace: Namespace = ROOT) -> kv_pb2.BatchOperation:
     """Encode an operation. For a put with a lease object, the caller must fill in the lease's id."""
+    if isinstance(operation, Range):
+        page = kv_pb2.RangeRequest(
+            prefix=namespace.prefix + operation.prefix, limit=operation.limit, keys_only=operation.keys_only
+        )
+        return kv_pb2.BatchOperation(range=page)
+    key = namespace.full_key(operation.key)
     match operation:
         case Put():
             put = kv_pb2.PutRequest(
-                key=operation.key,
+                key=key,
                 value=operation.value,
                 ttl_ms=operation.ttl_ms,
                 lease=operation.lease if isinstance(operation.lease, int) else 0,
@@ -34,23 +42,18 @@ def encode_operation(operation: Operation) -> kv_pb2.BatchOperation:
             )
             return kv_pb2.BatchOperation(put=put)
         case Get():
-            return kv_pb2.BatchOperation(get=kv_pb2.GetRequest(key=operation.key))
+            return kv_pb2.BatchOperation(get=kv_pb2.GetRequest(key=key))
         case Delete():
-            return kv_pb2.BatchOperation(delete=kv_pb2.DeleteRequest(key=operation.key))
+            return kv_pb2.BatchOperation(delete=kv_pb2.DeleteRequest(key=key))
         case Expire():
-            put = kv_pb2.PutRequest(key=operation.key, ttl_ms=operation.ttl_ms, keep_value=True)
+            put = kv_pb2.PutRequest(key=key, ttl_ms=operation.ttl_ms, keep_value=True)
             return kv_pb2.BatchOperation(put=put)
         case Increment():
-            increment = increment_request(operation.key, operation.by, operation.min, operation.max)
+            increment = increment_request(key, operation.by, operation.min, operation.max)
             increment.ttl_ms = operation.ttl_ms
             if not operation.keep_ttl:
                 increment.keep_ttl = False
             return kv_pb2.BatchOperation(increment=increment)
-        case Range():
-            page = kv_pb2.RangeRequest(
-                prefix=operation.prefix, limit=operation.limit, keys_only=operation.keys_only
-            )
-            return kv_pb2.BatchOperation(range=page)
 
 
 def checked_compares(compares: tuple[Compare, ...]) -> tuple[Compare, ...]:

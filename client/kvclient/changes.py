@@ -127,6 +127,8 @@ class Resync:
     """The number of shards in the cluster."""
     keys: frozenset[bytes] = field(repr=False)
     """All watched keys that exist in the shard."""
+    namespace_prefix: bytes = field(default=b"", repr=False)
+    """The prefix of the watch's namespace, which `keys` do not include."""
 
     def is_gone(self, key: StrOrBytes) -> bool:
         """Check whether a key was deleted while the watch missed changes.
@@ -138,7 +140,7 @@ class Resync:
             True if the key belongs to this shard and does not exist.
         """
         raw = key_bytes(key)
-        return shard_of(raw, self.shards) == self.shard and raw not in self.keys
+        return shard_of(self.namespace_prefix + raw, self.shards) == self.shard and raw not in self.keys
 
     if not TYPE_CHECKING:
 

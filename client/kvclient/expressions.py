@@ -44,6 +44,8 @@ class Compare:
     operator: str
     """One of "==", "!=", "<" and ">"."""
     operand: bytes | int
+    has_full_key: bool = False
+    """True if a transaction does not add its namespace to `key`, as for a lock's `is_owner`."""
 
     def __bool__(self) -> NoReturn:
         raise invalid(

@@ -1,18 +1,21 @@
-"""Parses cluster URIs such as `kv://host:port,host:port?timeout=5&transport=kvwire`."""
+"""Parses cluster URIs such as `kv://host:port,host:port/namespace?timeout=5&transport=kvwire`."""
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable
 from typing import Any, NamedTuple
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qsl, unquote_to_bytes
 
-from kvclient._requests import invalid, quoted, timeout_seconds
-from kvcommon.addresses import InvalidAddress, host_and_port, redact_address, suggest_addresses
+from kvclient._requests import check_flag, invalid, quoted, timeout_seconds
+from kvclient.errors import InvalidArgument
+from kvcommon.addresses import PORT, InvalidAddress, host_and_port, redact_address, suggest_addresses
 from kvcommon.credentials import DIRECTORY_VARIABLE, NO_CREDENTIALS, TOKEN_FORM, TOKEN_VARIABLE, Credentials
 from kvcommon.transport import TRANSPORT_DEFAULT, TRANSPORTS
 
 SCHEME = "kv://"
+URL_VARIABLE = "KVCLIENT_URL"
 TIMEOUT_S_DEFAULT = 5.0
 MAX_INFLIGHT_DEFAULT = 2
 
@@ -34,14 +37,21 @@ class ClusterUri(NamedTuple):
     """The gRPC implementation: "kvwire" or "grpcio"."""
     credentials: Credentials = NO_CREDENTIALS
     """The certificates and the token. A URI names their directory."""
+    namespace: bytes = b""
+    """The prefix of all keys: the URI's path with a trailing slash, or empty."""
+    fail_fast: bool = False
+    """True if operations fail at once while all nodes are known to be unreachable."""
 
 
-def parse_uri(uri: str, credentials: Credentials | None = None) -> ClusterUri:
+def parse_uri(
+    uri: str | None, credentials: Credentials | None = None, fail_fast: bool | None = None
+) -> ClusterUri:
     """Parse a cluster URI.
 
     Args:
-        uri: The URI, as described for `kvclient.connect`.
+        uri: The URI, as described for `kvclient.connect`. None reads the environment variable KVCLIENT_URL.
         credentials: The credentials to use. Defaults to those that the URI names, or else the environment.
+        fail_fast: The value that overrides the setting of this name in the URI, unless it is None.
 
     Returns:
         The addresses and the settings.
@@ -49,6 +59,8 @@ def parse_uri(uri: str, credentials: Credentials | None = None) -> ClusterUri:
     Raises:
         InvalidArgument: The URI or the credentials are invalid. The message names the invalid part.
     """
+    if uri is None:
+        return _parse_environment(credentials, fail_fast)
     if not isinstance(uri, str):
         raise invalid(
             "uri", f"expected a str such as kv://127.0.0.1:7401,127.0.0.1:7402, got {type(uri).__name__}"
@@ -69,22 +81,52 @@ def parse_uri(uri: str, credentials: Credentials | None = None) -> ClusterUri:
         raise invalid(
             "uri", f"{quoted(uri)} does not begin with {SCHEME}; write {SCHEME}{suggest_addresses(uri)}"
         )
-    hosts, _, query = uri[len(SCHEME) :].partition("?")
+    location, _, query = uri[len(SCHEME) :].partition("?")
+    if "://" in location:
+        raise invalid(
+            "uri", f"{quoted(uri)} has more than one scheme; write {SCHEME}{suggest_addresses(uri)}"
+        )
+    hosts, _, path = location.partition("/")
     try:
-        endpoints = tuple(host_and_port(part.strip()) for part in hosts.rstrip("/").split(","))
+        endpoints = tuple(_endpoint(part.strip()) for part in hosts.split(","))
     except InvalidAddress as error:
         raise invalid("uri", str(error)) from None
-    settings: dict[str, Any] = {}
+    settings: dict[str, Any] = {"namespace": _namespace(path)}
     for name, text in parse_qsl(query, keep_blank_values=True):
         if name not in _SETTINGS:
             raise invalid(
                 name, f"unknown setting in {uri!r}; the settings are {', '.join(sorted(_SETTINGS))}"
             )
         settings[name] = _SETTINGS[name](name, text)
+    if fail_fast is not None:
+        check_flag("fail_fast", fail_fast)
+        settings["fail_fast"] = fail_fast
     settings["credentials"] = credentials or Credentials.of_environment(settings.get("credentials", ""))
     parsed = ClusterUri(endpoints, **settings)
     parsed.credentials.check_transport(parsed.transport)
     return parsed
+
+
+def _parse_environment(credentials: Credentials | None, fail_fast: bool | None) -> ClusterUri:
+    uri = os.environ.get(URL_VARIABLE, "").strip()
+    if not uri:
+        raise invalid("uri", f"is missing; pass one such as {SCHEME}127.0.0.1:{PORT}, or set {URL_VARIABLE}")
+    try:
+        return parse_uri(uri, credentials, fail_fast)
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{URL_VARIABLE}: {error.message}", metadata=error.metadata) from None
+
+
+def _endpoint(text: str) -> str:
+    has_no_port = re.fullmatch(r"[\w.-]+|\[[^]]*\]", text) and not text.isdigit()
+    return host_and_port(f"{text}:{PORT}" if has_no_port else text)
+
+
+def _namespace(path: str) -> bytes:
+    if "," in path:
+        raise invalid("uri", f"the namespace {quoted(path)} contains a comma; put it after the last address")
+    path = path.strip("/")
+    return unquote_to_bytes(path) + b"/" if path else b""
 
 
 def _reject_password(uri: str) -> None:
@@ -114,6 +156,12 @@ def _count(name: str, text: str) -> int:
     return int(text)
 
 
+def _flag(name: str, text: str) -> bool:
+    if text.lower() not in ("true", "false", "1", "0"):
+        raise invalid(name, f"{quoted(text)} is neither true nor false")
+    return text.lower() in ("true", "1")
+
+
 def _transport(name: str, text: str) -> str:
     if text not in TRANSPORTS:
         raise invalid(name, f"{quoted(text)} is not a transport; expected {' or '.join(TRANSPORTS)}")
@@ -123,6 +171,7 @@ def _transport(name: str, text: str) -> str:
 _SETTINGS: dict[str, Callable[[str, str], Any]] = {
     "timeout": _seconds,
     "max_inflight": _count,
+    "fail_fast": _flag,
     "transport": _transport,
     "credentials": lambda name, text: text,
 }

@@ -12,6 +12,7 @@ from kvclient import _decoding as decoding
 from kvclient import _requests as requests
 from kvclient._async.put_leases import set_lease_ids
 from kvclient._lease_requests import LeaseHandle, expiring
+from kvclient._namespace import Namespace
 from kvclient._requests import Call, consistency_of
 from kvclient._write_order import RecentWrites, rounds_of
 from kvclient.errors import DeadlineExceeded, KvError, Overloaded, QueueTimeout, Unavailable
@@ -44,9 +45,11 @@ class AsyncBatch:
     def __init__(  # noqa: DOC101, DOC103
         self,
         execute_many: Callable[[list[Call], Duration | None], Awaitable[list[Any | KvError]]],
+        namespace: Namespace,
         default_read: Consistency,
     ) -> None:
         self._execute_many = execute_many
+        self._namespace = namespace
         self._default_read = default_read
         self._calls: list[Call] = []
         self._decoders: list[Callable[[Any], Result]] = []
@@ -92,9 +95,14 @@ class AsyncBatch:
             InvalidArgument: An argument is invalid.
         """
         call = requests.put_call(
-            key, requests.content(value, json), consistency_of(consistency), if_revision, acks
+            self._namespace.full_key(key),
+            requests.content(value, json),
+            consistency_of(consistency),
+            if_revision,
+            acks,
         )
-        self._add(expiring(call, ttl, lease, keep_ttl), decoding.put_result_from)
+        decode = partial(decoding.put_result_from, prefix=self._namespace.prefix)
+        self._add(expiring(call, ttl, lease, keep_ttl), decode)
         if isinstance(lease, LeaseHandle):
             self._leases.append((call.request, lease))
         return self
@@ -121,8 +129,10 @@ class AsyncBatch:
             InvalidArgument: An argument is invalid.
         """
         resolved = requests.read_consistency(consistency, max_staleness, self._default_read)
-        call = requests.get_call(key, resolved, max_staleness)
-        return self._add(call, partial(decoding.value_from, key=call.request.key))
+        call = requests.get_call(self._namespace.full_key(key), resolved, max_staleness)
+        return self._add(
+            call, partial(decoding.value_from, key=call.request.key, prefix=self._namespace.prefix)
+        )
 
     def delete(
         self,
@@ -149,7 +159,9 @@ class AsyncBatch:
         Raises:
             InvalidArgument: An argument is invalid.
         """
-        call = requests.delete_call(key, consistency_of(consistency), if_revision, acks)
+        call = requests.delete_call(
+            self._namespace.full_key(key), consistency_of(consistency), if_revision, acks
+        )
         return self._add(call, decoding.delete_result_from)
 
     def increment(
@@ -184,7 +196,9 @@ class AsyncBatch:
         Raises:
             InvalidArgument: An argument is invalid.
         """
-        call = requests.increment_call(key, by, min, max, consistency_of(consistency), acks)
+        call = requests.increment_call(
+            self._namespace.full_key(key), by, min, max, consistency_of(consistency), acks
+        )
         return self._add(expiring(call, ttl, None, keep_ttl), decoding.increment_result_from)
 
     async def run(self, *, timeout: Duration | None = None) -> list[Result]:

@@ -6,10 +6,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from typing import Any
 
 from kvclient._backend import async_ as _backend
-from kvclient._requests import Call, delete_call, delete_prefix_call, invalid, key_bytes, quoted
+from kvclient._requests import Call, delete_call, delete_prefix_call, invalid, quoted
 from kvclient._write_order import RecentWrites, last_puts
 from kvclient.errors import KvError
-from kvclient.types import Consistency, Duration, KeyValue, RangePage, StrOrBytes
+from kvclient.types import Consistency, Duration, KeyValue, RangePage
 
 ExecuteMany = Callable[[list[Call], Duration | None], Awaitable[list[Any | KvError]]]
 
@@ -89,10 +89,10 @@ async def read_range(
 
 
 async def delete_many(
-    execute_many: ExecuteMany, keys: Iterable[StrOrBytes], consistency: Consistency, timeout: Duration | None
+    execute_many: ExecuteMany, keys: Iterable[bytes], consistency: Consistency, timeout: Duration | None
 ) -> int:
     """Delete keys, and return the number of those that existed. Raise the first error."""
-    calls = [delete_call(key, consistency, None, None) for key in dict.fromkeys(map(key_bytes, keys))]
+    calls = [delete_call(key, consistency, None, None) for key in dict.fromkeys(keys)]
     deleted = 0
     for result in await execute_many(calls, timeout):
         if isinstance(result, KvError):
@@ -103,7 +103,7 @@ async def delete_many(
 
 
 async def delete_pages(
-    execute: Callable[[Call, Duration | None], Awaitable[Any]], prefix: StrOrBytes, timeout: Duration | None
+    execute: Callable[[Call, Duration | None], Awaitable[Any]], prefix: bytes, timeout: Duration | None
 ) -> AsyncIterator[int]:
     """Have the servers delete the keys with a prefix, and yield the number of keys in each page."""
     token = b""
@@ -116,16 +116,13 @@ async def delete_pages(
 
 
 async def delete_listed(
-    read_page: Callable[..., Awaitable[RangePage]],
-    execute_many: ExecuteMany,
-    consistency: Consistency,
-    timeout: Duration | None,
+    read_page: Callable[..., Awaitable[RangePage]], delete: Callable[[list[bytes]], Awaitable[int]]
 ) -> AsyncIterator[int]:
     """Read the keys of a range and delete each of them, and yield the number of keys in each page."""
     token = b""
     while True:
         page = await read_page(page_token=token)
-        yield await delete_many(execute_many, [item.key for item in page.items], consistency, timeout)
+        yield await delete([item.key for item in page.items])
         token = page.next_page_token
         if not token:
             return

@@ -19,6 +19,7 @@ from kvclient._async.lock import AsyncLock
 from kvclient._async.session import AsyncSession
 from kvclient._lease_requests import LEASE_TTL_S, leases_call, revoke_call
 from kvclient._lock_options import checked_count, lock_options, queue_prefix
+from kvclient._namespace import ROOT
 from kvclient._requests import deadline_after, locate_call, seconds, wait_seconds
 from kvclient._tracing import Tracing
 from kvclient.errors import ClientClosed
@@ -39,7 +40,8 @@ class AsyncClient(AsyncKeyspace):
     def __init__(  # noqa: DOC101, DOC103
         self, uri: ClusterUri, tracer_provider: TracerProvider | None = None, rng: random.Random | None = None
     ) -> None:
-        super().__init__(ClientContext(uri, Tracing(tracer_provider), rng or random.Random()))
+        namespace = ROOT.child(uri.namespace) if uri.namespace else ROOT
+        super().__init__(ClientContext(uri, Tracing(tracer_provider), rng or random.Random()), namespace)
 
     async def __aenter__(self) -> AsyncClient:
         try:
@@ -80,8 +82,11 @@ class AsyncClient(AsyncKeyspace):
         Queued operations fail with `ClientClosed`, and writes in flight with `OutcomeUnknown`. If the cluster
         is unreachable, closing takes at most the client's default timeout. Closing in a forked child does not
         affect the parent's locks and connections.
+
+        Closing a view from `namespace` does nothing, because its connections and locks belong to its client.
         """
-        await self._context.close()
+        if self.prefix == self._context.uri.namespace:
+            await self._context.close()
 
     def session(self, token: bytes = b"") -> AsyncSession:
         """Create a session, whose reads see its own writes and never go back in time.
@@ -92,7 +97,7 @@ class AsyncClient(AsyncKeyspace):
         Returns:
             The session. It need not be closed.
         """
-        return AsyncSession(self._context, token)
+        return AsyncSession(self._context, self._namespace, token)
 
     async def locate(self, key: StrOrBytes, *, timeout: Duration | None = None) -> Location:
         """Look up where a key is stored. The key need not exist.
@@ -104,7 +109,7 @@ class AsyncClient(AsyncKeyspace):
         Returns:
             The key's shard, leader and replicas, as one node currently knows them.
         """
-        response = await self._execute(locate_call(key), timeout)
+        response = await self._execute(locate_call(self._namespace.full_key(key)), timeout)
         return Location(
             shard=response.shard,
             leader=response.leader,
@@ -159,12 +164,13 @@ class AsyncClient(AsyncKeyspace):
                 await kv.put("worker/7", address, lease=lease)
         """
         self._context.enter_process()
-        return AsyncLease(
-            self._context, LeaseState(self._context.keepalive, seconds("ttl", ttl, LEASE_TTL_S))
-        )
+        state = LeaseState(self._context.keepalive, seconds("ttl", ttl, LEASE_TTL_S))
+        return AsyncLease(self._context, state, self._namespace)
 
     async def list_leases(self, *, timeout: Duration | None = None) -> AsyncIterator[LeaseStatus]:
         """Iterate over the live leases of all clients.
+
+        In a namespace, this skips the leases none of whose first four keys is in the namespace.
 
         Args:
             timeout: Seconds for each page of leases. None uses the client's default.
@@ -172,15 +178,15 @@ class AsyncClient(AsyncKeyspace):
         Yields:
             The status of each lease. A lease object appears once for each shard in which it was used.
         """
+        prefix = self.prefix
         after = 0
         while page := (await self._execute(leases_call(after), timeout)).leases:
             for lease in page:
-                yield LeaseStatus(
-                    id=lease.lease,
-                    ttl=lease.ttl_ms / 1e3,
-                    ttl_remaining=lease.left_ms / 1e3,
-                    keys=tuple(lease.keys),
-                )
+                keys = tuple(key.removeprefix(prefix) for key in lease.keys if key.startswith(prefix))
+                if keys or not prefix:
+                    yield LeaseStatus(
+                        id=lease.lease, ttl=lease.ttl_ms / 1e3, ttl_remaining=lease.left_ms / 1e3, keys=keys
+                    )
             after = page[-1].lease
 
     async def revoke_lease(self, lease_id: int, *, timeout: Duration | None = None) -> bool:
@@ -230,7 +236,8 @@ class AsyncClient(AsyncKeyspace):
             async with kv.lock("nightly", wait_timeout=30) as lock:
                 await write_report(lock.fencing_token)
         """
-        return AsyncLock(self._context, lock_options(name, 1, ttl, wait_timeout, value, lock_delay, on_loss))
+        options = lock_options(self._namespace, name, 1, ttl, wait_timeout, value, lock_delay, on_loss)
+        return AsyncLock(self._context, options)
 
     def semaphore(
         self,
@@ -246,7 +253,7 @@ class AsyncClient(AsyncKeyspace):
         """Create a fair distributed semaphore: a lock that up to `n` holders can have at once.
 
         Args:
-            name: The name of the semaphore, without braces. It shares a namespace with locks.
+            name: The name of the semaphore, without braces. A lock with the same name is the same queue.
             n: The number of slots, from 1 to 999. All users of the name must pass the same number.
             ttl: Seconds, 5 or more, after which the slot of a dead holder is released.
             wait_timeout: Seconds to wait for a slot. None waits indefinitely, and 0 tries once.
@@ -264,7 +271,8 @@ class AsyncClient(AsyncKeyspace):
             async with kv.semaphore("exports", 3):
                 await export()
         """
-        return AsyncLock(self._context, lock_options(name, n, ttl, wait_timeout, value, lock_delay, on_loss))
+        options = lock_options(self._namespace, name, n, ttl, wait_timeout, value, lock_delay, on_loss)
+        return AsyncLock(self._context, options)
 
     async def lock_queue(
         self, name: StrOrBytes, *, limit: int | None = None, timeout: Duration | None = None
@@ -289,7 +297,7 @@ class AsyncClient(AsyncKeyspace):
         """Create a handle with which to campaign in a leader election, or to observe it.
 
         Args:
-            name: The name of the election, without braces. It shares a namespace with locks.
+            name: The name of the election, without braces. A lock with the same name is the same queue.
             ttl: Seconds, 5 or more, after which a dead leader is replaced.
             lock_delay: Extra seconds before the next candidate is elected after this one's lease expired.
 
@@ -299,7 +307,8 @@ class AsyncClient(AsyncKeyspace):
         Raises:
             InvalidArgument: An argument is out of range.
         """
-        return AsyncElection(self._context, lock_options(name, 1, ttl, None, None, lock_delay, "notify"))
+        options = lock_options(self._namespace, name, 1, ttl, None, None, lock_delay, "notify")
+        return AsyncElection(self._context, self._namespace, options)
 
     async def barrier(
         self,
@@ -320,5 +329,6 @@ class AsyncClient(AsyncKeyspace):
         Raises:
             LockTimeout: Too few callers arrived in time.
         """
-        party = Party(self._context, queue_prefix("barrier", name), checked_count("parties", parties))
+        prefix = self._namespace.full_key(queue_prefix("barrier", name))
+        party = Party(self._context, prefix, checked_count("parties", parties))
         await party.wait(seconds("ttl", ttl, LEASE_TTL_S), wait_seconds(wait_timeout))

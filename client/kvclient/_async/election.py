@@ -12,6 +12,7 @@ from kvclient._async.keyspace import AsyncKeyspace
 from kvclient._async.lock import AsyncLock, acquired_lock
 from kvclient._async.lock_key import Withdrawal
 from kvclient._lock_options import LockOptions
+from kvclient._namespace import Namespace
 from kvclient._requests import value_bytes, wait_seconds
 from kvclient.errors import InvalidArgument
 from kvclient.types import Duration, KeyValue, StrOrBytes
@@ -30,9 +31,12 @@ class AsyncElection:
                 await schedule(leadership.fencing_token)
     """
 
-    def __init__(self, context: ClientContext, options: LockOptions) -> None:  # noqa: DOC101, DOC103
+    def __init__(  # noqa: DOC101, DOC103
+        self, context: ClientContext, namespace: Namespace, options: LockOptions
+    ) -> None:
         self._context = context
-        self._keyspace = AsyncKeyspace(context)
+        self._keyspace = AsyncKeyspace(context, namespace)
+        self._queue = options.prefix.removeprefix(namespace.prefix)
         self._options = options
         self._leadership: AsyncLock | None = None
         self._campaigns: list[Withdrawal] = []
@@ -106,9 +110,7 @@ class AsyncElection:
             The leader's queue entry, or None if there is no leader. Its `value` is the value of the campaign,
             and its `revision` is the leader's fencing token.
         """
-        async for entry in self._keyspace.range(
-            prefix=self._options.prefix, limit=1, reverse=True, timeout=timeout
-        ):
+        async for entry in self._keyspace.range(prefix=self._queue, limit=1, reverse=True, timeout=timeout):
             return entry
         return None
 
@@ -118,7 +120,7 @@ class AsyncElection:
         Yields:
             The current leader as `leader` returns it, first at once and then after each change.
         """
-        async with self._keyspace.mirror(self._options.prefix) as queue:
+        async with self._keyspace.mirror(self._queue) as queue:
 
             def head() -> KeyValue | None:
                 return max(queue.values(), key=lambda entry: entry.key, default=None)

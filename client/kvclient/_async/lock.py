@@ -13,6 +13,7 @@ from __future__ import annotations
 import os
 import time
 import weakref
+from dataclasses import replace
 from types import TracebackType
 from typing import Self
 
@@ -186,7 +187,7 @@ class AsyncLock:
         Example:
             await kv.txn().if_(lock.is_owner()).then(Put("report", "done")).commit()
         """
-        return Key(self._latest().key).exists()
+        return replace(Key(self._latest().key).exists(), has_full_key=True)
 
     async def __aenter__(self) -> Self:
         use = _Use(is_block=True)

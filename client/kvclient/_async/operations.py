@@ -18,6 +18,7 @@ from kvclient._async.transaction import AsyncOptimisticTransaction
 from kvclient._async.txn import AsyncTxn
 from kvclient._backend import async_ as _backend
 from kvclient._lease_requests import LeaseHandle, expiring, required_ttl_ms
+from kvclient._namespace import ROOT, Namespace
 from kvclient._requests import Call, consistency_of, invalid, quoted, read_consistency
 from kvclient._reservation import Reservation
 from kvclient.errors import Conflict, DeadlineExceeded, KvError
@@ -42,8 +43,14 @@ class AsyncOperations:
 
     _default_read: ClassVar[Consistency] = Consistency.STRONG
 
-    def __init__(self, context: ClientContext) -> None:  # noqa: DOC101, DOC103
+    def __init__(self, context: ClientContext, namespace: Namespace = ROOT) -> None:  # noqa: DOC101, DOC103
         self._context = context
+        self._namespace = namespace
+
+    @property
+    def prefix(self) -> bytes:
+        """The prefix that the namespace adds to each key. It is empty without a namespace."""
+        return self._namespace.prefix
 
     def _execute(self, call: Call, timeout: Duration | None) -> Awaitable[Any]:
         until = self._context.until(timeout)
@@ -104,8 +111,8 @@ class AsyncOperations:
                 print(greeting.text, greeting.revision)
         """
         resolved = read_consistency(consistency, max_staleness, self._default_read)
-        call = requests.get_call(key, resolved, max_staleness)
-        value = decoding.value_from(await self._execute(call, timeout), call.request.key)
+        call = requests.get_call(self._namespace.full_key(key), resolved, max_staleness)
+        value = decoding.value_from(await self._execute(call, timeout), call.request.key, self.prefix)
         return default if value is None else value
 
     async def get_result(
@@ -129,8 +136,8 @@ class AsyncOperations:
             A `GetResult`, which is true if the key exists.
         """
         resolved = read_consistency(consistency, max_staleness, self._default_read)
-        call = requests.get_call(key, resolved, max_staleness)
-        return decoding.get_result_from(await self._execute(call, timeout), call.request.key)
+        call = requests.get_call(self._namespace.full_key(key), resolved, max_staleness)
+        return decoding.get_result_from(await self._execute(call, timeout), call.request.key, self.prefix)
 
     async def get_many(
         self,
@@ -160,13 +167,15 @@ class AsyncOperations:
                 "keys", f"expected several keys, got the single key {quoted(keys)}; use get for one key"
             )
         resolved = read_consistency(consistency, max_staleness, self._default_read)
-        calls = {key: requests.get_call(key, resolved, max_staleness) for key in keys}
+        calls = {
+            key: requests.get_call(self._namespace.full_key(key), resolved, max_staleness) for key in keys
+        }
         found: dict[StrOrBytes, types.Value | None] = {}
         outcomes = await self._execute_many(list(calls.values()), timeout)
         for (key, call), outcome in zip(calls.items(), outcomes, strict=True):
             if isinstance(outcome, KvError):
                 raise outcome
-            found[key] = decoding.value_from(outcome, call.request.key)
+            found[key] = decoding.value_from(outcome, call.request.key, self.prefix)
         return found
 
     async def exists(
@@ -242,13 +251,18 @@ class AsyncOperations:
             await kv.put("user/7", json={"name": "Ada"}, ttl=3600)
         """
         call = requests.put_call(
-            key, requests.content(value, json), consistency_of(consistency), if_revision, acks
+            self._namespace.full_key(key),
+            requests.content(value, json),
+            consistency_of(consistency),
+            if_revision,
+            acks,
         )
         if sequential:
             call.request.sequential = True
         if lease is not None and isinstance(lease, LeaseHandle):
             lease = await lease_id(lease, call.request.key, timeout)
-        return decoding.put_result_from(await self._execute(expiring(call, ttl, lease, keep_ttl), timeout))
+        response = await self._execute(expiring(call, ttl, lease, keep_ttl), timeout)
+        return decoding.put_result_from(response, self.prefix)
 
     async def put_many(
         self,
@@ -286,7 +300,8 @@ class AsyncOperations:
 
         def encode(key: StrOrBytes, value: Any, ttl: Duration | None = ttl) -> Call:
             content = requests.content(requests.MISSING, value) if as_json else value
-            return expiring(requests.put_call(key, content, resolved, None, None), ttl, None, keep_ttl)
+            call = requests.put_call(self._namespace.full_key(key), content, resolved, None, None)
+            return expiring(call, ttl, None, keep_ttl)
 
         return await bulk.put_many(self._execute_many, items, encode, timeout)
 
@@ -355,7 +370,9 @@ class AsyncOperations:
             CompareFailed: The key is not at `if_revision`. Nothing was deleted.
             OutcomeUnknown: The key may or may not have been deleted.
         """
-        call = requests.delete_call(key, consistency_of(consistency), if_revision, acks)
+        call = requests.delete_call(
+            self._namespace.full_key(key), consistency_of(consistency), if_revision, acks
+        )
         return decoding.delete_result_from(await self._execute(call, timeout))
 
     async def pop(self, key: StrOrBytes, *, timeout: Duration | None = None) -> types.Value | None:
@@ -375,9 +392,8 @@ class AsyncOperations:
             if (code := await kv.pop("reset-code/7")) is not None:
                 print(code.text)
         """
-        call = requests.pop_call(key)
-        raw = call.request.key
-        return decoding.previous_from(await self._execute(call, timeout), raw)
+        call = requests.pop_call(self._namespace.full_key(key))
+        return decoding.previous_from(await self._execute(call, timeout), call.request.key, self.prefix)
 
     async def delete_many(
         self,
@@ -405,7 +421,8 @@ class AsyncOperations:
             raise invalid(
                 "keys", f"expected several keys, got the single key {quoted(keys)}; use delete for one key"
             )
-        return await bulk.delete_many(self._execute_many, keys, consistency_of(consistency), timeout)
+        full_keys = map(self._namespace.full_key, keys)
+        return await bulk.delete_many(self._execute_many, full_keys, consistency_of(consistency), timeout)
 
     async def delete_prefix(
         self,
@@ -423,7 +440,8 @@ class AsyncOperations:
 
         Args:
             prefix: The prefix of the keys to delete.
-            all_keys: Must be True if, and only if, `prefix` is empty. This guards against accidents.
+            all_keys: Must be True if, and only if, `prefix` is empty. This guards against accidents. In a
+                namespace it selects only the keys that start with the namespace's prefix.
             consistency: "strong" or "eventual", as for `put`. An eventual deletion works without a leader,
                 but is much slower, because the client lists the keys and deletes each of them.
             on_progress: A function that receives the number of keys deleted so far, after each page.
@@ -436,8 +454,7 @@ class AsyncOperations:
             KvError: The error of the page that failed. Call the method again to delete the rest.
         """
         resolved = consistency_of(consistency)
-        if not isinstance(prefix, (str, bytes, bytearray, memoryview)):
-            raise invalid("prefix", f"expected bytes or str, got {type(prefix).__name__}")
+        full_prefix = self.prefix + requests.as_bytes("prefix", prefix)
         requests.check_flag("all_keys", all_keys)
         if prefix and all_keys:
             raise invalid("prefix", "must be empty with all_keys=True")
@@ -446,7 +463,7 @@ class AsyncOperations:
                 "prefix", "is empty, which selects every key; add all_keys=True if that is intended"
             )
         if resolved is Consistency.STRONG:
-            pages = bulk.delete_pages(self._execute, prefix, timeout)
+            pages = bulk.delete_pages(self._execute, full_prefix, timeout)
         else:
             is_session = self._default_read is Consistency.SESSION
             read_page = partial(
@@ -457,7 +474,9 @@ class AsyncOperations:
                 consistency=Consistency.SESSION if is_session else Consistency.EVENTUAL,
                 timeout=timeout,
             )
-            pages = bulk.delete_listed(read_page, self._execute_many, resolved, timeout)
+            pages = bulk.delete_listed(
+                read_page, partial(self.delete_many, consistency=resolved, timeout=timeout)
+            )
         deleted = 0
         async for count in pages:
             deleted += count
@@ -481,7 +500,8 @@ class AsyncOperations:
         Raises:
             OutcomeUnknown: The TTL may or may not have been changed.
         """
-        return bool((await self._execute(requests.ttl_call(key, required_ttl_ms(ttl)), timeout)).found)
+        call = requests.ttl_call(self._namespace.full_key(key), required_ttl_ms(ttl))
+        return bool((await self._execute(call, timeout)).found)
 
     async def touch(self, key: StrOrBytes, ttl: Duration, *, timeout: Duration | None = None) -> bool:
         """Keep a key for at least `ttl` more seconds. Unlike `expire`, this never shortens its life.
@@ -503,7 +523,7 @@ class AsyncOperations:
         Example:
             is_logged_in = await kv.touch("session/7", 1800)
         """
-        call = requests.ttl_call(key, required_ttl_ms(ttl), extend_only=True)
+        call = requests.ttl_call(self._namespace.full_key(key), required_ttl_ms(ttl), extend_only=True)
         return bool((await self._execute(call, timeout)).found)
 
     async def persist(self, key: StrOrBytes, *, timeout: Duration | None = None) -> bool:
@@ -519,7 +539,8 @@ class AsyncOperations:
         Raises:
             OutcomeUnknown: The TTL may or may not have been removed.
         """
-        return bool((await self._execute(requests.ttl_call(key, 0), timeout)).found)
+        call = requests.ttl_call(self._namespace.full_key(key), 0)
+        return bool((await self._execute(call, timeout)).found)
 
     async def increment(
         self,
@@ -564,7 +585,9 @@ class AsyncOperations:
             if not await kv.increment("stock/1", -1, min=0):
                 print("sold out")
         """
-        call = requests.increment_call(key, by, min, max, consistency_of(consistency), acks)
+        call = requests.increment_call(
+            self._namespace.full_key(key), by, min, max, consistency_of(consistency), acks
+        )
         response = await self._execute(expiring(call, ttl, None, keep_ttl), timeout)
         return decoding.increment_result_from(response)
 
@@ -672,7 +695,8 @@ class AsyncOperations:
             keys_only=keys_only,
             reverse=reverse,
         )
-        return decoding.range_page_from(await self._execute(call, timeout))
+        self._namespace.add_to_bounds(call.request)
+        return decoding.range_page_from(await self._execute(call, timeout), self.prefix)
 
     async def count(
         self,
@@ -700,6 +724,7 @@ class AsyncOperations:
         """
         resolved = read_consistency(consistency, max_staleness, self._default_read)
         call = requests.range_call(prefix, start, end, resolved, max_staleness, count_only=True)
+        self._namespace.add_to_bounds(call.request)
         response = await self._execute(call, timeout)
         return int(response.count)
 
@@ -709,7 +734,7 @@ class AsyncOperations:
         Returns:
             An empty batch. Add operations to it, then call `run`.
         """
-        return AsyncBatch(self._execute_many, self._default_read)
+        return AsyncBatch(self._execute_many, self._namespace, self._default_read)
 
     def txn(self) -> AsyncTxn:
         """Start an atomic if-then-else transaction on keys that are known in advance.
@@ -717,7 +742,7 @@ class AsyncOperations:
         Returns:
             An empty transaction. Add comparisons and operations to it, then call `commit`.
         """
-        return AsyncTxn(self._execute)
+        return AsyncTxn(self._execute, self._namespace)
 
     def transaction(self) -> AsyncOptimisticTransaction:
         """Start an optimistic transaction, which reads first and commits its writes when its block ends.
@@ -733,7 +758,7 @@ class AsyncOperations:
                 if await t.get("owner") is None:
                     t.put("owner", "ada")
         """
-        return AsyncOptimisticTransaction(self._execute)
+        return AsyncOptimisticTransaction(self._execute, self._namespace)
 
     async def run_in_transaction(
         self, body: Callable[[AsyncOptimisticTransaction], Awaitable[T]], *, timeout: Duration | None = None
@@ -764,8 +789,9 @@ class AsyncOperations:
         reservation = Reservation(self._context.rng.randbytes(16))
         attempt = 1
         while True:
+            transaction = AsyncOptimisticTransaction(self._execute, self._namespace, deadline, reservation)
             try:
-                async with AsyncOptimisticTransaction(self._execute, deadline, reservation) as transaction:
+                async with transaction:
                     returned: T = await _backend.run_body(body, transaction)
                 return returned
             except Conflict as conflict:
@@ -794,4 +820,4 @@ class AsyncOperations:
             A `WriteStatus`, which is false if the write was superseded or is unknown.
         """
         response = await self._execute(requests.write_status_call(operation_id), timeout)
-        return decoding.write_status_from(response)
+        return decoding.write_status_from(response, self.prefix)

@@ -9,6 +9,7 @@ from kvapi.v1 import kv_pb2
 from kvclient._async.context import ClientContext
 from kvclient._async.keyspace import AsyncKeyspace
 from kvclient._backend import async_ as _backend
+from kvclient._namespace import ROOT, Namespace
 from kvclient._requests import OPERATION, RANGE, TXN, TXN_READ_ONLY, Call, token_bytes
 from kvclient._session import SessionToken
 from kvclient._session_reads import SessionReads
@@ -39,8 +40,10 @@ class AsyncSession(AsyncKeyspace):
 
     _default_read = Consistency.SESSION
 
-    def __init__(self, context: ClientContext, token: bytes = b"") -> None:  # noqa: DOC101, DOC103
-        super().__init__(context)
+    def __init__(  # noqa: DOC101, DOC103
+        self, context: ClientContext, namespace: Namespace = ROOT, token: bytes = b""
+    ) -> None:
+        super().__init__(context, namespace)
         token = token_bytes("token", token)
         self._token = SessionToken(token)
         self._reads = SessionReads(token)

@@ -51,9 +51,14 @@ class Subscription(ABC):
     """Follows a set of keys with one `ShardWatch` per shard. It ends when it is garbage-collected."""
 
     def __init__(  # noqa: DOC101, DOC103
-        self, context: ClientContext, request: kv_pb2.WatchRequest, timeout: Duration | None
+        self,
+        context: ClientContext,
+        namespace_prefix: bytes,
+        request: kv_pb2.WatchRequest,
+        timeout: Duration | None,
     ) -> None:
         self._context = context
+        self._namespace_prefix = namespace_prefix
         self._request = request
         self._timeout = timeout
         self._is_closed = False

@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from kvclient._backend import sync as _backend
-from kvclient._requests import Call, delete_call, delete_prefix_call, invalid, key_bytes, quoted
+from kvclient._requests import Call, delete_call, delete_prefix_call, invalid, quoted
 from kvclient._write_order import RecentWrites, last_puts
 from kvclient.errors import KvError
-from kvclient.types import Consistency, Duration, KeyValue, RangePage, StrOrBytes
+from kvclient.types import Consistency, Duration, KeyValue, RangePage
 
 ExecuteMany = Callable[[list[Call], Duration | None], list[Any | KvError]]
 
@@ -87,10 +87,10 @@ def read_range(read_page: Callable[..., RangePage], limit: int | None, page_item
 
 
 def delete_many(
-    execute_many: ExecuteMany, keys: Iterable[StrOrBytes], consistency: Consistency, timeout: Duration | None
+    execute_many: ExecuteMany, keys: Iterable[bytes], consistency: Consistency, timeout: Duration | None
 ) -> int:
     """Delete keys, and return the number of those that existed. Raise the first error."""
-    calls = [delete_call(key, consistency, None, None) for key in dict.fromkeys(map(key_bytes, keys))]
+    calls = [delete_call(key, consistency, None, None) for key in dict.fromkeys(keys)]
     deleted = 0
     for result in execute_many(calls, timeout):
         if isinstance(result, KvError):
@@ -101,7 +101,7 @@ def delete_many(
 
 
 def delete_pages(
-    execute: Callable[[Call, Duration | None], Any], prefix: StrOrBytes, timeout: Duration | None
+    execute: Callable[[Call, Duration | None], Any], prefix: bytes, timeout: Duration | None
 ) -> Iterator[int]:
     """Have the servers delete the keys with a prefix, and yield the number of keys in each page."""
     token = b""
@@ -113,17 +113,12 @@ def delete_pages(
             return
 
 
-def delete_listed(
-    read_page: Callable[..., RangePage],
-    execute_many: ExecuteMany,
-    consistency: Consistency,
-    timeout: Duration | None,
-) -> Iterator[int]:
+def delete_listed(read_page: Callable[..., RangePage], delete: Callable[[list[bytes]], int]) -> Iterator[int]:
     """Read the keys of a range and delete each of them, and yield the number of keys in each page."""
     token = b""
     while True:
         page = read_page(page_token=token)
-        yield delete_many(execute_many, [item.key for item in page.items], consistency, timeout)
+        yield delete([item.key for item in page.items])
         token = page.next_page_token
         if not token:
             return

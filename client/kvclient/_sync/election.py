@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Self
 
 from kvclient._lock_options import LockOptions
+from kvclient._namespace import Namespace
 from kvclient._requests import value_bytes, wait_seconds
 from kvclient._sync.context import ClientContext
 from kvclient._sync.keyspace import Keyspace
@@ -31,9 +32,12 @@ class Election:
                 schedule(leadership.fencing_token)
     """
 
-    def __init__(self, context: ClientContext, options: LockOptions) -> None:  # noqa: DOC101, DOC103
+    def __init__(  # noqa: DOC101, DOC103
+        self, context: ClientContext, namespace: Namespace, options: LockOptions
+    ) -> None:
         self._context = context
-        self._keyspace = Keyspace(context)
+        self._keyspace = Keyspace(context, namespace)
+        self._queue = options.prefix.removeprefix(namespace.prefix)
         self._options = options
         self._leadership: Lock | None = None
         self._campaigns: list[Withdrawal] = []
@@ -105,9 +109,7 @@ class Election:
             The leader's queue entry, or None if there is no leader. Its `value` is the value of the campaign,
             and its `revision` is the leader's fencing token.
         """
-        for entry in self._keyspace.range(
-            prefix=self._options.prefix, limit=1, reverse=True, timeout=timeout
-        ):
+        for entry in self._keyspace.range(prefix=self._queue, limit=1, reverse=True, timeout=timeout):
             return entry
         return None
 
@@ -117,7 +119,7 @@ class Election:
         Yields:
             The current leader as `leader` returns it, first at once and then after each change.
         """
-        with self._keyspace.mirror(self._options.prefix) as queue:
+        with self._keyspace.mirror(self._queue) as queue:
 
             def head() -> KeyValue | None:
                 return max(queue.values(), key=lambda entry: entry.key, default=None)

@@ -32,8 +32,9 @@ from kvclient._sync.limiter import Limiter
 from kvclient._sync.pool import ConnectionPool
 from kvclient._sync.topology import FETCH_TIMEOUT_S, TopologyFetcher
 from kvclient._tracing import Tracing
-from kvclient.errors import ClientClosed, KvError, RequestIdExpired
+from kvclient.errors import ClientClosed, KvError, RequestIdExpired, Unavailable
 from kvclient.uri import ClusterUri
+from kvcommon.status import CONNECT_FAILED
 
 LAST_ATTEMPT_S = 0.1
 """A write is retried only if this much time is left, or as much as its previous attempt took."""
@@ -50,6 +51,7 @@ class Executor:
         self._router = router
         self._tracing = tracing
         self._rng = rng
+        self._fails_fast = uri.fail_fast
         self._request_ids = RequestIds(_backend.Mutex())
         self.pool = ConnectionPool(uri, router.health)
         self.topology = TopologyFetcher(router, self.pool, self._request_ids)
@@ -115,8 +117,10 @@ class Executor:
     ) -> None:
         """Send and retry `calls` until each has a `result`. `permit` is released during a backoff."""
         span = calls[0].span
+        # The renewals and revocations of leases have their own pool, and must keep trying.
+        fails_fast = self._fails_fast and pool is self.pool
         if self._router.map is None:
-            self.topology.wait_for_map(calls[0].deadline, span)
+            self.topology.wait_for_map(calls[0].deadline, span, fail_fast=fails_fast)
         try:
             for call in calls:
                 if call.executes_once:
@@ -129,6 +133,10 @@ class Executor:
                     span.start_attempt(attempt, None if is_batch else self._router.shard_for(calls[0]))
                 for call in pending:
                     self._route(call, attempt, started)
+                if fails_fast and self._router.are_all_unreachable(started):
+                    for call in pending:
+                        self._fail_unsent(call)
+                    return
                 outcomes: Sequence[Any | KvError]
                 if is_batch:
                     outcomes = _send_together(pending, pool)
@@ -179,6 +187,18 @@ class Executor:
             self.topology.probe(node)
         share = _retry.attempt_share(attempt, is_repeatable=call.is_repeatable)
         call.attempt_deadline = now + (call.deadline - now) * share
+
+    def _fail_unsent(self, call: Call) -> None:
+        """Set the final error of an operation for which no node is reachable."""
+        if self.pool.is_closed:
+            error: KvError = ClientClosed("the client is closed", definite=True, key=call.key)
+        else:
+            cause = self._router.health.of(call.node).unreachable_because
+            message = f"all nodes are unreachable, and fail_fast is set; this one: {cause}"
+            error = Unavailable(message, reason=CONNECT_FAILED, definite=True, key=call.key, node=call.node)
+        error.attempts = max(1, call.attempts - 1)
+        call.result = _retry.final_error(error, None, in_doubt=call.in_doubt)
+        self.counters.count(call, call.result)
 
     def _on_response(self, call: Call, response: Any, started: float) -> None:
         # The latency of an open transaction reflects contention for its keys, not the load of the node.

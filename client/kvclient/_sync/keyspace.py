@@ -3,8 +3,9 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterable
-from typing import Literal
+from typing import Literal, Self
 
 from kvapi.v1 import kv_pb2
 from kvclient._requests import invalid, quoted, read_consistency, token_bytes, watch_request
@@ -19,6 +20,45 @@ KindLike = ChangeKind | Literal["put", "delete", "superseded"]
 
 class Keyspace(Operations):
     """Reads, writes and watches keys. docs/watch.md states the guarantees of watches."""
+
+    def namespace(self, prefix: StrOrBytes) -> Self:
+        """Create a view that adds a prefix to every key, including those of watches and locks.
+
+        Results contain the keys without the prefix. Errors, traces and roles use the full keys.
+
+        Args:
+            prefix: The prefix, which follows that of this object's own namespace. End it with a separator,
+                because the namespace "app" contains the namespace "app2". A `{tag}` in it puts all of its
+                keys into one shard.
+
+        Returns:
+            An object with the same methods and connections. It need not be closed.
+
+        Raises:
+            InvalidArgument: The prefix is empty, is too long, or has an incomplete `{tag}`.
+
+        Example:
+            orders = kv.namespace("orders/")
+            orders.put("7", "paid")
+        """
+        view = copy.copy(self)
+        view._namespace = self._namespace.child(prefix)
+        return view
+
+    def _watch_request(
+        self,
+        key: StrOrBytes | None,
+        bounds: tuple[StrOrBytes | None, StrOrBytes | None, StrOrBytes | None],
+        consistency: ConsistencyLike | None,
+        max_staleness: Duration | None,
+    ) -> kv_pb2.WatchRequest:
+        resolved = read_consistency(consistency, max_staleness, self._default_read)
+        request = watch_request(key, *bounds, resolved, max_staleness)
+        if key is None:
+            self._namespace.add_to_bounds(request)
+        else:
+            request.key = self._namespace.full_key(key)
+        return request
 
     def _watch_token(self, request: kv_pb2.WatchRequest) -> bytes:
         """Return the session token from which a watch starts. Only a session has one."""
@@ -72,8 +112,7 @@ class Keyspace(Operations):
                 for change in changes:
                     print(change)
         """
-        resolved = read_consistency(consistency, max_staleness, self._default_read)
-        request = watch_request(key, prefix, start, end, resolved, max_staleness)
+        request = self._watch_request(key, (prefix, start, end), consistency, max_staleness)
         request.snapshot = bool(snapshot)
         request.resume = token_bytes("resume_token", resume_token or b"")
         request.resync = bool(resync)
@@ -83,7 +122,7 @@ class Keyspace(Operations):
         if kinds is not None:
             request.only.extend(_event_kinds(kinds))
         request.session = self._watch_token(request)
-        return Watch(self._context, request, timeout)
+        return Watch(self._context, self.prefix, request, timeout)
 
     def mirror(
         self,
@@ -113,14 +152,13 @@ class Keyspace(Operations):
             with kv.mirror("flag/") as flags:
                 is_enabled = "flag/new-checkout" in flags
         """
-        resolved = read_consistency(consistency, max_staleness, self._default_read)
-        request = watch_request(None, prefix, None, None, resolved, max_staleness)
+        request = self._watch_request(None, (prefix, None, None), consistency, max_staleness)
         request.snapshot = True
         request.resync = True
         request.keys_only = bool(keys_only)
         request.only.extend((kv_pb2.EVENT_KIND_PUT, kv_pb2.EVENT_KIND_DELETE))
         request.session = self._watch_token(request)
-        return Mirror(self._context, request, timeout)
+        return Mirror(self._context, self.prefix, request, timeout)
 
 
 def _event_kinds(kinds: KindLike | Iterable[KindLike]) -> list[kv_pb2.EventKind]:

@@ -7,6 +7,7 @@ import time
 from typing import Self
 
 from kvclient._lease_requests import LeaseHandle, grant_call
+from kvclient._namespace import ROOT, Namespace
 from kvclient._requests import deadline_after, key_bytes, wait_seconds
 from kvclient._sync.context import ClientContext
 from kvclient._sync.keepalive import LeaseState, ShardLease
@@ -61,8 +62,11 @@ class Lease(LeaseHandle):
     A lease that was entered and never left is revoked when this object is garbage-collected.
     """
 
-    def __init__(self, context: ClientContext, state: LeaseState) -> None:  # noqa: DOC101, DOC103
+    def __init__(  # noqa: DOC101, DOC103
+        self, context: ClientContext, state: LeaseState, namespace: Namespace = ROOT
+    ) -> None:
         self._context = context
+        self._namespace = namespace
         self._state = state
 
     def __enter__(self) -> Self:
@@ -112,6 +116,18 @@ class Lease(LeaseHandle):
 
         Raises:
             LeaseExpired: The lease is lost or was revoked.
+        """
+        return self.id_for_full_key(self._namespace.full_key(key), timeout=timeout)
+
+    def id_for_full_key(self, key: StrOrBytes, *, timeout: Duration | None = None) -> int:
+        """Work like `id_for`, but do not add the prefix of the namespace in which the lease was created.
+
+        Args:
+            key: A key together with the prefix of its namespace.
+            timeout: Seconds for the request. None uses the client's default.
+
+        Returns:
+            The id, which is valid for all keys in that shard.
         """
         state = self._state
         raw = key_bytes(key)

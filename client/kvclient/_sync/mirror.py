@@ -111,7 +111,7 @@ class Mirror(Subscription, Mapping[StrOrBytes, KeyValue]):
         if not isinstance(raw, bytes):
             raise KeyError(key)
         with self._mutex:
-            found = self._rows.get(shard_of(raw, self._shards), {}).get(raw)
+            found = self._rows.get(shard_of(self._namespace_prefix + raw, self._shards), {}).get(raw)
         if found is None:
             raise KeyError(key)
         return found
@@ -189,11 +189,11 @@ class Mirror(Subscription, Mapping[StrOrBytes, KeyValue]):
         rows = self._rows.setdefault(shard, {})
         staged = self._staged.setdefault(shard, {})
         for event in response.events:
-            item = event.item
+            item = key_value_from(event.item, self._namespace_prefix)
             if event.kind == kv_pb2.EVENT_KIND_UNCHANGED:
                 staged[item.key] = rows[item.key]
             elif not item.tentative:
-                staged[item.key] = key_value_from(item) if event.kind == kv_pb2.EVENT_KIND_PUT else None
+                staged[item.key] = item if event.kind == kv_pb2.EVENT_KIND_PUT else None
             if state == kv_pb2.WATCH_STATE_EVENTS and not event.more:
                 _apply_staged(staged, rows)
         if state == kv_pb2.WATCH_STATE_RESET:

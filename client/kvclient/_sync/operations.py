@@ -13,6 +13,7 @@ from kvclient import _requests as requests
 from kvclient import _retry, types
 from kvclient._backend import sync as _backend
 from kvclient._lease_requests import LeaseHandle, expiring, required_ttl_ms
+from kvclient._namespace import ROOT, Namespace
 from kvclient._requests import Call, consistency_of, invalid, quoted, read_consistency
 from kvclient._reservation import Reservation
 from kvclient._sync import bulk
@@ -43,8 +44,14 @@ class Operations:
 
     _default_read: ClassVar[Consistency] = Consistency.STRONG
 
-    def __init__(self, context: ClientContext) -> None:  # noqa: DOC101, DOC103
+    def __init__(self, context: ClientContext, namespace: Namespace = ROOT) -> None:  # noqa: DOC101, DOC103
         self._context = context
+        self._namespace = namespace
+
+    @property
+    def prefix(self) -> bytes:
+        """The prefix that the namespace adds to each key. It is empty without a namespace."""
+        return self._namespace.prefix
 
     def _execute(self, call: Call, timeout: Duration | None) -> Any:
         until = self._context.until(timeout)
@@ -105,8 +112,8 @@ class Operations:
                 print(greeting.text, greeting.revision)
         """
         resolved = read_consistency(consistency, max_staleness, self._default_read)
-        call = requests.get_call(key, resolved, max_staleness)
-        value = decoding.value_from(self._execute(call, timeout), call.request.key)
+        call = requests.get_call(self._namespace.full_key(key), resolved, max_staleness)
+        value = decoding.value_from(self._execute(call, timeout), call.request.key, self.prefix)
         return default if value is None else value
 
     def get_result(
@@ -130,8 +137,8 @@ class Operations:
             A `GetResult`, which is true if the key exists.
         """
         resolved = read_consistency(consistency, max_staleness, self._default_read)
-        call = requests.get_call(key, resolved, max_staleness)
-        return decoding.get_result_from(self._execute(call, timeout), call.request.key)
+        call = requests.get_call(self._namespace.full_key(key), resolved, max_staleness)
+        return decoding.get_result_from(self._execute(call, timeout), call.request.key, self.prefix)
 
     def get_many(
         self,
@@ -161,13 +168,15 @@ class Operations:
                 "keys", f"expected several keys, got the single key {quoted(keys)}; use get for one key"
             )
         resolved = read_consistency(consistency, max_staleness, self._default_read)
-        calls = {key: requests.get_call(key, resolved, max_staleness) for key in keys}
+        calls = {
+            key: requests.get_call(self._namespace.full_key(key), resolved, max_staleness) for key in keys
+        }
         found: dict[StrOrBytes, types.Value | None] = {}
         outcomes = self._execute_many(list(calls.values()), timeout)
         for (key, call), outcome in zip(calls.items(), outcomes, strict=True):
             if isinstance(outcome, KvError):
                 raise outcome
-            found[key] = decoding.value_from(outcome, call.request.key)
+            found[key] = decoding.value_from(outcome, call.request.key, self.prefix)
         return found
 
     def exists(
@@ -243,13 +252,18 @@ class Operations:
             kv.put("user/7", json={"name": "Ada"}, ttl=3600)
         """
         call = requests.put_call(
-            key, requests.content(value, json), consistency_of(consistency), if_revision, acks
+            self._namespace.full_key(key),
+            requests.content(value, json),
+            consistency_of(consistency),
+            if_revision,
+            acks,
         )
         if sequential:
             call.request.sequential = True
         if lease is not None and isinstance(lease, LeaseHandle):
             lease = lease_id(lease, call.request.key, timeout)
-        return decoding.put_result_from(self._execute(expiring(call, ttl, lease, keep_ttl), timeout))
+        response = self._execute(expiring(call, ttl, lease, keep_ttl), timeout)
+        return decoding.put_result_from(response, self.prefix)
 
     def put_many(
         self,
@@ -287,7 +301,8 @@ class Operations:
 
         def encode(key: StrOrBytes, value: Any, ttl: Duration | None = ttl) -> Call:
             content = requests.content(requests.MISSING, value) if as_json else value
-            return expiring(requests.put_call(key, content, resolved, None, None), ttl, None, keep_ttl)
+            call = requests.put_call(self._namespace.full_key(key), content, resolved, None, None)
+            return expiring(call, ttl, None, keep_ttl)
 
         return bulk.put_many(self._execute_many, items, encode, timeout)
 
@@ -356,7 +371,9 @@ class Operations:
             CompareFailed: The key is not at `if_revision`. Nothing was deleted.
             OutcomeUnknown: The key may or may not have been deleted.
         """
-        call = requests.delete_call(key, consistency_of(consistency), if_revision, acks)
+        call = requests.delete_call(
+            self._namespace.full_key(key), consistency_of(consistency), if_revision, acks
+        )
         return decoding.delete_result_from(self._execute(call, timeout))
 
     def pop(self, key: StrOrBytes, *, timeout: Duration | None = None) -> types.Value | None:
@@ -376,9 +393,8 @@ class Operations:
             if (code := kv.pop("reset-code/7")) is not None:
                 print(code.text)
         """
-        call = requests.pop_call(key)
-        raw = call.request.key
-        return decoding.previous_from(self._execute(call, timeout), raw)
+        call = requests.pop_call(self._namespace.full_key(key))
+        return decoding.previous_from(self._execute(call, timeout), call.request.key, self.prefix)
 
     def delete_many(
         self,
@@ -406,7 +422,8 @@ class Operations:
             raise invalid(
                 "keys", f"expected several keys, got the single key {quoted(keys)}; use delete for one key"
             )
-        return bulk.delete_many(self._execute_many, keys, consistency_of(consistency), timeout)
+        full_keys = map(self._namespace.full_key, keys)
+        return bulk.delete_many(self._execute_many, full_keys, consistency_of(consistency), timeout)
 
     def delete_prefix(
         self,
@@ -424,7 +441,8 @@ class Operations:
 
         Args:
             prefix: The prefix of the keys to delete.
-            all_keys: Must be True if, and only if, `prefix` is empty. This guards against accidents.
+            all_keys: Must be True if, and only if, `prefix` is empty. This guards against accidents. In a
+                namespace it selects only the keys that start with the namespace's prefix.
             consistency: "strong" or "eventual", as for `put`. An eventual deletion works without a leader,
                 but is much slower, because the client lists the keys and deletes each of them.
             on_progress: A function that receives the number of keys deleted so far, after each page.
@@ -437,8 +455,7 @@ class Operations:
             KvError: The error of the page that failed. Call the method again to delete the rest.
         """
         resolved = consistency_of(consistency)
-        if not isinstance(prefix, (str, bytes, bytearray, memoryview)):
-            raise invalid("prefix", f"expected bytes or str, got {type(prefix).__name__}")
+        full_prefix = self.prefix + requests.as_bytes("prefix", prefix)
         requests.check_flag("all_keys", all_keys)
         if prefix and all_keys:
             raise invalid("prefix", "must be empty with all_keys=True")
@@ -447,7 +464,7 @@ class Operations:
                 "prefix", "is empty, which selects every key; add all_keys=True if that is intended"
             )
         if resolved is Consistency.STRONG:
-            pages = bulk.delete_pages(self._execute, prefix, timeout)
+            pages = bulk.delete_pages(self._execute, full_prefix, timeout)
         else:
             is_session = self._default_read is Consistency.SESSION
             read_page = partial(
@@ -458,7 +475,9 @@ class Operations:
                 consistency=Consistency.SESSION if is_session else Consistency.EVENTUAL,
                 timeout=timeout,
             )
-            pages = bulk.delete_listed(read_page, self._execute_many, resolved, timeout)
+            pages = bulk.delete_listed(
+                read_page, partial(self.delete_many, consistency=resolved, timeout=timeout)
+            )
         deleted = 0
         for count in pages:
             deleted += count
@@ -482,7 +501,8 @@ class Operations:
         Raises:
             OutcomeUnknown: The TTL may or may not have been changed.
         """
-        return bool((self._execute(requests.ttl_call(key, required_ttl_ms(ttl)), timeout)).found)
+        call = requests.ttl_call(self._namespace.full_key(key), required_ttl_ms(ttl))
+        return bool((self._execute(call, timeout)).found)
 
     def touch(self, key: StrOrBytes, ttl: Duration, *, timeout: Duration | None = None) -> bool:
         """Keep a key for at least `ttl` more seconds. Unlike `expire`, this never shortens its life.
@@ -504,7 +524,7 @@ class Operations:
         Example:
             is_logged_in = kv.touch("session/7", 1800)
         """
-        call = requests.ttl_call(key, required_ttl_ms(ttl), extend_only=True)
+        call = requests.ttl_call(self._namespace.full_key(key), required_ttl_ms(ttl), extend_only=True)
         return bool((self._execute(call, timeout)).found)
 
     def persist(self, key: StrOrBytes, *, timeout: Duration | None = None) -> bool:
@@ -520,7 +540,8 @@ class Operations:
         Raises:
             OutcomeUnknown: The TTL may or may not have been removed.
         """
-        return bool((self._execute(requests.ttl_call(key, 0), timeout)).found)
+        call = requests.ttl_call(self._namespace.full_key(key), 0)
+        return bool((self._execute(call, timeout)).found)
 
     def increment(
         self,
@@ -565,7 +586,9 @@ class Operations:
             if not kv.increment("stock/1", -1, min=0):
                 print("sold out")
         """
-        call = requests.increment_call(key, by, min, max, consistency_of(consistency), acks)
+        call = requests.increment_call(
+            self._namespace.full_key(key), by, min, max, consistency_of(consistency), acks
+        )
         response = self._execute(expiring(call, ttl, None, keep_ttl), timeout)
         return decoding.increment_result_from(response)
 
@@ -673,7 +696,8 @@ class Operations:
             keys_only=keys_only,
             reverse=reverse,
         )
-        return decoding.range_page_from(self._execute(call, timeout))
+        self._namespace.add_to_bounds(call.request)
+        return decoding.range_page_from(self._execute(call, timeout), self.prefix)
 
     def count(
         self,
@@ -701,6 +725,7 @@ class Operations:
         """
         resolved = read_consistency(consistency, max_staleness, self._default_read)
         call = requests.range_call(prefix, start, end, resolved, max_staleness, count_only=True)
+        self._namespace.add_to_bounds(call.request)
         response = self._execute(call, timeout)
         return int(response.count)
 
@@ -710,7 +735,7 @@ class Operations:
         Returns:
             An empty batch. Add operations to it, then call `run`.
         """
-        return Batch(self._execute_many, self._default_read)
+        return Batch(self._execute_many, self._namespace, self._default_read)
 
     def txn(self) -> Txn:
         """Start an atomic if-then-else transaction on keys that are known in advance.
@@ -718,7 +743,7 @@ class Operations:
         Returns:
             An empty transaction. Add comparisons and operations to it, then call `commit`.
         """
-        return Txn(self._execute)
+        return Txn(self._execute, self._namespace)
 
     def transaction(self) -> OptimisticTransaction:
         """Start an optimistic transaction, which reads first and commits its writes when its block ends.
@@ -734,7 +759,7 @@ class Operations:
                 if t.get("owner") is None:
                     t.put("owner", "ada")
         """
-        return OptimisticTransaction(self._execute)
+        return OptimisticTransaction(self._execute, self._namespace)
 
     def run_in_transaction(
         self, body: Callable[[OptimisticTransaction], T], *, timeout: Duration | None = None
@@ -765,8 +790,9 @@ class Operations:
         reservation = Reservation(self._context.rng.randbytes(16))
         attempt = 1
         while True:
+            transaction = OptimisticTransaction(self._execute, self._namespace, deadline, reservation)
             try:
-                with OptimisticTransaction(self._execute, deadline, reservation) as transaction:
+                with transaction:
                     returned: T = _backend.run_body(body, transaction)
                 return returned
             except Conflict as conflict:
@@ -795,4 +821,4 @@ class Operations:
             A `WriteStatus`, which is false if the write was superseded or is unknown.
         """
         response = self._execute(requests.write_status_call(operation_id), timeout)
-        return decoding.write_status_from(response)
+        return decoding.write_status_from(response, self.prefix)

@@ -17,7 +17,7 @@ class ConnectionPool:
         self._uri = uri
         self._health = health
         self._mutex = _backend.Mutex()
-        self._is_closed = False
+        self.is_closed = False
         self.background = _backend.Background()
         self.connections: dict[str, Connection] = {}
 
@@ -27,7 +27,7 @@ class ConnectionPool:
         if connection is not None:
             return connection
         with self._mutex:
-            if self._is_closed:
+            if self.is_closed:
                 raise ClientClosed("the client is closed", definite=True, node=node)
             if node not in self.connections:
                 self.connections[node] = Connection(node, self._uri, self._health.of(node), self.background)
@@ -41,7 +41,7 @@ class ConnectionPool:
     def detach(self) -> list[Connection]:
         """Refuse further use, and return the connections without closing them."""
         with self._mutex:
-            self._is_closed = True
+            self.is_closed = True
             connections = list(self.connections.values())
             self.connections = {}
         return connections

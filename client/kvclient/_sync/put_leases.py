@@ -16,9 +16,9 @@ from kvclient.types import Duration
 
 def lease_id(lease: LeaseHandle, key: bytes, timeout: Duration | None) -> int:
     """Return the lease's id in the shard of `key`. The first use in a shard sends a request."""
-    if inspect.iscoroutinefunction(lease.id_for) != inspect.iscoroutinefunction(lease_id):
+    if inspect.iscoroutinefunction(lease.id_for_full_key) != inspect.iscoroutinefunction(lease_id):
         raise invalid("lease", "cannot be shared between an asyncio and a blocking client; pass its id")
-    found: int = lease.id_for(key, timeout=timeout)
+    found: int = lease.id_for_full_key(key, timeout=timeout)
     return found
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from kvapi.v1 import kv_pb2
 from kvclient._backend import sync as _backend
+from kvclient._namespace import ROOT, Namespace
 from kvclient._requests import OPERATION, RANGE, TXN, TXN_READ_ONLY, Call, token_bytes
 from kvclient._session import SessionToken
 from kvclient._session_reads import SessionReads
@@ -40,8 +41,10 @@ class Session(Keyspace):
 
     _default_read = Consistency.SESSION
 
-    def __init__(self, context: ClientContext, token: bytes = b"") -> None:  # noqa: DOC101, DOC103
-        super().__init__(context)
+    def __init__(  # noqa: DOC101, DOC103
+        self, context: ClientContext, namespace: Namespace = ROOT, token: bytes = b""
+    ) -> None:
+        super().__init__(context, namespace)
         token = token_bytes("token", token)
         self._token = SessionToken(token)
         self._reads = SessionReads(token)

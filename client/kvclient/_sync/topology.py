@@ -18,7 +18,9 @@ from kvclient._routing import Router
 from kvclient._sync.pool import ConnectionPool
 from kvclient._tracing import OperationSpan
 from kvclient.errors import ClientClosed, KvError, Unavailable, Unsupported
+from kvcommon.status import CONNECT_FAILED, CONNECTION_LOST
 
+NO_RESPONSE_REASONS = (CONNECT_FAILED, CONNECTION_LOST, "DEADLINE_EXCEEDED")
 REFRESH_S_MIN = 0.05
 """The minimum interval between two refreshes."""
 FETCH_TIMEOUT_S = 1.0
@@ -47,8 +49,19 @@ class TopologyFetcher:
         """Start no more refreshes. This method takes no lock, so a finalizer may call it."""
         self._is_stopped = True
 
-    def wait_for_map(self, deadline: float, span: OperationSpan | None = None, *, retry: bool = True) -> None:
-        """Wait for the first map until `deadline`. Without `retry`, fail when every seed has failed once."""
+    def wait_for_map(
+        self,
+        deadline: float,
+        span: OperationSpan | None = None,
+        *,
+        retry: bool = True,
+        fail_fast: bool = False,
+    ) -> None:
+        """Wait for the first map until `deadline`.
+
+        Without `retry`, fail when every seed has failed once during this call. With `fail_fast`, fail as
+        soon as all seeds are known to be unreachable, and let the search continue in the background.
+        """
         if span is not None:
             span.start_discovery()
         discovery = self._discovery
@@ -66,6 +79,8 @@ class TopologyFetcher:
             if node is not None:
                 self._fetch(node, self._on_seed_done)
             try:
+                if fail_fast and self._router.are_all_unreachable(now):
+                    raise discovery.failure()
                 waiter.wait(min(deadline, wake_at))
             finally:
                 with self._mutex:
@@ -126,6 +141,7 @@ class TopologyFetcher:
             if topology is not None and not self._router.accept_source(node, topology):
                 self._router.health.on_probe_failed(node, now)
                 error = Unavailable("the address belongs to another cluster", definite=True, node=node)
+                self._router.health.of(node).on_unreachable(now, error.message)
             elif topology is not None:
                 self._router.health.of(node).on_probe_succeeded()
                 self._request_ids.on_clock(topology.hlc)
@@ -133,8 +149,10 @@ class TopologyFetcher:
                     error = Unavailable(
                         "the node's cluster map is missing or outdated", definite=True, node=node
                     )
-            elif not isinstance(error, ClientClosed):
+            elif error is not None and not isinstance(error, ClientClosed):
                 self._router.health.on_probe_failed(node, now)
+                if error.reason in NO_RESPONSE_REASONS:
+                    self._router.health.of(node).on_unreachable(now, error.message)
             on_done(node, error)
 
         try:

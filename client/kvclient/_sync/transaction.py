@@ -19,6 +19,7 @@ from typing import Any, TypeVar, overload
 from kvclient import _requests as requests
 from kvclient._decoding import value_from
 from kvclient._lease_requests import LeaseHandle, keep_ttl_of
+from kvclient._namespace import Namespace
 from kvclient._requests import Call
 from kvclient._reservation import Reservation
 from kvclient._sync.txn import Txn
@@ -54,10 +55,12 @@ class OptimisticTransaction:
     def __init__(  # noqa: DOC101, DOC103
         self,
         execute: Callable[[Call, Duration | None], Any],
+        namespace: Namespace,
         deadline: float | None = None,
         reservation: Reservation | None = None,
     ) -> None:
         self._execute = execute
+        self._namespace = namespace
         self._deadline = deadline
         self._reservation = reservation
         self._prefetched: dict[bytes, Value | None] = {}
@@ -139,10 +142,10 @@ class OptimisticTransaction:
     def _fetch(self, key: bytes) -> Value | None:
         left = self._time_left()
         if self._reservation is None:
-            call = requests.get_call(key, Consistency.STRONG, None)
+            call = requests.get_call(self._namespace.full_key(key), Consistency.STRONG, None)
             return value_from(self._execute(call, left), key)
         try:
-            call = requests.reserved_get_call(key, self._reservation.encode(left))
+            call = requests.reserved_get_call(self._namespace.full_key(key), self._reservation.encode(left))
             return value_from(self._execute(call, left), key)
         except Conflict:  # Other transactions are queued for the key.
             if not self._reserved:
@@ -156,7 +159,9 @@ class OptimisticTransaction:
             left = self._time_left()
             self._reserved[key] = None
             try:
-                call = requests.reserved_get_call(key, reservation.encode(left, wait=True))
+                call = requests.reserved_get_call(
+                    self._namespace.full_key(key), reservation.encode(left, wait=True)
+                )
                 timeout = RESERVE_TIMEOUT_S if left is None else min(left, RESERVE_TIMEOUT_S)
                 return value_from(self._execute(call, timeout), key)
             except Conflict:  # The node ends the wait after a second, but keeps the position in the queue.
@@ -171,7 +176,9 @@ class OptimisticTransaction:
         with suppress(KvError):
             for key in self._reserved:
                 left = self._time_left()
-                call = requests.reserved_get_call(key, reservation.encode(None, over=True))
+                call = requests.reserved_get_call(
+                    self._namespace.full_key(key), reservation.encode(None, over=True)
+                )
                 self._execute(call, RELEASE_TIMEOUT_S if left is None else min(left, RELEASE_TIMEOUT_S))
 
     def put(
@@ -251,7 +258,7 @@ class OptimisticTransaction:
         # first.
         writes = sorted(self._writes.values(), key=lambda write: write.key not in self._read)
         reservation_id = b"" if self._reservation is None else self._reservation.transaction
-        txn = Txn(self._execute, reservation_id).then(*writes)
+        txn = Txn(self._execute, self._namespace, reservation_id).then(*writes)
         for key, value in self._read.items():
             txn.if_(Key(key).revision == (0 if value is None else value.revision))
         self.result = txn.commit(timeout=self._time_left())

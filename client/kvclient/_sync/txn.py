@@ -8,6 +8,7 @@ from typing import Any
 
 from kvclient._decoding import txn_result_from
 from kvclient._lease_requests import LeaseHandle
+from kvclient._namespace import Namespace
 from kvclient._requests import Call, invalid, txn_call
 from kvclient._sync.put_leases import set_lease_ids
 from kvclient._txn_encoding import checked_compares, checked_operations, encode_compare, encode_operation
@@ -27,9 +28,13 @@ class Txn:
     """
 
     def __init__(  # noqa: DOC101, DOC103
-        self, execute: Callable[[Call, Duration | None], Any], reservation_id: bytes = b""
+        self,
+        execute: Callable[[Call, Duration | None], Any],
+        namespace: Namespace,
+        reservation_id: bytes = b"",
     ) -> None:
         self._execute = execute
+        self._namespace = namespace
         self._reservation_id = reservation_id
         self._compares: list[Compare] = []
         self._then: list[Operation] = []
@@ -100,9 +105,9 @@ class Txn:
         if self._is_used:
             raise invalid("txn", "commit() was already called; build a new transaction")
         call = txn_call(
-            [encode_compare(compare) for compare in self._compares],
-            [encode_operation(operation) for operation in self._then],
-            [encode_operation(operation) for operation in self._otherwise],
+            [encode_compare(compare, self._namespace) for compare in self._compares],
+            [encode_operation(operation, self._namespace) for operation in self._then],
+            [encode_operation(operation, self._namespace) for operation in self._otherwise],
             self._reservation_id,
         )
         self._is_used = True
@@ -116,4 +121,5 @@ class Txn:
             timeout = set_lease_ids(leased, timeout)
         response = self._execute(call, timeout)
         taken = self._then if response.succeeded else self._otherwise
-        return txn_result_from(response, [getattr(operation, "key", b"") for operation in taken])
+        keys = [getattr(operation, "key", b"") for operation in taken]
+        return txn_result_from(response, keys, self._namespace.prefix)

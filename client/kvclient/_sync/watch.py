@@ -33,9 +33,13 @@ class Watch(Subscription):
     """
 
     def __init__(  # noqa: DOC101, DOC103
-        self, context: ClientContext, request: kv_pb2.WatchRequest, timeout: Duration | None
+        self,
+        context: ClientContext,
+        namespace_prefix: bytes,
+        request: kv_pb2.WatchRequest,
+        timeout: Duration | None,
     ) -> None:
-        super().__init__(context, request, timeout)
+        super().__init__(context, namespace_prefix, request, timeout)
         self._unread: deque[tuple[kv_pb2.WatchResponse, float]] = deque()
         """The unread responses, each with its monotonic time of arrival."""
         self._taken = 0
@@ -126,19 +130,21 @@ class Watch(Subscription):
         events = response.events
         shard = served.shard
         token = served.session
+        prefix = self._namespace_prefix
         delivered: Change | Resync | None = None
         if events:
             event = events[self._taken]
             self._taken += 1
             token = event.token or token
             if shard in self._resyncing:
-                self._resyncing[shard].add(event.item.key)
+                self._resyncing[shard].add(event.item.key.removeprefix(prefix))
             if event.kind != kv_pb2.EVENT_KIND_UNCHANGED:
-                delivered = change_from(event, response, time.monotonic() - arrived)
+                delivered = change_from(event, response, time.monotonic() - arrived, prefix)
         elif response.state == RESET and response.again:
             self._resyncing[shard] = set()
         elif response.state == SYNCED and shard in self._resyncing:
-            delivered = Resync(shard=shard, shards=self._shards, keys=frozenset(self._resyncing.pop(shard)))
+            keys = frozenset(self._resyncing.pop(shard))
+            delivered = Resync(shard=shard, shards=self._shards, keys=keys, namespace_prefix=prefix)
         self._tokens[shard] = token
         if self._taken == len(events):
             self._unread.popleft()

@@ -222,3 +222,32 @@ async def test_concurrent_failures_share_a_cluster_map_refresh(
     await asyncio.gather(*(kv.put(f"k{number}", "v") for number in range(30)))
     assert 1 <= cluster.calls("Topology") - before <= 3
     assert kv._context.router.map is not None
+
+
+@pytest.mark.parametrize("is_blocking", [False, True])
+async def test_client_that_fails_fast_recovers_with_its_cluster(
+    cluster: FakeCluster, is_blocking: bool
+) -> None:
+    uri = f"{cluster.uri}/app?timeout=60&fail_fast=true"
+    async with kvclient.connect(uri) as kv:
+        blocking = kvclient.connect_sync(uri)
+
+        async def get() -> kvclient.Value | None:
+            return await (asyncio.to_thread(blocking.get, "k") if is_blocking else kv.get("k"))
+
+        try:
+            await kv.put("k", "v")
+            await get()
+            for node in cluster.nodes.values():
+                await node.stop()
+            with pytest.raises(errors.Unavailable, match="fail_fast"):
+                await get()
+            for node in cluster.nodes.values():
+                await node.start()
+            while isinstance(
+                found := (await asyncio.gather(get(), return_exceptions=True))[0], errors.Unavailable
+            ):
+                await asyncio.sleep(0.01)
+            assert found.text == "v"
+        finally:
+            await asyncio.to_thread(blocking.close)

@@ -14,6 +14,8 @@ from kvclient.uri import ClusterUri, parse_uri
     ("text", "uri"),
     [
         ("kv://a:1", ClusterUri(("a:1",))),
+        ("kv://a,[::1]/app", ClusterUri(("a:7401", "[::1]:7401"), namespace=b"app/")),
+        ("kv://a:1/my%20app/x/?fail_fast=true", ClusterUri(("a:1",), namespace=b"my app/x/", fail_fast=True)),
         ("kv://a:1, b:2/", ClusterUri(("a:1", "b:2"))),
         ("kv://[::1]:7401?timeout=0.5&max_inflight=8", ClusterUri(("[::1]:7401",), 0.5, 8)),
         ("kv://a:1?transport=kvwire", ClusterUri(("a:1",), transport="kvwire")),
@@ -37,7 +39,10 @@ def test_uri_without_kv_scheme_suggests_the_correct_uri() -> None:
     [
         ("http://a:1", "uri"),
         ("kv://", "uri"),
-        ("kv://a", "uri"),
+        ("kv://7401", "uri"),
+        ("kv://a:1/app,b:2", "uri"),
+        ("kv://a:1,kv://b:2", "uri"),
+        ("kv://a:1?fail_fast=maybe", "fail_fast"),
         ("kv://a:0", "uri"),
         ("kv://a:70000", "uri"),
         ("kv://a:1,", "uri"),
@@ -62,3 +67,16 @@ def test_invalid_uri_error_names_the_field(text: Any, field: str) -> None:
     with pytest.raises(InvalidArgument) as caught:
         parse_uri(text)
     assert caught.value.field == field
+
+
+def test_missing_uri_is_read_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KVCLIENT_URL", "kv://a:1/app?fail_fast=true")
+    assert parse_uri(None, fail_fast=False) == ClusterUri(("a:1",), namespace=b"app/")
+    assert parse_uri("kv://b:2") == ClusterUri(("b:2",))
+
+
+@pytest.mark.parametrize("text", ["", "a:1", "kv://a:1?timeout=soon"])
+def test_error_in_the_environment_names_the_variable(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
+    monkeypatch.setenv("KVCLIENT_URL", text)
+    with pytest.raises(InvalidArgument, match="KVCLIENT_URL"):
+        parse_uri(None)

@@ -125,6 +125,23 @@ async def test_watch_resyncs_the_changed_keys_when_no_replica_has_the_events(
         _ = resync.key
 
 
+@on_simulated_cluster(shards=4)
+async def test_resync_in_a_namespace_finds_the_deleted_keys(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The shard of a key depends on its prefix."""
+    app = kv.namespace("app/")
+    keys = [str(number) for number in range(20)]
+    await app.put_many(dict.fromkeys(keys, "1"))
+    async with app.watch(prefix="") as watch:
+        await app.delete_many(keys[:10])
+    await asyncio.sleep(1)
+    clear_event_buffers(cluster, "n1", "n2", "n3")
+    async with app.watch(prefix="", resume_token=watch.resume_token) as resumed:
+        resyncs = await read_events(resumed)
+    assert [key for key in keys if any(resync.is_gone(key) for resync in resyncs)] == keys[:10]
+
+
 @on_simulated_cluster()
 async def test_unread_watch_does_not_block_other_watches(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
