@@ -7,14 +7,17 @@ from typing import Any
 from kvapi.v1 import fault_pb2, fault_pb2_grpc
 from kvnode.errors import KvnodeError
 from kvnode.faults.injector import Injector
+from kvnode.faults.validation import check_lease_time
 from kvnode.grpc_status import abort
+from kvnode.leases.lessor import Lessor
 
 
 class FaultService(fault_pb2_grpc.FaultServicer):
-    """Passes requests to the node's fault injector."""
+    """Passes requests to the node's fault injector and lessor."""
 
-    def __init__(self, injector: Injector) -> None:
+    def __init__(self, injector: Injector, lessor: Lessor) -> None:
         self._injector = injector
+        self._lessor = lessor
 
     async def InjectFault(
         self, request: fault_pb2.InjectFaultRequest, context: Any
@@ -36,6 +39,18 @@ class FaultService(fault_pb2_grpc.FaultServicer):
         """End one fault, or all faults."""
         try:
             return fault_pb2.HealResponse(healed=self._injector.heal(request.id))
+        except KvnodeError as error:
+            await abort(context, error)
+            raise
+
+    async def AdvanceLeaseTime(
+        self, request: fault_pb2.AdvanceLeaseTimeRequest, context: Any
+    ) -> fault_pb2.AdvanceLeaseTimeResponse:
+        """Move the lease time of a shard forward."""
+        try:
+            check_lease_time(request.lease_time_ms)
+            reached_ms = await self._lessor.advance(request.shard, request.lease_time_ms)
+            return fault_pb2.AdvanceLeaseTimeResponse(lease_time_ms=reached_ms)
         except KvnodeError as error:
             await abort(context, error)
             raise

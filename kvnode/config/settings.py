@@ -427,7 +427,7 @@ class Faults(Section):
     enabled: bool = False
     """Serve `kvapi.v1.Fault`.
 
-    Its clients can then cut the node's network links, fail its disk and shift its clock.
+    Its clients can then cut the node's network links, fail its disk, shift its clock and expire keys early.
     """
 
 

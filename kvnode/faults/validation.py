@@ -15,6 +15,8 @@ CLOCK_ERROR_MS_MAX = 600_000
 """The limit on the combined error of all clock faults. The simulator tests clock jumps of this size."""
 CLOCK_RATE_MIN = 0.5
 CLOCK_RATE_MAX = 2.0
+LEASE_TIME_MS_MAX = 1 << 48
+"""The lease clock counts in a float, which still resolves a fraction of a millisecond at this time."""
 
 
 def check(
@@ -36,6 +38,11 @@ def check(
             raise InvalidRequest("fault.disk", "changes nothing: give delay_ms, full or fail")
     else:
         _check_clock(fault, active)
+
+
+def check_lease_time(lease_time_ms: int) -> None:
+    """Raise `InvalidRequest` if a shard's lease time must not be advanced to `lease_time_ms`."""
+    _at_most("lease_time_ms", lease_time_ms, LEASE_TIME_MS_MAX, "about 8,900 years")
 
 
 def _check_link(link: fault_pb2.LinkFault, me: NodeName, peers: Collection[NodeName]) -> None:

@@ -16,7 +16,7 @@ from kvapi.v1 import replication_pb2
 from kvnode.errors import CorruptRow, KvnodeError, NoLeader
 from kvnode.routing.proposer import Proposer
 from kvnode.runtime.driver import Driver
-from kvnode.runtime.lifecycle import Subsystem
+from kvnode.runtime.lifecycle import TICK, Subsystem
 from kvnode.runtime.space import Space
 from kvnode.runtime.waiters import resolve
 from kvnode.shard.apply_result import Expired
@@ -77,6 +77,32 @@ class Lessor(Subsystem):
         batch.waiting.append(self._loop.create_future())
         return batch.waiting[-1]
 
+    async def advance(self, shard: Shard, lease_time_ms: int) -> int:
+        """Move a shard's lease time forward to `lease_time_ms`, and delete everything that expires by then.
+
+        Return the shard's lease time. Raise `NoLeader` unless this node leads the shard. Only fault injection
+        may call this, because a lease can end while its holder still relies on it (invariant 19).
+        """
+        while True:
+            replica = self.replicas.get(shard)
+            if replica is None or not replica.is_leader:
+                raise NoLeader(f"shard {shard}: this node is not the leader; call the leader", shard=shard)
+            self.proposer.check_writable()
+            self._maybe_start_clock(replica)
+            replica.lease_clock.advance_to(lease_time_ms)
+            # The jump gets its own entry, because a renewal in the same entry would save its lease.
+            batch = self._new_batch(shard)
+            batch.waiting.append(self._loop.create_future())
+            self._propose(replica, batch, replica.lease_time_ms())
+            expired = await batch.waiting[0]
+            expiry = replica.machine.expiry
+            if expiry.is_idle or (
+                expiry.lease_time_ms >= lease_time_ms and not expiry.has_due(lease_time_ms)
+            ):
+                return expiry.lease_time_ms
+            if not expired.is_full:  # A transaction may hold a lock on a due key.
+                await asyncio.sleep(TICK)
+
     def _new_batch(self, shard: Shard) -> RenewalBatch:
         # Capture only the shard: the batch outlives a replica that moves away, and must not keep it alive.
         return RenewalBatch(on_full=lambda: self._step(shard))
@@ -97,13 +123,7 @@ class Lessor(Subsystem):
                 )
             return
         expiry = replica.machine.expiry
-        raft = replica.raft
-        if (
-            replica.lease_clock.term != raft.term
-            and not expiry.is_idle
-            and replica.applied >= raft.term_start_index
-        ):
-            replica.lease_clock.start(raft.term, expiry.lease_time_ms, self.monotonic)
+        self._maybe_start_clock(replica)
         lease_time_ms = replica.lease_time_ms()
         is_busy = shard in self._last and not self._last[shard].is_done
         if is_busy or not replica.takes_proposals or self.driver.out_of_space:
@@ -118,13 +138,21 @@ class Lessor(Subsystem):
                 or expiry.has_due(lease_time_ms)
             )
         ):
-            self._propose(replica, lease_time_ms)
+            self._last[shard] = self._next.pop(shard, self._new_batch(shard))
+            self._propose(replica, self._last[shard], lease_time_ms)
 
-    def _propose(self, replica: Replica, lease_time_ms: int) -> None:
-        shard = replica.shard
-        batch = self._next.pop(shard, self._new_batch(shard))
-        self._last[shard] = batch
+    def _maybe_start_clock(self, replica: Replica) -> None:
+        expiry = replica.machine.expiry
+        raft = replica.raft
+        if (
+            replica.lease_clock.term != raft.term
+            and not expiry.is_idle
+            and replica.applied >= raft.term_start_index
+        ):
+            replica.lease_clock.start(raft.term, expiry.lease_time_ms, self.monotonic)
+
+    def _propose(self, replica: Replica, batch: RenewalBatch, lease_time_ms: int) -> None:
         expire = replication_pb2.ExpireCommand(renew=list(batch.leases))
         command = replication_pb2.Command(hlc=replica.clock(), age_ms=lease_time_ms, expire=expire)
         replica.propose([(batch, command.SerializeToString())])
-        self.driver.wake(shard)
+        self.driver.wake(replica.shard)

@@ -202,7 +202,7 @@ class Process:
             PeerService(injector.endpoint(node.peer_handler) if injector else node.peer_handler),
             self._authenticator,
             metrics,
-            FaultService(injector) if injector else None,
+            FaultService(injector, node.serving.lessor) if injector else None,
         )
         # From now on peers rely on this node, so a signal must cause a graceful shutdown. Until now, the
         # handler in `__main__` has exited immediately.
@@ -279,7 +279,7 @@ class Process:
         except NoCluster as new:
             node = Node(self._config, env, await self._join(env, new.uid))
         for replica in node.replicas.values():
-            replica.raft.defer_first_campaign()
+            replica.raft.schedule_first_campaign(self._loop.time())
         return node
 
     async def _join(self, env: Environment, uid: str) -> ClusterMap:

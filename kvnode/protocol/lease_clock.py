@@ -60,6 +60,10 @@ class LeaseClock:
         self._read_at = now
         return int(self._lease_time_ms)
 
+    def advance_to(self, lease_time_ms: int) -> None:
+        """Jump forward to `lease_time_ms`. This breaks invariant 19, so only fault injection may call it."""
+        self._lease_time_ms = max(self._lease_time_ms, float(lease_time_ms))
+
 
 def expiry(lease_time_ms: int, ttl_ms: int) -> int:
     """Return when a TTL set at `lease_time_ms` expires, in lease time. The extra 1 ms offsets rounding."""

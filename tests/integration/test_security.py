@@ -94,6 +94,7 @@ MAY_CALL = {
         "n2",
     },
     "Cluster.Compact": {"operator", "admin", "n2"},
+    "Fault.AdvanceLeaseTime": {"admin"},
     "Cluster.ChangeMembers Access.ListAccess Access.ChangeAccess Fault.InjectFault Fault.Heal": {"admin"},
 }
 """The callers that may call each method with a request that names no key. Other methods are for nodes."""

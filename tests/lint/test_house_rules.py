@@ -16,6 +16,7 @@ COMPUTING = ("availability", "bench", "demo", "playground", "report", "traces")
 """Packages of kvctl that only compute results and must not print."""
 CLIENT_MAY_IMPORT = {
     "kvwire": ("kvwire", "grpc", "hpack"),
+    "kvtesting": ("kvtesting", "kvctl", "kvclient", "kvcommon", "pytest", "pytest_asyncio"),
     "kvclient": (
         "kvclient",
         "kvcommon",

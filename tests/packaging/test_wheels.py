@@ -16,7 +16,14 @@ from packaging.requirements import Requirement
 from tests.support.source_files import ROOT, imports, parse, python_files
 from tools import wheels
 
-CLIENT = ("client/kvapi", "client/kvclient", "client/kvcommon", "client/kvctl", "client/kvwire")
+CLIENT = (
+    "client/kvapi",
+    "client/kvclient",
+    "client/kvcommon",
+    "client/kvctl",
+    "client/kvtesting",
+    "client/kvwire",
+)
 PACKAGES = {"kvnode": ("kvnode", *CLIENT), "kvnode_client": CLIENT}
 _SHARED = {
     "google.protobuf": "protobuf",
@@ -66,9 +73,10 @@ def test_wheel_metadata_matches_pyproject(name: str) -> None:
     programs = (
         zipfile.ZipFile(_wheel(name)).read(f"{name}-{wheels.version()}.dist-info/entry_points.txt").decode()
     )
-    assert [line.partition(" =")[0] for line in programs.splitlines() if "=" in line] == list(
-        project["scripts"]
-    )
+    assert [line.partition(" =")[0] for line in programs.splitlines() if "=" in line] == [
+        *project["scripts"],
+        *project["entry-points"]["pytest11"],
+    ]
 
 
 @BOTH
@@ -113,6 +121,8 @@ def test_imports_of_each_package_are_declared_as_requirements(
             continue  # This module is for applications that install OpenTelemetry's SDK. See docs/sdk.md.
         if file == ROOT / "client/kvcommon/certificates.py":
             continue  # Only kvctl and the server import this module, and both require `cryptography`.
+        if file == ROOT / "client/kvtesting/plugin.py":
+            continue  # Only pytest imports this module.
         for module, _ in imports(parse(file)):
             found = _providers(module, providers)
             if found and not found & declared:

@@ -9,7 +9,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-PRODUCT = ("kvnode", "client/kvclient", "client/kvcommon", "client/kvctl", "client/kvwire")
+PRODUCT = (
+    "kvnode",
+    "client/kvclient",
+    "client/kvcommon",
+    "client/kvctl",
+    "client/kvtesting",
+    "client/kvwire",
+)
 _GENERATED = ("build", "dist", "node_modules", "kvapi", "__pycache__")
 """Directories with generated or third-party files."""
 

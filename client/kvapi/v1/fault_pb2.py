@@ -14,15 +14,15 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14kvapi/v1/fault.proto\x12\x08kvapi.v1\"x\n\tLinkFault\x12\x0c\n\x04peer\x18\x01 \x01(\t\x12*\n\tdirection\x18\x02 \x01(\x0e\x32\x17.kvapi.v1.LinkDirection\x12\x0c\n\x04loss\x18\x03 \x01(\x01\x12\x10\n\x08\x64\x65lay_ms\x18\x04 \x01(\r\x12\x11\n\tjitter_ms\x18\x05 \x01(\r\"9\n\tDiskFault\x12\x10\n\x08\x64\x65lay_ms\x18\x01 \x01(\r\x12\x0c\n\x04\x66ull\x18\x02 \x01(\x08\x12\x0c\n\x04\x66\x61il\x18\x03 \x01(\x08\"-\n\nClockFault\x12\x11\n\toffset_ms\x18\x01 \x01(\x12\x12\x0c\n\x04rate\x18\x02 \x01(\x01\"\xc0\x01\n\rInjectedFault\x12\n\n\x02id\x18\x01 \x01(\t\x12#\n\x04link\x18\x02 \x01(\x0b\x32\x13.kvapi.v1.LinkFaultH\x00\x12#\n\x04\x64isk\x18\x03 \x01(\x0b\x32\x13.kvapi.v1.DiskFaultH\x00\x12%\n\x05\x63lock\x18\x04 \x01(\x0b\x32\x14.kvapi.v1.ClockFaultH\x00\x12\x13\n\x0b\x64uration_ms\x18\x05 \x01(\r\x12\x14\n\x0cremaining_ms\x18\x06 \x01(\rB\x07\n\x05\x66\x61ult\"<\n\x12InjectFaultRequest\x12&\n\x05\x66\x61ult\x18\x01 \x01(\x0b\x32\x17.kvapi.v1.InjectedFault\"=\n\x13InjectFaultResponse\x12&\n\x05\x66\x61ult\x18\x01 \x01(\x0b\x32\x17.kvapi.v1.InjectedFault\"\x13\n\x11ListFaultsRequest\"=\n\x12ListFaultsResponse\x12\'\n\x06\x66\x61ults\x18\x01 \x03(\x0b\x32\x17.kvapi.v1.InjectedFault\"\x19\n\x0bHealRequest\x12\n\n\x02id\x18\x01 \x01(\t\"7\n\x0cHealResponse\x12\'\n\x06healed\x18\x01 \x03(\x0b\x32\x17.kvapi.v1.InjectedFault*w\n\rLinkDirection\x12\x1e\n\x1aLINK_DIRECTION_UNSPECIFIED\x10\x00\x12\x17\n\x13LINK_DIRECTION_BOTH\x10\x01\x12\x16\n\x12LINK_DIRECTION_OUT\x10\x02\x12\x15\n\x11LINK_DIRECTION_IN\x10\x03\x32\xd3\x01\n\x05\x46\x61ult\x12J\n\x0bInjectFault\x12\x1c.kvapi.v1.InjectFaultRequest\x1a\x1d.kvapi.v1.InjectFaultResponse\x12G\n\nListFaults\x12\x1b.kvapi.v1.ListFaultsRequest\x1a\x1c.kvapi.v1.ListFaultsResponse\x12\x35\n\x04Heal\x12\x15.kvapi.v1.HealRequest\x1a\x16.kvapi.v1.HealResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14kvapi/v1/fault.proto\x12\x08kvapi.v1\"x\n\tLinkFault\x12\x0c\n\x04peer\x18\x01 \x01(\t\x12*\n\tdirection\x18\x02 \x01(\x0e\x32\x17.kvapi.v1.LinkDirection\x12\x0c\n\x04loss\x18\x03 \x01(\x01\x12\x10\n\x08\x64\x65lay_ms\x18\x04 \x01(\r\x12\x11\n\tjitter_ms\x18\x05 \x01(\r\"9\n\tDiskFault\x12\x10\n\x08\x64\x65lay_ms\x18\x01 \x01(\r\x12\x0c\n\x04\x66ull\x18\x02 \x01(\x08\x12\x0c\n\x04\x66\x61il\x18\x03 \x01(\x08\"-\n\nClockFault\x12\x11\n\toffset_ms\x18\x01 \x01(\x12\x12\x0c\n\x04rate\x18\x02 \x01(\x01\"\xc0\x01\n\rInjectedFault\x12\n\n\x02id\x18\x01 \x01(\t\x12#\n\x04link\x18\x02 \x01(\x0b\x32\x13.kvapi.v1.LinkFaultH\x00\x12#\n\x04\x64isk\x18\x03 \x01(\x0b\x32\x13.kvapi.v1.DiskFaultH\x00\x12%\n\x05\x63lock\x18\x04 \x01(\x0b\x32\x14.kvapi.v1.ClockFaultH\x00\x12\x13\n\x0b\x64uration_ms\x18\x05 \x01(\r\x12\x14\n\x0cremaining_ms\x18\x06 \x01(\rB\x07\n\x05\x66\x61ult\"<\n\x12InjectFaultRequest\x12&\n\x05\x66\x61ult\x18\x01 \x01(\x0b\x32\x17.kvapi.v1.InjectedFault\"=\n\x13InjectFaultResponse\x12&\n\x05\x66\x61ult\x18\x01 \x01(\x0b\x32\x17.kvapi.v1.InjectedFault\"\x13\n\x11ListFaultsRequest\"=\n\x12ListFaultsResponse\x12\'\n\x06\x66\x61ults\x18\x01 \x03(\x0b\x32\x17.kvapi.v1.InjectedFault\"\x19\n\x0bHealRequest\x12\n\n\x02id\x18\x01 \x01(\t\"7\n\x0cHealResponse\x12\'\n\x06healed\x18\x01 \x03(\x0b\x32\x17.kvapi.v1.InjectedFault\"?\n\x17\x41\x64vanceLeaseTimeRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x15\n\rlease_time_ms\x18\x02 \x01(\x04\"1\n\x18\x41\x64vanceLeaseTimeResponse\x12\x15\n\rlease_time_ms\x18\x01 \x01(\x04*w\n\rLinkDirection\x12\x1e\n\x1aLINK_DIRECTION_UNSPECIFIED\x10\x00\x12\x17\n\x13LINK_DIRECTION_BOTH\x10\x01\x12\x16\n\x12LINK_DIRECTION_OUT\x10\x02\x12\x15\n\x11LINK_DIRECTION_IN\x10\x03\x32\xae\x02\n\x05\x46\x61ult\x12J\n\x0bInjectFault\x12\x1c.kvapi.v1.InjectFaultRequest\x1a\x1d.kvapi.v1.InjectFaultResponse\x12G\n\nListFaults\x12\x1b.kvapi.v1.ListFaultsRequest\x1a\x1c.kvapi.v1.ListFaultsResponse\x12\x35\n\x04Heal\x12\x15.kvapi.v1.HealRequest\x1a\x16.kvapi.v1.HealResponse\x12Y\n\x10\x41\x64vanceLeaseTime\x12!.kvapi.v1.AdvanceLeaseTimeRequest\x1a\".kvapi.v1.AdvanceLeaseTimeResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kvapi.v1.fault_pb2', _globals)
 if _descriptor._USE_C_DESCRIPTORS == False:
   DESCRIPTOR._options = None
-  _globals['_LINKDIRECTION']._serialized_start=750
-  _globals['_LINKDIRECTION']._serialized_end=869
+  _globals['_LINKDIRECTION']._serialized_start=866
+  _globals['_LINKDIRECTION']._serialized_end=985
   _globals['_LINKFAULT']._serialized_start=34
   _globals['_LINKFAULT']._serialized_end=154
   _globals['_DISKFAULT']._serialized_start=156
@@ -43,6 +43,10 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['_HEALREQUEST']._serialized_end=691
   _globals['_HEALRESPONSE']._serialized_start=693
   _globals['_HEALRESPONSE']._serialized_end=748
-  _globals['_FAULT']._serialized_start=872
-  _globals['_FAULT']._serialized_end=1083
+  _globals['_ADVANCELEASETIMEREQUEST']._serialized_start=750
+  _globals['_ADVANCELEASETIMEREQUEST']._serialized_end=813
+  _globals['_ADVANCELEASETIMERESPONSE']._serialized_start=815
+  _globals['_ADVANCELEASETIMERESPONSE']._serialized_end=864
+  _globals['_FAULT']._serialized_start=988
+  _globals['_FAULT']._serialized_end=1290
 # @@protoc_insertion_point(module_scope)

@@ -98,3 +98,17 @@ class HealResponse(_message.Message):
     HEALED_FIELD_NUMBER: _ClassVar[int]
     healed: _containers.RepeatedCompositeFieldContainer[InjectedFault]
     def __init__(self, healed: _Optional[_Iterable[_Union[InjectedFault, _Mapping]]] = ...) -> None: ...
+
+class AdvanceLeaseTimeRequest(_message.Message):
+    __slots__ = ("shard", "lease_time_ms")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    LEASE_TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    lease_time_ms: int
+    def __init__(self, shard: _Optional[int] = ..., lease_time_ms: _Optional[int] = ...) -> None: ...
+
+class AdvanceLeaseTimeResponse(_message.Message):
+    __slots__ = ("lease_time_ms",)
+    LEASE_TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    lease_time_ms: int
+    def __init__(self, lease_time_ms: _Optional[int] = ...) -> None: ...

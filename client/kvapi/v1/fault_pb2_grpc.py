@@ -30,6 +30,11 @@ class FaultStub(object):
                 request_serializer=kvapi_dot_v1_dot_fault__pb2.HealRequest.SerializeToString,
                 response_deserializer=kvapi_dot_v1_dot_fault__pb2.HealResponse.FromString,
                 )
+        self.AdvanceLeaseTime = channel.unary_unary(
+                '/kvapi.v1.Fault/AdvanceLeaseTime',
+                request_serializer=kvapi_dot_v1_dot_fault__pb2.AdvanceLeaseTimeRequest.SerializeToString,
+                response_deserializer=kvapi_dot_v1_dot_fault__pb2.AdvanceLeaseTimeResponse.FromString,
+                )
 
 
 class FaultServicer(object):
@@ -57,6 +62,15 @@ class FaultServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AdvanceLeaseTime(self, request, context):
+        """Moves a shard's lease time forward, and responds when the keys and leases that expire by then are deleted.
+        Lease time is the replicated clock of all TTLs, so this call cannot be undone, and a lock can expire while
+        its holder still relies on it. Only the shard's leader serves the call. It is safe to retry.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_FaultServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -74,6 +88,11 @@ def add_FaultServicer_to_server(servicer, server):
                     servicer.Heal,
                     request_deserializer=kvapi_dot_v1_dot_fault__pb2.HealRequest.FromString,
                     response_serializer=kvapi_dot_v1_dot_fault__pb2.HealResponse.SerializeToString,
+            ),
+            'AdvanceLeaseTime': grpc.unary_unary_rpc_method_handler(
+                    servicer.AdvanceLeaseTime,
+                    request_deserializer=kvapi_dot_v1_dot_fault__pb2.AdvanceLeaseTimeRequest.FromString,
+                    response_serializer=kvapi_dot_v1_dot_fault__pb2.AdvanceLeaseTimeResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -134,5 +153,22 @@ class Fault(object):
         return grpc.experimental.unary_unary(request, target, '/kvapi.v1.Fault/Heal',
             kvapi_dot_v1_dot_fault__pb2.HealRequest.SerializeToString,
             kvapi_dot_v1_dot_fault__pb2.HealResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def AdvanceLeaseTime(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/kvapi.v1.Fault/AdvanceLeaseTime',
+            kvapi_dot_v1_dot_fault__pb2.AdvanceLeaseTimeRequest.SerializeToString,
+            kvapi_dot_v1_dot_fault__pb2.AdvanceLeaseTimeResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

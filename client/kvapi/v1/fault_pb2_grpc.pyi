@@ -41,6 +41,11 @@ class FaultStub:
     """Lists the active faults."""
     Heal: _grpc.UnaryUnaryMultiCallable[_fault_pb2.HealRequest, _fault_pb2.HealResponse]
     """Ends one fault or all faults."""
+    AdvanceLeaseTime: _grpc.UnaryUnaryMultiCallable[_fault_pb2.AdvanceLeaseTimeRequest, _fault_pb2.AdvanceLeaseTimeResponse]
+    """Moves a shard's lease time forward, and responds when the keys and leases that expire by then are deleted.
+    Lease time is the replicated clock of all TTLs, so this call cannot be undone, and a lock can expire while
+    its holder still relies on it. Only the shard's leader serves the call. It is safe to retry.
+    """
 
 @_typing.type_check_only
 class FaultAsyncStub(FaultStub):
@@ -53,6 +58,11 @@ class FaultAsyncStub(FaultStub):
     """Lists the active faults."""
     Heal: _aio.UnaryUnaryMultiCallable[_fault_pb2.HealRequest, _fault_pb2.HealResponse]  # type: ignore[assignment]
     """Ends one fault or all faults."""
+    AdvanceLeaseTime: _aio.UnaryUnaryMultiCallable[_fault_pb2.AdvanceLeaseTimeRequest, _fault_pb2.AdvanceLeaseTimeResponse]  # type: ignore[assignment]
+    """Moves a shard's lease time forward, and responds when the keys and leases that expire by then are deleted.
+    Lease time is the replicated clock of all TTLs, so this call cannot be undone, and a lock can expire while
+    its holder still relies on it. Only the shard's leader serves the call. It is safe to retry.
+    """
 
 class FaultServicer(metaclass=_abc_1.ABCMeta):
     """Injects faults into the node that receives the call. Faults are kept in memory, so a restart clears them."""
@@ -80,5 +90,16 @@ class FaultServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_fault_pb2.HealResponse, _abc.Awaitable[_fault_pb2.HealResponse]]:
         """Ends one fault or all faults."""
+
+    @_abc_1.abstractmethod
+    def AdvanceLeaseTime(
+        self,
+        request: _fault_pb2.AdvanceLeaseTimeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_fault_pb2.AdvanceLeaseTimeResponse, _abc.Awaitable[_fault_pb2.AdvanceLeaseTimeResponse]]:
+        """Moves a shard's lease time forward, and responds when the keys and leases that expire by then are deleted.
+        Lease time is the replicated clock of all TTLs, so this call cannot be undone, and a lock can expire while
+        its holder still relies on it. Only the shard's leader serves the call. It is safe to retry.
+        """
 
 def add_FaultServicer_to_server(servicer: FaultServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

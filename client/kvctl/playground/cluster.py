@@ -205,6 +205,18 @@ class Playground:
             answers = probe.status([node.name for node in nodes if node.state == "running"], timeout_s)
         return [NodeStatus(node, answers.get(node.name), probe.failures.get(node.name)) for node in nodes]
 
+    def leaders(self) -> dict[int, str]:
+        """Return the running node that leads each shard, by its own account. Omit shards without a leader."""
+        with self._probe() as probe:
+            statuses = probe.status(self._running_names())
+        claims = [
+            (shard.term, shard.shard, name)
+            for name, status in statuses.items()
+            for shard in status.shards
+            if shard.leader == status.node.name
+        ]
+        return {shard: name for _, shard, name in sorted(claims)}  # The claim with the latest term wins.
+
     def non_members(self) -> list[str]:
         """Return the nodes that were removed from the cluster or never added, according to running nodes."""
         from kvctl.remote.probe import non_members

@@ -13,8 +13,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from kvctl.playground import process
@@ -188,10 +188,32 @@ def _check_port_free(name: str, address: str) -> None:
         )
 
 
+def _reserve(port: int, reservations: ExitStack) -> bool:
+    """Bind the UDP port with this number, which excludes other reservations but leaves the TCP port free."""
+    try:
+        reservations.enter_context(socket.socket(type=socket.SOCK_DGRAM)).bind((HOST, port))
+    except OSError:
+        return False
+    return True
+
+
 def free_base_port(nodes: int) -> int:
     """Return the first of `nodes` consecutive ports that are currently free, below the ephemeral range."""
+    with reserved_base_port(nodes) as base:
+        return base
+
+
+@contextmanager
+def reserved_base_port(nodes: int) -> Iterator[int]:
+    """Yield a `free_base_port`, and keep other processes from choosing its ports until the block ends.
+
+    A port looks free while its node is starting or stopped, so parallel test runs could otherwise share one.
+    """
+    rng = random.SystemRandom()  # Test runners may give the global generator the same seed in all processes.
     for _ in range(200):
-        base = random.randrange(PORTS.start, PORTS.stop - nodes)
-        if all(_bindable(port) for port in range(base, base + nodes)):
-            return base
+        base = rng.randrange(PORTS.start, PORTS.stop - nodes)
+        with ExitStack() as reservations:
+            if all(_reserve(port, reservations) and _bindable(port) for port in range(base, base + nodes)):
+                yield base
+                return
     raise PlaygroundError(f"could not find {nodes} consecutive free ports on {HOST}")

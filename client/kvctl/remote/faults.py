@@ -100,6 +100,15 @@ class FaultClient(Channels):
         request = fault_pb2.HealRequest(id=fault_id)
         return [*self._call(address, lambda stub: stub.Heal(request, timeout=self._timeout_s)).healed]
 
+    def advance_lease_time(self, address: str, shard: int, lease_time_ms: int) -> int:
+        """Move a shard's lease time forward to `lease_time_ms`, and return the shard's lease time.
+
+        The node must lead the shard. Otherwise the call fails with the reason NO_LEADER.
+        """
+        request = fault_pb2.AdvanceLeaseTimeRequest(shard=shard, lease_time_ms=lease_time_ms)
+        response = self._call(address, lambda stub: stub.AdvanceLeaseTime(request, timeout=self._timeout_s))
+        return response.lease_time_ms
+
     def _call(self, address: str, call: Callable[[fault_pb2_grpc.FaultStub], Response]) -> Response:
         try:
             return call(fault_pb2_grpc.FaultStub(self.channel(address)))

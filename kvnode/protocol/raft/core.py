@@ -242,15 +242,22 @@ class Raft:
             now + settings.election_timeout_min * (1 + settings.clock_drift_max) + self.rng.random() * spread
         )
 
-    def defer_first_campaign(self) -> None:
-        """Give a new shard's preferred leader time to win the first election. Call this once, before running.
+    def schedule_first_campaign(self, now: Seconds) -> None:
+        """Set the time of a new shard's first campaign. Call this once, before running.
+
+        The only voter campaigns at once. In term 0 there has been no leader, so no leader lease relies on its
+        stickiness. With several voters, the others give the preferred leader time to win.
 
         The bootstrapping node starts its timers up to a second before the other nodes, and would otherwise
         win most shards. Two election timeouts cover that delay and one failed attempt. Safety does not depend
         on this, because a timer may always be late.
         """
-        if self.term == 0 and self.voters and self.voters[0] != self.me:
+        if self.term > 0 or not self.voters:
+            return
+        if self.voters[0] != self.me:
             self.deadline += 2 * self.settings.election_timeout_max
+        elif len(self.voters) == 1:
+            self.deadline = now
 
     def has_live_leader(self, now: Seconds) -> bool:
         """Return True if this replica leads, or heard its leader so recently that it rejects other

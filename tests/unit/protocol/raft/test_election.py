@@ -28,21 +28,32 @@ def test_timer_before_the_election_deadline_does_nothing() -> None:
 def test_deferred_first_campaign_waits_for_a_late_preferred_leader_but_not_forever() -> None:
     """The replica waits longer than the maximum election timeout, but campaigns if no leader appears."""
     raft = DrivenRaft(voters="bac", now=100.0)
-    raft.defer_first_campaign()
+    raft.schedule_first_campaign(100.0)
     raft.on_time(100.0 + 2 * raft.settings.election_timeout_max)
     assert raft.role is Role.FOLLOWER
     raft.on_time(100.1 + 3 * raft.settings.election_timeout_max)
     assert raft.role is Role.PRE_CANDIDATE
 
 
-@pytest.mark.parametrize(("voters", "term"), [("abc", 0), ("bac", 1)], ids=["preferred leader", "later term"])
-def test_first_campaign_is_not_deferred_for_the_preferred_leader_or_in_a_later_term(
+def test_only_voter_of_a_new_shard_campaigns_at_once() -> None:
+    raft = DrivenRaft(voters="a", now=100.0)
+    raft.schedule_first_campaign(100.0)
+    raft.on_time(100.0)
+    assert (raft.role, raft.term) == (Role.CANDIDATE, 1)
+
+
+@pytest.mark.parametrize(
+    ("voters", "term"),
+    [("abc", 0), ("bac", 1), ("a", 1)],
+    ids=["preferred leader", "later term", "only voter in a later term"],
+)
+def test_first_campaign_is_not_moved_for_the_preferred_leader_or_in_a_later_term(
     voters: str, term: int
 ) -> None:
-    """Neither the normal first election nor any failover becomes slower."""
+    """Neither the normal first election nor any failover changes."""
     raft = DrivenRaft(voters=voters, term=term)
     deadline = raft.deadline
-    raft.defer_first_campaign()
+    raft.schedule_first_campaign(0.0)
     assert raft.deadline == deadline
 
 
