@@ -228,7 +228,7 @@ async def test_concurrent_failures_share_a_cluster_map_refresh(
 async def test_client_that_fails_fast_recovers_with_its_cluster(
     cluster: FakeCluster, is_blocking: bool
 ) -> None:
-    uri = f"{cluster.uri}/app?timeout=60&fail_fast=true"
+    uri = f"kv://{cluster.endpoints}/app?timeout=60&fail_fast=true"
     async with kvclient.connect(uri) as kv:
         blocking = kvclient.connect_sync(uri)
 

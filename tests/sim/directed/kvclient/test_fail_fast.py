@@ -10,9 +10,12 @@ import pytest
 
 from kvclient import AsyncClient, Put, errors, parse_uri
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.network import LinkQuality
 
 
 def failing_fast(cluster: SimulatedCluster) -> AsyncClient:
+    """Return the client, and make killed nodes refuse all connections. Paused nodes do not respond."""
+    cluster.network.set_quality(LinkQuality(reset_probability=1.0))
     addresses = ",".join(cluster.config.cluster.members.values())
     return AsyncClient(parse_uri(f"kv://{addresses}?fail_fast=true"), rng=cluster.loop.random("fast"))
 
