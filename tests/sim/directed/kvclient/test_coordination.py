@@ -126,7 +126,7 @@ async def test_timeout_includes_the_first_use_of_a_lease_object(
     cluster: SimulatedCluster, kv: AsyncClient, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lease = kv.lease(60)
-    grant = lease.id_for
+    grant = lease.id_for_full_key
 
     async def grant_slowly_then_kill(key: bytes, *, timeout: float) -> int:
         await asyncio.sleep(3)
@@ -134,7 +134,7 @@ async def test_timeout_includes_the_first_use_of_a_lease_object(
         cluster.nodes["n1"].kill()
         return lease_id
 
-    monkeypatch.setattr(lease, "id_for", grant_slowly_then_kill)
+    monkeypatch.setattr(lease, "id_for_full_key", grant_slowly_then_kill)
     started = cluster.loop.now
     with suppress(errors.KvError):
         if kind == "batch":
