@@ -17,6 +17,14 @@ def admit(count: int, limit: int, what: str, *, shard: int | None = None, node: 
         raise Overloaded(f"{location}: {limit} {what}, which is the maximum", **where)
 
 
+def scan_cost(key: bytes) -> int:
+    """Return the number of rows that a key counts as in the limits on the work of a scan.
+
+    The store follows a link for about every 512 bytes of a key, which takes as long as reading several rows.
+    """
+    return 1 + 4 * (len(key) >> 9)
+
+
 class SharedLimit:
     """A counter for a shared resource, with a reserve for users who hold little of it (invariant 21).
 
@@ -52,9 +60,8 @@ class SharedLimit:
             del self._by_user[user]
 
 
-KEY_SIZE_BYTES_MAX: Final = 400
-"""LMDB allows keys of 511 bytes, which must also hold the prefix for the shard and key space."""
-VALUE_SIZE_BYTES_MAX: Final = 1024 * 1024
+KEY_SIZE_BYTES_MAX: Final = 4 * 1024
+VALUE_SIZE_BYTES_MAX: Final = 1536 * 1024
 REQUEST_SIZE_BYTES_MAX: Final = 4 * 1024 * 1024
 """The size of a whole request or batch. It bounds how much a client can make the server buffer."""
 
@@ -65,10 +72,10 @@ BATCH_OPERATIONS_MAX: Final = 1_024
 TRANSACTION_OPERATIONS_MAX: Final = 128
 TRANSACTION_RESULTS_SIZE_BYTES_MAX = 2 * 1024 * 1024
 """The read results of one branch from one shard. The results of both branches must fit in a peer message."""
-TRANSACTION_RESPONSE_SIZE_BYTES_MAX = 3 * 1024 * 1024
+TRANSACTION_RESPONSE_SIZE_BYTES_MAX = 3584 * 1024
 """The size of a transaction's response, which is stored in one log entry.
 
-It is below the 4 MiB that gRPC clients accept by default.
+It fits two of the largest values, and is below the 4 MiB that gRPC clients accept by default.
 """
 TRANSACTIONS_PREPARED_PER_SHARD_MAX = 1_024
 TRANSACTIONS_PREPARED_SIZE_BYTES_MAX = 16 * 1024 * 1024
@@ -117,8 +124,9 @@ The results of the longest idle client are evicted first.
 
 RANGE_LIMIT_DEFAULT: Final = 100
 RANGE_LIMIT_MAX: Final = 1_000
-RANGE_RESPONSE_SIZE_BYTES_MAX: Final = 3 * 1024 * 1024
-"""A page ends early to stay below the 4 MiB that gRPC clients accept by default."""
+RANGE_RESPONSE_SIZE_BYTES_MAX: Final = 3840 * 1024
+"""The size of a page's items. The whole response stays below the 4 MiB that gRPC clients accept by default.
+"""
 
 BATCH_RESPONSE_SIZE_BYTES_MAX: Final = 8 * 1024 * 1024
 """The total size of the results of a batch's reads.
@@ -210,6 +218,8 @@ snapshot right afterwards.
 EVENTUAL_BATCH_SIZE_BYTES_MAX: Final = 1024 * 1024
 RANGE_ROWS_SCANNED_MAX = 20_000
 """The rows, including tombstones, that one page of a range may scan. The page then ends, even if it is empty.
+
+A long key counts as several rows (`scan_cost`).
 """
 SUPERSEDED_WRITES_PER_SHARD_MAX = 1_024
 """The number of recent superseded eventual writes for which clients can still query the reason."""

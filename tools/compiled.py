@@ -182,6 +182,7 @@ SERVER = (
     "kvnode/shard/waiters.py",
     "kvnode/storage/checksums.py",
     "kvnode/storage/frame.py",
+    "kvnode/storage/long_keys.py",
     "kvnode/storage/memtable.py",
     "kvnode/storage/records.py",
     "kvnode/storage/snapshot.py",

@@ -8,6 +8,7 @@ from kvclient._lease_requests import LEASE_TTL_S
 from kvclient._namespace import Namespace
 from kvclient._requests import RANGE_LIMIT_MAX, invalid, key_bytes, quoted, seconds, value_bytes, wait_seconds
 from kvclient.types import Duration, StrOrBytes
+from kvcommon.key_text import abbreviate
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,4 +67,4 @@ def queue_prefix(kind: str, name: StrOrBytes) -> bytes:
 
 def queue_name(prefix: bytes) -> str:
     """Return the name of a queue for messages, such as "lock/{nightly}"."""
-    return prefix.decode(errors="replace").rstrip("/")
+    return abbreviate(prefix).decode(errors="replace").rstrip("/")

@@ -13,6 +13,8 @@ from typing import ClassVar
 
 import grpc
 
+from kvcommon.key_text import quote_key
+
 TLS_ADVICE = "tls_advice"
 """The key in an error's metadata whose value says how to fix a TLS failure."""
 
@@ -67,7 +69,7 @@ class KvError(Exception):
         where = ""
         message = self.message.rstrip(".")
         if self.key is not None:
-            quoted = repr(self.key)
+            quoted = quote_key(self.key)
             shown = _format_key(self.key)
             message = message.removeprefix(f"key {quoted}").lstrip(" :,")
             if quoted in message:

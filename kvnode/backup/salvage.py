@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from kvapi.v1 import members_pb2
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
+from kvcommon.key_text import quote_key
 from kvnode.backup.coordinator import header_of
 from kvnode.backup.shard_snapshot import ShardSnapshot, commit_of
 from kvnode.codec.messages import Command, PrepareCommand
@@ -30,6 +31,7 @@ from kvnode.shard.expiry import EXPIRING, LEASED
 from kvnode.shard.row_layout import DATA, META
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.transaction_table import Prepared, TxnOutcome
+from kvnode.storage.long_keys import LINK_SIZE_BYTES, ROOT_SIZE_BYTES
 from kvnode.storage.memtable import Table
 from kvnode.storage.store import Store, successor
 from kvnode.types import Hlc, Shard, Txn
@@ -208,6 +210,11 @@ class Salvage:
                     f"Shard {shard}: corrupt keys are lost, and later writes treated them as absent: "
                     f"{_format_keys(replayed.lost)}."
                 )
+            if any(len(DATA + key) == LINK_SIZE_BYTES - ROOT_SIZE_BYTES for key in replayed.lost):
+                yield (
+                    f"Shard {shard}: a corrupt row may have held the common beginning of several long keys. "
+                    "All of those keys are lost."
+                )
         yield (
             "Strong writes acknowledged after these times are lost, as are earlier ones that had not reached "
             "these nodes yet. Writes that were never acknowledged may appear."
@@ -270,4 +277,4 @@ def _format_time(unix_ms: int) -> str:
 
 def _format_keys(keys: list[bytes]) -> str:
     more = f" and {len(keys) - LISTED_MAX} more" if len(keys) > LISTED_MAX else ""
-    return (", ".join(repr(key)[1:] for key in keys[:LISTED_MAX]) or "none") + more
+    return (", ".join(quote_key(key)[1:] for key in keys[:LISTED_MAX]) or "none") + more

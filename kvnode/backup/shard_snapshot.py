@@ -84,7 +84,7 @@ class ShardSnapshot:
         size = 0
         for count, (key, row) in enumerate(self._rows_with_commits(commits), 1):
             version = decode_version(row)
-            size += len(row)
+            size += len(key) + len(row)
             if version.value is not None:
                 keys.append(key[1:])
                 versions.append(version)

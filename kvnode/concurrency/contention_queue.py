@@ -17,6 +17,7 @@ from bisect import insort
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from kvcommon.key_text import quote_key
 from kvnode import limits
 from kvnode.codec.messages import Turn
 from kvnode.concurrency.wait_estimate import estimate_hold_time
@@ -119,12 +120,12 @@ class ContentionQueue:
         limits.admit(
             len(queue.waiters) + 1,
             limits.RESERVATIONS_PER_KEY_MAX,
-            f"transactions are queued for key {key!r}",
+            f"transactions are queued for key {quote_key(key)}",
             shard=shard,
         )
         if ahead * queue.hold_time > within:
             busy = (
-                f"{ahead} transactions are queued for key {key!r}, "
+                f"{ahead} transactions are queued for key {quote_key(key)}, "
                 f"and the estimated wait of {ahead * queue.hold_time:.1f} s exceeds the timeout"
             )
             error = Overloaded(f"{busy}; nothing was read, try again later", shard=shard)
@@ -149,7 +150,8 @@ class ContentionQueue:
     @staticmethod
     def _conflict(replica: Replica, key: bytes) -> Conflict:
         return Conflict(
-            f"other transactions are queued for key {key!r}; retry the transaction", shard=replica.shard
+            f"other transactions are queued for key {quote_key(key)}; retry the transaction",
+            shard=replica.shard,
         )
 
     def prolong(self, key: bytes, transaction: bytes) -> None:

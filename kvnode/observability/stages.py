@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
+from kvcommon.key_text import abbreviate
 from kvnode.observability.span_context import NOT_SAMPLED, SpanContext, child_of, root, traceparent_of
 
 if TYPE_CHECKING:
@@ -285,7 +286,7 @@ class Timeline:
 
     def wait_for_key(self, key: bytes, count: int) -> None:
         """Record that the request waits for a hot key after `count` other requests."""
-        self.set_attribute("kvnode.hot_key", key.decode(errors="replace"))
+        self.set_attribute("kvnode.hot_key", abbreviate(key).decode(errors="replace"))
         self.set_attribute("kvnode.hot_key.waiting", count)
 
     def set_attribute(self, name: str, value: Any) -> None:

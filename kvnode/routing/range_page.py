@@ -61,19 +61,18 @@ def read_page(
             known_to = token
     items = _Items(request)
     limit = request.limit or limits.RANGE_LIMIT_DEFAULT
-    # The last item may exceed the limit, and with text it is twice as large.
-    size_bytes_max = limits.RANGE_RESPONSE_SIZE_BYTES_MAX - (
-        limits.VALUE_SIZE_BYTES_MAX if request.text else 0
-    )
+    # The page ends when the largest item would not fit any more. With text, an item is twice as large.
+    item_bytes_max = (limits.KEY_SIZE_BYTES_MAX + limits.VALUE_SIZE_BYTES_MAX) * (2 if request.text else 1)
+    size_bytes_max = limits.RANGE_RESPONSE_SIZE_BYTES_MAX - item_bytes_max
     rows_left = limits.RANGE_ROWS_SCANNED_MAX
     last = b""
     while queue:
         part = queue.pop()
         if len(known_to) and _is_before(known_to, part.key, reverse):
             break
-        if items.count == limit or items.size_bytes > size_bytes_max or not rows_left:
+        if items.count == limit or items.size_bytes > size_bytes_max or rows_left <= 0:
             return items.page(last)
-        rows_left -= 1
+        rows_left -= limits.scan_cost(part.key)
         last = part.key
         part.add_to(items)
         _advance(queue, part, reverse)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvcommon.key_text import quote_key
 from kvnode.codec.messages import IncrementRequest
 from kvnode.errors import NotANumber
 from kvnode.shard.version import Version
@@ -31,7 +32,8 @@ def number_of(key: bytes, version: Version | None) -> int:
     if number is None:
         excerpt = version.value[:40].decode(errors="replace") + ("…" if len(version.value) > 40 else "")
         raise NotANumber(
-            f"key {key!r} holds {excerpt!r}, which is not an integer from -2^63 to 2^63 - 1", key=key
+            f"key {quote_key(key)} holds {excerpt!r}, which is not an integer from -2^63 to 2^63 - 1",
+            key=quote_key(key),
         )
     return number
 

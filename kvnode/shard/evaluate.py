@@ -12,6 +12,7 @@ from typing import Final, Protocol
 import xxhash
 
 from kvapi.v1 import kv_pb2
+from kvcommon.key_text import quote_key
 from kvnode import limits
 from kvnode.codec.messages import (
     BatchOperation,
@@ -135,8 +136,8 @@ def check_puts(operations: Operations, state: State) -> None:
         if put.sequential and written_keys(operations).count(put.key) > 1:
             raise InvalidRequest(
                 "then",
-                f"a sequential put was assigned the key {put.key!r}, which another operation in the same "
-                "branch also writes; use a different key for that operation",
+                f"a sequential put was assigned the key {quote_key(put.key)}, which another operation in "
+                "the same branch also writes; use a different key for that operation",
             )
 
 
@@ -314,7 +315,7 @@ class ReadSet:
             large = (
                 size > 0 and 2 * (size + len(key) + len(value)) > limits.TRANSACTION_RESULTS_SIZE_BYTES_MAX
             )
-            if len(response.items) == limit or large or not self._rows_left:
+            if len(response.items) == limit or large or self._rows_left <= 0:
                 if not last:
                     raise InvalidRequest(
                         "then",
@@ -324,7 +325,7 @@ class ReadSet:
                 response.next_page_token = last
                 break
             last = key
-            self._rows_left -= 1
+            self._rows_left -= limits.scan_cost(key)
             self._record_read(key, version)
             if version.value is not None:
                 size += len(key) + len(value)

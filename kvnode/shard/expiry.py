@@ -12,6 +12,7 @@ from itertools import chain, islice
 from typing import Final
 
 from kvapi.v1 import kv_pb2
+from kvcommon.key_text import quote_key
 from kvnode import limits
 from kvnode.errors import LeaseEnded
 from kvnode.protocol.lease_clock import expiry
@@ -93,7 +94,9 @@ class Expiry:
     def check_lease(self, key: bytes, lease: int) -> None:
         """Raise `LeaseEnded` unless the lease is active. Lease 0 means no lease."""
         if lease and lease not in self.leases.active:
-            raise LeaseEnded(f"key {key!r}: lease {lease} has ended; nothing was written", lease=lease)
+            raise LeaseEnded(
+                f"key {quote_key(key)}: lease {lease} has ended; nothing was written", lease=lease
+            )
 
     def lifetime(self, ttl_ms: int, lease: int, kept: Version | None) -> tuple[int, int]:
         """Return the expiry time and lease of a new version.

@@ -16,6 +16,7 @@ from typing import Final
 import xxhash
 
 from kvapi.v1 import kv_pb2
+from kvcommon.key_text import quote_key
 from kvcommon.lease_ids import OWNER_MAX
 from kvnode import limits
 from kvnode.codec.messages import (
@@ -294,7 +295,7 @@ class StateMachine:
         for key, row in self.scan_rows(start, end, False):
             if budget <= 0:
                 return count, key[1:]
-            budget -= _ROW_COST + len(row) // 1024
+            budget -= _ROW_COST * limits.scan_cost(key) + len(row) // 1024
             if not is_tombstone(row):
                 count += 1
         return count, None
@@ -366,7 +367,7 @@ class StateMachine:
         horizon = 0
         for row_key, _ in self._tombstones(up_to):
             horizon = _U64.unpack_from(row_key, 1)[0]
-            count -= 1
+            count -= limits.scan_cost(row_key)
             if count <= 0:
                 break
         return horizon
@@ -505,7 +506,7 @@ class StateMachine:
         actual = old.revision if old is not None and existed else 0
         if expected is not None and actual != expected:
             what = f"has revision {actual}" if actual else "does not exist"
-            return CompareFailed(f"key {key!r} {what}, not the expected {expected}", revision=actual)
+            return CompareFailed(f"key {quote_key(key)} {what}, not the expected {expected}", revision=actual)
         try:
             self.expiry.check_lease(key, lease)
         except LeaseEnded as ended:

@@ -12,6 +12,7 @@ from typing import Final
 
 import google_crc32c
 
+from kvnode.storage.long_keys import CHILD_FLAG
 from kvnode.types import Shard
 
 SIZE_BYTES: Final = 8
@@ -41,5 +42,6 @@ def shard_of(key: bytes, stored: bytes) -> Shard:
     shard = int.from_bytes(key[:2], "big")
     for bit in range(16):
         if is_key_intact((shard ^ 1 << bit).to_bytes(2, "big") + key[2:], stored):
-            return shard ^ 1 << bit
-    return shard
+            shard ^= 1 << bit
+            break
+    return shard & ~CHILD_FLAG

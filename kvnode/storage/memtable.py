@@ -155,6 +155,7 @@ class Table:
             stored, rest = self._store.count(self._shard, start, keys[cut] if cut < high else end, budget)
             if rest is not None:
                 cut = bisect_left(keys, rest)
+                budget = 0  # The store has used it up, even if it has counted fewer rows.
             elif cut < high:
                 rest = keys[cut]
             known = len(self._added)

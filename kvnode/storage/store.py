@@ -1,7 +1,7 @@
 """The on-disk store: the ordered rows of all shards in LMDB, updated by atomic, synced transactions.
 
-Each LMDB key is a 2-byte shard number followed by the row's key. The store does not otherwise interpret keys
-or values.
+Each LMDB key is a 2-byte shard number followed by the row's key. A key that is too long for that takes
+several LMDB rows (see `long_keys`). The store does not otherwise interpret keys or values.
 
 Invariants:
 - A commit is atomic, even across a power failure, and is durable when `commit` returns.
@@ -31,9 +31,10 @@ import lmdb
 from kvnode.errors import RESTORE_ADVICE, Corrupt
 from kvnode.storage import checksums
 from kvnode.storage.disk import DiskFailed, OutOfSpace, fsync_directory
+from kvnode.storage.long_keys import LINK_SIZE_BYTES, children_prefix, path_of
 from kvnode.storage.read_ahead import ReadAhead
 from kvnode.storage.store_copy import DATA_NAME, CopyFailed, Pace, StoreCopy, remove_copies, used_bytes
-from kvnode.storage.store_reader import StoreReader, seek
+from kvnode.storage.store_reader import StoreReader, is_empty, seek
 from kvnode.types import Shard
 
 CHUNK_ROWS = 64
@@ -72,7 +73,7 @@ class _NoGain(Exception):
 
 
 class Store(Protocol):
-    """Ordered rows, grouped by shard. Keys have 1 to 509 bytes. Any read may raise `CorruptRow`."""
+    """Ordered rows, grouped by shard. Keys have 1 to 8,192 bytes. Any read may raise `CorruptRow`."""
 
     corrupt_shards: dict[Shard, str]
     """The shards in which a corrupt row was found since they were last replaced, with a description."""
@@ -95,7 +96,8 @@ class Store(Protocol):
     def count(self, shard: Shard, start: bytes, end: bytes | None, rows_max: int) -> tuple[int, bytes | None]:
         """Count up to `rows_max` rows of [start, end). Return the count and the next key, if there is one.
 
-        A corrupt row is either counted as if it were intact, or raises `CorruptRow`.
+        The count may stop before `rows_max`, though not before the first row, because long keys take more
+        work. A corrupt row is either counted as if it were intact, or raises `CorruptRow`.
         """
 
     def commit(self, rows: Mapping[Shard, Iterable[tuple[bytes, bytes | None]]]) -> None:
@@ -109,8 +111,8 @@ class Store(Protocol):
     def replace(self, shard: Shard, keep: bytes, rows: Iterable[Row]) -> None:
         """Replace a shard's rows in one atomic, synced transaction.
 
-        Existing keys that start with a non-empty `keep` are preserved. Raises the same errors as `commit`. If
-        iterating over `rows` raises, nothing is changed.
+        `keep` is empty or one byte. Existing keys that start with that byte are preserved. Raises the same
+        errors as `commit`. If iterating over `rows` raises, nothing is changed.
         """
 
     def snapshot(self, shard: Shard) -> AbstractContextManager[Iterable[Row]]:
@@ -225,10 +227,14 @@ class LmdbStore:
         with self._transaction() as (txn, cursor):
             for shard, changes in rows.items():
                 prefix = self._reader.prefix(shard)
+                long_size_bytes = LINK_SIZE_BYTES - len(prefix)
                 pending = iter(changes)
                 while chunk := list(islice(pending, CHUNK_ROWS)):
                     puts: list[Row] = []
                     for key, value in chunk:
+                        if len(key) >= long_size_bytes:
+                            deleted_rows += self._change_long(txn, cursor, prefix, key, value)
+                            continue
                         if self._copy is not None:
                             self._copy.on_change(prefix + key)
                         if value is not None:
@@ -242,6 +248,27 @@ class LmdbStore:
                     if puts:
                         cursor.putmulti(puts)
         self._deleted_rows += deleted_rows
+
+    def _change_long(
+        self, txn: lmdb.Transaction, cursor: Any, root: bytes, key: bytes, value: bytes | None
+    ) -> int:
+        """Write or delete a long key with its links. Return the number of LMDB rows that were deleted."""
+        links, last = path_of(root, key)
+        if self._copy is not None:
+            for changed in (*(link for link, _ in links), last):
+                self._copy.on_change(changed)
+        if value is not None:
+            for link, _ in links:
+                # Overwriting a link would copy its page for nothing.
+                txn.put(*self._stored(link, b""), overwrite=False)
+            txn.put(*self._stored(last, value))
+            return 0
+        deleted_rows = int(txn.delete(last))
+        for link, child in reversed(links):
+            if not is_empty(cursor, child):
+                break
+            deleted_rows += txn.delete(link)
+        return deleted_rows
 
     def replace(self, shard: Shard, keep: bytes, rows: Iterable[Row]) -> None:
         self.discard_compaction()
@@ -264,7 +291,7 @@ class LmdbStore:
         large: set[bytes] = set()
 
         def is_unwanted(key: bytes, value: bytes) -> bool:
-            if keep and key.startswith(prefix + keep):
+            if key[2:3] == keep:
                 return False
             if self._uses_overflow_pages(value) and len(large) < REUSED_ROWS_MAX and not self.corrupt_shards:
                 large.add(key)
@@ -272,17 +299,29 @@ class LmdbStore:
 
         # Delete corrupt rows first. While its neighbors are deleted, a corrupt key could become a separator
         # key in a branch page.
+        prefixes = (prefix, children_prefix(shard))
         if shard in self.corrupt_shards:
-            self._delete(cursor, shard, lambda key, value: False)
-        self._delete(cursor, shard, is_unwanted)
-        pending = iter(rows)
-        while chunk := [self._stored(prefix + key, value) for key, value in islice(pending, CHUNK_ROWS)]:
+            for part in prefixes:
+                self._delete(cursor, shard, part, lambda key, value: False)
+        for part in prefixes:
+            self._delete(cursor, shard, part, is_unwanted)
+        pending = self._stored_rows(prefix, rows)
+        while chunk := list(islice(pending, CHUNK_ROWS)):
             cursor.putmulti(
                 [(key, value) for key, value in chunk if key not in large or txn.get(key) != value]
             )
             large.difference_update(key for key, _ in chunk)
         for key in sorted(large):
             txn.delete(key)
+
+    def _stored_rows(self, root: bytes, rows: Iterable[Row]) -> Iterator[Row]:
+        """Yield the LMDB rows that hold `rows`. A link is repeated for every key behind it."""
+        for key, value in rows:
+            last = root + key
+            if len(last) >= LINK_SIZE_BYTES:
+                links, last = path_of(root, key)
+                yield from (self._stored(link, b"") for link, _ in links)
+            yield self._stored(last, value)
 
     def _uses_overflow_pages(self, stored: bytes) -> bool:
         return len(stored) > self._page_bytes // 2
@@ -295,9 +334,10 @@ class LmdbStore:
             if os.stat(path).st_size > committed_bytes:
                 os.truncate(path, committed_bytes)
 
-    def _delete(self, cursor: Any, shard: Shard, is_unwanted: Callable[[bytes, bytes], bool]) -> None:
-        """Delete the shard's corrupt rows, and those for which `is_unwanted(key, value)` is true."""
-        prefix = self._reader.prefix(shard)
+    def _delete(
+        self, cursor: Any, shard: Shard, prefix: bytes, is_unwanted: Callable[[bytes, bytes], bool]
+    ) -> None:
+        """Delete the shard's rows under `prefix` that are corrupt, or for which `is_unwanted` is true."""
         seen = 0
         found = seek(cursor, prefix, False)
         while found:

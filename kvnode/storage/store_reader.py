@@ -14,12 +14,16 @@ import lmdb
 from kvnode.errors import Corrupt, CorruptRow
 from kvnode.storage import checksums
 from kvnode.storage.disk import DiskFailed
+from kvnode.storage.long_keys import LINK_SIZE_BYTES, child_of, end_of, path_of
 from kvnode.types import Shard
 
 Row = tuple[bytes, bytes]
-_SHARD_MAX: Final = 0xFFFF
-_AFTER_ALL_KEYS: Final = b"\xff" * 512
-"""An LMDB key has at most 511 bytes."""
+_LINK_SIZES: Final = frozenset([LINK_SIZE_BYTES] + [LINK_SIZE_BYTES ^ 1 << bit for bit in range(16)])
+"""The key size of a link, and what one flipped bit can turn it into."""
+_LINK_SIZE_MIN: Final[int] = min(_LINK_SIZES)
+_KEY_BYTES_PER_COUNT: Final = 16
+_VALUE_BYTES_PER_COUNT: Final = 512
+"""Scanning this much of a value, or the amount above of a long key, takes about as long as counting a key."""
 
 
 class StoreReader:
@@ -42,6 +46,8 @@ class StoreReader:
     def get(self, shard: Shard, key: bytes) -> bytes | None:
         """Return the value, or None."""
         sought = self.prefix(shard) + key
+        if len(sought) >= LINK_SIZE_BYTES:
+            sought = path_of(self.prefix(shard), key)[1]
         try:
             cursor = self._begin().cursor
             if not cursor.set_range(sought):
@@ -51,7 +57,7 @@ class StoreReader:
                 if found == sought and checksums.is_intact(found, stored):
                     return stored[: -checksums.SIZE_BYTES]
                 if found <= sought or not checksums.is_key_intact(found, stored):
-                    self.on_corrupt_row(found, stored)
+                    self.on_corrupt_row(found, stored, key if found == sought else None)
                 has_previous = cursor.prev()
             # The key is absent only if the search has ended between two intact keys that enclose it.
             if has_previous:
@@ -72,16 +78,20 @@ class StoreReader:
 
     def rows(self, txn: Any, shard: Shard, start: bytes, end: bytes | None, reverse: bool) -> Rows:
         """Iterate over [start, end) within the transaction `txn`."""
-        return Rows(self, txn, self.prefix(shard) + start, self._limit(shard, end), reverse)
+        root = self.prefix(shard)
+        return Rows(self, txn, root, b"", root + start, self._limit(shard, end), reverse)
 
     def count(self, shard: Shard, start: bytes, end: bytes | None, rows_max: int) -> tuple[int, bytes | None]:
         """Count up to `rows_max` rows of [start, end). Return the count and the next key, if there is one.
 
         Only the keys on both sides of each bound are verified. Corruption does not move a row, so every row
-        between two intact keys of the range belongs to the range, whatever its key has become.
+        between two intact keys of the range belongs to the range, whatever its key has become. A link stands
+        for any number of rows, so the count continues as a scan from the first row that may be a link.
         """
         first = self.prefix(shard) + start
         limit = self._limit(shard, end)
+        if len(first) >= LINK_SIZE_BYTES:
+            return self._count_by_scan(shard, start, end, rows_max)
         try:
             cursor = self._begin().cursor
             is_on_row = seek(cursor, first, False)
@@ -92,17 +102,35 @@ class StoreReader:
             count = 0
             keys: Iterator[bytes] = cursor.iternext(True, False)
             for key in keys:
-                if key >= limit or count == rows_max:
+                may_be_link = len(key) >= _LINK_SIZE_MIN and len(key) in _LINK_SIZES
+                if key >= limit or count == rows_max or may_be_link:
                     following = self._verified_key(cursor)
                     if cursor.prev():
                         self._verified_key(cursor)
-                    return count, following[2:] if following < limit else None
+                    if following >= limit:
+                        return count, None
+                    if not may_be_link:
+                        return count, following[2:]
+                    scanned, rest = self._count_by_scan(shard, following[2:], end, rows_max - count)
+                    return count + scanned, rest
                 count += 1
             cursor.last()
             self._verified_key(cursor)
             return count, None
         except lmdb.Error as error:
             raise self.read_error(error) from error
+
+    def _count_by_scan(
+        self, shard: Shard, start: bytes, end: bytes | None, budget: int
+    ) -> tuple[int, bytes | None]:
+        """Count rows by reading them, with about the work that counting `budget` short keys takes."""
+        count = 0
+        for key, value in self.scan(shard, start, end):
+            if budget <= 0:
+                return count, key
+            count += 1
+            budget -= 1 + len(key) // _KEY_BYTES_PER_COUNT + len(value) // _VALUE_BYTES_PER_COUNT
+        return count, None
 
     def _verified_key(self, cursor: Any) -> bytes:
         key, stored = _row_at(cursor)
@@ -118,9 +146,7 @@ class StoreReader:
         return prefix
 
     def _limit(self, shard: Shard, end: bytes | None) -> bytes:
-        if end is not None:
-            return self.prefix(shard) + end
-        return self.prefix(shard + 1) if shard < _SHARD_MAX else _AFTER_ALL_KEYS
+        return self.prefix(shard + 1) if end is None else self.prefix(shard) + end
 
     def _begin(self) -> _SharedRead:
         """Return the read transaction that all reads share until `release`, and begin it if necessary."""
@@ -154,8 +180,10 @@ class StoreReader:
         )
         return shard
 
-    def on_corrupt_row(self, key: bytes, stored: bytes) -> None:
+    def on_corrupt_row(self, key: bytes, stored: bytes, whole_key: bytes | None = None) -> None:
         """Record a corrupt row, and raise `CorruptRow` unless corrupt rows are being skipped.
+
+        `whole_key` is the key that the row was written under, if the caller knows it.
 
         The error omits the key, because it may be a neighboring key that the reader is not allowed to see.
         """
@@ -165,7 +193,7 @@ class StoreReader:
                 f"shard {shard}: a stored row is corrupt on this node; other replicas may have it intact",
                 shard=shard,
             )
-        self.skipped.setdefault(shard, {})[key[2:]] = None
+        self.skipped.setdefault(shard, {})[whole_key or key[2:]] = None
 
     def read_error(self, error: Exception) -> Exception:
         """Translate an error of LMDB, and drop the shared transaction, which LMDB has invalidated."""
@@ -185,21 +213,43 @@ class _SharedRead:
 
 
 class Rows:
-    """The verified rows whose LMDB keys are in [first, limit). They are read once, and not ahead of time."""
+    """The verified rows of a node and its descendants in [first, limit). They are read once, and on demand.
 
-    def __init__(self, reader: StoreReader, txn: Any, first: bytes, limit: bytes, reverse: bool) -> None:
+    `first` and `limit` are in the form of the node's LMDB keys, but may be longer than a link. `path` is the
+    part of the keys that the links above the node hold (see `long_keys`).
+    """
+
+    def __init__(
+        self,
+        reader: StoreReader,
+        txn: Any,
+        node: bytes,
+        path: bytes,
+        first: bytes,
+        limit: bytes,
+        reverse: bool,
+    ) -> None:
         self._reader = reader
         self._txn = txn
-        self._first = first
+        self._node = node
+        self._path = path
+        self._first = first[:LINK_SIZE_BYTES]
+        self._first_in_child = first[LINK_SIZE_BYTES:]
         self._limit = limit
         self._reverse = reverse
         self._items: Iterator[Row] | None = None
+        self._child: Rows | None = None
 
     def __iter__(self) -> Iterator[Row]:
         # A compiled `__next__` would build a traceback for the `StopIteration` of every scan.
         return iter(self._next, None)
 
     def _next(self) -> Row | None:
+        if self._child is not None:
+            row = self._child._next()
+            if row is not None:
+                return row
+            self._child = None
         try:
             items = self._items
             if items is None:
@@ -208,20 +258,37 @@ class Rows:
             for key, stored in items:
                 is_below = key < self._first
                 is_inside = not is_below and key < self._limit
-                if is_inside and checksums.is_intact(key, stored):
-                    return key[2:], stored[: -checksums.SIZE_BYTES]
-                if is_inside or not checksums.is_key_intact(key, stored):
+                if is_inside and len(key) < LINK_SIZE_BYTES and checksums.is_intact(key, stored):
+                    return self._path + key[len(self._node) :], stored[: -checksums.SIZE_BYTES]
+                if not checksums.is_key_intact(key, stored):
                     self._reader.on_corrupt_row(key, stored)
-                elif is_below == self._reverse:
-                    break
+                elif not is_inside:
+                    if is_below == self._reverse:
+                        break
+                elif len(key) < LINK_SIZE_BYTES:
+                    self._reader.on_corrupt_row(key, stored, self._path + key[len(self._node) :])
+                else:
+                    child = self._behind(key)
+                    row = child._next()
+                    if row is not None:
+                        self._child = child
+                        return row
         except lmdb.Error as error:
             raise self._reader.read_error(error) from error
         self.close()
         return None
 
+    def _behind(self, link: bytes) -> Rows:
+        """Return the rows of the range that a link stands for."""
+        node = child_of(self._node, link)
+        first = node + self._first_in_child if link == self._first else node
+        limit = node + self._limit[LINK_SIZE_BYTES:] if self._limit.startswith(link) else end_of(node)
+        path = self._path + link[len(self._node) :]
+        return Rows(self._reader, self._txn, node, path, first, limit, self._reverse)
+
     def _open(self) -> Iterator[Row]:
         cursor = self._txn.cursor()
-        if not seek(cursor, self._limit if self._reverse else self._first, self._reverse):
+        if not seek(cursor, self._limit[:LINK_SIZE_BYTES] if self._reverse else self._first, self._reverse):
             return iter(())
         items: Iterator[Row] = cursor.iterprev() if self._reverse else cursor.iternext()
         return items
@@ -230,6 +297,7 @@ class Rows:
         """End the iteration and drop the references to the transaction."""
         self._txn = None
         self._items = iter(())
+        self._child = None
 
 
 def seek(cursor: Any, bound: bytes, reverse: bool) -> bool:
@@ -244,6 +312,19 @@ def seek(cursor: Any, bound: bytes, reverse: bool) -> bool:
             return True
         found = cursor.next() if reverse else cursor.prev()
     return bool(cursor.last() if reverse else cursor.first())
+
+
+def is_empty(cursor: Any, node: bytes) -> bool:
+    """Return True if intact keys prove that a node has no rows."""
+    is_on_row = seek(cursor, node, False)
+    while is_on_row:
+        key, stored = _row_at(cursor)
+        if not checksums.is_key_intact(key, stored):
+            return False
+        if key >= node:
+            return not key.startswith(node)
+        is_on_row = cursor.next()
+    return True
 
 
 def _row_at(cursor: Any) -> Row:

@@ -11,9 +11,9 @@ before `_seen`.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import islice
 
 from kvapi.v1 import kv_pb2
+from kvnode import limits
 from kvnode.shard.event_buffer import position_after
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.version import Version
@@ -38,8 +38,10 @@ class Scan:
     def fill(self, response: kv_pb2.WatchResponse, budget: Budget) -> None:
         """Add the next rows to the response. This may add none although the scan is not done."""
         size = 0
-        for key, version in islice(self._versions(), EXAMINED_PER_BATCH_MAX):
-            budget.left_us -= VISIT_US
+        rows_left = EXAMINED_PER_BATCH_MAX
+        for key, version in self._versions():
+            cost = limits.scan_cost(key)
+            budget.left_us -= VISIT_US * cost
             if version is not None and version.value is not None and version.effective_index <= self.index:
                 size += len(key) + len(version.value)
                 if is_full(len(response.events), size):
@@ -47,6 +49,9 @@ class Scan:
                 self._filter.add_row(response, key, version, version.effective_index <= self.known)
                 budget.left_us -= ENCODE_US
             self._seen, self._next = self._after_candidate
+            rows_left -= cost
+            if rows_left <= 0:
+                return
 
     def _versions(self) -> Iterator[tuple[bytes, Version | None]]:
         """Yield candidate rows. `_after_candidate` is the scan's position once a candidate is consumed."""

@@ -150,7 +150,7 @@ watches = messages(kv_pb2.WatchRequest) | st.builds(
 
 @pytest.mark.slow
 @given(
-    sent=st.lists(st.tuples(watches, keys.filter(lambda key: 0 < len(key) <= 400)), min_size=8, max_size=24)
+    sent=st.lists(st.tuples(watches, keys.filter(lambda key: 0 < len(key) <= 4096)), min_size=8, max_size=24)
 )
 @fuzz(10)
 def test_arbitrary_watches_stop_no_node_and_do_not_leak(sent: list[tuple[Any, bytes]]) -> None:

@@ -62,11 +62,11 @@ async def _rpc_error(call: Any) -> grpc.RpcError:
     ("request_", "field", "words"),
     [
         (kv_pb2.PutRequest(value=b"x"), "key", "empty"),
-        (kv_pb2.PutRequest(key=b"k" * 401, value=b"x"), "key", "401 bytes, but the limit is 400"),
+        (kv_pb2.PutRequest(key=b"k" * 4097, value=b"x"), "key", "4097 bytes, but the limit is 4096"),
         (
-            kv_pb2.PutRequest(key=b"k", value=bytes(MIB + 1)),
+            kv_pb2.PutRequest(key=b"k", value=bytes(3 * MIB // 2 + 1)),
             "value",
-            f"{MIB + 1} bytes, but the limit is {MIB}",
+            "1572865 bytes, but the limit is 1572864",
         ),
         (kv_pb2.PutRequest(key=b"k", key_text="k", value=b"x"), "key_text", "key is also set"),
         (
@@ -135,8 +135,8 @@ async def test_request_over_max_message_size_is_rejected(node: harness.NodeStubs
 
 
 async def test_largest_key_and_value_round_trip(node: harness.NodeStubs) -> None:
-    key = b"k" * 400
-    value = os.urandom(MIB)
+    key = b"k" * 4096
+    value = os.urandom(3 * MIB // 2)
     await node.kv.Put(kv_pb2.PutRequest(key=key, value=value), timeout=10)
     assert (await node.kv.Get(kv_pb2.GetRequest(key=key), timeout=10)).value == value
     await node.kv.Delete(kv_pb2.DeleteRequest(key=key), timeout=10)

@@ -107,7 +107,7 @@ FIRST, SECOND = (f"own/{{{tag}}}" for tag in TAGS)
 key = bytes_or_text("key", *[FIRST, SECOND] * 3, f"{FIRST}é", "public/p", "secret/s")
 bad_keys: tuple[dict[str, Any], ...] = (
     {"key": b"", "key_text": ""},
-    {"key": b"own/" + bytes(400), "key_text": ""},
+    {"key": b"own/" + bytes(4096), "key_text": ""},
     {"key": b"own/both", "key_text": "secret/both"},
 )
 text = one_of({}, {"text": True})

@@ -35,9 +35,9 @@ _KEYS = (
     b"\0",
     b"\xff",
     b"\xff" * 3,
-    b"k" * 400,
-    b"k" * 401,
-    b"k" * 2000,
+    b"k" * 4096,
+    b"k" * 4097,
+    b"k" * 9000,
 )
 _IDS = (b"", b"i" * 16, b"j" * 16, bytes(16), b"i" * 15, b"s" * 600)
 
@@ -46,7 +46,7 @@ numbers_32 = st.sampled_from(_NUMBERS_32) | st.integers(0, U32) | st.integers(0,
 signed_64 = numbers_64.map(lambda n: n - 2**63)
 signed_32 = numbers_32.map(lambda n: n - 2**31)
 names = st.sampled_from(_NAMES) | st.text(max_size=8)
-texts = st.sampled_from(("", "a", "b", "x" * 500, "\0", "é")) | st.text(max_size=8)
+texts = st.sampled_from(("", "a", "b", "x" * 5000, "\0", "é")) | st.text(max_size=8)
 keys = st.sampled_from(_KEYS) | st.binary(max_size=6)
 blobs = st.sampled_from((b"", b"v", bytes(100), b"v" * 5000)) | st.binary(max_size=30)
 _few = st.sampled_from((0, 1)) | st.sampled_from((0, 1, 2, 3, U32))

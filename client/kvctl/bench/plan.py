@@ -13,8 +13,8 @@ KINDS = ("read", "write", "delete", "cas", "txn", "range")
 """The kinds of operations, in the order of the results table."""
 ALIASES = {"get": "read", "put": "write", "del": "delete"}
 """Alternative names for --mix, as used by the SDK and the other commands."""
-VALUE_SIZE_BYTES_MAX = 1 << 20
-KEY_SIZE_BYTES_MAX = 400
+VALUE_SIZE_BYTES_MAX = 1536 * 1024
+KEY_SIZE_BYTES_MAX = 4096
 NUMBER_DIGITS = 8
 INTERVAL_S_MIN = 0.05
 _UNITS_S = {"": 1.0, "ms": 1e-3, "s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0}
@@ -143,7 +143,7 @@ def parse_sizes(text: str) -> tuple[int, int]:
             f"use --value-size {size_max}-{size_min}",
         )
     if size_max > VALUE_SIZE_BYTES_MAX:
-        raise usage(f"--value-size: a value can have at most {VALUE_SIZE_BYTES_MAX} bytes (1 MiB)")
+        raise usage(f"--value-size: a value can have at most {VALUE_SIZE_BYTES_MAX} bytes (1.5 MiB)")
     return size_min, size_max
 
 

@@ -22,8 +22,8 @@ from kvctl.cli.output import Encoding
 
 KEYS = ("key", "key_base64")
 VALUES = ("value", "value_base64", "json")
-LINE_SIZE_BYTES_MAX = 8 * 1024 * 1024
-"""The limit on a line. A value has at most 1 MiB, and JSON may escape each byte as six characters."""
+LINE_SIZE_BYTES_MAX = 10 * 1024 * 1024
+"""The limit on a line. A value has at most 1.5 MiB, and JSON may escape each byte as six characters."""
 _COORDINATION_KEY = re.compile(rb"(lock|barrier)/\{[^{}]+\}(/[0-9a-f]{16})?")
 
 

@@ -22,7 +22,7 @@ from typing import NamedTuple
 from kvctl.cli.errors import CliError, usage
 from kvctl.cli.output import Encoding
 
-KEY_SIZE_BYTES_MAX = 400
+KEY_SIZE_BYTES_MAX = 4096
 REVISION_MAX = 2**64 - 1
 NUMBER_MIN = -(2**63)
 NUMBER_MAX = 2**63 - 1

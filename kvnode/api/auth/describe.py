@@ -9,6 +9,7 @@ from google.protobuf import text_format
 from kvapi.v1 import access_pb2, cluster_pb2
 from kvcommon.addresses import redact_message
 from kvcommon.credentials import TOKEN_FORM
+from kvcommon.key_text import quote_key
 from kvnode import limits
 from kvnode.api.auth import policy
 from kvnode.api.methods import may_write
@@ -22,6 +23,9 @@ from kvnode.codec.messages import (
     TxnRequest,
 )
 
+MEMBERS_CHANGE_SIZE_MAX = 400
+"""The characters that are logged of a change of members."""
+
 
 def describe(request: Any) -> str | None:
     """Return the description of a request, or None if it is a batch or a transaction without writes."""
@@ -30,13 +34,13 @@ def describe(request: Any) -> str | None:
         items = map(request_of, parts[: max(limits.BATCH_OPERATIONS_MAX, limits.TRANSACTION_OPERATIONS_MAX)])
         return ", ".join(f"{kind} {describe(item)}" for kind, item in items if may_write(item)) or None
     if isinstance(request, PutRequest | DeleteRequest | IncrementRequest):
-        return repr(policy.key_of(request)[: policy.SHOWN_SIZE_BYTES_MAX])[1:]
+        return quote_key(policy.key_of(request))[1:]
     if isinstance(request, DeletePrefixRequest):
-        return repr(policy.prefix_of(request)[: policy.SHOWN_SIZE_BYTES_MAX])[1:]
+        return quote_key(policy.prefix_of(request))[1:]
     if isinstance(request, access_pb2.ChangeAccessRequest) and request.HasField("add_token"):
         request = access_pb2.ChangeAccessRequest(add_token=request.add_token)
         request.add_token.ClearField("sha256")
     text = TOKEN_FORM.sub(r"kvt_\1", text_format.MessageToString(request, as_one_line=True))
     if isinstance(request, cluster_pb2.ChangeMembersRequest):
-        return redact_message(text[: policy.SHOWN_SIZE_BYTES_MAX])
+        return redact_message(text[:MEMBERS_CHANGE_SIZE_MAX])
     return text

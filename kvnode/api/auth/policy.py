@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from kvapi.v1 import kv_pb2
+from kvcommon.key_text import quote_key
 from kvcommon.lease_ids import OWNER_SHIFT
 from kvnode import limits
 from kvnode.api.validation import kv, txn
@@ -38,7 +39,6 @@ from kvnode.security.principal import Principal
 
 Rule = Callable[[Principal, Any], None]
 """A check of one request, which raises the error of `denied` if the caller may not make it."""
-SHOWN_SIZE_BYTES_MAX = limits.KEY_SIZE_BYTES_MAX
 
 
 class MethodPolicy(NamedTuple):
@@ -73,12 +73,12 @@ def denied(caller: Principal, action: str) -> PermissionDenied | Unavailable:
 
 def _read(caller: Principal, key: bytes) -> None:
     if not key.startswith(caller.permissions.read):
-        raise denied(caller, f"read key {key[:SHOWN_SIZE_BYTES_MAX]!r}")
+        raise denied(caller, f"read key {quote_key(key)}")
 
 
 def _write(caller: Principal, key: bytes) -> None:
     if not key.startswith(caller.permissions.write):
-        raise denied(caller, f"write key {key[:SHOWN_SIZE_BYTES_MAX]!r}")
+        raise denied(caller, f"write key {quote_key(key)}")
 
 
 def _change(caller: Principal, request: DeleteRequest | IncrementRequest) -> None:
@@ -93,7 +93,7 @@ def prefix_of(request: DeletePrefixRequest) -> bytes:
 def _delete_prefix(caller: Principal, request: DeletePrefixRequest) -> None:
     prefix = prefix_of(request)
     if not prefix.startswith(caller.permissions.write):
-        raise denied(caller, f"delete all keys with the prefix {prefix[:SHOWN_SIZE_BYTES_MAX]!r}")
+        raise denied(caller, f"delete all keys with the prefix {quote_key(prefix)}")
 
 
 def _get(caller: Principal, request: GetRequest) -> None:
@@ -120,10 +120,10 @@ def _range(caller: Principal, request: Any) -> None:
     )
     start, end = range_bounds(bounds)
     if not caller.permissions.reads_between(start, end):
-        until = "onwards" if end is None else f"to {end[:SHOWN_SIZE_BYTES_MAX]!r}"
+        until = "onwards" if end is None else f"to {quote_key(end)}"
         raise denied(
             caller,
-            f"read all keys from {start[:SHOWN_SIZE_BYTES_MAX]!r} {until}; "
+            f"read all keys from {quote_key(start)} {until}; "
             "limit the range to one prefix that its roles can read",
         )
 

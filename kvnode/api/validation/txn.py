@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvapi.v1 import kv_pb2
+from kvcommon.key_text import quote_key
 from kvnode import limits
 from kvnode.api.validation import kv, lease
 from kvnode.codec.messages import (
@@ -104,7 +105,7 @@ def _check_branch(name: str, branch: list[BatchOperation], shard_map: ShardMap, 
         if not isinstance(request, GetRequest):
             if key in written:
                 raise InvalidRequest(
-                    f"{name}[{number}]", f"key {key!r} is written twice in one branch; write it once"
+                    f"{name}[{number}]", f"key {quote_key(key)} is written twice in one branch; write it once"
                 )
             written[key] = None
         try:
@@ -116,7 +117,7 @@ def _check_branch(name: str, branch: list[BatchOperation], shard_map: ShardMap, 
 def _check_shard(key: bytes, shard_map: ShardMap, shard: Shard | None) -> None:
     if shard is not None and shard_map.shard_of(key) != shard:
         raise InvalidRequest(
-            "key", f"key {key!r} belongs to shard {shard_map.shard_of(key)}, not to shard {shard}"
+            "key", f"key {quote_key(key)} belongs to shard {shard_map.shard_of(key)}, not to shard {shard}"
         )
 
 

@@ -222,9 +222,9 @@ async def test_locate_returns_shard_leader_and_replicas(
     ("name", "arguments", "options", "field"),
     [
         ("get", ("",), {}, "key"),
-        ("get", ("k" * 401,), {}, "key"),
+        ("get", ("k" * 4097,), {}, "key"),
         ("get", (7,), {}, "key"),
-        ("put", ("k", b"v" * (1024 * 1024 + 1)), {}, "value"),
+        ("put", ("k", b"v" * (1536 * 1024 + 1)), {}, "value"),
         ("put", ("k", None), {}, "value"),
         ("put", ("k", "v"), {"consistency": "session"}, "consistency"),
         ("put", ("k", "v"), {"consistency": "strongest"}, "consistency"),

@@ -8,7 +8,6 @@ import pytest
 
 import kvclient
 from kvclient import errors
-from kvclient._requests import VALUE_SIZE_BYTES_MAX
 from tests.support.fake_cluster import FakeCluster, Fault
 from tests.support.fake_network import on_fake_network
 
@@ -88,7 +87,7 @@ async def test_large_values_are_split_into_batches_within_the_size_limit() -> No
     """Six queued values of 1 MiB need several RPCs, because the server rejects requests over 4 MiB."""
     async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri) as kv:
         event, busy = await occupy_rpc_slots(cluster, kv)
-        value = b"v" * VALUE_SIZE_BYTES_MAX
+        value = b"v" * 1024 * 1024
         writes = [asyncio.create_task(kv.put(f"k{number}", value)) for number in range(6)]
         for _ in range(5):
             await asyncio.sleep(0)

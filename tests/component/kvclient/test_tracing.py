@@ -18,7 +18,6 @@ from opentelemetry.trace import NonRecordingSpan, SpanContext, SpanKind, StatusC
 
 import kvclient
 from kvclient import _requests, errors
-from kvclient._requests import VALUE_SIZE_BYTES_MAX
 from kvclient._tracing import LINKS_MAX, ServerAttributes, Tracing
 from kvclient.types import Consistency
 from tests.support.fake_cluster import NO_LEADER, FakeCluster, FakeNode, Fault, running_cluster
@@ -666,7 +665,7 @@ async def test_explicit_batch_has_a_queue_stage_for_each_rpc() -> None:
     ):
         batch = kv.batch()
         for number in range(5):
-            batch.put(f"k{number}", bytes(VALUE_SIZE_BYTES_MAX))
+            batch.put(f"k{number}", bytes(1024 * 1024))
         await batch.run(timeout=60)
     (explicit_batch,) = [span for span in traced.spans("Batch") if span.parent is None]
     queues = traced.spans("client.queue")

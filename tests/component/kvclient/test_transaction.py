@@ -183,7 +183,7 @@ async def test_transaction_validates_arguments_immediately(kv: kvclient.AsyncCli
         for field, use in (
             ("key", lambda: t.put("", "v")),
             ("value", lambda: t.put("k", 7)),  # type: ignore[arg-type]
-            ("key", lambda: t.delete("k" * 401)),
+            ("key", lambda: t.delete("k" * 4097)),
         ):
             with pytest.raises(errors.InvalidArgument) as caught:
                 use()

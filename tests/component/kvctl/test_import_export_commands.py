@@ -156,7 +156,7 @@ def test_rejected_import_names_line_and_key(run: Run, cluster: AdminCluster, tmp
         "4",
     )
     assert result.error["message"].startswith("line 4: key 'k2'")
-    file.write_text(f'{{"key": "{"k" * 401}", "value": ""}}\n')
+    file.write_text(f'{{"key": "{"k" * 4097}", "value": ""}}\n')
     result = run("import", str(file), "-o", "json")
     assert (result.code, result.error["metadata"]["from_line"]) == (2, "1")
 

@@ -156,7 +156,7 @@ def test_run_applies_encoding_to_file_and_output(run: Run, cluster: AdminCluster
     ("text", "message"),
     [
         ("then put k", "line 1: then put takes 2 words, not 1"),
-        (f"then put k {'v' * (1 << 20)}v", "value"),
+        (f"then put k {'v' * (1536 * 1024)}v", "value"),
         ("\n".join(f"then put k{number} v" for number in range(129)), "128"),
     ],
 )

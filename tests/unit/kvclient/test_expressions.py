@@ -70,7 +70,7 @@ def test_comparison_encodes_its_key_operator_and_operand(compare: Compare, encod
         (lambda: Key(""), "key"),
         (lambda: Put("", "v"), "key"),
         (lambda: Put("k", None), "value"),  # type: ignore[arg-type]
-        (lambda: Get("k" * 401), "key"),
+        (lambda: Get("k" * 4097), "key"),
         (lambda: Delete(7), "key"),  # type: ignore[arg-type]
         (lambda: Range(prefix=None), "prefix"),  # type: ignore[arg-type]
         (lambda: Range(prefix="p", limit=1_001), "limit"),

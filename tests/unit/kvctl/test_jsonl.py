@@ -85,7 +85,7 @@ def test_overlong_line_is_rejected_without_reading_all_of_it() -> None:
     """Such a line can still be skipped."""
     endless = b'{"key":"a","value":"' + b" " * 2 * LINE_SIZE_BYTES_MAX
     file = io.BytesIO(endless + b'\n{"key":"b","value":"2"}')
-    with pytest.raises(InvalidLine, match=r"is longer than 8.0 MiB"):
+    with pytest.raises(InvalidLine, match=r"is longer than 10.0 MiB"):
         next(iter(Lines(file)))
     assert file.tell() == LINE_SIZE_BYTES_MAX
     file.seek(0)

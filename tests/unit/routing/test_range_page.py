@@ -238,22 +238,35 @@ def test_pages_and_counts_match_the_model(seed: int, is_lmdb: bool) -> None:
                 check_count(rng.choice(shards), start, end, rng.random() < 0.5)
 
 
-def test_page_ends_after_the_item_that_exceeds_the_size_limit() -> None:
+def test_page_ends_when_the_largest_item_would_not_fit() -> None:
     shard = ModelledShard(0, MemoryStore())
     for key in (b"a", b"b", b"c", b"d"):
-        shard.write(key, bytes(limits.RANGE_RESPONSE_SIZE_BYTES_MAX // 3))
+        shard.write(key, bytes(1024 * 1024))
     page = read_page(RangeRequest(), b"", None, [shard.replica], [])
     assert (page.count, page.next_page_token) == (3, b"c")
     page = read_page(RangeRequest(keys_only=True), b"", None, [shard.replica], [])
     assert (page.count, page.next_page_token) == (4, b"")
 
 
-def test_page_with_text_fits_the_message_limit_of_grpc_clients() -> None:
+@pytest.mark.parametrize("text", [False, True])
+@pytest.mark.parametrize("eighths", [1, 3, 5, 7])
+def test_page_fits_the_message_limit_of_grpc_clients(text: bool, eighths: int) -> None:
     shard = ModelledShard(0, MemoryStore())
-    for key in (b"a", b"b", b"c", b"d"):
-        shard.write(key, b"x" * (limits.VALUE_SIZE_BYTES_MAX * 3 // 4))
-    page = read_page(RangeRequest(text=True), b"", None, [shard.replica], [])
+    shard.write(b"a", b"x" * (limits.VALUE_SIZE_BYTES_MAX * eighths // 8))
+    for letter in (b"b", b"c", b"d"):
+        shard.write(letter * limits.KEY_SIZE_BYTES_MAX, b"x" * limits.VALUE_SIZE_BYTES_MAX)
+    page = read_page(RangeRequest(text=text), b"", None, [shard.replica], [])
     assert len(page.encoded_items) < 4 * 1024 * 1024
+
+
+def test_long_keys_count_as_several_rows_of_the_scan_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "RANGE_ROWS_SCANNED_MAX", 50)
+    shard = ModelledShard(0, MemoryStore())
+    keys = [letter * limits.KEY_SIZE_BYTES_MAX for letter in (b"a", b"b", b"c")]
+    for key in keys:
+        shard.write(key, b"")
+    page = read_page(RangeRequest(), b"", None, [shard.replica], [])
+    assert (page.count, page.next_page_token) == (2, keys[1])
 
 
 class CountingStore(MemoryStore):

@@ -90,7 +90,7 @@ def test_replace_does_not_copy_unchanged_large_rows(store: LmdbStore) -> None:
     store.commit({0: [*old.items(), (b"local", bytes(9000))], 1: [(b"000", bytes(9000))]})
     new = dict(list(old.items())[20:]) | {b"030": bytes(50_000), b"031": b"small", b"new": bytes(9000)}
     before = store.size_bytes
-    store.replace(0, b"local", new.items())
+    store.replace(0, b"l", new.items())
     assert dict(store.scan(0, b"", None)) == new | {b"local": bytes(9000)}
     assert store.get(1, b"000") == bytes(9000)
     assert store.size_bytes < before + 200_000

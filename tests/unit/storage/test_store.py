@@ -20,7 +20,7 @@ from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.storage.store import LmdbStore, Store, successor
 from tests.support.memory_store import MemoryStore
 
-KEY_SIZE_BYTES_MAX = 511 - 2  # LMDB's limit, minus the shard prefix.
+KEY_SIZE_BYTES_MAX = 8192
 MIB = 1024 * 1024
 
 
@@ -58,12 +58,12 @@ def test_store_scan_yields_the_interval_in_byte_order(store: Store) -> None:
 
 
 def test_store_scan_of_the_last_shard_ends(store: Store) -> None:
-    """The key prefix of shard 65535 has no successor."""
-    store.commit({65535: [(b"\xff" * 3, b"x")], 65534: [(b"a", b"y")]})
-    assert list(store.scan(65535, b"", None)) == [(b"\xff" * 3, b"x")]
-    assert list(store.scan(65535, b"", None, True)) == [(b"\xff" * 3, b"x")]
-    assert store.count(65535, b"", None, 5) == (1, None)
-    assert list(store.scan(65534, b"", None)) == [(b"a", b"y")]
+    """The key prefix after that of shard 32767 belongs to the long keys of shard 0."""
+    store.commit({32767: [(b"\xff" * 3, b"x")], 32766: [(b"a", b"y")], 0: [(bytes(600), b"")]})
+    assert list(store.scan(32767, b"", None)) == [(b"\xff" * 3, b"x")]
+    assert list(store.scan(32767, b"", None, True)) == [(b"\xff" * 3, b"x")]
+    assert store.count(32767, b"", None, 5) == (1, None)
+    assert list(store.scan(32766, b"", None)) == [(b"a", b"y")]
 
 
 def test_store_accepts_largest_key_and_value(store: Store) -> None:

@@ -67,7 +67,7 @@ def test_parse_sizes_accepts_only_a_number_or_a_range() -> None:
         ("4096-64", "4096 is greater than the maximum 64"),
         ("1-", "not a number of bytes"),
         ("-5", "not a number of bytes"),
-        ("1048577", "at most"),
+        ("1572865", "at most"),
     ):
         with pytest.raises(CliError) as failed:
             parse_sizes(text)
@@ -91,7 +91,7 @@ def test_each_key_is_assigned_to_exactly_one_process() -> None:
     ("changes", "words"),
     [
         ({"prefix": b""}, "--prefix"),
-        ({"prefix": b"x" * 393}, "--prefix has 393 bytes"),
+        ({"prefix": b"x" * 4089}, "--prefix has 4089 bytes"),
         ({"duration_s": 0.0, "operations": None}, "--duration"),
         ({"interval_s": 0.0}, "--interval"),
         ({"concurrency": 2, "processes": 3}, "--concurrency 2 is less than --processes 3"),

@@ -56,7 +56,7 @@ BAD: dict[str, tuple[Any, str]] = {
     "get without a key": (Get(), "key"),
     "delete without a key": (Delete(), "key"),
     "put of a long key": (Put(key=LONG_KEY), "key"),
-    "get of a long text key": (Get(key_text="é" * 201), "key"),
+    "get of a long text key": (Get(key_text="é" * 2049), "key"),
     "key and text": (Put(key=b"k", key_text="k"), "key_text"),
     "value and text": (Put(key=b"k", value=b"v", value_text="v"), "value_text"),
     "large value": (Put(key=b"k", value=bytes(limits.VALUE_SIZE_BYTES_MAX + 1)), "value"),

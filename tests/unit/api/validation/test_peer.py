@@ -114,7 +114,7 @@ MALFORMED = {
     "message.from_node": [sent_by("n" * 1000, members_pb2.JoinRequest())],
     "moved.shard": [members_pb2.ChangeRequest(moved={"shard": 2, "replicas": {"voters": ["n1"]}})],
     "last_log_index": [election_pb2.RequestVoteRequest(term=3, last_log_index=U64)],
-    "batches[0].writes[0].key": [eventual(key=b""), eventual(key=b"k" * 401), eventual(key=FOREIGN)],
+    "batches[0].writes[0].key": [eventual(key=b""), eventual(key=b"k" * 4097), eventual(key=FOREIGN)],
     "batches[0].node": [eventual({"node": "n1"}), eventual({"node": "x" * 300}), eventual({"node": ""})],
     "batches[0].writes[0].node": [eventual(node="n3"), eventual(incarnation=2)],
     "batches[0].writes[0].sequence": [
@@ -126,7 +126,7 @@ MALFORMED = {
     "batches[0].sequenced": [eventual({"sequenced": U64})],
     "participants": [prepare(participants=[1]), prepare(participants=[0, 0, 1]), prepare(participants=[])],
     "transaction.start": [prepare(transaction=two_phase_commit_pb2.TransactionId(start=U64, id=b"i" * 16))],
-    "part.then[0].put.key": [prepare(b""), prepare(b"k" * 2000)],
+    "part.then[0].put.key": [prepare(b""), prepare(b"k" * 5000)],
     "part.then[0].key": [prepare(FOREIGN)],
     "part.then[0]": [prepare(part=two_phase_commit_pb2.TransactionPart(then=[kv_pb2.BatchOperation()]))],
     "committed_at": [two_phase_commit_pb2.ResolveRequest(committed_at=U64)],
