@@ -11,8 +11,9 @@ import hashlib
 from collections.abc import AsyncGenerator
 
 import kvclient
-from kvclient._lease_requests import KEY_TTL_S
 
+TTL_S_MIN = 0.1
+TTL_S_MAX = 100 * 365 * 86_400
 NAME_SIZE_BYTES_MAX = 2_048
 """Longer names are hashed. The rest of a key's 4 KiB is left for the namespace and the adapter's prefix."""
 
@@ -60,4 +61,4 @@ def encode_name(name: str) -> bytes:
 
 def clamp_ttl(seconds: float) -> float:
     """Return the nearest TTL that the cluster accepts."""
-    return min(max(seconds, KEY_TTL_S[0]), KEY_TTL_S[1])
+    return min(max(seconds, TTL_S_MIN), TTL_S_MAX)
