@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -97,8 +98,9 @@ def test_client_environment_lacks_the_server_and_its_dependencies(python: Path) 
 
 
 def test_client_modules_without_extras_can_all_be_imported(python: Path) -> None:
-    """The exceptions are the exporter for OpenTelemetry's SDK, and a module that only kvctl and nodes use."""
-    assert json.loads(_run(python, ALL_MODULES)) == {
+    """The exceptions are the adapters, the exporter for OpenTelemetry's SDK, and a module for nodes."""
+    failed = json.loads(_run(python, ALL_MODULES))
+    assert {name: failed[name] for name in failed if not re.match(r"kvclient\.contrib\.[a-z]", name)} == {
         "kvcommon.otlp_json": "opentelemetry.sdk",
         "kvcommon.certificates": "cryptography",
     }

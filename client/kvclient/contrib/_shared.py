@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import os
 from collections.abc import AsyncGenerator
 
 import kvclient
+from kvclient.uri import URL_VARIABLE
 
 TTL_S_MIN = 0.1
 TTL_S_MAX = 100 * 365 * 86_400
@@ -25,12 +27,14 @@ _async_clients: dict[
 
 def shared_client(url: str | None) -> kvclient.Client:
     """Return the process's blocking client for `url`, where None means KVCLIENT_URL. Do not close it."""
+    url = url or os.environ.get(URL_VARIABLE) or None  # Tests change the variable.
     # A lock could be inherited in the locked state by a fork. A client that loses the race never connects.
     return _clients.get(url) or _clients.setdefault(url, kvclient.connect_sync(url))
 
 
 async def shared_async_client(url: str | None) -> kvclient.AsyncClient:
     """Return the running event loop's client for `url`. It is closed when the loop shuts down."""
+    url = url or os.environ.get(URL_VARIABLE) or None
     key = (asyncio.get_running_loop(), url)
     if key not in _async_clients:
         for other in list(_async_clients):

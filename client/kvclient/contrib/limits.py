@@ -239,13 +239,13 @@ def _count(found: Value | None) -> int:
 
 
 def _expires_at(found: Value | None) -> float:
-    return time.time() + (found.ttl_remaining or 0.0 if found else 0.0)
+    remaining_s = found.ttl_remaining if found else None
+    return time.time() + (remaining_s or 0.0)
 
 
 def _entries_after(found: Value | None, start: float) -> list[_Entry]:
-    return [
-        _Entry(at, amount) for at, amount in _ENTRY.iter_unpack(found.value if found else b"") if at > start
-    ]
+    log = found.value if found else b""
+    return [_Entry(at, amount) for at, amount in _ENTRY.iter_unpack(log) if at > start]
 
 
 def _moving_window(found: Value | None, expiry: int) -> tuple[float, int]:

@@ -23,7 +23,8 @@ def test_generated_blocking_client_is_up_to_date() -> None:
 
 
 def test_package_imports_only_dependencies_of_the_client_wheel() -> None:
-    for path in sorted(PACKAGE.rglob("*.py")):
+    """The adapters may also import their frameworks, which tests/lint/test_house_rules.py checks."""
+    for path in sorted({*PACKAGE.rglob("*.py")} - {*PACKAGE.glob("contrib/[a-z]*.py")}):
         roots = set()
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             if isinstance(node, ast.Import):
