@@ -111,3 +111,15 @@ async def test_salvage_without_a_complete_log_uses_the_latest_flush(
             "Shard 0 of n3 cannot be replayed: it is corrupt.",
             "Shard 0 was recovered only up to its last flush: ALL LATER WRITES ARE LOST.",
         ]
+
+
+@on_simulated_cluster()
+async def test_salvage_reports_that_a_corrupt_link_loses_several_keys(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await kv.put("k", "v")
+    data_dir = kill_and_recover(cluster, "n3")
+    for row, is_link in ((b"d" * 4000, False), (b"d" * 509, True)):
+        losses = Salvage([data_dir._replace(corrupt_rows={0: {row: None}})]).header.losses
+        assert any("several long keys" in loss for loss in losses) == is_link
+        assert max(map(len, losses)) < 500
