@@ -28,6 +28,9 @@ nav:
       - Command line: cli.md
       - Frameworks:
           - Django: frameworks/django.md
+          - Celery: frameworks/celery.md
+          - LangGraph: frameworks/langgraph.md
+          - py-key-value and FastMCP: frameworks/key_value.md
   - Operating:
       - Deploy:
           - Operations guide: operations.md

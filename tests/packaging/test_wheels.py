@@ -73,9 +73,9 @@ def test_wheel_metadata_matches_pyproject(name: str) -> None:
     programs = (
         zipfile.ZipFile(_wheel(name)).read(f"{name}-{wheels.version()}.dist-info/entry_points.txt").decode()
     )
+    groups = {"console_scripts": project["scripts"], **project["entry-points"]}
     assert [line.partition(" =")[0] for line in programs.splitlines() if "=" in line] == [
-        *project["scripts"],
-        *project["entry-points"]["pytest11"],
+        name for group in sorted(groups) for name in groups[group]
     ]
 
 
