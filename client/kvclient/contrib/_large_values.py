@@ -1,7 +1,7 @@
 """Reads and atomically writes values that may exceed the size limits of a key and of a transaction.
 
 A small value is stored in its key. A large value is uploaded as chunks under a new prefix, and one
-transaction then writes a manifest to its key. So a reader sees a whole value or none.The keys are:
+transaction then writes a manifest to its key. So a reader sees a whole value or none. The keys are:
 
     UPLOAD/NUMBER                    a chunk
     UPLOAD/-writer                   exists while the writer may add chunks and commit, and has a TTL
