@@ -166,6 +166,7 @@ test-slow: wheel-venv lowest-venv workflows docs-test frameworks ## Run the seco
 
 frameworks: frameworks-venv ## Test the adapters with their frameworks' own test suites, and test the example.
 	.venv-frameworks/bin/python -m pytest -q $(PARALLEL_FILES) tests/frameworks
+	cd examples/fastapi_service && ../../.venv-frameworks/bin/python -m pytest -q
 
 tools: ## Install the programs that `make test-slow` needs. It needs Debian or Ubuntu, root and micromamba.
 	.ci/install-tools
@@ -195,7 +196,7 @@ lint: setup ## Run the linters, and check the formatting and the import layers.
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	PYTHONPATH=client $(BIN)/lint-imports --no-cache
-	$(BIN)/pydoclint --quiet client/kvclient client/kvcommon
+	$(BIN)/pydoclint --quiet client/kvclient client/kvcommon client/kvtesting/cluster.py
 
 type: setup ## Check types with mypy in strict mode.
 	$(BIN)/mypy

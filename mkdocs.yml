@@ -25,6 +25,7 @@ nav:
       - Watches: watch.md
       - Locks, leases and expiry: locks.md
       - Recipes: recipes.md
+      - Testing your application: testing.md
       - Command line: cli.md
       - Frameworks:
           - Django: frameworks/django.md

@@ -8,6 +8,7 @@ flush.
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
@@ -26,8 +27,11 @@ def main() -> int:
     if problem := _installation_problem():
         print(f"kvnode: {problem}", file=sys.stderr)
         return os.EX_CONFIG
+    gc.disable()  # Imports create almost no garbage, so collecting would only delay the start.
     from kvnode.process.command import main as command
 
+    gc.freeze()
+    gc.enable()
     return command()
 
 

@@ -101,6 +101,7 @@ def _load_server() -> Callable[[Config, Callable[[], Config]], None]:
     gc.disable()  # Imports create almost no garbage, so collecting would only delay the start.
     from kvnode.process.daemon import run_node
 
+    gc.freeze()
     gc.enable()
     return run_node
 

@@ -119,7 +119,7 @@ def test_channels_to_nodes_are_opened_in_one_place() -> None:
 def test_every_module_has_docstring() -> None:
     found = [
         place(file, 1)
-        for file in python_files(*PRODUCT, "tools", "tests")
+        for file in python_files(*PRODUCT, "examples", "tools", "tests")
         if not ast.get_docstring(parse(file))
     ]
     found = [where for where in found if (ROOT / where.partition(":")[0]).stat().st_size]

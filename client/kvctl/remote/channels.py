@@ -53,6 +53,11 @@ class Channels:
             channel.close()
         self._channels.clear()
 
+    def disconnect(self, address: str) -> None:
+        """Close the channel to one node, so that the next call connects at once instead of backing off."""
+        if channel := self._channels.pop(address, None):
+            channel.close()
+
     def failure_of(self, error: grpc.RpcError, address: str) -> CliError:
         """Convert a failed RPC to the node at `address` to a `CliError`."""
         return from_rpc_error(error, address, self._channels.get(address))

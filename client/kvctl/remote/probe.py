@@ -66,6 +66,8 @@ class ClusterProbe(Channels):
         for name, response in responses.items():
             if isinstance(response, CliError):
                 self.failures[name] = response
+                if response.message.endswith("connection refused"):  # The node may be about to listen.
+                    self.disconnect(self.addresses[name])
             else:
                 self.failures.pop(name, None)
         return successes(responses)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvctl.playground import process
+from kvctl.playground import daemons, process
 from kvctl.playground.cluster import Playground, PlaygroundError
 from kvctl.playground.daemons import free_base_port
 from kvctl.playground.files import PlaygroundFiles, ProcessId
@@ -161,3 +161,11 @@ def wait_for_log(playground: Playground, text: str) -> None:
         lambda: all(text in playground.log_tail(node.name) for node in playground.nodes),
         what=f"{text!r} in every log",
     )
+
+
+def test_reserved_port_is_not_chosen_again_until_it_is_released(monkeypatch: pytest.MonkeyPatch) -> None:
+    with daemons.reserved_base_port(1) as port:
+        monkeypatch.setattr(daemons, "PORTS", range(port, port + 2))
+        with pytest.raises(PlaygroundError, match="could not find"):
+            free_base_port(1)
+    assert free_base_port(1) == port
