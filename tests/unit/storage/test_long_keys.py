@@ -52,8 +52,10 @@ def counted(store: LmdbStore, start: bytes, end: bytes | None, rows_max: int) ->
     total = 0
     rest: bytes | None = start
     while rest is not None:
-        count, rest = store.count(1, rest, end, rows_max)
+        position = rest
+        count, rest = store.count(1, position, end, rows_max)
         assert count <= rows_max
+        assert rest is None or rest > position
         total += count
     return total
 
