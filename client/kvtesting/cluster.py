@@ -36,7 +36,7 @@ class ClusterError(Exception):
 class Cluster:
     """A running temporary cluster of one or more nodes. `run_node` and `run_cluster` create it."""
 
-    def __init__(self, playground: Playground) -> None:
+    def __init__(self, playground: Playground) -> None:  # noqa: DOC101, DOC103
         self._playground = playground
 
     @property
