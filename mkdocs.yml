@@ -32,6 +32,7 @@ nav:
           - Celery: frameworks/celery.md
           - LangGraph: frameworks/langgraph.md
           - py-key-value and FastMCP: frameworks/key_value.md
+          - limits: frameworks/limits.md
   - Operating:
       - Deploy:
           - Operations guide: operations.md

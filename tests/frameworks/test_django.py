@@ -1,0 +1,377 @@
+"""Tests what Django's own suite does not: concurrency, faults, and the limits of the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import hashlib
+import math
+import uuid
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any
+
+import django
+import psutil
+import pytest
+from asgiref.sync import async_to_sync
+from django.conf import settings
+from django.core.cache import caches
+from django.core.exceptions import ImproperlyConfigured
+from django.http import HttpRequest, HttpResponse
+from django.test import AsyncClient, Client, override_settings
+from django.urls import path
+
+import kvclient
+from kvclient.contrib.django import KvnodeCache, SessionStore
+from kvtesting import Cluster, run_node
+from tests.frameworks.counting import Blocking, during, in_parent_and_children, in_threads
+from tests.support.doc_examples import ADDRESS, examples
+from tests.support.harness import until
+
+pytestmark = pytest.mark.filterwarnings("ignore::django.core.cache.CacheKeyWarning")
+
+settings.configure(
+    SECRET_KEY="test",
+    ALLOWED_HOSTS=["testserver"],
+    ROOT_URLCONF=__name__,
+    MIDDLEWARE=["django.contrib.sessions.middleware.SessionMiddleware"],
+    SESSION_ENGINE="kvclient.contrib.django",
+)
+django.setup()
+
+
+def visit(request: HttpRequest) -> HttpResponse:
+    request.session["visits"] = request.session.get("visits", 0) + 1
+    return HttpResponse(str(request.session["visits"]))
+
+
+async def visit_async(request: HttpRequest) -> HttpResponse:
+    visits = await request.session.aget("visits", 0) + 1
+    await request.session.aset("visits", visits)
+    return HttpResponse(str(visits))
+
+
+def peek(request: HttpRequest) -> HttpResponse:
+    return HttpResponse(str(request.session.get("visits")))
+
+
+async def peek_async(request: HttpRequest) -> HttpResponse:
+    return HttpResponse(str(await request.session.aget("visits")))
+
+
+urlpatterns = [path(view.__name__, view) for view in (visit, visit_async, peek, peek_async)]
+
+
+def using(url: str) -> override_settings:
+    return override_settings(
+        CACHES={"default": {"BACKEND": "kvclient.contrib.django.KvnodeCache", "LOCATION": url}}
+    )
+
+
+@pytest.fixture
+def url(kvnode_url: str) -> str:
+    return f"{kvnode_url}?timeout=60"
+
+
+@pytest.fixture
+def kv(url: str) -> Iterator[kvclient.Client]:
+    with kvclient.connect_sync(url) as client:
+        yield client
+
+
+@pytest.fixture(params=["blocking", "async"])
+def new_cache(request: pytest.FixtureRequest, url: str) -> Iterator[Callable[..., Any]]:
+    """Return a function that creates a cache from its settings. An async cache has a blocking facade."""
+    if request.param == "blocking":
+        yield lambda **params: KvnodeCache(url, params)
+        return
+    with asyncio.Runner() as runner:
+        yield lambda **params: Blocking(KvnodeCache(url, params), runner, prefix="a")
+
+
+@pytest.fixture
+def cache(new_cache: Callable[..., Any]) -> Any:
+    return new_cache()
+
+
+def ttl_of(kv: kvclient.Client, key: str) -> float | None:
+    return kv.get(f"django//:1:{key}").ttl_remaining
+
+
+def local_ports(url: str) -> set[int]:
+    """Return the local ports of this process's connections to the single node of `url`."""
+    port = int(kvclient.uri.parse_uri(url).endpoints[0].rpartition(":")[2])
+    return {
+        one.laddr.port for one in psutil.Process().net_connections() if one.raddr and one.raddr.port == port
+    }
+
+
+@pytest.mark.parametrize("server", ["asgi", "wsgi"])
+@pytest.mark.parametrize("method", ["aincr", "adecr"])
+def test_concurrent_async_increments_all_count_and_keep_the_timeout(
+    url: str, kv: kvclient.Client, server: str, method: str
+) -> None:
+    """Up to Django 6.0.11, the inherited `aincr` counts 1 for 50 concurrent calls and resets the timeout."""
+    cache = KvnodeCache(url, {})
+    cache.set("n", 0, 100_000)
+
+    async def count() -> list[int]:
+        return await asyncio.gather(*(getattr(cache, method)("n") for _ in range(50)))
+
+    results = asyncio.run(count()) if server == "asgi" else async_to_sync(count)()
+    assert sorted(map(abs, results)) == list(range(1, 51))
+    assert ttl_of(kv, "n") > 90_000
+
+
+@pytest.mark.parametrize("start", [0, 2**63 - 20, 10**30])
+def test_increments_of_threads_all_count(url: str, start: int) -> None:
+    """Django 6.1 builds the async methods on `incr`, so it must be atomic too."""
+    KvnodeCache(url, {}).set("n", start)
+    results = in_threads(lambda: KvnodeCache(url, {}).incr("n"), 40)
+    assert sorted(results) == list(range(start + 1, start + 41))
+
+
+def test_only_one_concurrent_add_succeeds(url: str) -> None:
+    assert sum(in_threads(lambda: KvnodeCache(url, {}).add("lock", "mine"), 16)) == 1
+
+
+def test_forked_children_use_the_cache_of_their_parent(url: str) -> None:
+    cache = KvnodeCache(url, {})
+    cache.set("n", 0)
+
+    def count() -> None:
+        for _ in range(5):
+            cache.incr("n")
+            asyncio.run(cache.aincr("n"))
+
+    count()
+    in_parent_and_children(count, 3)
+    assert cache.get("n") == 50
+
+
+@pytest.mark.parametrize(
+    ("start", "delta"),
+    [(2**63 - 1, 1), (-(2**63), -1), (2**63, -1), (1, 2**64), (10**5_000, 1), (1.5, 1), (1, 0.5)],
+    ids=["above", "below", "back", "large delta", "huge", "float", "float delta"],
+)
+def test_increment_beyond_64_bits_is_exact_and_keeps_the_timeout(
+    cache: Any, kv: kvclient.Client, start: float, delta: float
+) -> None:
+    cache.set("n", start, 100_000)
+    assert cache.incr("n", delta) == cache.get("n") == start + delta
+    assert ttl_of(kv, "n") > 90_000
+
+
+def test_increment_does_not_create_a_missing_or_expired_key(
+    cache: Any, advance_time: Callable[[float], None]
+) -> None:
+    cache.set("expired", 1, 1_000)
+    advance_time(1_000)
+    for key in ("missing", "expired"):
+        with pytest.raises(ValueError, match=f"'{key}' not found"):
+            cache.incr(key)
+        assert not cache.has_key(key)
+
+
+class Level(enum.IntEnum):
+    HIGH = 1
+
+
+def test_values_that_resemble_integers_keep_their_type(cache: Any) -> None:
+    values = {
+        str(number): value for number, value in enumerate((1, -1, True, Level.HIGH, "1", b"1", b"", 1.0))
+    }
+    cache.set_many(values)
+    assert repr(cache.get_many(values)) == repr(values)
+
+
+def test_value_above_the_size_limit_raises(cache: Any) -> None:
+    cache.set("k", bytes(kvclient.VALUE_SIZE_BYTES_MAX - 100))
+    with pytest.raises(kvclient.InvalidArgument, match="values have at most"):
+        cache.set("k", bytes(kvclient.VALUE_SIZE_BYTES_MAX))
+
+
+@pytest.mark.parametrize("timeout", [0, -1])
+def test_timeout_that_has_passed_removes_the_old_value(cache: Any, timeout: int) -> None:
+    keys = ["set", "set_many", "touch", "add"]
+    cache.set_many(dict.fromkeys(keys, "old"))
+    cache.set("set", "new", timeout)
+    cache.set_many({"set_many": "new"}, timeout)
+    assert cache.touch("touch", timeout) is True
+    assert cache.touch("missing", timeout) is False
+    assert cache.add("add", "new", timeout) is False
+    assert cache.add("missing", "new", timeout) is True
+    assert cache.get_many([*keys, "missing"]) == {"add": "old"}
+
+
+def test_timeout_below_the_minimum_ttl_expires(cache: Any, advance_time: Callable[[float], None]) -> None:
+    cache.set("set", 1, 0.001)
+    cache.add("add", 1, 0.001)
+    cache.set("touch", 1)
+    assert cache.touch("touch", 0.001)
+    advance_time(0.1)
+    assert cache.get_many(["set", "add", "touch"]) == {}
+
+
+def test_each_write_replaces_the_timeout(new_cache: Callable[..., Any], kv: kvclient.Client) -> None:
+    cache = new_cache(TIMEOUT=5_000)
+    cache.set("k", 1)
+    assert 4_000 < ttl_of(kv, "k") <= 5_000
+    cache.set("k", 1, None)
+    assert ttl_of(kv, "k") is None
+    cache.set("k", 1, math.inf)
+    assert ttl_of(kv, "k") > 99 * 365 * 86_400
+    assert cache.touch("k", 1_000)
+    assert ttl_of(kv, "k") <= 1_000
+    assert cache.touch("k", None)
+    assert cache.touch("k", None)
+    assert ttl_of(kv, "k") is None
+
+
+def test_long_and_unusual_keys_stay_distinct(cache: Any) -> None:
+    long = "x" * 5_000
+    digest = hashlib.sha256(f":1:{long}".encode()).hexdigest()
+    keys = [
+        "",
+        "{a}",
+        "{a}b",
+        "{}",
+        "}{",
+        "a\0",
+        "\ud800",
+        "é" * 3_000,
+        long,
+        long + "y",
+        digest,
+        "x" * 2_045,
+    ]
+    values = {key: number for number, key in enumerate(keys)}
+    cache.set_many(values)
+    assert cache.get_many(keys) == values
+    assert [cache.incr(key) for key in keys] == [number + 1 for number in values.values()]
+    cache.clear()
+    assert cache.get_many(keys) == {}
+
+
+@pytest.mark.parametrize("cleared", ["", "a", "{a}"])
+def test_clear_removes_only_the_keys_of_its_own_prefix(
+    new_cache: Callable[..., Any], kv: kvclient.Client, cleared: str
+) -> None:
+    """The key function leaves the prefix out, so the adapter cannot rely on it."""
+    prefixes = ("", "a", "ab", "a/b", "a:1", "{a}")
+    by_prefix = {one: new_cache(KEY_PREFIX=one, KEY_FUNCTION=lambda key, *_: key) for one in prefixes}
+    kv.put("other", "data")
+    for cache in by_prefix.values():
+        cache.set("k", 1)
+    by_prefix[cleared].clear()
+    assert [prefix for prefix, cache in by_prefix.items() if not cache.has_key("k")] == [cleared]
+    assert kv.exists("other")
+
+
+def test_empty_location_follows_the_environment(kv: kvclient.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    KvnodeCache("", {}).set("k", 7)
+    assert kv.get("django//:1:k").text == "7"
+    monkeypatch.delenv("KVCLIENT_URL")
+    with pytest.raises(kvclient.InvalidArgument, match="KVCLIENT_URL"):
+        KvnodeCache("", {})
+
+
+def test_list_of_locations_is_rejected_with_advice() -> None:
+    with pytest.raises(ImproperlyConfigured, match="in one string"):
+        KvnodeCache(["kv://a:1", "kv://b:1"], {})
+
+
+@pytest.mark.parametrize("view", ["/visit", "/visit_async"])
+def test_wsgi_requests_share_their_connections(url: str, view: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Django closes the caches after every request, and runs each async view on a new event loop."""
+    monkeypatch.setattr(kvclient, "connect", lambda url: pytest.fail("an asyncio client was created"))
+    with using(url):
+        browser = Client()
+        browser.get(view)
+        before = local_ports(url)
+        assert [browser.get(view).content for _ in range(10)][-1] == b"11"
+        assert len(local_ports(url) - before) <= 1  # The client may open a second connection for reuse.
+        assert before <= local_ports(url)
+
+
+async def test_asgi_requests_use_sessions(url: str) -> None:
+    with using(url):
+        browser = AsyncClient()
+        views = ("/visit_async", "/visit", "/visit_async")
+        assert [(await browser.get(view)).content for view in views] == [b"1", b"2", b"3"]
+
+
+def test_loop_on_the_main_thread_has_one_client_that_ends_with_it(
+    url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clients = []
+    connect = kvclient.connect
+    monkeypatch.setattr(kvclient, "connect", lambda url: clients.append(connect(url)) or clients[-1])
+
+    async def use() -> None:
+        await asyncio.gather(*(KvnodeCache(url, {}).aset("k", 1) for _ in range(5)))
+
+    for runs in (1, 2):
+        asyncio.run(use())
+        assert len(clients) == runs
+        with pytest.raises(kvclient.ClientClosed):
+            asyncio.run(clients[-1].open())
+
+
+@pytest.mark.parametrize("view", ["/visit", "/visit_async"])
+def test_unknown_session_key_is_replaced(url: str, view: str) -> None:
+    with using(url):
+        browser = Client()
+        browser.cookies["sessionid"] = "chosenbyanattacker"
+        assert browser.get(view).content == b"1"
+        assert browser.cookies["sessionid"].value != "chosenbyanattacker"
+
+
+def test_outage_fails_fast_and_logs_nobody_out() -> None:
+    """With Django 5.2.20's own cache engine, a request during an outage deletes the session cookie."""
+    # Without failing fast, a request would outlast the time limit of the test.
+    with run_node() as node, using(f"{node.url}?fail_fast=true&timeout=3600"):
+        browser = Client()
+        browser.get("/visit")
+        node.kill_leader()
+        for view in ("/peek", "/peek_async"):
+            with pytest.raises(kvclient.Unavailable):
+                browser.get(view)
+        with pytest.raises(kvclient.Unavailable):
+            asyncio.run(caches["default"].aget("k"))
+        node.restart()
+
+        def visit_again() -> bytes | None:
+            with suppress(kvclient.Unavailable):
+                return browser.get("/peek").content
+            return None
+
+        assert until(visit_again) == b"1"
+
+
+def test_killed_leader_loses_no_count_and_no_session(kvnode_cluster: Cluster) -> None:
+    namespace = uuid.uuid4().hex
+    with using(f"{kvnode_cluster.url}/{namespace}?timeout=60"):
+        caches["default"].set("n", 0, None)
+
+        def log_in() -> tuple[int, str]:
+            session = SessionStore()
+            session["number"] = caches["default"].incr("n")
+            session.save()
+            return session["number"], session.session_key
+
+        sessions = during(lambda: kvnode_cluster.kill_leader(f"{namespace}/django//:1:n"), log_in)
+        assert sorted(number for number, _ in sessions) == list(range(1, len(sessions) + 1))
+        assert caches["default"].get("n") == len(sessions)
+        assert [(SessionStore(key)["number"], key) for _, key in sessions] == sessions
+
+
+def test_examples_of_the_page_run(kvnode_url: str) -> None:
+    configuration, *uses = examples("frameworks/django.md")
+    names: dict[str, Any] = {}
+    exec(ADDRESS.sub(kvnode_url, configuration.code), names)
+    with override_settings(**{name: value for name, value in names.items() if name.isupper()}):
+        for example in uses:
+            example.run(kvnode_url)
+        assert Client().get("/visit").content == b"1"
