@@ -12,7 +12,6 @@ from contextlib import suppress
 from typing import Any
 
 import django
-import psutil
 import pytest
 from asgiref.sync import async_to_sync
 from django.conf import settings
@@ -99,12 +98,12 @@ def ttl_of(kv: kvclient.Client, key: str) -> float | None:
     return kv.get(f"django//:1:{key}").ttl_remaining
 
 
-def local_ports(url: str) -> set[int]:
-    """Return the local ports of this process's connections to the single node of `url`."""
-    port = int(kvclient.uri.parse_uri(url).endpoints[0].rpartition(":")[2])
-    return {
-        one.laddr.port for one in psutil.Process().net_connections() if one.raddr and one.raddr.port == port
-    }
+def record_clients(monkeypatch: pytest.MonkeyPatch, function: str) -> list[Any]:
+    """Return a list that receives the clients which a function of kvclient creates from now on."""
+    clients: list[Any] = []
+    connect = getattr(kvclient, function)
+    monkeypatch.setattr(kvclient, function, lambda url: clients.append(connect(url)) or clients[-1])
+    return clients
 
 
 @pytest.mark.parametrize("server", ["asgi", "wsgi"])
@@ -283,16 +282,14 @@ def test_list_of_locations_is_rejected_with_advice() -> None:
 
 
 @pytest.mark.parametrize("view", ["/visit", "/visit_async"])
-def test_wsgi_requests_share_their_connections(url: str, view: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wsgi_requests_share_one_client(url: str, view: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Django closes the caches after every request, and runs each async view on a new event loop."""
-    monkeypatch.setattr(kvclient, "connect", lambda url: pytest.fail("an asyncio client was created"))
+    blocking, native = record_clients(monkeypatch, "connect_sync"), record_clients(monkeypatch, "connect")
     with using(url):
         browser = Client()
-        browser.get(view)
-        before = local_ports(url)
-        assert [browser.get(view).content for _ in range(10)][-1] == b"11"
-        assert len(local_ports(url) - before) <= 1  # The client may open a second connection for reuse.
-        assert before <= local_ports(url)
+        assert [int(browser.get(view).content) for _ in range(3)] == [1, 2, 3]
+        assert in_threads(lambda: Client().get(view).content, 8) == [b"1"] * 8
+    assert (len(blocking), len(native)) == (1, 0)
 
 
 async def test_asgi_requests_use_sessions(url: str) -> None:
@@ -305,9 +302,7 @@ async def test_asgi_requests_use_sessions(url: str) -> None:
 def test_loop_on_the_main_thread_has_one_client_that_ends_with_it(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    clients = []
-    connect = kvclient.connect
-    monkeypatch.setattr(kvclient, "connect", lambda url: clients.append(connect(url)) or clients[-1])
+    clients = record_clients(monkeypatch, "connect")
 
     async def use() -> None:
         await asyncio.gather(*(KvnodeCache(url, {}).aset("k", 1) for _ in range(5)))

@@ -10,7 +10,7 @@ from kvtesting import Cluster
 from tests.frameworks.upstream import run_suite, upstream_tests
 
 
-@pytest.mark.parametrize(("module", "count"), [("test_strategy.py", 18), ("aio/test_strategy.py", 18)])
+@pytest.mark.parametrize(("module", "count"), [("test_strategy.py", 18), ("aio/test_strategy.py", 19)])
 def test_limits_suite_passes(kvnode_cluster: Cluster, module: str, count: int) -> None:
     """The suite's conftest.py is left out, because it needs Docker and the clients of other databases."""
     tests = upstream_tests("limits")

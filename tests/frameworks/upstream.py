@@ -51,4 +51,5 @@ def run_suite(arguments: list[str], directory: Path, url: str) -> str:
         text=True,
     )
     assert done.returncode == 0, done.stdout
+    assert "Exception ignored" not in done.stdout, done.stdout  # The shared clients must end quietly.
     return done.stdout

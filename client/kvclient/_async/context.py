@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import math
 import random
+import sys
 import time
 import warnings
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
@@ -56,8 +57,9 @@ class ClientContext:
         # This comes last, because other threads use the new state as soon as they see it.
         self.binding = binding
 
-    def __del__(self) -> None:
-        if not hasattr(self, "binding"):
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        # At the interpreter's exit, a module's globals may be gone already, unlike a default argument.
+        if is_finalizing() or not hasattr(self, "binding"):
             return
         if self.binding.is_inherited():
             _inherited.append(dict(vars(self)))

@@ -27,7 +27,7 @@ CLOCK_READERS = (
 
 for strategy in ("all", "moving_window", "sliding_window_counter"):
     for prefix, scheme in (("", "kv://"), ("async_", "async+kv://")):
-        storages = pytest.mark.parametrize("uri, args, fixture", [(scheme, {}, None)], ids=["kvnode"])
+        storages = pytest.mark.parametrize(("uri", "args", "fixture"), [(scheme, {}, None)], ids=["kvnode"])
         assert hasattr(utils, f"{prefix}{strategy}_storage")
         setattr(utils, f"{prefix}{strategy}_storage", storages)
 
