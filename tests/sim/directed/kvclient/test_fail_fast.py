@@ -1,4 +1,4 @@
-"""Tests in virtual time when a client with `fail_fast` gives up at once, and when it does not."""
+"""Tests in virtual time when a client with `fail_fast` fails at once, and when it does not."""
 
 from __future__ import annotations
 

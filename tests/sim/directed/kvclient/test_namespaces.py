@@ -1,4 +1,4 @@
-"""Tests that a namespace prefixes every key that goes in, strips every key that comes out, and sees no other."""
+"""Tests that a namespace prefixes the keys of requests, strips those of results, and hides all others."""
 
 from __future__ import annotations
 
