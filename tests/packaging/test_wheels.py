@@ -123,6 +123,8 @@ def test_imports_of_each_package_are_declared_as_requirements(
             continue  # Only kvctl and the server import this module, and both require `cryptography`.
         if file == ROOT / "client/kvtesting/plugin.py":
             continue  # Only pytest imports this module.
+        if file.match("contrib/[a-z]*.py"):
+            continue  # An adapter's framework is an extra, and `make frameworks` imports it with that extra.
         for module, _ in imports(parse(file)):
             found = _providers(module, providers)
             if found and not found & declared:
