@@ -244,9 +244,10 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         return self._once(request, lambda: self._delete_strong(request))  # type: ignore[no-any-return]
 
     def _delete_strong(self, request: kv_pb2.DeleteRequest) -> kv_pb2.DeleteResponse:
+        previous = self.get(kv_pb2.GetRequest(key=request.key)) if request.previous else None
         shard, found, revision = self._write(request, None)
         return kv_pb2.DeleteResponse(
-            found=found, revision=revision, served=self._strong(shard, request.session)
+            found=found, revision=revision, previous=previous, served=self._strong(shard, request.session)
         )
 
     def delete_prefix(self, request: kv_pb2.DeletePrefixRequest) -> kv_pb2.DeletePrefixResponse:
@@ -281,6 +282,8 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
     def _increment_strong(self, request: kv_pb2.IncrementRequest) -> kv_pb2.IncrementResponse:
         shard = self.cluster.shards[shard_of(request.key, len(self.cluster.shards))]
         response = evaluate_increment(self, request)
+        if request.ttl_ms:  # Time does not pass here, so the whole TTL remains.
+            response.ttl_ms = request.ttl_ms
         if not response.out_of_bounds:
             response.revision = shard.append(request.key, b"%d" % response.value, strong=True)
         response.served.CopyFrom(self._strong(shard.number, request.session))
