@@ -239,7 +239,7 @@ TOUR = [
 # The answers.
 
 CLOCKS_AND_POSITIONS = {
-    *("revision", "create_revision", "superseded_by", "hlc", "left_ms", "ttl_ms", "acks"),
+    *("revision", "create_revision", "superseded_by", "hlc", "clock", "left_ms", "ttl_ms", "acks"),
     *("operation_id", "transaction_id", "session", "read_at"),
 }
 """The fields of which only the presence is compared."""
