@@ -142,6 +142,14 @@ class Compacted(KvnodeError):
     definite = True
 
 
+class KeyspaceError(KvnodeError):
+    """A keyspace has refused a request. The metadata `kind` selects etcd's error (`kvnode.etcd.errors`)."""
+
+    code = 9
+    reason = "KEYSPACE_ERROR"
+    definite = True
+
+
 class Overloaded(KvnodeError):
     """A queue is full. Nothing was stored."""
 

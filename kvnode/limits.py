@@ -305,3 +305,17 @@ RENEW_CALL_WEIGHT: Final = 100
 LEASES_PAGE_MAX = 256
 EXPIRE_MAX = 256
 """The leases and keys that one log entry expires. This bounds the time to apply the entry."""
+
+KEYSPACE_WRITE_ROWS_MAX = 20_000
+KEYSPACE_WRITE_READ_BYTES_MAX = 64 * 1024 * 1024
+"""The rows and bytes that one write to a keyspace may read or delete, which bound the time to apply it.
+
+A keyspace's lease also deletes at most this many keys in one revision.
+"""
+KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX = 3 * 1024 * 1024
+"""The keys and values in the response to such a write, which is stored for retries."""
+KEYSPACE_RESPONSES_SIZE_BYTES_MAX = 512 * 1024 * 1024
+"""The size of a response to a read of a keyspace. Reads wait while unfinished ones exceed it together."""
+KEYSPACE_OPERATIONS_MAX: Final = 4_096
+"""The operations of an etcd transaction in all its branches, at any depth."""
+KEYSPACE_LEASE_TTL_S_MAX: Final = 9_000_000_000

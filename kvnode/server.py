@@ -21,6 +21,7 @@ from kvapi.v1 import (
     cluster_pb2_grpc,
     fault_pb2,
     fault_pb2_grpc,
+    keyspaces_pb2,
     kv_pb2,
 )
 from kvnode.api.access_service import AccessService
@@ -39,6 +40,8 @@ from kvnode.api.topology import TopologyHandlers
 from kvnode.api.transaction_admin import TransactionAdmin
 from kvnode.api.validation.malformed import DecodingServer
 from kvnode.api.watch_handler import serve_watches
+from kvnode.etcd.port import Port
+from kvnode.etcd.session import Backend
 from kvnode.metrics import collectors
 from kvnode.metrics.registry import Metrics
 from kvnode.node import Node
@@ -132,16 +135,7 @@ def build_cluster_service(node: Node, authenticator: Authenticator, metrics: Met
             split_restore=node.membership.split_restore,
             authenticator=authenticator,
         ),
-        shards=ShardAdmin(
-            me=node.me,
-            loop=env.loop,
-            shard_map=core.shard_map,
-            replicas=node.replicas,
-            router=serving.router,
-            driver=storage.driver,
-            detector=core.detector,
-            addresses=node.membership.addresses,
-        ),
+        shards=_shard_admin(node),
         members=MembersAdmin(
             controller=node.membership.controller,
             changes=_map_change_client(node),
@@ -167,6 +161,32 @@ def build_cluster_service(node: Node, authenticator: Authenticator, metrics: Met
             telemetry=node.core.telemetry,
             metrics=metrics,
         ),
+    )
+
+
+def _shard_admin(node: Node) -> ShardAdmin:
+    return ShardAdmin(
+        me=node.me,
+        loop=node.loop,
+        shard_map=node.core.shard_map,
+        replicas=node.replicas,
+        router=node.serving.router,
+        driver=node.storage.driver,
+        detector=node.core.detector,
+        addresses=node.membership.addresses,
+    )
+
+
+def build_etcd_backend(node: Node, authenticator: Authenticator, keyspace: str, address: str) -> Backend:
+    """Return what serves etcd's API for a keyspace. Clients reach its port at the "host:port" `address`."""
+    return Backend(
+        keyspace=keyspace,
+        url=lambda: f"{'http' if authenticator.tls is None else 'https'}://{address}",
+        me=node.me.node,
+        kv=node.kv,
+        watches=node.serving.watches,
+        shards=_shard_admin(node),
+        authenticator=authenticator,
     )
 
 
@@ -219,12 +239,23 @@ class Server:
     ) -> None:
         self.listener = listener
         self._peer = peer
+        self.etcd_ports = [
+            Port(build_etcd_backend(node, authenticator, name, node.config.etcd_address(name)), listen)
+            for name, listen in node.config.etcd.listen.items()
+        ]
         self.health = HealthService()
         health_pb2_grpc.add_HealthServicer_to_server(self.health, listener.services)
         add_services(listener.interceptor, node, peer, authenticator, metrics)
         if faults is not None:
             fault_pb2_grpc.add_FaultServicer_to_server(faults, listener.services)
-        files = (kv_pb2, cluster_pb2, access_pb2, backup_pb2, *((fault_pb2,) if faults is not None else ()))
+        files = (
+            kv_pb2,
+            keyspaces_pb2,
+            cluster_pb2,
+            access_pb2,
+            backup_pb2,
+            *((fault_pb2,) if faults is not None else ()),
+        )
         names = [service.full_name for file in files for service in file.DESCRIPTOR.services_by_name.values()]
         names.extend(dict.fromkeys(rpc.service for rpc in PEER_RPCS.values()))
         self._reflection = Reflection([*names, health.SERVICE_NAME, reflection.SERVICE_NAME])
@@ -241,4 +272,6 @@ class Server:
         self._peer.end_streams()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(grace + CLOSE_MAX):
-                await self.listener.server.stop(grace)
+                await asyncio.gather(
+                    self.listener.server.stop(grace), *(port.stop(grace) for port in self.etcd_ports)
+                )

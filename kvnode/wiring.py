@@ -23,6 +23,8 @@ from kvnode.concurrency.contention_queue import ContentionQueue
 from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.config.settings import Config
 from kvnode.environment import Environment
+from kvnode.etcd.dispatch import KeyspaceOperations
+from kvnode.etcd.handlers import Handlers
 from kvnode.leases.lessor import Lessor
 from kvnode.leases.router import LeaseRouter
 from kvnode.membership.addresses import Addresses
@@ -507,6 +509,10 @@ def build_serving(
     lessor = Lessor(driver, replicas, proposer, storage.space, env.monotonic or env.loop.time)
     leases = LeaseRouter(router, local, lessor, storage.space, config.clock.drift_max)
     admission = AdmissionController(me, waiting_per_user_max)
+    lease_handlers = LeaseHandlers(leases, core.shard_map, proposer, admission)
+    keyspaces = KeyspaceOperations(
+        services, Handlers(router, lease_handlers, watches, storage.space), now, env.rng
+    )
     pacer = _pacer(core.telemetry, BACKUP_SHARE)
     participant = BackupParticipant(
         me, driver, replicas, proposer, local.read_barrier, core.replica_set.tables, pacer
@@ -538,9 +544,10 @@ def build_serving(
         kv=KvService(
             services,
             two_phase.coordinators,
-            LeaseHandlers(leases, core.shard_map, proposer, admission),
+            lease_handlers,
             instrumentation,
             admission,
+            keyspaces.operation_for,
         ),
     )
 

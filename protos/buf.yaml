@@ -8,6 +8,15 @@ lint:
   except:
     # Service names have no suffix (kvapi.v1.KV), and external tools rely on those names.
     - SERVICE_SUFFIX
+  ignore_only:
+    # etcd's JSON encoding uses the names of fields and enum values, so they must be etcd's.
+    ENUM_VALUE_PREFIX: [kvapi/v1/etcd.proto]
+    ENUM_ZERO_VALUE_SUFFIX: [kvapi/v1/etcd.proto]
+    FIELD_LOWER_SNAKE_CASE: [kvapi/v1/etcd.proto]
+    # These methods differ only in their access policy and their admission.
+    RPC_REQUEST_RESPONSE_UNIQUE: [kvapi/v1/keyspaces.proto]
+    RPC_REQUEST_STANDARD_NAME: [kvapi/v1/keyspaces.proto]
+    RPC_RESPONSE_STANDARD_NAME: [kvapi/v1/keyspaces.proto]
 breaking:
   use:
     # Keep the generated code compatible, not only the wire format.

@@ -20,7 +20,9 @@ from typing import Any, NamedTuple
 from google.protobuf.descriptor import FieldDescriptor
 
 from kvapi.v1 import (
+    etcd_pb2,
     failure_detection_pb2,
+    keyspaces_pb2,
     kv_pb2,
     members_pb2,
     relay_pb2,
@@ -34,6 +36,7 @@ TARGET = ROOT / "kvnode/codec/messages.py"
 ROOTS: tuple[Any, ...] = (
     failure_detection_pb2.HeartbeatRequest,
     failure_detection_pb2.HeartbeatResponse,
+    keyspaces_pb2.KeyspaceResponse,
     kv_pb2.BatchRequest,
     kv_pb2.BatchResponse,
     kv_pb2.DeletePrefixRequest,
@@ -73,6 +76,9 @@ LIBRARY: tuple[Any, ...] = (
 FUNCTIONS: tuple[Any, ...] = (kv_pb2.KeyValue,)
 """The messages that also get a function `encode_NAME`, which takes the fields and needs no object."""
 
+RECURSIVE: tuple[Any, ...] = (etcd_pb2.EtcdTxnRequest, etcd_pb2.EtcdTxnResponse)
+"""The messages that can contain themselves. Their depth is limited, because compiled code has no limit."""
+
 HEADER = '''"""The messages that requests use often, as plain classes with fast codecs.
 
 tools/codec.py generates this file from the protos, which document the fields. Do not edit it.
@@ -110,6 +116,7 @@ SCALARS = {
     FieldDescriptor.TYPE_BYTES: Scalar("bytes", 'b""', SIZED, "blob"),
     FieldDescriptor.TYPE_ENUM: Scalar("int", "0", VARINT, "int32"),
     FieldDescriptor.TYPE_FIXED64: Scalar("int", "0", FIXED64, "fixed64"),
+    FieldDescriptor.TYPE_INT64: Scalar("int", "0", VARINT, "int64"),
     FieldDescriptor.TYPE_SINT64: Scalar("int", "0", VARINT, "sint64"),
     FieldDescriptor.TYPE_STRING: Scalar("str", '""', SIZED, "text"),
     FieldDescriptor.TYPE_UINT32: Scalar("int", "0", VARINT, "uint32"),
@@ -257,6 +264,9 @@ def class_of(descriptor: Any) -> Iterator[str]:
     yield "    @staticmethod"
     yield f"    def read(reader: Reader, end: int) -> {name}:"
     yield '        """Read the message that extends to the offset `end`."""'
+    is_recursive = any(descriptor is message.DESCRIPTOR for message in RECURSIVE)
+    if is_recursive:
+        yield "        reader.nest(1)"
     yield f"        decoded = {name}()"
     for oneof in oneofs:
         yield f"        has_{oneof} = False"
@@ -269,6 +279,8 @@ def class_of(descriptor: Any) -> Iterator[str]:
         yield "            else:"
         yield "                raise UnusualEncoding"
     yield "        reader.leave(end)"
+    if is_recursive:
+        yield "        reader.nest(-1)"
     yield "        return decoded"
 
     if any(descriptor is message.DESCRIPTOR for message in FUNCTIONS):
@@ -284,9 +296,11 @@ def class_of(descriptor: Any) -> Iterator[str]:
 def descriptors() -> list[Any]:
     """Return the descriptors of the messages to generate, each after those that it contains."""
     found: dict[str, Any] = {}
+    visited: set[str] = set()
 
     def visit(descriptor: Any) -> None:
-        if descriptor.full_name not in found and not is_library(descriptor):
+        if descriptor.full_name not in visited and not is_library(descriptor):
+            visited.add(descriptor.full_name)
             for field in descriptor.fields:
                 if field.message_type is not None:
                     visit(field.message_type)

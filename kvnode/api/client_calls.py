@@ -37,7 +37,7 @@ class WireCall(ClientCall):
     def __init__(self, call: kvwire.ServerCall) -> None:
         link = call.protocol
         super().__init__(link.auth_context, call.head.metadata, link.peer, call.deadline)
-        self._call = call
+        self.wire_call = call
 
     def on_closed(self, _: object) -> None:
         """Stop the work if the client has cancelled the call or its deadline has passed."""
@@ -45,26 +45,27 @@ class WireCall(ClientCall):
 
     def send_response(self, response: bytes, trailers: Trailers) -> None:
         """Send the response if the caller may see it."""
-        self._send(self.checked(response), trailers)
+        self.send(self.checked(response), trailers)
 
     def send_error(self, error: KvnodeError, trailers: Trailers) -> None:
         """Send the error if the caller may see it."""
-        self._send(self.checked(error), trailers)
+        self.send(self.checked(error), trailers)
 
-    def _send(self, outcome: bytes | KvnodeError, trailers: Trailers) -> None:
+    def send(self, outcome: bytes | KvnodeError, trailers: Trailers) -> None:
+        """Pass an authorized outcome to the transport."""
         if not isinstance(outcome, bytes):
-            finish(self._call, outcome, trailers)
+            finish(self.wire_call, outcome, trailers)
         elif trailers:
-            self._call.post(outcome)
-            self._call.finish(0, "", trailers)
+            self.wire_call.post(outcome)
+            self.wire_call.finish(0, "", trailers)
         else:
-            self._call.respond(outcome)
+            self.wire_call.respond(outcome)
 
     def reject(self, error: KvnodeError, encoded: bytes, should_shed: Callable[[Seconds], bool]) -> None:
         """Fail the call, and shed the next ones on its connection while the overload lasts."""
         self.is_done = True
-        self._call.finish(error.code, error.message, encoded)
-        self._call.shed_connection(encoded, should_shed)
+        self.wire_call.finish(error.code, error.message, encoded)
+        self.wire_call.shed_connection(encoded, should_shed)
 
 
 class AwaitedCall(ClientCall):

@@ -8,6 +8,7 @@ produces its result. The caller has already authorized the request (`api.auth`).
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -24,6 +25,7 @@ from kvnode.codec.messages import (
     DeleteRequest,
     GetRequest,
     IncrementRequest,
+    KeyspaceRequest,
     PutRequest,
     RangeRequest,
     TxnRequest,
@@ -55,7 +57,9 @@ class KvService:
         leases: LeaseHandlers,
         instrumentation: RpcInstrumentation,
         admission: AdmissionController,
+        keyspaces: Callable[[KeyspaceRequest, RequestContext], Operation],
     ) -> None:
+        self._keyspaces = keyspaces
         self.services = services
         self.instrumentation = instrumentation
         self.admission = admission
@@ -186,6 +190,8 @@ class KvService:
             if request.paged:
                 return DeletePrefixPage(services, context, request)
             return DeletePrefix(services, context, request)
+        if isinstance(request, KeyspaceRequest):
+            return self._keyspaces(request, context)
         serve = (
             services.router.operation if isinstance(request, kv_pb2.OperationRequest) else self._leases.serve
         )
@@ -196,6 +202,8 @@ def _consistency_of(request: Any) -> int:
     """Return the consistency under which a request's latency is recorded, or 0 if it has none."""
     if isinstance(request, (PutRequest, GetRequest, DeleteRequest, IncrementRequest, RangeRequest)):
         return request.consistency or STRONG
+    if isinstance(request, KeyspaceRequest) and request.range is not None and request.range.serializable:
+        return EVENTUAL
     return 0 if isinstance(request, (BatchRequest, kv_pb2.OperationRequest)) else STRONG
 
 

@@ -1,4 +1,4 @@
-"""The unary methods of the `KV` service, and the parsing of their requests."""
+"""The unary methods of the services `KV` and `Keyspaces`, and the parsing of their requests."""
 
 from __future__ import annotations
 
@@ -15,13 +15,16 @@ from kvnode.codec.messages import (
     DeleteRequest,
     GetRequest,
     IncrementRequest,
+    KeyspaceRequest,
     PutRequest,
     RangeRequest,
     TxnRequest,
 )
 from kvnode.codec.protobuf import TooManyParts
 from kvnode.errors import InvalidRequest
+from kvnode.shard.keyspace.requests import is_logged
 
+KEYSPACES_SERVICE: Final = "kvapi.v1.Keyspaces"
 WRITE_REQUESTS: Final = (
     PutRequest,
     DeleteRequest,
@@ -34,14 +37,22 @@ WRITE_REQUESTS: Final = (
 
 
 class Method:
-    """A unary method of `KV`."""
+    """A unary method that `KvService` serves."""
 
-    def __init__(self, name: str, decode: Callable[[bytes, int], Any]) -> None:
+    def __init__(self, name: str, decode: Callable[[bytes, int], Any], service: str = "kvapi.v1.KV") -> None:
         self.name = name
+        self.service = service
+        self.path = f"/{service}/{name}"
         self.label = name.lower()
         """The operation's name in metrics and traces."""
-        self.is_renewal = name == "Renew"
+        self.is_renewal = name in ("Renew", "KeepAlive")
         self._decode = decode
+
+    def labelled(self, label: str) -> Method:
+        """Return the same method with another name in metrics and traces."""
+        method = Method(self.name, self._decode, self.service)
+        method.label = label
+        return method
 
     def parse(self, message: bytes) -> Any:
         """Return the request. Raise `InvalidRequest` if it is malformed or too large."""
@@ -51,6 +62,8 @@ class Method:
                 raise InvalidRequest("operations", f"the batch {size}; split it")
             if self.name == "Txn":
                 raise InvalidRequest("then", f"the transaction {size}")
+            if self.service == KEYSPACES_SERVICE:
+                raise InvalidRequest("request", size)
         try:
             return self._decode(message, limits.REQUEST_PARTS_MAX)
         except DecodeError as error:
@@ -82,10 +95,19 @@ METHODS: Final = (
     _with_library("Revoke", kv_pb2.RevokeRequest),
     _with_library("Leases", kv_pb2.LeasesRequest),
 )
+KEYSPACE: Final = Method("Keyspace", KeyspaceRequest.decode, KEYSPACES_SERVICE)
+KEEP_ALIVE: Final = Method("KeepAlive", KeyspaceRequest.decode, KEYSPACES_SERVICE)
+KEYSPACE_METHODS: Final = (
+    KEYSPACE,
+    KEEP_ALIVE,
+    Method("ChangeKeyspace", KeyspaceRequest.decode, KEYSPACES_SERVICE),
+)
 
 
 def may_write(request: Any) -> bool:
-    """Return True if a request to the `KV` service can change data."""
+    """Return True if a request to `KvService` can change data."""
+    if isinstance(request, KeyspaceRequest):
+        return is_logged(request) or request.lease_keep_alive is not None
     if isinstance(request, BatchRequest):
         operations = request.operations
     elif isinstance(request, TxnRequest):

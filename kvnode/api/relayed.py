@@ -35,7 +35,7 @@ class RelayedMethods:
     def handlers(self) -> dict[str, Handler]:
         """Return the handler of each method, by name."""
         found: dict[str, Handler] = {"ReadIndex": self._read_index}
-        for method in methods.METHODS:
+        for method in (*methods.METHODS, *methods.KEYSPACE_METHODS):
             found[method.name] = partial(self._forwarded, method)
         for request_class, step in participants.METHODS.items():
             found[step.name] = partial(self._two_phase_commit, request_class.decode)

@@ -14,7 +14,9 @@ from typing import Final
 from librt.strings import BytesWriter
 
 from kvapi.v1 import (
+    etcd_pb2,
     failure_detection_pb2,
+    keyspaces_pb2,
     kv_pb2,
     members_pb2,
     message_pb2,
@@ -519,6 +521,1367 @@ class HeartbeatResponse(protobuf.Message):
                 decoded.callable_instead.append(reader.text())
             elif tag == 242 and decoded.map is None:
                 decoded.map = members_pb2.ClusterMap.FromString(reader.blob())
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class EtcdResponseHeader(protobuf.Message):
+    """The message `kvapi.v1.EtcdResponseHeader`."""
+
+    __slots__ = ("cluster_id", "member_id", "raft_term", "revision")
+
+    def __init__(
+        self, *, cluster_id: int = 0, member_id: int = 0, revision: int = 0, raft_term: int = 0
+    ) -> None:
+        self.cluster_id = cluster_id
+        self.member_id = member_id
+        self.revision = revision
+        self.raft_term = raft_term
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.cluster_id:
+            protobuf.write_uint64(out, 1, self.cluster_id)
+        if self.member_id:
+            protobuf.write_uint64(out, 2, self.member_id)
+        if self.revision:
+            protobuf.write_int64(out, 3, self.revision)
+        if self.raft_term:
+            protobuf.write_uint64(out, 4, self.raft_term)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EtcdResponseHeader:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EtcdResponseHeader.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(etcd_pb2.EtcdResponseHeader, data)
+        return EtcdResponseHeader.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EtcdResponseHeader:
+        """Read the message that extends to the offset `end`."""
+        decoded = EtcdResponseHeader()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.cluster_id = reader.uint64()
+            elif tag == 16:
+                decoded.member_id = reader.uint64()
+            elif tag == 24:
+                decoded.revision = reader.int64()
+            elif tag == 32:
+                decoded.raft_term = reader.uint64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class EtcdKeyValue(protobuf.Message):
+    """The message `kvapi.v1.EtcdKeyValue`."""
+
+    __slots__ = ("create_revision", "key", "lease", "mod_revision", "value", "version")
+
+    def __init__(
+        self,
+        *,
+        key: bytes = b"",
+        create_revision: int = 0,
+        mod_revision: int = 0,
+        version: int = 0,
+        value: bytes = b"",
+        lease: int = 0,
+    ) -> None:
+        self.key = key
+        self.create_revision = create_revision
+        self.mod_revision = mod_revision
+        self.version = version
+        self.value = value
+        self.lease = lease
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if len(self.key):
+            protobuf.write_blob(out, 1, self.key)
+        if self.create_revision:
+            protobuf.write_int64(out, 2, self.create_revision)
+        if self.mod_revision:
+            protobuf.write_int64(out, 3, self.mod_revision)
+        if self.version:
+            protobuf.write_int64(out, 4, self.version)
+        if len(self.value):
+            protobuf.write_blob(out, 5, self.value)
+        if self.lease:
+            protobuf.write_int64(out, 6, self.lease)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EtcdKeyValue:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EtcdKeyValue.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(etcd_pb2.EtcdKeyValue, data)
+        return EtcdKeyValue.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EtcdKeyValue:
+        """Read the message that extends to the offset `end`."""
+        decoded = EtcdKeyValue()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.key = reader.blob()
+            elif tag == 16:
+                decoded.create_revision = reader.int64()
+            elif tag == 24:
+                decoded.mod_revision = reader.int64()
+            elif tag == 32:
+                decoded.version = reader.int64()
+            elif tag == 42:
+                decoded.value = reader.blob()
+            elif tag == 48:
+                decoded.lease = reader.int64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class EtcdRangeResponse(protobuf.Message):
+    """The message `kvapi.v1.EtcdRangeResponse`."""
+
+    __slots__ = ("count", "header", "kvs", "more")
+    HEADER_FIELD: Final = 1
+    KVS_FIELD: Final = 2
+
+    def __init__(
+        self,
+        *,
+        header: EtcdResponseHeader | None = None,
+        kvs: list[EtcdKeyValue] | None = None,
+        more: bool = False,
+        count: int = 0,
+    ) -> None:
+        self.header = header
+        self.kvs: list[EtcdKeyValue] = [] if kvs is None else kvs
+        self.more = more
+        self.count = count
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.header is not None:
+            protobuf.write_blob(out, 1, self.header.encode())
+        for kvs_item in self.kvs:
+            protobuf.write_blob(out, 2, kvs_item.encode())
+        if self.more:
+            protobuf.write_boolean(out, 3, self.more)
+        if self.count:
+            protobuf.write_int64(out, 4, self.count)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EtcdRangeResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EtcdRangeResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(etcd_pb2.EtcdRangeResponse, data)
+        return EtcdRangeResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EtcdRangeResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = EtcdRangeResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.header is None:
+                decoded.header = EtcdResponseHeader.read(reader, reader.enter())
+            elif tag == 18:
+                decoded.kvs.append(EtcdKeyValue.read(reader, reader.enter()))
+            elif tag == 24:
+                decoded.more = reader.boolean()
+            elif tag == 32:
+                decoded.count = reader.int64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class EtcdPutResponse(protobuf.Message):
+    """The message `kvapi.v1.EtcdPutResponse`."""
+
+    __slots__ = ("header", "prev_kv")
+    HEADER_FIELD: Final = 1
+    PREV_KV_FIELD: Final = 2
+
+    def __init__(
+        self, *, header: EtcdResponseHeader | None = None, prev_kv: EtcdKeyValue | None = None
+    ) -> None:
+        self.header = header
+        self.prev_kv = prev_kv
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.header is not None:
+            protobuf.write_blob(out, 1, self.header.encode())
+        if self.prev_kv is not None:
+            protobuf.write_blob(out, 2, self.prev_kv.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EtcdPutResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EtcdPutResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(etcd_pb2.EtcdPutResponse, data)
+        return EtcdPutResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EtcdPutResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = EtcdPutResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.header is None:
+                decoded.header = EtcdResponseHeader.read(reader, reader.enter())
+            elif tag == 18 and decoded.prev_kv is None:
+                decoded.prev_kv = EtcdKeyValue.read(reader, reader.enter())
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class EtcdDeleteRangeResponse(protobuf.Message):
+    """The message `kvapi.v1.EtcdDeleteRangeResponse`."""
+
+    __slots__ = ("deleted", "header", "prev_kvs")
+    HEADER_FIELD: Final = 1
+    PREV_KVS_FIELD: Final = 3
+
+    def __init__(
+        self,
+        *,
+        header: EtcdResponseHeader | None = None,
+        deleted: int = 0,
+        prev_kvs: list[EtcdKeyValue] | None = None,
+    ) -> None:
+        self.header = header
+        self.deleted = deleted
+        self.prev_kvs: list[EtcdKeyValue] = [] if prev_kvs is None else prev_kvs
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.header is not None:
+            protobuf.write_blob(out, 1, self.header.encode())
+        if self.deleted:
+            protobuf.write_int64(out, 2, self.deleted)
+        for prev_kvs_item in self.prev_kvs:
+            protobuf.write_blob(out, 3, prev_kvs_item.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EtcdDeleteRangeResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EtcdDeleteRangeResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(etcd_pb2.EtcdDeleteRangeResponse, data)
+        return EtcdDeleteRangeResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EtcdDeleteRangeResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = EtcdDeleteRangeResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.header is None:
+                decoded.header = EtcdResponseHeader.read(reader, reader.enter())
+            elif tag == 16:
+                decoded.deleted = reader.int64()
+            elif tag == 26:
+                decoded.prev_kvs.append(EtcdKeyValue.read(reader, reader.enter()))
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class EtcdResponseOp(protobuf.Message):
+    """The message `kvapi.v1.EtcdResponseOp`."""
+
+    __slots__ = ("response_delete_range", "response_put", "response_range", "response_txn")
+    RESPONSE_RANGE_FIELD: Final = 1
+    RESPONSE_PUT_FIELD: Final = 2
+    RESPONSE_DELETE_RANGE_FIELD: Final = 3
+    RESPONSE_TXN_FIELD: Final = 4
+
+    def __init__(
+        self,
+        *,
+        response_range: EtcdRangeResponse | None = None,
+        response_put: EtcdPutResponse | None = None,
+        response_delete_range: EtcdDeleteRangeResponse | None = None,
+        response_txn: EtcdTxnResponse | None = None,
+    ) -> None:
+        self.response_range = response_range
+        self.response_put = response_put
+        self.response_delete_range = response_delete_range
+        self.response_txn = response_txn
+
+    @property
+    def has_response(self) -> bool:
+        """True if a member of the oneof `response` is set."""
+        return (
+            self.response_range is not None
+            or self.response_put is not None
+            or self.response_delete_range is not None
+            or self.response_txn is not None
+        )
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.response_range is not None:
+            protobuf.write_blob(out, 1, self.response_range.encode())
+        if self.response_put is not None:
+            protobuf.write_blob(out, 2, self.response_put.encode())
+        if self.response_delete_range is not None:
+            protobuf.write_blob(out, 3, self.response_delete_range.encode())
+        if self.response_txn is not None:
+            protobuf.write_blob(out, 4, self.response_txn.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EtcdResponseOp:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EtcdResponseOp.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(etcd_pb2.EtcdResponseOp, data)
+        return EtcdResponseOp.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EtcdResponseOp:
+        """Read the message that extends to the offset `end`."""
+        decoded = EtcdResponseOp()
+        has_response = False
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and not has_response:
+                has_response = True
+                decoded.response_range = EtcdRangeResponse.read(reader, reader.enter())
+            elif tag == 18 and not has_response:
+                has_response = True
+                decoded.response_put = EtcdPutResponse.read(reader, reader.enter())
+            elif tag == 26 and not has_response:
+                has_response = True
+                decoded.response_delete_range = EtcdDeleteRangeResponse.read(reader, reader.enter())
+            elif tag == 34 and not has_response:
+                has_response = True
+                decoded.response_txn = EtcdTxnResponse.read(reader, reader.enter())
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class EtcdTxnResponse(protobuf.Message):
+    """The message `kvapi.v1.EtcdTxnResponse`."""
+
+    __slots__ = ("header", "responses", "succeeded")
+    HEADER_FIELD: Final = 1
+    RESPONSES_FIELD: Final = 3
+
+    def __init__(
+        self,
+        *,
+        header: EtcdResponseHeader | None = None,
+        succeeded: bool = False,
+        responses: list[EtcdResponseOp] | None = None,
+    ) -> None:
+        self.header = header
+        self.succeeded = succeeded
+        self.responses: list[EtcdResponseOp] = [] if responses is None else responses
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.header is not None:
+            protobuf.write_blob(out, 1, self.header.encode())
+        if self.succeeded:
+            protobuf.write_boolean(out, 2, self.succeeded)
+        for responses_item in self.responses:
+            protobuf.write_blob(out, 3, responses_item.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EtcdTxnResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EtcdTxnResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(etcd_pb2.EtcdTxnResponse, data)
+        return EtcdTxnResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EtcdTxnResponse:
+        """Read the message that extends to the offset `end`."""
+        reader.nest(1)
+        decoded = EtcdTxnResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.header is None:
+                decoded.header = EtcdResponseHeader.read(reader, reader.enter())
+            elif tag == 16:
+                decoded.succeeded = reader.boolean()
+            elif tag == 26:
+                decoded.responses.append(EtcdResponseOp.read(reader, reader.enter()))
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        reader.nest(-1)
+        return decoded
+
+
+class EtcdLeaseResponse(protobuf.Message):
+    """The message `kvapi.v1.EtcdLeaseResponse`."""
+
+    __slots__ = ("ID", "TTL", "header")
+    HEADER_FIELD: Final = 1
+
+    def __init__(self, *, header: EtcdResponseHeader | None = None, ID: int = 0, TTL: int = 0) -> None:
+        self.header = header
+        self.ID = ID
+        self.TTL = TTL
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.header is not None:
+            protobuf.write_blob(out, 1, self.header.encode())
+        if self.ID:
+            protobuf.write_int64(out, 2, self.ID)
+        if self.TTL:
+            protobuf.write_int64(out, 3, self.TTL)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EtcdLeaseResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EtcdLeaseResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(etcd_pb2.EtcdLeaseResponse, data)
+        return EtcdLeaseResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EtcdLeaseResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = EtcdLeaseResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.header is None:
+                decoded.header = EtcdResponseHeader.read(reader, reader.enter())
+            elif tag == 16:
+                decoded.ID = reader.int64()
+            elif tag == 24:
+                decoded.TTL = reader.int64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class EtcdLeaseTimeToLiveResponse(protobuf.Message):
+    """The message `kvapi.v1.EtcdLeaseTimeToLiveResponse`."""
+
+    __slots__ = ("ID", "TTL", "grantedTTL", "header", "keys")
+    HEADER_FIELD: Final = 1
+
+    def __init__(
+        self,
+        *,
+        header: EtcdResponseHeader | None = None,
+        ID: int = 0,
+        TTL: int = 0,
+        grantedTTL: int = 0,
+        keys: list[bytes] | None = None,
+    ) -> None:
+        self.header = header
+        self.ID = ID
+        self.TTL = TTL
+        self.grantedTTL = grantedTTL
+        self.keys: list[bytes] = [] if keys is None else keys
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.header is not None:
+            protobuf.write_blob(out, 1, self.header.encode())
+        if self.ID:
+            protobuf.write_int64(out, 2, self.ID)
+        if self.TTL:
+            protobuf.write_int64(out, 3, self.TTL)
+        if self.grantedTTL:
+            protobuf.write_int64(out, 4, self.grantedTTL)
+        for keys_item in self.keys:
+            protobuf.write_blob(out, 5, keys_item)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EtcdLeaseTimeToLiveResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EtcdLeaseTimeToLiveResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(etcd_pb2.EtcdLeaseTimeToLiveResponse, data)
+        return EtcdLeaseTimeToLiveResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EtcdLeaseTimeToLiveResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = EtcdLeaseTimeToLiveResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.header is None:
+                decoded.header = EtcdResponseHeader.read(reader, reader.enter())
+            elif tag == 16:
+                decoded.ID = reader.int64()
+            elif tag == 24:
+                decoded.TTL = reader.int64()
+            elif tag == 32:
+                decoded.grantedTTL = reader.int64()
+            elif tag == 42:
+                reader.count_part()
+                decoded.keys.append(reader.blob())
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class EtcdLeaseRequest(protobuf.Message):
+    """The message `kvapi.v1.EtcdLeaseRequest`."""
+
+    __slots__ = ("ID",)
+
+    def __init__(self, *, ID: int = 0) -> None:
+        self.ID = ID
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.ID:
+            protobuf.write_int64(out, 1, self.ID)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EtcdLeaseRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EtcdLeaseRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(etcd_pb2.EtcdLeaseRequest, data)
+        return EtcdLeaseRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EtcdLeaseRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = EtcdLeaseRequest()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.ID = reader.int64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class EtcdLeaseLeasesResponse(protobuf.Message):
+    """The message `kvapi.v1.EtcdLeaseLeasesResponse`."""
+
+    __slots__ = ("header", "leases")
+    HEADER_FIELD: Final = 1
+    LEASES_FIELD: Final = 2
+
+    def __init__(
+        self, *, header: EtcdResponseHeader | None = None, leases: list[EtcdLeaseRequest] | None = None
+    ) -> None:
+        self.header = header
+        self.leases: list[EtcdLeaseRequest] = [] if leases is None else leases
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.header is not None:
+            protobuf.write_blob(out, 1, self.header.encode())
+        for leases_item in self.leases:
+            protobuf.write_blob(out, 2, leases_item.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EtcdLeaseLeasesResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EtcdLeaseLeasesResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(etcd_pb2.EtcdLeaseLeasesResponse, data)
+        return EtcdLeaseLeasesResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EtcdLeaseLeasesResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = EtcdLeaseLeasesResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.header is None:
+                decoded.header = EtcdResponseHeader.read(reader, reader.enter())
+            elif tag == 18:
+                decoded.leases.append(EtcdLeaseRequest.read(reader, reader.enter()))
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class EtcdHashResponse(protobuf.Message):
+    """The message `kvapi.v1.EtcdHashResponse`."""
+
+    __slots__ = ("compact_revision", "hash", "hash_revision", "header")
+    HEADER_FIELD: Final = 1
+
+    def __init__(
+        self,
+        *,
+        header: EtcdResponseHeader | None = None,
+        hash: int = 0,
+        compact_revision: int = 0,
+        hash_revision: int = 0,
+    ) -> None:
+        self.header = header
+        self.hash = hash
+        self.compact_revision = compact_revision
+        self.hash_revision = hash_revision
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.header is not None:
+            protobuf.write_blob(out, 1, self.header.encode())
+        if self.hash:
+            protobuf.write_uint32(out, 2, self.hash)
+        if self.compact_revision:
+            protobuf.write_int64(out, 3, self.compact_revision)
+        if self.hash_revision:
+            protobuf.write_int64(out, 4, self.hash_revision)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EtcdHashResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EtcdHashResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(etcd_pb2.EtcdHashResponse, data)
+        return EtcdHashResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EtcdHashResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = EtcdHashResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.header is None:
+                decoded.header = EtcdResponseHeader.read(reader, reader.enter())
+            elif tag == 16:
+                decoded.hash = reader.uint32()
+            elif tag == 24:
+                decoded.compact_revision = reader.int64()
+            elif tag == 32:
+                decoded.hash_revision = reader.int64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class EtcdEvent(protobuf.Message):
+    """The message `kvapi.v1.EtcdEvent`."""
+
+    __slots__ = ("kv", "prev_kv", "type")
+    KV_FIELD: Final = 2
+    PREV_KV_FIELD: Final = 3
+
+    def __init__(
+        self, *, type: int = 0, kv: EtcdKeyValue | None = None, prev_kv: EtcdKeyValue | None = None
+    ) -> None:
+        self.type = type
+        self.kv = kv
+        self.prev_kv = prev_kv
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.type:
+            protobuf.write_int32(out, 1, self.type)
+        if self.kv is not None:
+            protobuf.write_blob(out, 2, self.kv.encode())
+        if self.prev_kv is not None:
+            protobuf.write_blob(out, 3, self.prev_kv.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EtcdEvent:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EtcdEvent.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(etcd_pb2.EtcdEvent, data)
+        return EtcdEvent.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EtcdEvent:
+        """Read the message that extends to the offset `end`."""
+        decoded = EtcdEvent()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.type = reader.int32()
+            elif tag == 18 and decoded.kv is None:
+                decoded.kv = EtcdKeyValue.read(reader, reader.enter())
+            elif tag == 26 and decoded.prev_kv is None:
+                decoded.prev_kv = EtcdKeyValue.read(reader, reader.enter())
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class EtcdWatchResponse(protobuf.Message):
+    """The message `kvapi.v1.EtcdWatchResponse`."""
+
+    __slots__ = (
+        "cancel_reason",
+        "canceled",
+        "compact_revision",
+        "created",
+        "events",
+        "fragment",
+        "header",
+        "watch_id",
+    )
+    HEADER_FIELD: Final = 1
+    EVENTS_FIELD: Final = 11
+
+    def __init__(
+        self,
+        *,
+        header: EtcdResponseHeader | None = None,
+        watch_id: int = 0,
+        created: bool = False,
+        canceled: bool = False,
+        compact_revision: int = 0,
+        cancel_reason: str = "",
+        fragment: bool = False,
+        events: list[EtcdEvent] | None = None,
+    ) -> None:
+        self.header = header
+        self.watch_id = watch_id
+        self.created = created
+        self.canceled = canceled
+        self.compact_revision = compact_revision
+        self.cancel_reason = cancel_reason
+        self.fragment = fragment
+        self.events: list[EtcdEvent] = [] if events is None else events
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.header is not None:
+            protobuf.write_blob(out, 1, self.header.encode())
+        if self.watch_id:
+            protobuf.write_int64(out, 2, self.watch_id)
+        if self.created:
+            protobuf.write_boolean(out, 3, self.created)
+        if self.canceled:
+            protobuf.write_boolean(out, 4, self.canceled)
+        if self.compact_revision:
+            protobuf.write_int64(out, 5, self.compact_revision)
+        if self.cancel_reason:
+            protobuf.write_text(out, 6, self.cancel_reason)
+        if self.fragment:
+            protobuf.write_boolean(out, 7, self.fragment)
+        for events_item in self.events:
+            protobuf.write_blob(out, 11, events_item.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EtcdWatchResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EtcdWatchResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(etcd_pb2.EtcdWatchResponse, data)
+        return EtcdWatchResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EtcdWatchResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = EtcdWatchResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.header is None:
+                decoded.header = EtcdResponseHeader.read(reader, reader.enter())
+            elif tag == 16:
+                decoded.watch_id = reader.int64()
+            elif tag == 24:
+                decoded.created = reader.boolean()
+            elif tag == 32:
+                decoded.canceled = reader.boolean()
+            elif tag == 40:
+                decoded.compact_revision = reader.int64()
+            elif tag == 50:
+                decoded.cancel_reason = reader.text()
+            elif tag == 56:
+                decoded.fragment = reader.boolean()
+            elif tag == 90:
+                decoded.events.append(EtcdEvent.read(reader, reader.enter()))
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class KeyspaceRetention(protobuf.Message):
+    """The message `kvapi.v1.KeyspaceRetention`."""
+
+    __slots__ = ("age_ms", "revisions", "size_bytes_max")
+
+    def __init__(self, *, age_ms: int = 0, revisions: int = 0, size_bytes_max: int = 0) -> None:
+        self.age_ms = age_ms
+        self.revisions = revisions
+        self.size_bytes_max = size_bytes_max
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.age_ms:
+            protobuf.write_uint64(out, 1, self.age_ms)
+        if self.revisions:
+            protobuf.write_uint64(out, 2, self.revisions)
+        if self.size_bytes_max:
+            protobuf.write_uint64(out, 3, self.size_bytes_max)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> KeyspaceRetention:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return KeyspaceRetention.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(keyspaces_pb2.KeyspaceRetention, data)
+        return KeyspaceRetention.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> KeyspaceRetention:
+        """Read the message that extends to the offset `end`."""
+        decoded = KeyspaceRetention()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.age_ms = reader.uint64()
+            elif tag == 16:
+                decoded.revisions = reader.uint64()
+            elif tag == 24:
+                decoded.size_bytes_max = reader.uint64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class KeyspaceEndpoint(protobuf.Message):
+    """The message `kvapi.v1.KeyspaceEndpoint`."""
+
+    __slots__ = ("node", "url")
+
+    def __init__(self, *, node: str = "", url: str = "") -> None:
+        self.node = node
+        self.url = url
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.node:
+            protobuf.write_text(out, 1, self.node)
+        if self.url:
+            protobuf.write_text(out, 2, self.url)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> KeyspaceEndpoint:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return KeyspaceEndpoint.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(keyspaces_pb2.KeyspaceEndpoint, data)
+        return KeyspaceEndpoint.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> KeyspaceEndpoint:
+        """Read the message that extends to the offset `end`."""
+        decoded = KeyspaceEndpoint()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.node = reader.text()
+            elif tag == 18:
+                decoded.url = reader.text()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class KeyspaceInfo(protobuf.Message):
+    """The message `kvapi.v1.KeyspaceInfo`."""
+
+    __slots__ = (
+        "compacted",
+        "created",
+        "dropped_up_to",
+        "endpoints",
+        "history_size_bytes",
+        "keys",
+        "name",
+        "oldest_ordinal",
+        "oldest_revision",
+        "retention",
+        "revision",
+        "size_bytes",
+        "state",
+    )
+    RETENTION_FIELD: Final = 3
+    ENDPOINTS_FIELD: Final = 12
+
+    def __init__(
+        self,
+        *,
+        name: str = "",
+        state: int = 0,
+        retention: KeyspaceRetention | None = None,
+        created: int = 0,
+        revision: int = 0,
+        compacted: int = 0,
+        oldest_revision: int = 0,
+        oldest_ordinal: int = 0,
+        keys: int = 0,
+        size_bytes: int = 0,
+        history_size_bytes: int = 0,
+        endpoints: list[KeyspaceEndpoint] | None = None,
+        dropped_up_to: bytes = b"",
+    ) -> None:
+        self.name = name
+        self.state = state
+        self.retention = retention
+        self.created = created
+        self.revision = revision
+        self.compacted = compacted
+        self.oldest_revision = oldest_revision
+        self.oldest_ordinal = oldest_ordinal
+        self.keys = keys
+        self.size_bytes = size_bytes
+        self.history_size_bytes = history_size_bytes
+        self.endpoints: list[KeyspaceEndpoint] = [] if endpoints is None else endpoints
+        self.dropped_up_to = dropped_up_to
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.name:
+            protobuf.write_text(out, 1, self.name)
+        if self.state:
+            protobuf.write_int32(out, 2, self.state)
+        if self.retention is not None:
+            protobuf.write_blob(out, 3, self.retention.encode())
+        if self.created:
+            protobuf.write_fixed64(out, 4, self.created)
+        if self.revision:
+            protobuf.write_int64(out, 5, self.revision)
+        if self.compacted:
+            protobuf.write_int64(out, 6, self.compacted)
+        if self.oldest_revision:
+            protobuf.write_int64(out, 7, self.oldest_revision)
+        if self.oldest_ordinal:
+            protobuf.write_uint64(out, 8, self.oldest_ordinal)
+        if self.keys:
+            protobuf.write_uint64(out, 9, self.keys)
+        if self.size_bytes:
+            protobuf.write_uint64(out, 10, self.size_bytes)
+        if self.history_size_bytes:
+            protobuf.write_uint64(out, 11, self.history_size_bytes)
+        for endpoints_item in self.endpoints:
+            protobuf.write_blob(out, 12, endpoints_item.encode())
+        if len(self.dropped_up_to):
+            protobuf.write_blob(out, 13, self.dropped_up_to)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> KeyspaceInfo:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return KeyspaceInfo.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(keyspaces_pb2.KeyspaceInfo, data)
+        return KeyspaceInfo.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> KeyspaceInfo:
+        """Read the message that extends to the offset `end`."""
+        decoded = KeyspaceInfo()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.name = reader.text()
+            elif tag == 16:
+                decoded.state = reader.int32()
+            elif tag == 26 and decoded.retention is None:
+                decoded.retention = KeyspaceRetention.read(reader, reader.enter())
+            elif tag == 33:
+                decoded.created = reader.fixed64()
+            elif tag == 40:
+                decoded.revision = reader.int64()
+            elif tag == 48:
+                decoded.compacted = reader.int64()
+            elif tag == 56:
+                decoded.oldest_revision = reader.int64()
+            elif tag == 64:
+                decoded.oldest_ordinal = reader.uint64()
+            elif tag == 72:
+                decoded.keys = reader.uint64()
+            elif tag == 80:
+                decoded.size_bytes = reader.uint64()
+            elif tag == 88:
+                decoded.history_size_bytes = reader.uint64()
+            elif tag == 98:
+                decoded.endpoints.append(KeyspaceEndpoint.read(reader, reader.enter()))
+            elif tag == 106:
+                decoded.dropped_up_to = reader.blob()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class KeyspaceStatus(protobuf.Message):
+    """The message `kvapi.v1.KeyspaceStatus`."""
+
+    __slots__ = ("applied_index", "commit_index", "header", "info", "is_full", "leader", "shard")
+    HEADER_FIELD: Final = 1
+    INFO_FIELD: Final = 2
+
+    def __init__(
+        self,
+        *,
+        header: EtcdResponseHeader | None = None,
+        info: KeyspaceInfo | None = None,
+        shard: int = 0,
+        leader: str = "",
+        commit_index: int = 0,
+        applied_index: int = 0,
+        is_full: bool = False,
+    ) -> None:
+        self.header = header
+        self.info = info
+        self.shard = shard
+        self.leader = leader
+        self.commit_index = commit_index
+        self.applied_index = applied_index
+        self.is_full = is_full
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.header is not None:
+            protobuf.write_blob(out, 1, self.header.encode())
+        if self.info is not None:
+            protobuf.write_blob(out, 2, self.info.encode())
+        if self.shard:
+            protobuf.write_uint32(out, 3, self.shard)
+        if self.leader:
+            protobuf.write_text(out, 4, self.leader)
+        if self.commit_index:
+            protobuf.write_uint64(out, 5, self.commit_index)
+        if self.applied_index:
+            protobuf.write_uint64(out, 6, self.applied_index)
+        if self.is_full:
+            protobuf.write_boolean(out, 7, self.is_full)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> KeyspaceStatus:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return KeyspaceStatus.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(keyspaces_pb2.KeyspaceStatus, data)
+        return KeyspaceStatus.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> KeyspaceStatus:
+        """Read the message that extends to the offset `end`."""
+        decoded = KeyspaceStatus()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.header is None:
+                decoded.header = EtcdResponseHeader.read(reader, reader.enter())
+            elif tag == 18 and decoded.info is None:
+                decoded.info = KeyspaceInfo.read(reader, reader.enter())
+            elif tag == 24:
+                decoded.shard = reader.uint32()
+            elif tag == 34:
+                decoded.leader = reader.text()
+            elif tag == 40:
+                decoded.commit_index = reader.uint64()
+            elif tag == 48:
+                decoded.applied_index = reader.uint64()
+            elif tag == 56:
+                decoded.is_full = reader.boolean()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class KeyspaceList(protobuf.Message):
+    """The message `kvapi.v1.KeyspaceList`."""
+
+    __slots__ = ("keyspaces",)
+    KEYSPACES_FIELD: Final = 1
+
+    def __init__(self, *, keyspaces: list[KeyspaceStatus] | None = None) -> None:
+        self.keyspaces: list[KeyspaceStatus] = [] if keyspaces is None else keyspaces
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        for keyspaces_item in self.keyspaces:
+            protobuf.write_blob(out, 1, keyspaces_item.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> KeyspaceList:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return KeyspaceList.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(keyspaces_pb2.KeyspaceList, data)
+        return KeyspaceList.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> KeyspaceList:
+        """Read the message that extends to the offset `end`."""
+        decoded = KeyspaceList()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.keyspaces.append(KeyspaceStatus.read(reader, reader.enter()))
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class EtcdHeaderResponse(protobuf.Message):
+    """The message `kvapi.v1.EtcdHeaderResponse`."""
+
+    __slots__ = ("header",)
+    HEADER_FIELD: Final = 1
+
+    def __init__(self, *, header: EtcdResponseHeader | None = None) -> None:
+        self.header = header
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.header is not None:
+            protobuf.write_blob(out, 1, self.header.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EtcdHeaderResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EtcdHeaderResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(etcd_pb2.EtcdHeaderResponse, data)
+        return EtcdHeaderResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EtcdHeaderResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = EtcdHeaderResponse()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.header is None:
+                decoded.header = EtcdResponseHeader.read(reader, reader.enter())
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class KeyspaceResponse(protobuf.Message):
+    """The message `kvapi.v1.KeyspaceResponse`."""
+
+    __slots__ = (
+        "changes",
+        "delete_range",
+        "done",
+        "hash",
+        "keyspaces",
+        "lease",
+        "lease_leases",
+        "lease_time_to_live",
+        "put",
+        "range",
+        "status",
+        "txn",
+    )
+    RANGE_FIELD: Final = 1
+    PUT_FIELD: Final = 2
+    DELETE_RANGE_FIELD: Final = 3
+    TXN_FIELD: Final = 4
+    LEASE_FIELD: Final = 5
+    LEASE_TIME_TO_LIVE_FIELD: Final = 6
+    LEASE_LEASES_FIELD: Final = 7
+    HASH_FIELD: Final = 8
+    CHANGES_FIELD: Final = 9
+    STATUS_FIELD: Final = 10
+    KEYSPACES_FIELD: Final = 11
+    DONE_FIELD: Final = 12
+
+    def __init__(
+        self,
+        *,
+        range: EtcdRangeResponse | None = None,
+        put: EtcdPutResponse | None = None,
+        delete_range: EtcdDeleteRangeResponse | None = None,
+        txn: EtcdTxnResponse | None = None,
+        lease: EtcdLeaseResponse | None = None,
+        lease_time_to_live: EtcdLeaseTimeToLiveResponse | None = None,
+        lease_leases: EtcdLeaseLeasesResponse | None = None,
+        hash: EtcdHashResponse | None = None,
+        changes: EtcdWatchResponse | None = None,
+        status: KeyspaceStatus | None = None,
+        keyspaces: KeyspaceList | None = None,
+        done: EtcdHeaderResponse | None = None,
+    ) -> None:
+        self.range = range
+        self.put = put
+        self.delete_range = delete_range
+        self.txn = txn
+        self.lease = lease
+        self.lease_time_to_live = lease_time_to_live
+        self.lease_leases = lease_leases
+        self.hash = hash
+        self.changes = changes
+        self.status = status
+        self.keyspaces = keyspaces
+        self.done = done
+
+    @property
+    def has_result(self) -> bool:
+        """True if a member of the oneof `result` is set."""
+        return (
+            self.range is not None
+            or self.put is not None
+            or self.delete_range is not None
+            or self.txn is not None
+            or self.lease is not None
+            or self.lease_time_to_live is not None
+            or self.lease_leases is not None
+            or self.hash is not None
+            or self.changes is not None
+            or self.status is not None
+            or self.keyspaces is not None
+            or self.done is not None
+        )
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.range is not None:
+            protobuf.write_blob(out, 1, self.range.encode())
+        if self.put is not None:
+            protobuf.write_blob(out, 2, self.put.encode())
+        if self.delete_range is not None:
+            protobuf.write_blob(out, 3, self.delete_range.encode())
+        if self.txn is not None:
+            protobuf.write_blob(out, 4, self.txn.encode())
+        if self.lease is not None:
+            protobuf.write_blob(out, 5, self.lease.encode())
+        if self.lease_time_to_live is not None:
+            protobuf.write_blob(out, 6, self.lease_time_to_live.encode())
+        if self.lease_leases is not None:
+            protobuf.write_blob(out, 7, self.lease_leases.encode())
+        if self.hash is not None:
+            protobuf.write_blob(out, 8, self.hash.encode())
+        if self.changes is not None:
+            protobuf.write_blob(out, 9, self.changes.encode())
+        if self.status is not None:
+            protobuf.write_blob(out, 10, self.status.encode())
+        if self.keyspaces is not None:
+            protobuf.write_blob(out, 11, self.keyspaces.encode())
+        if self.done is not None:
+            protobuf.write_blob(out, 12, self.done.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> KeyspaceResponse:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return KeyspaceResponse.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(keyspaces_pb2.KeyspaceResponse, data)
+        return KeyspaceResponse.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> KeyspaceResponse:
+        """Read the message that extends to the offset `end`."""
+        decoded = KeyspaceResponse()
+        has_result = False
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and not has_result:
+                has_result = True
+                decoded.range = EtcdRangeResponse.read(reader, reader.enter())
+            elif tag == 18 and not has_result:
+                has_result = True
+                decoded.put = EtcdPutResponse.read(reader, reader.enter())
+            elif tag == 26 and not has_result:
+                has_result = True
+                decoded.delete_range = EtcdDeleteRangeResponse.read(reader, reader.enter())
+            elif tag == 34 and not has_result:
+                has_result = True
+                decoded.txn = EtcdTxnResponse.read(reader, reader.enter())
+            elif tag == 42 and not has_result:
+                has_result = True
+                decoded.lease = EtcdLeaseResponse.read(reader, reader.enter())
+            elif tag == 50 and not has_result:
+                has_result = True
+                decoded.lease_time_to_live = EtcdLeaseTimeToLiveResponse.read(reader, reader.enter())
+            elif tag == 58 and not has_result:
+                has_result = True
+                decoded.lease_leases = EtcdLeaseLeasesResponse.read(reader, reader.enter())
+            elif tag == 66 and not has_result:
+                has_result = True
+                decoded.hash = EtcdHashResponse.read(reader, reader.enter())
+            elif tag == 74 and not has_result:
+                has_result = True
+                decoded.changes = EtcdWatchResponse.read(reader, reader.enter())
+            elif tag == 82 and not has_result:
+                has_result = True
+                decoded.status = KeyspaceStatus.read(reader, reader.enter())
+            elif tag == 90 and not has_result:
+                has_result = True
+                decoded.keyspaces = KeyspaceList.read(reader, reader.enter())
+            elif tag == 98 and not has_result:
+                has_result = True
+                decoded.done = EtcdHeaderResponse.read(reader, reader.enter())
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -4387,6 +5750,1245 @@ class DeletePrefixCommand(protobuf.Message):
         return decoded
 
 
+class EtcdRangeRequest(protobuf.Message):
+    """The message `kvapi.v1.EtcdRangeRequest`."""
+
+    __slots__ = (
+        "count_only",
+        "key",
+        "keys_only",
+        "limit",
+        "max_create_revision",
+        "max_mod_revision",
+        "min_create_revision",
+        "min_mod_revision",
+        "range_end",
+        "revision",
+        "serializable",
+        "sort_order",
+        "sort_target",
+    )
+
+    def __init__(
+        self,
+        *,
+        key: bytes = b"",
+        range_end: bytes = b"",
+        limit: int = 0,
+        revision: int = 0,
+        sort_order: int = 0,
+        sort_target: int = 0,
+        serializable: bool = False,
+        keys_only: bool = False,
+        count_only: bool = False,
+        min_mod_revision: int = 0,
+        max_mod_revision: int = 0,
+        min_create_revision: int = 0,
+        max_create_revision: int = 0,
+    ) -> None:
+        self.key = key
+        self.range_end = range_end
+        self.limit = limit
+        self.revision = revision
+        self.sort_order = sort_order
+        self.sort_target = sort_target
+        self.serializable = serializable
+        self.keys_only = keys_only
+        self.count_only = count_only
+        self.min_mod_revision = min_mod_revision
+        self.max_mod_revision = max_mod_revision
+        self.min_create_revision = min_create_revision
+        self.max_create_revision = max_create_revision
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if len(self.key):
+            protobuf.write_blob(out, 1, self.key)
+        if len(self.range_end):
+            protobuf.write_blob(out, 2, self.range_end)
+        if self.limit:
+            protobuf.write_int64(out, 3, self.limit)
+        if self.revision:
+            protobuf.write_int64(out, 4, self.revision)
+        if self.sort_order:
+            protobuf.write_int32(out, 5, self.sort_order)
+        if self.sort_target:
+            protobuf.write_int32(out, 6, self.sort_target)
+        if self.serializable:
+            protobuf.write_boolean(out, 7, self.serializable)
+        if self.keys_only:
+            protobuf.write_boolean(out, 8, self.keys_only)
+        if self.count_only:
+            protobuf.write_boolean(out, 9, self.count_only)
+        if self.min_mod_revision:
+            protobuf.write_int64(out, 10, self.min_mod_revision)
+        if self.max_mod_revision:
+            protobuf.write_int64(out, 11, self.max_mod_revision)
+        if self.min_create_revision:
+            protobuf.write_int64(out, 12, self.min_create_revision)
+        if self.max_create_revision:
+            protobuf.write_int64(out, 13, self.max_create_revision)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EtcdRangeRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EtcdRangeRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(etcd_pb2.EtcdRangeRequest, data)
+        return EtcdRangeRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EtcdRangeRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = EtcdRangeRequest()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.key = reader.blob()
+            elif tag == 18:
+                decoded.range_end = reader.blob()
+            elif tag == 24:
+                decoded.limit = reader.int64()
+            elif tag == 32:
+                decoded.revision = reader.int64()
+            elif tag == 40:
+                decoded.sort_order = reader.int32()
+            elif tag == 48:
+                decoded.sort_target = reader.int32()
+            elif tag == 56:
+                decoded.serializable = reader.boolean()
+            elif tag == 64:
+                decoded.keys_only = reader.boolean()
+            elif tag == 72:
+                decoded.count_only = reader.boolean()
+            elif tag == 80:
+                decoded.min_mod_revision = reader.int64()
+            elif tag == 88:
+                decoded.max_mod_revision = reader.int64()
+            elif tag == 96:
+                decoded.min_create_revision = reader.int64()
+            elif tag == 104:
+                decoded.max_create_revision = reader.int64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class EtcdPutRequest(protobuf.Message):
+    """The message `kvapi.v1.EtcdPutRequest`."""
+
+    __slots__ = ("ignore_lease", "ignore_value", "key", "lease", "prev_kv", "value")
+
+    def __init__(
+        self,
+        *,
+        key: bytes = b"",
+        value: bytes = b"",
+        lease: int = 0,
+        prev_kv: bool = False,
+        ignore_value: bool = False,
+        ignore_lease: bool = False,
+    ) -> None:
+        self.key = key
+        self.value = value
+        self.lease = lease
+        self.prev_kv = prev_kv
+        self.ignore_value = ignore_value
+        self.ignore_lease = ignore_lease
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if len(self.key):
+            protobuf.write_blob(out, 1, self.key)
+        if len(self.value):
+            protobuf.write_blob(out, 2, self.value)
+        if self.lease:
+            protobuf.write_int64(out, 3, self.lease)
+        if self.prev_kv:
+            protobuf.write_boolean(out, 4, self.prev_kv)
+        if self.ignore_value:
+            protobuf.write_boolean(out, 5, self.ignore_value)
+        if self.ignore_lease:
+            protobuf.write_boolean(out, 6, self.ignore_lease)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EtcdPutRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EtcdPutRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(etcd_pb2.EtcdPutRequest, data)
+        return EtcdPutRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EtcdPutRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = EtcdPutRequest()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.key = reader.blob()
+            elif tag == 18:
+                decoded.value = reader.blob()
+            elif tag == 24:
+                decoded.lease = reader.int64()
+            elif tag == 32:
+                decoded.prev_kv = reader.boolean()
+            elif tag == 40:
+                decoded.ignore_value = reader.boolean()
+            elif tag == 48:
+                decoded.ignore_lease = reader.boolean()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class EtcdDeleteRangeRequest(protobuf.Message):
+    """The message `kvapi.v1.EtcdDeleteRangeRequest`."""
+
+    __slots__ = ("key", "prev_kv", "range_end")
+
+    def __init__(self, *, key: bytes = b"", range_end: bytes = b"", prev_kv: bool = False) -> None:
+        self.key = key
+        self.range_end = range_end
+        self.prev_kv = prev_kv
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if len(self.key):
+            protobuf.write_blob(out, 1, self.key)
+        if len(self.range_end):
+            protobuf.write_blob(out, 2, self.range_end)
+        if self.prev_kv:
+            protobuf.write_boolean(out, 3, self.prev_kv)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EtcdDeleteRangeRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EtcdDeleteRangeRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(etcd_pb2.EtcdDeleteRangeRequest, data)
+        return EtcdDeleteRangeRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EtcdDeleteRangeRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = EtcdDeleteRangeRequest()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.key = reader.blob()
+            elif tag == 18:
+                decoded.range_end = reader.blob()
+            elif tag == 24:
+                decoded.prev_kv = reader.boolean()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class EtcdCompare(protobuf.Message):
+    """The message `kvapi.v1.EtcdCompare`."""
+
+    __slots__ = (
+        "create_revision",
+        "key",
+        "lease",
+        "mod_revision",
+        "range_end",
+        "result",
+        "target",
+        "value",
+        "version",
+    )
+
+    def __init__(
+        self,
+        *,
+        result: int = 0,
+        target: int = 0,
+        key: bytes = b"",
+        version: int | None = None,
+        create_revision: int | None = None,
+        mod_revision: int | None = None,
+        value: bytes | None = None,
+        lease: int | None = None,
+        range_end: bytes = b"",
+    ) -> None:
+        self.result = result
+        self.target = target
+        self.key = key
+        self.version = version
+        self.create_revision = create_revision
+        self.mod_revision = mod_revision
+        self.value = value
+        self.lease = lease
+        self.range_end = range_end
+
+    @property
+    def has_target_union(self) -> bool:
+        """True if a member of the oneof `target_union` is set."""
+        return (
+            self.version is not None
+            or self.create_revision is not None
+            or self.mod_revision is not None
+            or self.value is not None
+            or self.lease is not None
+        )
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.result:
+            protobuf.write_int32(out, 1, self.result)
+        if self.target:
+            protobuf.write_int32(out, 2, self.target)
+        if len(self.key):
+            protobuf.write_blob(out, 3, self.key)
+        if self.version is not None:
+            protobuf.write_int64(out, 4, self.version)
+        if self.create_revision is not None:
+            protobuf.write_int64(out, 5, self.create_revision)
+        if self.mod_revision is not None:
+            protobuf.write_int64(out, 6, self.mod_revision)
+        if self.value is not None:
+            protobuf.write_blob(out, 7, self.value)
+        if self.lease is not None:
+            protobuf.write_int64(out, 8, self.lease)
+        if len(self.range_end):
+            protobuf.write_blob(out, 64, self.range_end)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EtcdCompare:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EtcdCompare.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(etcd_pb2.EtcdCompare, data)
+        return EtcdCompare.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EtcdCompare:
+        """Read the message that extends to the offset `end`."""
+        decoded = EtcdCompare()
+        has_target_union = False
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.result = reader.int32()
+            elif tag == 16:
+                decoded.target = reader.int32()
+            elif tag == 26:
+                decoded.key = reader.blob()
+            elif tag == 32 and not has_target_union:
+                has_target_union = True
+                decoded.version = reader.int64()
+            elif tag == 40 and not has_target_union:
+                has_target_union = True
+                decoded.create_revision = reader.int64()
+            elif tag == 48 and not has_target_union:
+                has_target_union = True
+                decoded.mod_revision = reader.int64()
+            elif tag == 58 and not has_target_union:
+                has_target_union = True
+                decoded.value = reader.blob()
+            elif tag == 64 and not has_target_union:
+                has_target_union = True
+                decoded.lease = reader.int64()
+            elif tag == 514:
+                decoded.range_end = reader.blob()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class EtcdRequestOp(protobuf.Message):
+    """The message `kvapi.v1.EtcdRequestOp`."""
+
+    __slots__ = ("request_delete_range", "request_put", "request_range", "request_txn")
+    REQUEST_RANGE_FIELD: Final = 1
+    REQUEST_PUT_FIELD: Final = 2
+    REQUEST_DELETE_RANGE_FIELD: Final = 3
+    REQUEST_TXN_FIELD: Final = 4
+
+    def __init__(
+        self,
+        *,
+        request_range: EtcdRangeRequest | None = None,
+        request_put: EtcdPutRequest | None = None,
+        request_delete_range: EtcdDeleteRangeRequest | None = None,
+        request_txn: EtcdTxnRequest | None = None,
+    ) -> None:
+        self.request_range = request_range
+        self.request_put = request_put
+        self.request_delete_range = request_delete_range
+        self.request_txn = request_txn
+
+    @property
+    def has_request(self) -> bool:
+        """True if a member of the oneof `request` is set."""
+        return (
+            self.request_range is not None
+            or self.request_put is not None
+            or self.request_delete_range is not None
+            or self.request_txn is not None
+        )
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.request_range is not None:
+            protobuf.write_blob(out, 1, self.request_range.encode())
+        if self.request_put is not None:
+            protobuf.write_blob(out, 2, self.request_put.encode())
+        if self.request_delete_range is not None:
+            protobuf.write_blob(out, 3, self.request_delete_range.encode())
+        if self.request_txn is not None:
+            protobuf.write_blob(out, 4, self.request_txn.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EtcdRequestOp:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EtcdRequestOp.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(etcd_pb2.EtcdRequestOp, data)
+        return EtcdRequestOp.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EtcdRequestOp:
+        """Read the message that extends to the offset `end`."""
+        decoded = EtcdRequestOp()
+        has_request = False
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and not has_request:
+                has_request = True
+                decoded.request_range = EtcdRangeRequest.read(reader, reader.enter())
+            elif tag == 18 and not has_request:
+                has_request = True
+                decoded.request_put = EtcdPutRequest.read(reader, reader.enter())
+            elif tag == 26 and not has_request:
+                has_request = True
+                decoded.request_delete_range = EtcdDeleteRangeRequest.read(reader, reader.enter())
+            elif tag == 34 and not has_request:
+                has_request = True
+                decoded.request_txn = EtcdTxnRequest.read(reader, reader.enter())
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class EtcdTxnRequest(protobuf.Message):
+    """The message `kvapi.v1.EtcdTxnRequest`."""
+
+    __slots__ = ("compare", "failure", "success")
+    COMPARE_FIELD: Final = 1
+    SUCCESS_FIELD: Final = 2
+    FAILURE_FIELD: Final = 3
+
+    def __init__(
+        self,
+        *,
+        compare: list[EtcdCompare] | None = None,
+        success: list[EtcdRequestOp] | None = None,
+        failure: list[EtcdRequestOp] | None = None,
+    ) -> None:
+        self.compare: list[EtcdCompare] = [] if compare is None else compare
+        self.success: list[EtcdRequestOp] = [] if success is None else success
+        self.failure: list[EtcdRequestOp] = [] if failure is None else failure
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        for compare_item in self.compare:
+            protobuf.write_blob(out, 1, compare_item.encode())
+        for success_item in self.success:
+            protobuf.write_blob(out, 2, success_item.encode())
+        for failure_item in self.failure:
+            protobuf.write_blob(out, 3, failure_item.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EtcdTxnRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EtcdTxnRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(etcd_pb2.EtcdTxnRequest, data)
+        return EtcdTxnRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EtcdTxnRequest:
+        """Read the message that extends to the offset `end`."""
+        reader.nest(1)
+        decoded = EtcdTxnRequest()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.compare.append(EtcdCompare.read(reader, reader.enter()))
+            elif tag == 18:
+                decoded.success.append(EtcdRequestOp.read(reader, reader.enter()))
+            elif tag == 26:
+                decoded.failure.append(EtcdRequestOp.read(reader, reader.enter()))
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        reader.nest(-1)
+        return decoded
+
+
+class EtcdCompactionRequest(protobuf.Message):
+    """The message `kvapi.v1.EtcdCompactionRequest`."""
+
+    __slots__ = ("physical", "revision")
+
+    def __init__(self, *, revision: int = 0, physical: bool = False) -> None:
+        self.revision = revision
+        self.physical = physical
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.revision:
+            protobuf.write_int64(out, 1, self.revision)
+        if self.physical:
+            protobuf.write_boolean(out, 2, self.physical)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EtcdCompactionRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EtcdCompactionRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(etcd_pb2.EtcdCompactionRequest, data)
+        return EtcdCompactionRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EtcdCompactionRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = EtcdCompactionRequest()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.revision = reader.int64()
+            elif tag == 16:
+                decoded.physical = reader.boolean()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class EtcdLeaseGrantRequest(protobuf.Message):
+    """The message `kvapi.v1.EtcdLeaseGrantRequest`."""
+
+    __slots__ = ("ID", "TTL")
+
+    def __init__(self, *, TTL: int = 0, ID: int = 0) -> None:
+        self.TTL = TTL
+        self.ID = ID
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.TTL:
+            protobuf.write_int64(out, 1, self.TTL)
+        if self.ID:
+            protobuf.write_int64(out, 2, self.ID)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EtcdLeaseGrantRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EtcdLeaseGrantRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(etcd_pb2.EtcdLeaseGrantRequest, data)
+        return EtcdLeaseGrantRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EtcdLeaseGrantRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = EtcdLeaseGrantRequest()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.TTL = reader.int64()
+            elif tag == 16:
+                decoded.ID = reader.int64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class EtcdLeaseTimeToLiveRequest(protobuf.Message):
+    """The message `kvapi.v1.EtcdLeaseTimeToLiveRequest`."""
+
+    __slots__ = ("ID", "keys")
+
+    def __init__(self, *, ID: int = 0, keys: bool = False) -> None:
+        self.ID = ID
+        self.keys = keys
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.ID:
+            protobuf.write_int64(out, 1, self.ID)
+        if self.keys:
+            protobuf.write_boolean(out, 2, self.keys)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EtcdLeaseTimeToLiveRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EtcdLeaseTimeToLiveRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(etcd_pb2.EtcdLeaseTimeToLiveRequest, data)
+        return EtcdLeaseTimeToLiveRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EtcdLeaseTimeToLiveRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = EtcdLeaseTimeToLiveRequest()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.ID = reader.int64()
+            elif tag == 16:
+                decoded.keys = reader.boolean()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class EtcdEmptyRequest(protobuf.Message):
+    """The message `kvapi.v1.EtcdEmptyRequest`."""
+
+    __slots__ = ()
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EtcdEmptyRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EtcdEmptyRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(etcd_pb2.EtcdEmptyRequest, data)
+        return EtcdEmptyRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EtcdEmptyRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = EtcdEmptyRequest()
+        reader.leave(end)
+        return decoded
+
+
+class EtcdHashRequest(protobuf.Message):
+    """The message `kvapi.v1.EtcdHashRequest`."""
+
+    __slots__ = ("revision",)
+
+    def __init__(self, *, revision: int = 0) -> None:
+        self.revision = revision
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.revision:
+            protobuf.write_int64(out, 1, self.revision)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EtcdHashRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EtcdHashRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(etcd_pb2.EtcdHashRequest, data)
+        return EtcdHashRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EtcdHashRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = EtcdHashRequest()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.revision = reader.int64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class KeyspaceChanges(protobuf.Message):
+    """The message `kvapi.v1.KeyspaceChanges`."""
+
+    __slots__ = ("key", "no_delete", "no_put", "prev_kv", "range_end", "start_revision", "wait")
+
+    def __init__(
+        self,
+        *,
+        key: bytes = b"",
+        range_end: bytes = b"",
+        start_revision: int = 0,
+        prev_kv: bool = False,
+        no_put: bool = False,
+        no_delete: bool = False,
+        wait: bool = False,
+    ) -> None:
+        self.key = key
+        self.range_end = range_end
+        self.start_revision = start_revision
+        self.prev_kv = prev_kv
+        self.no_put = no_put
+        self.no_delete = no_delete
+        self.wait = wait
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if len(self.key):
+            protobuf.write_blob(out, 1, self.key)
+        if len(self.range_end):
+            protobuf.write_blob(out, 2, self.range_end)
+        if self.start_revision:
+            protobuf.write_int64(out, 3, self.start_revision)
+        if self.prev_kv:
+            protobuf.write_boolean(out, 4, self.prev_kv)
+        if self.no_put:
+            protobuf.write_boolean(out, 5, self.no_put)
+        if self.no_delete:
+            protobuf.write_boolean(out, 6, self.no_delete)
+        if self.wait:
+            protobuf.write_boolean(out, 7, self.wait)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> KeyspaceChanges:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return KeyspaceChanges.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(keyspaces_pb2.KeyspaceChanges, data)
+        return KeyspaceChanges.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> KeyspaceChanges:
+        """Read the message that extends to the offset `end`."""
+        decoded = KeyspaceChanges()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.key = reader.blob()
+            elif tag == 18:
+                decoded.range_end = reader.blob()
+            elif tag == 24:
+                decoded.start_revision = reader.int64()
+            elif tag == 32:
+                decoded.prev_kv = reader.boolean()
+            elif tag == 40:
+                decoded.no_put = reader.boolean()
+            elif tag == 48:
+                decoded.no_delete = reader.boolean()
+            elif tag == 56:
+                decoded.wait = reader.boolean()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class KeyspaceDescribe(protobuf.Message):
+    """The message `kvapi.v1.KeyspaceDescribe`."""
+
+    __slots__ = ("linearizable",)
+
+    def __init__(self, *, linearizable: bool = False) -> None:
+        self.linearizable = linearizable
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.linearizable:
+            protobuf.write_boolean(out, 1, self.linearizable)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> KeyspaceDescribe:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return KeyspaceDescribe.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(keyspaces_pb2.KeyspaceDescribe, data)
+        return KeyspaceDescribe.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> KeyspaceDescribe:
+        """Read the message that extends to the offset `end`."""
+        decoded = KeyspaceDescribe()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 8:
+                decoded.linearizable = reader.boolean()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class KeyspaceCreate(protobuf.Message):
+    """The message `kvapi.v1.KeyspaceCreate`."""
+
+    __slots__ = ("following", "retention")
+    RETENTION_FIELD: Final = 1
+
+    def __init__(self, *, retention: KeyspaceRetention | None = None, following: bool = False) -> None:
+        self.retention = retention
+        self.following = following
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.retention is not None:
+            protobuf.write_blob(out, 1, self.retention.encode())
+        if self.following:
+            protobuf.write_boolean(out, 2, self.following)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> KeyspaceCreate:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return KeyspaceCreate.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(keyspaces_pb2.KeyspaceCreate, data)
+        return KeyspaceCreate.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> KeyspaceCreate:
+        """Read the message that extends to the offset `end`."""
+        decoded = KeyspaceCreate()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10 and decoded.retention is None:
+                decoded.retention = KeyspaceRetention.read(reader, reader.enter())
+            elif tag == 16:
+                decoded.following = reader.boolean()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class KeyspaceImport(protobuf.Message):
+    """The message `kvapi.v1.KeyspaceImport`."""
+
+    __slots__ = ("events", "first_ordinal", "keys", "promote", "revision")
+    KEYS_FIELD: Final = 1
+    EVENTS_FIELD: Final = 2
+
+    def __init__(
+        self,
+        *,
+        keys: list[EtcdKeyValue] | None = None,
+        events: list[EtcdEvent] | None = None,
+        first_ordinal: int = 0,
+        revision: int = 0,
+        promote: bool = False,
+    ) -> None:
+        self.keys: list[EtcdKeyValue] = [] if keys is None else keys
+        self.events: list[EtcdEvent] = [] if events is None else events
+        self.first_ordinal = first_ordinal
+        self.revision = revision
+        self.promote = promote
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        for keys_item in self.keys:
+            protobuf.write_blob(out, 1, keys_item.encode())
+        for events_item in self.events:
+            protobuf.write_blob(out, 2, events_item.encode())
+        if self.first_ordinal:
+            protobuf.write_uint32(out, 3, self.first_ordinal)
+        if self.revision:
+            protobuf.write_int64(out, 4, self.revision)
+        if self.promote:
+            protobuf.write_boolean(out, 5, self.promote)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> KeyspaceImport:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return KeyspaceImport.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(keyspaces_pb2.KeyspaceImport, data)
+        return KeyspaceImport.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> KeyspaceImport:
+        """Read the message that extends to the offset `end`."""
+        decoded = KeyspaceImport()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.keys.append(EtcdKeyValue.read(reader, reader.enter()))
+            elif tag == 18:
+                decoded.events.append(EtcdEvent.read(reader, reader.enter()))
+            elif tag == 24:
+                decoded.first_ordinal = reader.uint32()
+            elif tag == 32:
+                decoded.revision = reader.int64()
+            elif tag == 40:
+                decoded.promote = reader.boolean()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class KeyspaceRequest(protobuf.Message):
+    """The message `kvapi.v1.KeyspaceRequest`."""
+
+    __slots__ = (
+        "announce",
+        "changes",
+        "compact",
+        "copy",
+        "create",
+        "delete_range",
+        "describe",
+        "drop",
+        "hash",
+        "importing",
+        "keyspace",
+        "lease_grant",
+        "lease_keep_alive",
+        "lease_leases",
+        "lease_revoke",
+        "lease_time_to_live",
+        "list_shard",
+        "member",
+        "own_leases_only",
+        "owner",
+        "put",
+        "range",
+        "request",
+        "retain",
+        "shard",
+        "txn",
+    )
+    REQUEST_FIELD: Final = 2
+    RANGE_FIELD: Final = 7
+    PUT_FIELD: Final = 8
+    DELETE_RANGE_FIELD: Final = 9
+    TXN_FIELD: Final = 10
+    COMPACT_FIELD: Final = 11
+    LEASE_GRANT_FIELD: Final = 12
+    LEASE_REVOKE_FIELD: Final = 13
+    LEASE_KEEP_ALIVE_FIELD: Final = 14
+    LEASE_TIME_TO_LIVE_FIELD: Final = 15
+    LEASE_LEASES_FIELD: Final = 16
+    HASH_FIELD: Final = 17
+    CHANGES_FIELD: Final = 18
+    DESCRIBE_FIELD: Final = 19
+    CREATE_FIELD: Final = 21
+    RETAIN_FIELD: Final = 22
+    DROP_FIELD: Final = 23
+    COPY_FIELD: Final = 24
+    ANNOUNCE_FIELD: Final = 25
+
+    def __init__(
+        self,
+        *,
+        keyspace: str = "",
+        request: RequestId | None = None,
+        member: int = 0,
+        owner: int = 0,
+        own_leases_only: bool = False,
+        importing: bool = False,
+        range: EtcdRangeRequest | None = None,
+        put: EtcdPutRequest | None = None,
+        delete_range: EtcdDeleteRangeRequest | None = None,
+        txn: EtcdTxnRequest | None = None,
+        compact: EtcdCompactionRequest | None = None,
+        lease_grant: EtcdLeaseGrantRequest | None = None,
+        lease_revoke: EtcdLeaseRequest | None = None,
+        lease_keep_alive: EtcdLeaseRequest | None = None,
+        lease_time_to_live: EtcdLeaseTimeToLiveRequest | None = None,
+        lease_leases: EtcdEmptyRequest | None = None,
+        hash: EtcdHashRequest | None = None,
+        changes: KeyspaceChanges | None = None,
+        describe: KeyspaceDescribe | None = None,
+        list_shard: int | None = None,
+        create: KeyspaceCreate | None = None,
+        retain: KeyspaceRetention | None = None,
+        drop: EtcdEmptyRequest | None = None,
+        copy: KeyspaceImport | None = None,
+        announce: KeyspaceEndpoint | None = None,
+        shard: int = 0,
+    ) -> None:
+        self.keyspace = keyspace
+        self.request = request
+        self.member = member
+        self.owner = owner
+        self.own_leases_only = own_leases_only
+        self.importing = importing
+        self.range = range
+        self.put = put
+        self.delete_range = delete_range
+        self.txn = txn
+        self.compact = compact
+        self.lease_grant = lease_grant
+        self.lease_revoke = lease_revoke
+        self.lease_keep_alive = lease_keep_alive
+        self.lease_time_to_live = lease_time_to_live
+        self.lease_leases = lease_leases
+        self.hash = hash
+        self.changes = changes
+        self.describe = describe
+        self.list_shard = list_shard
+        self.create = create
+        self.retain = retain
+        self.drop = drop
+        self.copy = copy
+        self.announce = announce
+        self.shard = shard
+
+    @property
+    def has_operation(self) -> bool:
+        """True if a member of the oneof `operation` is set."""
+        return (
+            self.range is not None
+            or self.put is not None
+            or self.delete_range is not None
+            or self.txn is not None
+            or self.compact is not None
+            or self.lease_grant is not None
+            or self.lease_revoke is not None
+            or self.lease_keep_alive is not None
+            or self.lease_time_to_live is not None
+            or self.lease_leases is not None
+            or self.hash is not None
+            or self.changes is not None
+            or self.describe is not None
+            or self.list_shard is not None
+            or self.create is not None
+            or self.retain is not None
+            or self.drop is not None
+            or self.copy is not None
+            or self.announce is not None
+        )
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.keyspace:
+            protobuf.write_text(out, 1, self.keyspace)
+        if self.request is not None:
+            protobuf.write_blob(out, 2, self.request.encode())
+        if self.member:
+            protobuf.write_fixed64(out, 3, self.member)
+        if self.owner:
+            protobuf.write_uint32(out, 4, self.owner)
+        if self.own_leases_only:
+            protobuf.write_boolean(out, 5, self.own_leases_only)
+        if self.importing:
+            protobuf.write_boolean(out, 6, self.importing)
+        if self.range is not None:
+            protobuf.write_blob(out, 7, self.range.encode())
+        if self.put is not None:
+            protobuf.write_blob(out, 8, self.put.encode())
+        if self.delete_range is not None:
+            protobuf.write_blob(out, 9, self.delete_range.encode())
+        if self.txn is not None:
+            protobuf.write_blob(out, 10, self.txn.encode())
+        if self.compact is not None:
+            protobuf.write_blob(out, 11, self.compact.encode())
+        if self.lease_grant is not None:
+            protobuf.write_blob(out, 12, self.lease_grant.encode())
+        if self.lease_revoke is not None:
+            protobuf.write_blob(out, 13, self.lease_revoke.encode())
+        if self.lease_keep_alive is not None:
+            protobuf.write_blob(out, 14, self.lease_keep_alive.encode())
+        if self.lease_time_to_live is not None:
+            protobuf.write_blob(out, 15, self.lease_time_to_live.encode())
+        if self.lease_leases is not None:
+            protobuf.write_blob(out, 16, self.lease_leases.encode())
+        if self.hash is not None:
+            protobuf.write_blob(out, 17, self.hash.encode())
+        if self.changes is not None:
+            protobuf.write_blob(out, 18, self.changes.encode())
+        if self.describe is not None:
+            protobuf.write_blob(out, 19, self.describe.encode())
+        if self.list_shard is not None:
+            protobuf.write_uint32(out, 20, self.list_shard)
+        if self.create is not None:
+            protobuf.write_blob(out, 21, self.create.encode())
+        if self.retain is not None:
+            protobuf.write_blob(out, 22, self.retain.encode())
+        if self.drop is not None:
+            protobuf.write_blob(out, 23, self.drop.encode())
+        if self.copy is not None:
+            protobuf.write_blob(out, 24, self.copy.encode())
+        if self.announce is not None:
+            protobuf.write_blob(out, 25, self.announce.encode())
+        if self.shard:
+            protobuf.write_uint32(out, 26, self.shard)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> KeyspaceRequest:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return KeyspaceRequest.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(keyspaces_pb2.KeyspaceRequest, data)
+        return KeyspaceRequest.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> KeyspaceRequest:
+        """Read the message that extends to the offset `end`."""
+        decoded = KeyspaceRequest()
+        has_operation = False
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.keyspace = reader.text()
+            elif tag == 18 and decoded.request is None:
+                decoded.request = RequestId.read(reader, reader.enter())
+            elif tag == 25:
+                decoded.member = reader.fixed64()
+            elif tag == 32:
+                decoded.owner = reader.uint32()
+            elif tag == 40:
+                decoded.own_leases_only = reader.boolean()
+            elif tag == 48:
+                decoded.importing = reader.boolean()
+            elif tag == 58 and not has_operation:
+                has_operation = True
+                decoded.range = EtcdRangeRequest.read(reader, reader.enter())
+            elif tag == 66 and not has_operation:
+                has_operation = True
+                decoded.put = EtcdPutRequest.read(reader, reader.enter())
+            elif tag == 74 and not has_operation:
+                has_operation = True
+                decoded.delete_range = EtcdDeleteRangeRequest.read(reader, reader.enter())
+            elif tag == 82 and not has_operation:
+                has_operation = True
+                decoded.txn = EtcdTxnRequest.read(reader, reader.enter())
+            elif tag == 90 and not has_operation:
+                has_operation = True
+                decoded.compact = EtcdCompactionRequest.read(reader, reader.enter())
+            elif tag == 98 and not has_operation:
+                has_operation = True
+                decoded.lease_grant = EtcdLeaseGrantRequest.read(reader, reader.enter())
+            elif tag == 106 and not has_operation:
+                has_operation = True
+                decoded.lease_revoke = EtcdLeaseRequest.read(reader, reader.enter())
+            elif tag == 114 and not has_operation:
+                has_operation = True
+                decoded.lease_keep_alive = EtcdLeaseRequest.read(reader, reader.enter())
+            elif tag == 122 and not has_operation:
+                has_operation = True
+                decoded.lease_time_to_live = EtcdLeaseTimeToLiveRequest.read(reader, reader.enter())
+            elif tag == 130 and not has_operation:
+                has_operation = True
+                decoded.lease_leases = EtcdEmptyRequest.read(reader, reader.enter())
+            elif tag == 138 and not has_operation:
+                has_operation = True
+                decoded.hash = EtcdHashRequest.read(reader, reader.enter())
+            elif tag == 146 and not has_operation:
+                has_operation = True
+                decoded.changes = KeyspaceChanges.read(reader, reader.enter())
+            elif tag == 154 and not has_operation:
+                has_operation = True
+                decoded.describe = KeyspaceDescribe.read(reader, reader.enter())
+            elif tag == 160 and not has_operation:
+                has_operation = True
+                decoded.list_shard = reader.uint32()
+            elif tag == 170 and not has_operation:
+                has_operation = True
+                decoded.create = KeyspaceCreate.read(reader, reader.enter())
+            elif tag == 178 and not has_operation:
+                has_operation = True
+                decoded.retain = KeyspaceRetention.read(reader, reader.enter())
+            elif tag == 186 and not has_operation:
+                has_operation = True
+                decoded.drop = EtcdEmptyRequest.read(reader, reader.enter())
+            elif tag == 194 and not has_operation:
+                has_operation = True
+                decoded.copy = KeyspaceImport.read(reader, reader.enter())
+            elif tag == 202 and not has_operation:
+                has_operation = True
+                decoded.announce = KeyspaceEndpoint.read(reader, reader.enter())
+            elif tag == 208:
+                decoded.shard = reader.uint32()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class KeyspaceCollectCommand(protobuf.Message):
+    """The message `kvapi.v1.KeyspaceCollectCommand`."""
+
+    __slots__ = ("is_urgent", "keyspace", "limit")
+
+    def __init__(self, *, keyspace: str = "", limit: int = 0, is_urgent: bool = False) -> None:
+        self.keyspace = keyspace
+        self.limit = limit
+        self.is_urgent = is_urgent
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.keyspace:
+            protobuf.write_text(out, 1, self.keyspace)
+        if self.limit:
+            protobuf.write_uint32(out, 2, self.limit)
+        if self.is_urgent:
+            protobuf.write_boolean(out, 3, self.is_urgent)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> KeyspaceCollectCommand:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return KeyspaceCollectCommand.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(keyspaces_pb2.KeyspaceCollectCommand, data)
+        return KeyspaceCollectCommand.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> KeyspaceCollectCommand:
+        """Read the message that extends to the offset `end`."""
+        decoded = KeyspaceCollectCommand()
+        while reader.at < end:
+            tag = reader.uint64()
+            if tag == 10:
+                decoded.keyspace = reader.text()
+            elif tag == 16:
+                decoded.limit = reader.uint32()
+            elif tag == 24:
+                decoded.is_urgent = reader.boolean()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
 class Command(protobuf.Message):
     """The message `kvapi.v1.Command`."""
 
@@ -4403,6 +7005,8 @@ class Command(protobuf.Message):
         "forget",
         "grant",
         "hlc",
+        "keyspace",
+        "keyspace_collect",
         "prepare",
         "put",
         "request",
@@ -4432,6 +7036,8 @@ class Command(protobuf.Message):
     REVOKE_FIELD: Final = 19
     EXPIRE_FIELD: Final = 20
     DELETE_PREFIX_FIELD: Final = 23
+    KEYSPACE_FIELD: Final = 24
+    KEYSPACE_COLLECT_FIELD: Final = 25
 
     def __init__(
         self,
@@ -4458,6 +7064,8 @@ class Command(protobuf.Message):
         age_ms: int = 0,
         begins_history: bool = False,
         delete_prefix: DeletePrefixCommand | None = None,
+        keyspace: KeyspaceRequest | None = None,
+        keyspace_collect: KeyspaceCollectCommand | None = None,
     ) -> None:
         self.hlc = hlc
         self.term_start = term_start
@@ -4481,6 +7089,8 @@ class Command(protobuf.Message):
         self.age_ms = age_ms
         self.begins_history = begins_history
         self.delete_prefix = delete_prefix
+        self.keyspace = keyspace
+        self.keyspace_collect = keyspace_collect
 
     @property
     def has_operation(self) -> bool:
@@ -4503,6 +7113,8 @@ class Command(protobuf.Message):
             or self.revoke is not None
             or self.expire is not None
             or self.delete_prefix is not None
+            or self.keyspace is not None
+            or self.keyspace_collect is not None
         )
 
     def encode(self) -> bytes:
@@ -4551,6 +7163,10 @@ class Command(protobuf.Message):
             protobuf.write_boolean(out, 22, self.begins_history)
         if self.delete_prefix is not None:
             protobuf.write_blob(out, 23, self.delete_prefix.encode())
+        if self.keyspace is not None:
+            protobuf.write_blob(out, 24, self.keyspace.encode())
+        if self.keyspace_collect is not None:
+            protobuf.write_blob(out, 25, self.keyspace_collect.encode())
         return out.getvalue()
 
     @staticmethod
@@ -4630,6 +7246,12 @@ class Command(protobuf.Message):
             elif tag == 186 and not has_operation:
                 has_operation = True
                 decoded.delete_prefix = DeletePrefixCommand.read(reader, reader.enter())
+            elif tag == 194 and not has_operation:
+                has_operation = True
+                decoded.keyspace = KeyspaceRequest.read(reader, reader.enter())
+            elif tag == 202 and not has_operation:
+                has_operation = True
+                decoded.keyspace_collect = KeyspaceCollectCommand.read(reader, reader.enter())
             else:
                 raise UnusualEncoding
         reader.leave(end)

@@ -6,13 +6,14 @@ https://protobuf.dev/programming-guides/encoding/.
 
 Invariant: a generated decoder returns the same values as the library, and fails if the library does. `Reader`
 accepts only the encodings that libraries normally produce. For any other input, the decoder lets the library
-parse it and encode it again.
+parse it and encode it again. The only exception is `NESTING_MAX`, which is lower than the library's limit.
 """
 
 from __future__ import annotations
 
 from typing import Any, Final
 
+from google.protobuf.message import DecodeError
 from librt.strings import BytesWriter, read_i64_le, write_i64_le
 
 FIXED: Final = 1
@@ -20,6 +21,8 @@ SIZED: Final = 2
 UINT32_MAX: Final = (1 << 32) - 1
 UINT64_MAX: Final = (1 << 64) - 1
 UNLIMITED: Final = 1 << 60
+NESTING_MAX: Final = 32
+"""The most times that a message may be nested in a message of its own type, counting the outermost."""
 _INT32_MAX: Final = (1 << 31) - 1
 _SMALL: Final = 1 << 61
 """Smaller integers fit into a signed machine word."""
@@ -95,6 +98,11 @@ def write_int32(out: BytesWriter, field: int, value: int) -> None:
     write_uint64(out, field, unsigned(value))
 
 
+def write_int64(out: BytesWriter, field: int, value: int) -> None:
+    """Write an int64 field."""
+    write_uint64(out, field, unsigned(value))
+
+
 def write_sint64(out: BytesWriter, field: int, value: int) -> None:
     """Write a sint64 field."""
     write_uint64(out, field, value << 1 if value >= 0 else (-value << 1) - 1)
@@ -151,11 +159,12 @@ class Reader:
     after `parts_max` nested messages and list items, which bounds the memory that untrusted input can claim.
     """
 
-    __slots__ = ("_data", "_parts_left", "at")
+    __slots__ = ("_data", "_depth", "_parts_left", "at")
 
     def __init__(self, data: bytes, parts_max: int) -> None:
         self._data = data
         self._parts_left = parts_max
+        self._depth = 0
         self.at = 0
         """The offset of the next byte."""
 
@@ -190,6 +199,10 @@ class Reader:
         if not -_INT32_MAX - 1 <= value <= _INT32_MAX:
             raise UnusualEncoding
         return value
+
+    def int64(self) -> int:
+        """Read an int64 value."""
+        return signed(self.uint64())
 
     def sint64(self) -> int:
         """Read a sint64 value."""
@@ -248,6 +261,12 @@ class Reader:
         """Read the length of a nested message, and return the offset of its end."""
         self.count_part()
         return self._end()
+
+    def nest(self, levels: int) -> None:
+        """Count the start (1) or end (-1) of a recursive message. Raise `DecodeError` if it is too deep."""
+        self._depth += levels
+        if self._depth > NESTING_MAX:
+            raise DecodeError(f"transactions are nested more than {NESTING_MAX} deep")
 
     def leave(self, end: int) -> None:
         """Check that the last field of a message has ended exactly at the offset `end`."""

@@ -495,6 +495,22 @@ class Metrics(Section):
     """
 
 
+class Etcd(Section):
+    """The ports that serve etcd's v3 API. There are none by default. See docs/etcd.md."""
+
+    listen: dict[Name, Address] = {}
+    """The "host:port" on which each keyspace is served, by the keyspace's name.
+
+    A port serves gRPC and the JSON gateway, with the node's TLS settings. Create the keyspace with
+    `kvctl etcd create`.
+    """
+    advertise: dict[Name, Address] = {}
+    """The "host:port" at which clients reach each of these ports. etcd's member list shows it.
+
+    It defaults to the address in `listen`. A wildcard host is replaced by the host of `node.advertise`.
+    """
+
+
 class Config(Section):
     """The complete configuration of a node. It is immutable and valid as a whole."""
 
@@ -514,6 +530,7 @@ class Config(Section):
     log: Log = Log()
     tracing: Tracing = Tracing()
     metrics: Metrics = Metrics()
+    etcd: Etcd = Etcd()
 
     @model_validator(mode="after")
     def _validate(self) -> Self:
@@ -525,6 +542,7 @@ class Config(Section):
             *_check_security(self),
             *_check_timings(self),
             *_check_sizes(self),
+            *_check_etcd(self),
         ]
         if conflicts:
             raise ConflictingSettings(conflicts)
@@ -569,6 +587,13 @@ class Config(Section):
     def peer_addresses(self) -> dict[str, str]:
         """The "host:port" of every other node in `cluster.members` and `cluster.seeds`, by name."""
         return {name: address for name, address in self.cluster.addresses.items() if name != self.node.name}
+
+    def etcd_address(self, keyspace: str) -> str:
+        """Return the "host:port" at which clients reach the port of a keyspace in `etcd.listen`."""
+        host, _, port = self.etcd.listen[keyspace].rpartition(":")
+        if host in WILDCARD_HOSTS:
+            host = self.node.advertise.rpartition(":")[0]
+        return self.etcd.advertise.get(keyspace, f"{host}:{port}")
 
     def summary(self) -> str:
         """Return a line such as "node n1 of cluster orders, 3 members, 8 shards"."""
@@ -630,6 +655,25 @@ def _check_security(config: Config) -> Iterator[tuple[str, str]]:
             "TLS is required"
         )
         yield "security.tls_mode", message
+
+
+def _check_etcd(config: Config) -> Iterator[tuple[str, str]]:
+    security = config.security
+    is_guarded = security.allow_insecure or (security.credentials and security.tls_mode == "require")
+    owners = {config.node.listen: "node.listen", config.metrics.listen: "metrics.listen"}
+    for name, listen in config.etcd.listen.items():
+        setting = f"etcd.listen.{name}"
+        if owners.setdefault(listen, setting) != setting:
+            yield setting, f"is the same address as {owners[listen]}; each keyspace needs its own port"
+        if not is_loopback(listen) and not is_guarded:
+            message = (
+                f"{listen} is reachable from other hosts, but TLS is not required. Set security.credentials, "
+                "or set security.allow_insecure = true, which lets anyone who can reach the port read, "
+                "change and delete the keyspace's data"
+            )
+            yield setting, message
+    for name in sorted(config.etcd.advertise.keys() - config.etcd.listen.keys()):
+        yield f"etcd.advertise.{name}", f"has no effect without etcd.listen.{name}"
 
 
 def _check_members(config: Config) -> Iterator[tuple[str, str]]:

@@ -32,7 +32,9 @@ PENDING_MAX: Final = 10_000
 """The limit on requests that wait for their spans to be built."""
 WINDOW: Final = 2_000
 """The number of requests in a series after which its slow threshold is recomputed."""
-EXPECTED: Final = frozenset({"OK", "INVALID_ARGUMENT", "COMPARE_FAILED", "LEASE_ENDED", "CANCELLED"})
+EXPECTED: Final = frozenset(
+    {"OK", "INVALID_ARGUMENT", "COMPARE_FAILED", "LEASE_ENDED", "KEYSPACE_ERROR", "CANCELLED"}
+)
 """The outcomes that are not failures of the store, and so do not trigger tail sampling."""
 
 

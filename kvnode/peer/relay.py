@@ -29,7 +29,7 @@ from kvnode.runtime.deadlines import Deadlines, Expiring
 from kvnode.runtime.tasks import deliver
 from kvnode.types import NodeName, Seconds
 
-CONTROL_METHODS: Final = frozenset({"ReadIndex", "TransactionStatus", "Renew"})
+CONTROL_METHODS: Final = frozenset({"ReadIndex", "TransactionStatus", "Renew", "KeepAlive"})
 """The small calls that use the control connection, so that they never queue behind data (invariant 21)."""
 READ_METHODS: Final = frozenset({"ReadIndex", "Collect"})
 """The calls from whose responses this node serves a client's read."""

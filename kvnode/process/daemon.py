@@ -34,6 +34,7 @@ from kvnode.api.peer_service import PeerService
 from kvnode.config.settings import Config, ConfigError
 from kvnode.environment import Environment
 from kvnode.errors import NotAMember, UnusableDirectory
+from kvnode.etcd.port import Port
 from kvnode.faults.injector import Injector
 from kvnode.membership.bootstrap import Bootstrapper, NoCluster, single_node_map, unconfigured_peers
 from kvnode.metrics import collectors
@@ -144,6 +145,7 @@ class Process:
         self._authenticator = Authenticator(config.security, Audit(self._loop))
         self._tasks = BackgroundTasks(self._loop, self._on_fatal)
         self._listener: Listener | None = None
+        self._etcd_ports: list[Port] = []
 
     async def run(self) -> int:
         """Run the node until it stops, and return the exit code."""
@@ -210,6 +212,9 @@ class Process:
         loop.add_signal_handler(signal.SIGINT, self._end, OK)
         node.start()
         port = await self._server.listener.start()
+        self._etcd_ports = self._server.etcd_ports
+        for etcd_port in self._etcd_ports:
+            await etcd_port.start()
         self._tasks.start(self._fetch_access_rules(), "rules")
         # A rolling restart may stop the next node as soon as this one is ready, so the peers must already
         # know that this node is catching up.
@@ -324,6 +329,8 @@ class Process:
         self._transport.use(self._certificates.for_peers)
         if self._listener is not None:
             self._listener.reload_tls()
+        for etcd_port in self._etcd_ports:
+            etcd_port.reload_tls()
 
     def _on_removed(self) -> None:
         logger.warning(

@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
+from kvcommon.keyspaces import prefix_of
 from kvnode import limits
-from kvnode.codec.messages import Command
+from kvnode.codec.messages import Command, KeyspaceRequest
 from kvnode.errors import InvalidRequest, NoSpace, Overloaded, Unavailable
 from kvnode.observability.stages import WAL_QUEUE, Timeline
 from kvnode.protocol.eventual.write import NO_TTL, Ttl
@@ -17,8 +18,11 @@ from kvnode.routing import session
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.space import Space
-from kvnode.shard.evaluate import locks_of
+from kvnode.shard.evaluate import locks_of, written_keys
 from kvnode.shard.growth import Growth, growth_of, part_of
+from kvnode.shard.keyspace import commands as keyspace_commands
+from kvnode.shard.keyspace.history import ACTIVE, state_error
+from kvnode.shard.keyspace.requests import operations_of
 from kvnode.shard.prefix_deletion import PrefixPage
 from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
@@ -140,6 +144,8 @@ class Proposer:
         # apply the entry.
         if replica.shard in self.corrupt_shards or len(replica.raft.voters) == 1:
             _verify_rows(replica, command)
+        if replica.machine.keyspaces.by_name and command.keyspace is None:
+            _check_keyspaces_active(replica, _native_writes(command))
         command.hlc = self._clock()
         command.age_ms = replica.lease_time_ms()
         # The events of two-phase commit take their trace from the transaction's part.
@@ -181,6 +187,8 @@ class Proposer:
         self.check_writable()
         if self._map.is_restoring:
             raise Unavailable(RESTORING_MESSAGE)
+        if replica.machine.keyspaces.by_name:
+            _check_keyspaces_active(replica, [key])
         replicas = len(replica.raft.configuration.replicas)
         if acks > replicas:
             raise InvalidRequest(
@@ -212,8 +220,40 @@ class Proposer:
         self.driver.wake(replica.shard)
 
 
+def _native_writes(command: Command) -> list[bytes]:
+    """Return the keys that a command names for writing."""
+    if command.put is not None:
+        return [command.put.key]
+    if command.delete is not None:
+        return [command.delete.key]
+    part = part_of(command)
+    return [] if part is None else written_keys(part.then + part.otherwise)
+
+
+def _check_keyspaces_active(replica: Replica, keys: list[bytes]) -> None:
+    """Raise `KeyspaceError` if one of the keys is in a keyspace that is being filled or dropped."""
+    for key in keys:
+        keyspace = replica.machine.keyspaces.of_key(key)
+        if keyspace is not None and keyspace.info.state != ACTIVE:
+            raise state_error(keyspace.info)
+
+
+def _history_bytes(replica: Replica, request: KeyspaceRequest) -> int:
+    """Return the size that a keyspace's puts add beyond their request, mostly to the history."""
+    size_bytes = 0
+    for operation in operations_of(request):
+        if (put := operation.request_put) is not None:
+            size_bytes += len(put.key) + len(put.value) + 3 * ROW_SIZE_BYTES
+            if put.ignore_value and size_bytes <= limits.KEYSPACE_WRITE_READ_BYTES_MAX:
+                version = replica.machine.version(prefix_of(request.keyspace) + put.key)
+                size_bytes += 0 if version is None else 2 * len(version.value or b"")
+    return size_bytes
+
+
 def _kept_bytes(replica: Replica, command: Command) -> int:
     """Return the size of the values that the command writes again although it does not contain them."""
+    if command.keyspace is not None:
+        return _history_bytes(replica, command.keyspace)
     part = part_of(command)
     if part is None:
         return 0
@@ -237,6 +277,9 @@ def _verify_rows(replica: Replica, command: Command) -> None:
         machine.version(command.delete.key)
     elif command.delete_prefix is not None:
         PrefixPage(machine, command.delete_prefix)
+    elif command.keyspace is not None:
+        for key in keyspace_commands.locks_of(machine, command.keyspace).writes:
+            machine.version(key)
     elif (part := part_of(command)) is not None:
         for operation in part.then + part.otherwise:
             if operation.put is not None and operation.put.sequential:

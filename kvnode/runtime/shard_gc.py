@@ -1,4 +1,4 @@
-"""Schedules the garbage collection of tombstones and eventual-write watermarks in the shards led here.
+"""Schedules the garbage collection of tombstones, watermarks and keyspace history in the shards led here.
 
 `kvnode.shard.gc` decides what can be collected. This module decides when, and which followers count as live.
 """
@@ -14,6 +14,8 @@ from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import TICKS_PER_SECOND, Subsystem
 from kvnode.runtime.space import Space
+from kvnode.shard.replica import Replica
+from kvnode.types import Shard
 
 
 class ShardGc(Subsystem):
@@ -24,6 +26,7 @@ class ShardGc(Subsystem):
         self._detector = detector
         self._space = space
         self._ticks = 0
+        self._collecting: dict[Shard, None] = {}
 
     def tick(self) -> None:
         """Propose garbage collection once a second.
@@ -36,6 +39,8 @@ class ShardGc(Subsystem):
         is_due = self._ticks % TICKS_PER_SECOND == 0
         count_max = space.rows_per_shard_max(limits.GC_TOMBSTONES_MAX)
         for shard, replica in driver.replicas.items():
+            if replica.is_leader and replica.machine.keyspaces.by_name and not space.is_flush_behind():
+                self._collect_history(replica, count_max, is_due)
             if replica.is_leader and (is_due or replica.machine.tombstones > count_max):
                 if space.is_flush_behind():
                     return
@@ -47,3 +52,14 @@ class ShardGc(Subsystem):
                 with suppress(CorruptRow):  # Skip the shard until it is repaired.
                     replica.maybe_collect(live, count_max, waits_for_pending=not space.is_full_of_tombstones)
                 driver.wake(shard)
+
+    def _collect_history(self, replica: Replica, count_max: int, is_due: bool) -> None:
+        """Collect once a second, and on every tick for as long as something is left."""
+        shard = replica.shard
+        if not is_due and shard not in self._collecting:
+            return
+        self._collecting.pop(shard, None)
+        with suppress(CorruptRow):  # Skip the shard until it is repaired.
+            if replica.maybe_collect_history(count_max, not self._space.majority_has_room(replica)):
+                self._collecting[shard] = None
+                self._driver.wake(shard)

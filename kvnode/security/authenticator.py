@@ -139,7 +139,7 @@ class Authenticator:
 
     def _look_up(self, presented: str | bytes) -> Principal:
         if not presented:
-            raise Unauthenticated("the call has neither a certificate nor a token")
+            raise Unauthenticated("the call has neither a certificate nor a token", kind="no_user")
         if len(self._principals) >= CACHE_SIZE_MAX:
             self._principals.clear()
         caller = self._principals[presented] = (

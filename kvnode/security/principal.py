@@ -12,6 +12,12 @@ from kvnode.shard.evaluate import prefix_interval
 ALL = (b"",)
 
 
+def covers(prefixes: tuple[bytes, ...], start: bytes, end: bytes | None) -> bool:
+    """Return True if [start, end) lies within one of the prefixes. An `end` of None is unbounded."""
+    bounds = (prefix_interval(prefix).end for prefix in prefixes if start.startswith(prefix))
+    return any(bound is None or (end is not None and end <= bound) for bound in bounds)
+
+
 @dataclass(frozen=True, slots=True)
 class Permissions:
     """The combined permissions of a principal's roles.
@@ -28,8 +34,7 @@ class Permissions:
 
     def reads_between(self, start: bytes, end: bytes | None) -> bool:
         """Return True if [start, end) lies within one readable prefix. An `end` of None is unbounded."""
-        bounds = (prefix_interval(prefix).end for prefix in self.read if start.startswith(prefix))
-        return any(bound is None or (end is not None and end <= bound) for bound in bounds)
+        return covers(self.read, start, end)
 
     def reads_all_of(self, other: Permissions) -> bool:
         """Return True if these permissions allow reading every key that `other` allows."""

@@ -16,7 +16,7 @@ from kvcommon.key_text import quote_key
 from kvnode import limits
 from kvnode.errors import LeaseEnded
 from kvnode.protocol.lease_clock import expiry
-from kvnode.shard.leases import Leases
+from kvnode.shard.leases import LeaseNames, Leases
 from kvnode.shard.placement import Table
 from kvnode.shard.version import Version
 
@@ -53,6 +53,7 @@ class Expiry:
         if row := table.get(LEASE_TIME_ROW):
             self.lease_time_ms, self.keys, self.expired_total = LEASE_TIME_FIELDS.unpack(row)
         self.leases = Leases([row for _, row in table.scan(LEASES, b"r")])
+        self.names = LeaseNames(table, self.leases)
         self._none_before = 0
         """No key expires before this lease time. Scans start here to skip deleted rows."""
 
@@ -164,6 +165,11 @@ class Expiry:
             self.keys += 1
             self._none_before = min(self._none_before, expires)
 
+    def grant_named(self, lease: int, name: bytes, ttl_ms: int) -> None:
+        """Add a keyspace's lease, or restart it with another TTL."""
+        self.leases.grant(lease, ttl_ms, self.lease_time_ms)
+        self.names.add(lease, name, ttl_ms)
+
     def expire(self, is_locked: Callable[[bytes], bool]) -> Due:
         """End a batch of expired leases, and return a batch of keys to delete. Locked keys are skipped.
 
@@ -181,7 +187,7 @@ class Expiry:
             if not is_locked(key):
                 due.append((key, EXPIRED))
         for ending in sorted(self.leases.ending):
-            if len(due) == limits.EXPIRE_MAX:
+            if len(due) >= limits.EXPIRE_MAX:
                 break
             self._drain(ending, due, is_locked)
         return due
@@ -194,6 +200,9 @@ class Expiry:
         return due
 
     def _drain(self, lease: int, due: Due, is_locked: Callable[[bytes], bool]) -> None:
+        if lease in self.names.by_lease:
+            self._drain_at_once(lease, due, is_locked)
+            return
         is_empty = True
         for key in self.keys_of(lease):
             if len(due) == limits.EXPIRE_MAX:
@@ -204,3 +213,14 @@ class Expiry:
                 due.append((key, self.leases.ending[lease]))
         if is_empty:
             self.leases.forget(lease)
+
+    def _drain_at_once(self, lease: int, due: Due, is_locked: Callable[[bytes], bool]) -> None:
+        """Delete all keys of a keyspace's lease or none, because etcd's clients expect one revision."""
+        count_max = limits.KEYSPACE_WRITE_ROWS_MAX
+        keys = list(islice(self.keys_of(lease), count_max + 1))
+        if any(is_locked(key) for key in keys):
+            return
+        due.extend([(key, self.leases.ending[lease]) for key in keys[:count_max]])
+        if len(keys) <= count_max:
+            self.leases.forget(lease)
+            self.names.remove(lease)

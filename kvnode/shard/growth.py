@@ -10,7 +10,8 @@ from enum import Enum
 
 from google.protobuf.message import DecodeError
 
-from kvnode.codec.messages import Command, TransactionPart
+from kvnode.codec.messages import Command, KeyspaceRequest, TransactionPart
+from kvnode.shard.keyspace.requests import operations_of
 
 
 class Growth(Enum):
@@ -43,6 +44,8 @@ def growth_of(command: Command, exists: Callable[[bytes], bool]) -> Growth:
         return Growth.FREES if exists(command.delete.key) else Growth.RESIDUE
     if command.delete_prefix is not None:
         return Growth.FREES
+    if command.keyspace is not None:
+        return _growth_in_keyspace(command.keyspace)
     part = part_of(command)
     if part is None:
         return Growth.ESSENTIAL
@@ -55,6 +58,16 @@ def growth_of(command: Command, exists: Callable[[bytes], bool]) -> Growth:
     if len(deleted) == len(operations) and any(exists(key) for key in deleted):
         return Growth.FREES
     return Growth.RESIDUE
+
+
+def _growth_in_keyspace(request: KeyspaceRequest) -> Growth:
+    operations = operations_of(request)
+    if request.lease_grant is not None or request.create is not None or request.copy is not None:
+        return Growth.ADDS
+    if any(operation.request_put is not None for operation in operations):
+        return Growth.ADDS
+    # A delete leaves nothing behind if it finds no key. Only the results of reads are stored for retries.
+    return Growth.RESIDUE if any(item.request_range is not None for item in operations) else Growth.FREES
 
 
 def adds_data(entry_data: bytes) -> bool:

@@ -14,10 +14,15 @@ from typing import Final
 
 from kvcommon.lease_ids import OWNER_SHIFT, SHARD_BITS
 from kvnode.protocol.lease_clock import expiry
+from kvnode.shard.placement import Table
 from kvnode.types import Hlc, Index, Shard
 
 LEASE_FIELDS: Final = struct.Struct(">QIQ")
 """The id, TTL and expiry time of an active lease, or the id, 0 and the `EventCause` of an ending one."""
+NAMED_LEASE_FIELDS: Final = struct.Struct(">QQ")
+"""The id and the TTL of a named lease, whose TTL may be too long for `LEASE_FIELDS`."""
+LEASE_NAME: Final = b"z"
+_TTL_MS_STORED_MAX: Final = (1 << 32) - 1
 _ROW_BITS: Final = SHARD_BITS + 8
 """The grants of 256 entries share a row."""
 
@@ -132,4 +137,32 @@ class Leases:
         state = self.active.get(lease)
         if state is None:
             return LEASE_FIELDS.pack(lease, 0, self.ending[lease])
-        return LEASE_FIELDS.pack(lease, state.ttl_ms, state.expires)
+        return LEASE_FIELDS.pack(lease, min(state.ttl_ms, _TTL_MS_STORED_MAX), state.expires)
+
+
+class LeaseNames:
+    """The names of the leases that belong to keyspaces. A lease keeps its name until it has no keys left."""
+
+    def __init__(self, table: Table, leases: Leases) -> None:
+        """Load the names, and give their leases their full TTLs."""
+        self._table = table
+        self.by_lease: dict[int, bytes] = {}
+        self.by_name: dict[bytes, int] = {}
+        for key, row in table.scan(LEASE_NAME, bytes([LEASE_NAME[0] + 1])):
+            lease, ttl_ms = NAMED_LEASE_FIELDS.unpack(row)
+            self.by_lease[lease] = key[1:]
+            self.by_name[key[1:]] = lease
+            if lease in leases.active:
+                leases.active[lease].ttl_ms = ttl_ms
+
+    def add(self, lease: int, name: bytes, ttl_ms: int) -> None:
+        """Name a lease, or change the TTL of a named one."""
+        self.by_lease[lease] = name
+        self.by_name[name] = lease
+        self._table.put(LEASE_NAME + name, NAMED_LEASE_FIELDS.pack(lease, ttl_ms))
+
+    def remove(self, lease: int) -> None:
+        """Free the name of a lease."""
+        name = self.by_lease.pop(lease)
+        del self.by_name[name]
+        self._table.delete(LEASE_NAME + name)

@@ -13,7 +13,14 @@ from typing import Any, Final, TypeVar
 
 from kvapi.v1 import replication_pb2
 from kvnode import limits
-from kvnode.codec.messages import Command, SequenceCommand, ShardAppend, ShardAppendResult, ShardHeartbeat
+from kvnode.codec.messages import (
+    Command,
+    KeyspaceCollectCommand,
+    SequenceCommand,
+    ShardAppend,
+    ShardAppendResult,
+    ShardHeartbeat,
+)
 from kvnode.errors import CorruptRow, KvnodeError, NoLeader, OutcomeUnknown
 from kvnode.invariant import invariant
 from kvnode.protocol.eventual.pending import UNLIMITED, PendingWrites
@@ -121,6 +128,7 @@ class Replica:
         self.staleness_tracker = StalenessTracker()
         self.lease_clock = LeaseClock()
         self._led_term: Term = 0
+        self._history_collected_at: Index = 0
         self._all_applied: tuple[Term, Seconds] = (0, 0.0)
         """The term and time at which this replica, as leader, had last applied every committed entry."""
         self._pending_rows = PendingWriteRows()
@@ -455,6 +463,26 @@ class Replica:
                 command.hlc = self.clock()
                 leader.propose(self.raft, [command.SerializeToString()])
 
+    def maybe_collect_history(self, count_max: int, is_urgent: bool) -> bool:
+        """On the leader, propose to delete the history that keyspaces no longer keep.
+
+        Return True if such an entry is in flight. `is_urgent` means that the disk is full, so that all
+        history must go.
+        """
+        if not self.takes_proposals or self.machine.corruption is not None:
+            return False
+        if self.applied < self._history_collected_at:
+            return True
+        now = self.clock()
+        commands: list[bytes] = []
+        for name, keyspace in self.machine.keyspaces.by_name.items():
+            collect = KeyspaceCollectCommand(keyspace=name, limit=count_max, is_urgent=is_urgent)
+            data = Command(hlc=now, keyspace_collect=collect).encode()
+            commands.extend([data] * keyspace.batches_to_collect(now, is_urgent))
+        if commands:
+            self._history_collected_at = leader.propose(self.raft, commands) + len(commands) - 1
+        return bool(commands)
+
     def ready(self, now: Seconds) -> Ready:
         """Apply committed entries, and return all work that has become due since the last call."""
         raft = self.raft
@@ -541,6 +569,7 @@ class Replica:
         led_term = self.raft.term if self.is_leader else 0
         if led_term != self._led_term:
             self._led_term = led_term
+            self._history_collected_at = 0
             self._sequencer.stop()
             if led_term:
                 self._fail_proposals(lambda index, proposal: self.raft.log.term(index) != proposal.term)

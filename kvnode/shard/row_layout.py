@@ -12,6 +12,9 @@
 | x + lease time (8 bytes) + key | a key that expires at that time (`expiry.py`) |
 | k + lease (8 bytes) + key | a key that is attached to that lease |
 | q + number (8 bytes) | a group of leases (`leases.py`) |
+| z + name | the id and TTL of a lease that has a name (`leases.py`) |
+| j + name | the state of a keyspace (`keyspace/history.py`) |
+| u + name + } + revision (8 bytes) + ordinal (8 bytes) | a change in the history of a keyspace |
 | o | the offset of sequential keys, if it is not 0 (`sequences.py`) |
 | a | the shard's lease time and expiry counters |
 | m | the applied index and term, state hash, counters and watermarks |
@@ -21,7 +24,7 @@
 | g | the cluster map, in shard 0 only |
 | l + ... | a pending eventual write, which is local to this replica and not replicated |
 
-The rows p, e, c, q, a, m and n are written only when the table is frozen for a flush.
+The rows p, e, c, q, j, a, m and n are written only when the table is frozen for a flush.
 """
 
 from __future__ import annotations
@@ -40,6 +43,8 @@ ENDED: Final = b"e"
 CLIENT: Final = b"c"
 HORIZONS: Final = b"n"
 HISTORY: Final = b"h"
+KEYSPACE: Final = b"j"
+CHANGE: Final = b"u"
 
 
 class Position(NamedTuple):

@@ -13,12 +13,13 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from kvapi.v1 import members_pb2, replication_pb2
+from kvapi.v1 import keyspaces_pb2, members_pb2, replication_pb2
 from kvnode import limits
 from kvnode.errors import Corrupt
 from kvnode.protocol.eventual.watermarks import decode_watermarks
 from kvnode.shard.expiry import LEASE_TIME_FIELDS
-from kvnode.shard.leases import LEASE_FIELDS
+from kvnode.shard.keyspace.history import Change
+from kvnode.shard.leases import LEASE_FIELDS, NAMED_LEASE_FIELDS
 from kvnode.shard.row_layout import Position
 from kvnode.shard.superseded import decode_superseded
 from kvnode.shard.version import decode_version
@@ -111,6 +112,12 @@ def _is_row(key: bytes, row: bytes, counts: _Counts) -> bool:
         return len(rest) > _NUMBER.size and not row
     if prefix == b"q":
         return len(rest) == _NUMBER.size and len(row) > 0 and len(row) % LEASE_FIELDS.size == 0
+    if prefix == b"z":
+        return len(rest) > _NUMBER.size and len(row) == NAMED_LEASE_FIELDS.size
+    if prefix == b"u":
+        change = Change(row)
+        change.old()
+        return len(rest) > 2 * _NUMBER.size and change.new().keyspace_revision > 0
     if prefix == b"a":
         return not rest and len(row) == LEASE_TIME_FIELDS.size
     if prefix in (b"h", b"o"):
@@ -128,6 +135,8 @@ def _is_message(prefix: bytes, rest: bytes, row: bytes) -> bool:
         return not rest and bool(replication_pb2.ConfigureCommand.FromString(row).voters)
     if prefix == b"g":
         return not rest and bool(members_pb2.ClusterMap.FromString(row).epoch)
+    if prefix == b"j":
+        return bool(rest) and keyspaces_pb2.KeyspaceInfo.FromString(row).name.encode() == rest
     if prefix == b"c":
         return replication_pb2.ClientSession.FromString(row).session == rest
     if prefix == b"e":

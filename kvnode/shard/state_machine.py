@@ -26,6 +26,7 @@ from kvnode.codec.messages import (
     DeletePrefixCommand,
     ExpireCommand,
     GrantCommand,
+    KeyspaceRequest,
     PrepareCommand,
     PutCommand,
     RangeResponse,
@@ -40,10 +41,12 @@ from kvnode.errors import (
     CompareFailed,
     CorruptRow,
     InvalidRequest,
+    KeyspaceError,
     KvnodeError,
     LeaseEnded,
     NotANumber,
     Overloaded,
+    PermissionDenied,
     SessionExpired,
 )
 from kvnode.invariant import InvariantViolated, invariant
@@ -71,8 +74,13 @@ from kvnode.shard.evaluate import (
     has_sequential_put,
     locks_of,
 )
+from kvnode.shard.evaluate import Write as StrongWrite
 from kvnode.shard.event_buffer import EventBuffer, Source
 from kvnode.shard.expiry import Due, Expiry
+from kvnode.shard.keyspace import commands as keyspace_commands
+from kvnode.shard.keyspace.commands import KeyspaceEntry
+from kvnode.shard.keyspace.history import ACTIVE, Keyspace, Keyspaces
+from kvnode.shard.keyspace.leases import etcd_id_of
 from kvnode.shard.leases import lease_id
 from kvnode.shard.placement import PlacementState, Table
 from kvnode.shard.prefix_deletion import PrefixPage
@@ -100,7 +108,7 @@ from kvnode.shard.transaction_table import (
     TxnOutcome,
     Vote,
 )
-from kvnode.shard.version import Version, decode_version, encode_version, is_tombstone
+from kvnode.shard.version import Version, decode_version, encode_version, is_tombstone, row_of
 from kvnode.types import Entry, Hlc, Index, Origin, Term, Txn
 
 WRITE: Final[int] = kv_pb2.EVENT_CAUSE_WRITE
@@ -123,6 +131,11 @@ class StateMachine:
         self.table = table
         self.transactions = TransactionTable()
         self.events = EventBuffer()
+        self._step = 0
+        """Numbers the log entries and eventual writes. Each gets at most one revision in a keyspace."""
+        self._now: Hlc = 0
+        self._term: Term = 0
+        """The timestamp and the term of the entry that is being applied."""
         self.reload()
 
     @readable("the stored state of a shard")
@@ -160,6 +173,7 @@ class StateMachine:
         """
         self.placement = PlacementState(self.table)
         self.expiry = Expiry(self.table)
+        self.keyspaces = Keyspaces(self.table)
         self.sequences = Sequences(self.table)
         self.superseded: OrderedDict[tuple[Origin, int], SupersededRecord] = OrderedDict()
         self.recent_eventual: deque[tuple[Origin, int, Index, bytes]] = deque()
@@ -206,6 +220,7 @@ class StateMachine:
         )
         self.table.put(META, meta + self.sequenced.encode())
         self.expiry.before_freeze()
+        self.keyspaces.before_freeze()
         clients = self.clients
         transactions = self.transactions
         horizons = (clients.horizon, clients.time, transactions.horizon, transactions.ends)
@@ -327,13 +342,51 @@ class StateMachine:
         existed = old is not None and old.value is not None
         create = old.create_revision if old is not None and existed and value is not None else index
         number = old.version + 1 if old is not None and existed and value is not None else 1
-        row = encode_version(index, create, number, hlc, strong, node, incarnation, value, expires, lease)
+        keyspace = self.keyspaces.of_key(key)
+        if keyspace is None or not (existed or value is not None):
+            row = encode_version(index, create, number, hlc, strong, node, incarnation, value, expires, lease)
+        else:
+            new = Version(index, create, number, hlc, strong, node, incarnation, value, expires, lease)
+            row = self._record_change(keyspace, key, new, old if existed else None)
+        self._store(key, row, old, value is None, max(index, strong), expires, lease)
+
+    def _record_change(self, keyspace: Keyspace, key: bytes, new: Version, old: Version | None) -> bytes:
+        """Give a version its revision in the keyspace, add it to the history, and return its row.
+
+        Every kind of write passes here, so none can bypass the history (invariant 32).
+        """
+        keyspace.count_write(key, new.value, old)
+        if keyspace.info.state != ACTIVE:
+            return row_of(new)
+        new.keyspace_revision = keyspace.revision_for(self._step)
+        if new.value is not None:
+            new.keyspace_create_revision = old.keyspace_create_revision if old else new.keyspace_revision
+            new.keyspace_lease = etcd_id_of(self.expiry, keyspace, new.lease) if new.lease else 0
+        row = row_of(new)
+        keyspace.append(self._now, key, row, old)
+        return row
+
+    def write_version(self, key: bytes, version: Version, old: Version | None) -> None:
+        """Store a version whose keyspace fields are already set. Only an entry's handler may call this."""
+        is_delete = version.value is None
+        self._store(key, row_of(version), old, is_delete, version.revision, version.expires, version.lease)
+
+    def _store(
+        self,
+        key: bytes,
+        row: bytes,
+        old: Version | None,
+        is_delete: bool,
+        place: Index,
+        expires: int,
+        lease: int,
+    ) -> None:
+        existed = old is not None and old.value is not None
         self.expiry.on_write(key, old, expires, lease)
         self.table.put(DATA + key, row)
         self.events.add(self.applied + 1, key, row, old if existed else None)
-        self.keys += (value is not None) - existed
-        if value is None:
-            place = max(index, strong)
+        self.keys += (not is_delete) - existed
+        if is_delete:
             tombstone = TOMBSTONE + place.to_bytes(8, "big") + key
             # One entry can write a key twice when it releases writes that a transaction had blocked.
             if old is None or old.effective_index < place or self.table.get(tombstone) is None:
@@ -402,6 +455,9 @@ class StateMachine:
         if entry.index == 1 or command.begins_history:
             self.generation = command.hlc
             self.table.put(HISTORY, _U64.pack(self.generation))
+        self._step += 1
+        self._now = command.hlc
+        self._term = entry.term
         result = self._execute_once(entry.index, command, command.request)
         self.applied = entry.index
         self.applied_term = entry.term
@@ -449,11 +505,13 @@ class StateMachine:
         if command.grant is not None:
             return self._on_grant(index, command.grant)
         if command.revoke is not None:
-            return self._on_revoke(index, command.revoke.lease)
+            return self.revoke(index, command.revoke.lease)
         if command.expire is not None:
             return self._on_expire(index, command.expire)
         if command.delete_prefix is not None:
             return self._on_delete_prefix(index, now, command.delete_prefix)
+        if command.keyspace is not None:
+            return self._on_keyspace(index, now, command.keyspace)
         return self._execute_maintenance(index, command)
 
     def _execute_maintenance(self, index: Index, command: Command) -> ApplyResult:
@@ -469,6 +527,8 @@ class StateMachine:
             self._forget(command.forget.transactions)
         elif command.collect is not None:
             self._collect(command.collect.horizon)
+        elif command.keyspace_collect is not None:
+            KeyspaceEntry(self, index, self._term, command.hlc).collect(command.keyspace_collect)
         elif command.configure is not None:
             self._mix(self.placement.configure(command.configure))
         elif (
@@ -525,6 +585,21 @@ class StateMachine:
         deleted = RangeResponse(count=len(page.versions), next_page_token=page.next_start)
         return TxnResult(TxnResponse(results=[BatchResult(range=deleted)]).encode())
 
+    def _on_keyspace(
+        self, index: Index, now: Hlc, request: KeyspaceRequest
+    ) -> TxnResult | Locked | KvnodeError:
+        """Apply a write to a keyspace. The result holds the serialized `KeyspaceResponse`."""
+        if self.transactions.locks and (locked := self._locked(keyspace_commands.locks_of(self, request))):
+            return locked
+        try:
+            return TxnResult(KeyspaceEntry(self, index, self._term, now).apply(request).encode())
+        except (KeyspaceError, PermissionDenied, Overloaded) as error:
+            return error
+
+    def write(self, index: Index, now: Hlc, write: StrongWrite) -> None:
+        """Apply a strong write. Only an entry's handler may call this."""
+        self._strong_write(index, index, now, write.key, write.value, write.old, write.lifetime)
+
     def _locked(self, wanted: Locks) -> Locked | None:
         holders = self.transactions.locks.conflicts(wanted)
         return Locked(holders) if holders else None
@@ -553,7 +628,8 @@ class StateMachine:
         self.expiry.leases.grant(lease, grant.ttl_ms, self.expiry.lease_time_ms)
         return Granted(lease)
 
-    def _on_revoke(self, index: Index, lease: int) -> Expired:
+    def revoke(self, index: Index, lease: int) -> Expired:
+        """End a lease and delete the first batch of its keys. Only an entry's handler may call this."""
         unknown = self._unknown_of([lease])
         due = self.expiry.revoke(lease, self.transactions.locks.is_locked)
         return Expired(unknown, self._delete_due(index, due))
@@ -580,7 +656,7 @@ class StateMachine:
             self._write(index, key, None, old, old.hlc + 1, old.strong_index, old.node, old.incarnation)
         self.expiry.expired_total += len(due)
         self._mix(_U64.pack(self.expiry.lease_time_ms) + _U64.pack(len(self.expiry.leases.active)))
-        return len(due) == limits.EXPIRE_MAX
+        return len(due) >= limits.EXPIRE_MAX
 
     # ---- transactions --------------------------------------------------------------------------------------
 
@@ -771,6 +847,7 @@ class StateMachine:
         base = write.base
         sequence = write.sequence
         old = self.version(key)
+        self._step += 1
         self.events.source = source_of(write)
         # Clamp a timestamp from a fast clock to the leader's time plus the maximum clock skew.
         hlc = min(write.hlc, now + (limits.CLOCK_SKEW_MS_MAX << 16))

@@ -16,6 +16,8 @@ _HEADER_SIZE: Final = 50
 _TOMBSTONE: Final = 1
 _EXPIRES: Final = 2
 _LEASED: Final = 4
+_IN_KEYSPACE: Final = 8
+"""The row has three more integers after the origin's name: its revisions and its lease in a keyspace."""
 
 
 class Version(Value):
@@ -26,6 +28,9 @@ class Version(Value):
         "expires",
         "hlc",
         "incarnation",
+        "keyspace_create_revision",
+        "keyspace_lease",
+        "keyspace_revision",
         "lease",
         "node",
         "revision",
@@ -65,6 +70,11 @@ class Version(Value):
         """The lease time in milliseconds at which the key expires, or 0 if it has no TTL."""
         self.lease = lease
         """The lease that the key is attached to, or 0."""
+        self.keyspace_revision = 0
+        """The keyspace's revision of the last write, or 0 if the key is not in a keyspace."""
+        self.keyspace_create_revision = 0
+        self.keyspace_lease = 0
+        """The id that the key's lease has in the keyspace, or 0."""
 
     def _fields(self) -> tuple[object, ...]:
         return (
@@ -78,6 +88,9 @@ class Version(Value):
             self.value,
             self.expires,
             self.lease,
+            self.keyspace_revision,
+            self.keyspace_create_revision,
+            self.keyspace_lease,
         )
 
     @property
@@ -102,14 +115,18 @@ def encode_version(
     value: bytes | None,
     expires: int = 0,
     lease: int = 0,
+    keyspace_revision: int = 0,
+    keyspace_create_revision: int = 0,
+    keyspace_lease: int = 0,
 ) -> bytes:
-    """Encode a version's fields as a row: a 50-byte header, the origin's name, the expiry or lease, the
-    value.
+    """Encode a version's fields as a row.
+
+    It has a 50-byte header, the origin's name, the keyspace's fields, the expiry or lease, and the value.
     """
     out = BytesWriter()
     name = node.encode() if node else b""
     flags = _TOMBSTONE if value is None else _LEASED if lease else _EXPIRES if expires else 0
-    out.append(flags)
+    out.append(flags | _IN_KEYSPACE if keyspace_revision else flags)
     write_i64_be(out, signed(revision))
     write_i64_be(out, signed(create_revision))
     write_i64_be(out, signed(version))
@@ -118,6 +135,10 @@ def encode_version(
     write_i64_be(out, signed(incarnation))
     out.append(len(name))
     out.write(name)
+    if keyspace_revision:
+        write_i64_be(out, keyspace_revision)
+        write_i64_be(out, keyspace_create_revision)
+        write_i64_be(out, keyspace_lease)
     if flags > _TOMBSTONE:
         write_i64_be(out, signed(lease or expires))
     if value is not None:
@@ -138,6 +159,9 @@ def row_of(v: Version) -> bytes:
         v.value,
         v.expires,
         v.lease,
+        v.keyspace_revision,
+        v.keyspace_create_revision,
+        v.keyspace_lease,
     )
 
 
@@ -156,13 +180,18 @@ def decode_version(row: bytes) -> Version:
         node = row[_HEADER_SIZE:begin].decode() if node_size else ""
     except UnicodeDecodeError as error:
         raise Corrupt(f"a version of {len(row)} bytes has an origin name that is not valid UTF-8") from error
+    keyspace_at = 0
+    if flags & _IN_KEYSPACE and len(row) >= begin + 24 and _at(row, begin):
+        flags -= _IN_KEYSPACE
+        keyspace_at = begin
+        begin += 24
     if flags in (_EXPIRES, _LEASED) and len(row) >= begin + 8 and (end := _at(row, begin)):
         expires, lease = (end, 0) if flags == _EXPIRES else (0, end)
         begin += 8
     elif flags & ~_TOMBSTONE or (flags and len(row) > begin):
         raise Corrupt(f"a version of {len(row)} bytes has the invalid flags {flags}")
     value = None if flags & _TOMBSTONE else row[begin:]
-    return Version(
+    version = Version(
         _at(row, 1),
         _at(row, 9),
         _at(row, 17),
@@ -174,6 +203,11 @@ def decode_version(row: bytes) -> Version:
         expires,
         lease,
     )
+    if keyspace_at:
+        version.keyspace_revision = read_i64_be(row, keyspace_at)
+        version.keyspace_create_revision = read_i64_be(row, keyspace_at + 8)
+        version.keyspace_lease = read_i64_be(row, keyspace_at + 16)
+    return version
 
 
 def _at(row: bytes, offset: int) -> int:
@@ -181,7 +215,7 @@ def _at(row: bytes, offset: int) -> int:
 
 
 def plain_value(row: bytes) -> bytes | None:
-    """Return the value of a row, or None if it is a tombstone, expires, has a lease or is malformed."""
+    """Return the value of a row, or None if the row has any flag or is malformed."""
     if len(row) < _HEADER_SIZE or row[0]:
         return None
     begin = _HEADER_SIZE + row[_HEADER_SIZE - 1]

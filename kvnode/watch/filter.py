@@ -36,6 +36,8 @@ class Filter:
     keys_only: bool
     text: bool
     tentative: bool
+    keyspace: str = ""
+    """The keyspace, if the watch uses etcd's API. Such watches share no batches with native ones."""
 
     @classmethod
     def of(cls, request: kv_pb2.WatchRequest) -> Filter:

@@ -11,6 +11,7 @@ import random
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Protocol
 
 import structlog
 
@@ -51,6 +52,16 @@ OPENING_PER_SHARD_MAX = 32
 """The number of watches per shard that may be opening at once, since each may call the leader."""
 
 
+class ScheduledStream(Protocol):
+    """A native `Stream`, or a watch stream of etcd's API."""
+
+    def serve(self, budget: Budget) -> None:
+        """Deliver the next responses, as far as the budget allows."""
+
+    def close(self, error: KvnodeError | None = None) -> None:
+        """End all watches and the stream."""
+
+
 @dataclass(eq=False, repr=False)
 class WatchManager(Subsystem):
     """Opens the watches of this node's clients, and schedules the sending of their events."""
@@ -71,7 +82,7 @@ class WatchManager(Subsystem):
     def __post_init__(self) -> None:
         self.loop = self.driver.loop
         self.clock = self.driver.times.clock
-        self.streams: dict[Stream, None] = {}
+        self.streams: dict[ScheduledStream, None] = {}
         self.count = 0
         """The number of open subscriptions."""
         self.events_sent = 0
@@ -82,7 +93,7 @@ class WatchManager(Subsystem):
         self.delays = Histogram()
         """The microseconds from applying an event to sending it, without delays that the client caused."""
         self._watcher_groups: dict[Shard, WatcherGroup] = {}
-        self._ready: OrderedDict[Stream, None] = OrderedDict()
+        self._ready: OrderedDict[ScheduledStream, None] = OrderedDict()
         self._requests_size_bytes = 0
         self._count_by_user = Counter[str]()
         self._is_scheduled = False
@@ -95,10 +106,14 @@ class WatchManager(Subsystem):
 
     def stream(self, user: str = "") -> Stream:
         """Create the stream for a `Watch` call. Raise `Unavailable` if this node is not serving."""
-        self.proposer.check_serving()
         stream = Stream(self, user)
-        self.streams[stream] = None
+        self.add_stream(stream)
         return stream
+
+    def add_stream(self, stream: ScheduledStream) -> None:
+        """Register a stream until it closes. Raise `Unavailable` if this node is not serving."""
+        self.proposer.check_serving()
+        self.streams[stream] = None
 
     def end_streams(self) -> None:
         """End all streams with `Unavailable`, because this node is stopping."""
@@ -122,28 +137,34 @@ class WatchManager(Subsystem):
             shards = [self.shard_map.shard_of(request.key)]
         else:
             shards = shards_of_prefix(request.prefix, self.shard_map.shards)
+        self.check_limits(len(shards), request.ByteSize(), user)
+        return shards
+
+    def check_limits(self, count: int, size_bytes: int, user: str) -> None:
+        """Raise `Overloaded` unless `count` more shard watches with requests of this size fit."""
         count_max = limits.WATCHES_MAX
         size_max = limits.WATCH_REQUESTS_SIZE_BYTES_MAX
         if user and self._count_by_user[user] < limits.WATCHES_RESERVED_PER_USER:
             count_max += count_max // 10
             size_max += size_max // 10
-        limits.admit(self.count + len(shards), count_max, "shard watches are open", node=self.me)
-        size = self._requests_size_bytes + request.ByteSize()
+        limits.admit(self.count + count, count_max, "shard watches are open", node=self.me)
+        size = self._requests_size_bytes + size_bytes
         limits.admit(size, size_max, "bytes of watch requests are in use", node=self.me)
-        return shards
+
+    def count_watches(self, count: int, size_bytes: int, user: str) -> None:
+        """Count shard watches against the limits. Negative numbers release them."""
+        self.count += count
+        self._count_by_user[user] += count
+        self._requests_size_bytes += size_bytes
 
     def open(self, subscription: Subscription) -> None:
         """Open the subscription's reader in the background. If that fails, its watch ends with the error."""
-        self.count += 1
-        self._count_by_user[subscription.stream.user] += 1
-        self._requests_size_bytes += subscription.size_bytes
+        self.count_watches(1, subscription.size_bytes, subscription.stream.user)
         subscription.opening = self._tasks.start(self._open(subscription), "open a watch")
 
     def close(self, subscription: Subscription) -> None:
         """Close the subscription's reader, and release its share of the limits."""
-        self.count -= 1
-        self._count_by_user[subscription.stream.user] -= 1
-        self._requests_size_bytes -= subscription.size_bytes
+        self.count_watches(-1, -subscription.size_bytes, subscription.stream.user)
         if subscription.opening is not None:
             subscription.opening.cancel()
         if subscription.reader is not None:
@@ -180,7 +201,7 @@ class WatchManager(Subsystem):
             _abort_stream(subscription.stream, error)
 
     async def _reader(self, subscription: Subscription) -> Reader:
-        group = self._watcher_group(subscription.shard)
+        group = self.watcher_group(subscription.shard)
         request = subscription.request
         if group is None:
             if request.direct:
@@ -198,7 +219,7 @@ class WatchManager(Subsystem):
         self.recorder.end(timeline)
         return watcher
 
-    def _watcher_group(self, shard: Shard) -> WatcherGroup | None:
+    def watcher_group(self, shard: Shard) -> WatcherGroup | None:
         """Return the watcher group of the shard's replica, or None. End the watches of a removed replica."""
         replica = self.replicas.get(shard)
         group = self._watcher_groups.get(shard)
@@ -220,7 +241,7 @@ class WatchManager(Subsystem):
         if (group := self._watcher_groups.get(shard)) is not None:
             group.advance()
 
-    def on_ready(self, stream: Stream) -> None:
+    def on_ready(self, stream: ScheduledStream) -> None:
         """Schedule a stream that has something to send and whose client is ready for it."""
         self._ready[stream] = None
         self._schedule()
@@ -256,14 +277,16 @@ class WatchManager(Subsystem):
         """End the watches that this node can no longer serve, and evict old events."""
         self._feeds.step()
         for shard in list(self._watcher_groups):
-            if (group := self._watcher_group(shard)) is not None:
+            if (group := self.watcher_group(shard)) is not None:
                 group.advance()
                 group.batch_cache.clear()
                 self.resyncs += group.resyncs
                 group.resyncs = 0
                 self._end_stale(group)
                 # Scans pause while a snapshot is installed, so they need to be woken again.
-                for watcher in group.scanning:
+                waiting = [*group.scanning, *group.paused]
+                group.paused.clear()
+                for watcher in waiting:
                     watcher.wake()
         if self.history_size_bytes > self.history_size_bytes_max:
             self._evict(self.history_size_bytes_max, self._evictable_index)
@@ -306,7 +329,7 @@ class WatchManager(Subsystem):
                 excess -= events.evict(min(excess, spare), up_to(replica.shard))
 
 
-def _abort_stream(stream: Stream, error: Exception) -> None:
+def _abort_stream(stream: ScheduledStream, error: Exception) -> None:
     """End a stream after an unexpected exception. Watches only read, so the node can keep running."""
     logger.error("unexpected exception in a watch", exc_info=error)
     stream.close(KvnodeError(f"Unexpected {type(error)}: {error}"))

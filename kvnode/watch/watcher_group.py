@@ -10,13 +10,14 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from kvnode import limits
+from kvnode.errors import KvnodeError
 from kvnode.shard.event_buffer import Position, last_complete_index, position_after
 from kvnode.shard.replica import Replica
-from kvnode.types import Index, Origin, Seconds
+from kvnode.types import Hlc, Index, Origin, Seconds
 from kvnode.watch.event_batch import EventBatch
 from kvnode.watch.filter import Filter
 
@@ -30,6 +31,25 @@ With more candidates, the group is woken untested and examines them later, withi
 """
 
 
+class Member(Protocol):
+    """A native `Watcher`, or a watcher of etcd's API."""
+
+    staleness_max: Seconds
+
+    @property
+    def wake(self) -> Callable[[], None]:
+        """Tells the watcher's stream that there is work."""
+
+    def notify(self, since: Position) -> None:
+        """Leave the synced state, because there may be matching events after `since`."""
+
+    def notify_pending(self) -> None:
+        """Handle new pending eventual writes."""
+
+    def end(self, error: KvnodeError) -> None:
+        """End the watch with an error."""
+
+
 class FilterGroup:
     """The watchers that share a filter."""
 
@@ -40,8 +60,8 @@ class FilterGroup:
         self.last = last
         self.user = user
         """The user whose watch created the group, and against whose limit it counts."""
-        self.members: dict[Watcher, None] = {}
-        self.synced: dict[Watcher, None] = {}
+        self.members: dict[Member, None] = {}
+        self.synced: dict[Member, None] = {}
 
     def notify(self, since: Position, last: Position) -> None:
         """Wake the synced watchers, because events after `since` and up to `last` may match."""
@@ -69,6 +89,10 @@ class WatcherGroup:
         self.resyncs = 0
         self.scanning: dict[Watcher, None] = {}
         """The watchers that are scanning, or catching up after a scan. Their events are evicted last."""
+        self.paused: dict[Member, None] = {}
+        """The watchers that wait for the end of a snapshot's installation. The next tick wakes them."""
+        self._keyspaces: dict[tuple[str, Hlc], tuple[int, int]] = {}
+        """The state and the revision as of `applied` of each keyspace, by name and creation time."""
         self.fresh_at: Seconds = -math.inf
         """The last time at which the replica was known to be up to date with its leader."""
         self._groups: dict[bytes, dict[Filter, FilterGroup]] = {}
@@ -78,7 +102,7 @@ class WatcherGroup:
         self._tentative = 0
         self._pending_seen: dict[Origin, int] = {}
 
-    def join(self, watcher: Watcher, watch_filter: Filter, user: str) -> FilterGroup:
+    def join(self, watcher: Member, watch_filter: Filter, user: str) -> FilterGroup:
         """Add a watcher and return its group. Raise `Overloaded` if too many filters share its prefix."""
         self.advance()
         prefix = watch_filter.common_prefix
@@ -96,9 +120,10 @@ class WatcherGroup:
         self.events.is_watched = True
         return group
 
-    def leave(self, watcher: Watcher, group: FilterGroup) -> None:
+    def leave(self, watcher: Member, group: FilterGroup) -> None:
         """Remove a watcher, and its group if that becomes empty."""
-        for table in (group.members, group.synced, self.scanning):
+        tables: tuple[dict[Any, None], ...] = (group.members, group.synced, self.scanning, self.paused)
+        for table in tables:
             table.pop(watcher, None)
         if not group.members:
             prefix = group.filter.common_prefix
@@ -111,7 +136,7 @@ class WatcherGroup:
             self._tentative -= group.filter.tentative
             self.events.is_watched = bool(self._groups)
 
-    def watchers(self) -> list[Watcher]:
+    def watchers(self) -> list[Member]:
         """Return all watchers."""
         return [watcher for group in self._all() for watcher in group.members]
 
@@ -133,6 +158,25 @@ class WatcherGroup:
             self._notify_applied(since)
         if self._tentative:
             self._notify_pending()
+        if self._keyspaces or self.replica.machine.keyspaces.by_name:
+            self._advance_keyspaces(since)
+
+    def revision_of(self, keyspace: str, created: Hlc) -> int:
+        """Return the revision up to which a keyspace's synced watchers are complete, or 0 if it is gone.
+
+        While `advance` notifies watchers, this is still the revision before the new events.
+        """
+        return self._keyspaces.get((keyspace, created), (0, 0))[1]
+
+    def _advance_keyspaces(self, since: Position) -> None:
+        infos = [keyspace.info for keyspace in self.replica.machine.keyspaces.by_name.values()]
+        current = {(info.name, info.created): (info.state, info.revision) for info in infos}
+        for identity, (state, _) in self._keyspaces.items():
+            if current.get(identity, (0, 0))[0] != state:  # A dropped keyspace may have had no keys.
+                for group in self._all():
+                    if group.filter.keyspace == identity[0]:
+                        group.notify(since, position_after(self.applied))
+        self._keyspaces = current
 
     def _notify_applied(self, since: Position) -> None:
         keys = self.events.keys

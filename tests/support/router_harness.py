@@ -219,12 +219,14 @@ class RouterHarness:
             "1", self.services, self.relay, self._clock, PUSH_AFTER, random.Random(0), recorder
         )
         leases: Any = None
+        keyspaces: Any = None
         self.kv = KvService(
             self.services,
             self.two_phase.coordinators,
             leases,
             RpcInstrumentation(recorder, self.telemetry.tracing),
             AdmissionController("1", lambda: 1 << 20),
+            keyspaces,
         )
         for replica in self.replicas.values():
             self._lead(replica)

@@ -6,7 +6,7 @@ from typing import Any
 
 from google.protobuf import text_format
 
-from kvapi.v1 import access_pb2, cluster_pb2
+from kvapi.v1 import access_pb2, cluster_pb2, keyspaces_pb2
 from kvcommon.addresses import redact_message
 from kvcommon.credentials import TOKEN_FORM
 from kvcommon.key_text import quote_key
@@ -19,9 +19,11 @@ from kvnode.codec.messages import (
     DeletePrefixRequest,
     DeleteRequest,
     IncrementRequest,
+    KeyspaceRequest,
     PutRequest,
     TxnRequest,
 )
+from kvnode.shard.keyspace.requests import Footprint, is_logged
 
 MEMBERS_CHANGE_SIZE_MAX = 400
 """The characters that are logged of a change of members."""
@@ -35,6 +37,8 @@ def describe(request: Any) -> str | None:
         return ", ".join(f"{kind} {describe(item)}" for kind, item in items if may_write(item)) or None
     if isinstance(request, PutRequest | DeleteRequest | IncrementRequest):
         return quote_key(policy.key_of(request))[1:]
+    if isinstance(request, KeyspaceRequest):
+        return _describe_in_keyspace(request)
     if isinstance(request, DeletePrefixRequest):
         return quote_key(policy.prefix_of(request))[1:]
     if isinstance(request, access_pb2.ChangeAccessRequest) and request.HasField("add_token"):
@@ -44,3 +48,21 @@ def describe(request: Any) -> str | None:
     if isinstance(request, cluster_pb2.ChangeMembersRequest):
         return redact_message(text[:MEMBERS_CHANGE_SIZE_MAX])
     return text
+
+
+def _describe_in_keyspace(request: KeyspaceRequest) -> str | None:
+    if not is_logged(request):
+        return None
+    if request.copy is not None:
+        copy = f"revision: {request.copy.revision} promote: {request.copy.promote}"
+        return f"keyspace: {request.keyspace[:64]!r} copy {{ {copy} }}"
+    footprint = Footprint(request)
+    count_max = limits.TRANSACTION_OPERATIONS_MAX
+    writes = [f"put {quote_key(key)[1:]}" for key in footprint.puts[:count_max]]
+    writes += [
+        f"delete {quote_key(start)[1:]} to {quote_key(end or b'')[1:]}"
+        for start, end in footprint.deletes[:count_max]
+    ]
+    return ", ".join(writes) or text_format.MessageToString(
+        keyspaces_pb2.KeyspaceRequest.FromString(request.encode()), as_one_line=True
+    )

@@ -22,11 +22,12 @@ from kvnode.api.auth.kv_guard import KvGuard
 from kvnode.api.client_calls import AwaitedCall
 from kvnode.api.health import KV_SERVICE
 from kvnode.api.kv_service import KvService
-from kvnode.api.methods import METHODS
+from kvnode.api.methods import KEYSPACE_METHODS, KEYSPACES_SERVICE, METHODS
 from kvnode.api.validation.malformed import Behavior, MalformedRequest, shape_of
 from kvnode.api.watch_handler import DeniedWatch
 from kvnode.errors import KvnodeError
 from kvnode.grpc_status import abort
+from kvnode.observability.rpc import Trailers
 from kvnode.security.authenticator import Authenticator
 from kvnode.security.principal import ANONYMOUS, CALLER, Principal
 
@@ -73,29 +74,39 @@ class AuthInterceptor:
             self._server.add_inline_handlers(service, handlers)
 
     def add_kv_service(self, service: KvService) -> None:
-        """Register the unary methods of `KV`. Both transports pass a call's bytes to the same `KvGuard`."""
-        awaited: dict[str, Any] = {}
-        inline: dict[str, Any] = {}
-        for method in METHODS:
-            path = f"/{KV_SERVICE}/{method.name}"
-            authorizer = self._authorizers[path] = MethodAuthorizer(self._authenticator, path)
-            guard = KvGuard(self._authenticator, authorizer, method, service)
-            awaited[method.name] = grpc.unary_unary_rpc_method_handler(partial(_await_call, guard))
-            inline[method.name] = guard.on_wire_call
-        self._register(KV_SERVICE, awaited)
-        self._register_inline(KV_SERVICE, inline)
+        """Register the unary methods of `KV` and `Keyspaces`. Both transports use the same `KvGuard`."""
+        for name, methods in ((KV_SERVICE, METHODS), (KEYSPACES_SERVICE, KEYSPACE_METHODS)):
+            awaited: dict[str, Any] = {}
+            inline: dict[str, Any] = {}
+            for method in methods:
+                authorizer = self._authorizers[method.path] = MethodAuthorizer(
+                    self._authenticator, method.path
+                )
+                guard = KvGuard(self._authenticator, authorizer, method, service)
+                awaited[method.name] = grpc.unary_unary_rpc_method_handler(partial(_await_call, guard))
+                inline[method.name] = guard.on_wire_call
+            self._register(name, awaited)
+            self._register_inline(name, inline)
+
+
+async def await_guarded(
+    guard: KvGuard, call: AwaitedCall, message: bytes
+) -> tuple[bytes | KvnodeError, Trailers]:
+    """Serve a call, and return the outcome that its caller may see now, with the trailing metadata."""
+    try:
+        guard.on_call(call, message)
+        outcome, trailers = await call.outcome
+        return call.checked(
+            outcome
+        ), trailers  # The rules may have changed while this task was waiting to run.
+    finally:
+        call.last_check = None
+        call.cancel()
 
 
 async def _await_call(guard: KvGuard, message: bytes, context: Any) -> bytes:
     """Serve a call on grpcio, or a compressed one on kvwire."""
-    call = AwaitedCall(context, asyncio.get_running_loop())
-    try:
-        guard.on_call(call, message)
-        outcome, trailers = await call.outcome
-        outcome = call.checked(outcome)  # The rules may have changed while this task was waiting to run.
-    finally:
-        call.last_check = None
-        call.cancel()
+    outcome, trailers = await await_guarded(guard, AwaitedCall(context, asyncio.get_running_loop()), message)
     if isinstance(outcome, KvnodeError):
         await abort(context, outcome, trailers)
     assert isinstance(outcome, bytes)
@@ -130,7 +141,7 @@ class _AuthorizedMethod:
                 return await self._serve(self._authorize_each(request, admit, peer), context)
             if self._authorizer.runs_to_completion:
                 return await self._unary(caller, request, context)
-            call = _TaskCall(self._authenticator, self._authorizer, caller, context, request)
+            call = TaskCall(self._authenticator, self._authorizer, caller, context, request)
             with call:
                 response = await self._unary(caller, request, context)
             caller = call.caller
@@ -169,7 +180,7 @@ class _AuthorizedMethod:
                 context.auth_context(), context.invocation_metadata() or (), peer
             )
             CALLER.set(caller)
-            call = _TaskCall(self._authenticator, self._authorizer, caller, context, None)
+            call = TaskCall(self._authenticator, self._authorizer, caller, context, None)
             if self._inner.request_streaming:
                 request = self._authorize_each(request, call.check, peer)
             else:
@@ -199,7 +210,7 @@ class _AuthorizedMethod:
             yield request
 
 
-class _TaskCall:
+class TaskCall:
     """An `ActiveCall` that is served by a task.
 
     A `with` block raises an error if the call is no longer allowed.
@@ -229,7 +240,7 @@ class _TaskCall:
 
     def __enter__(self) -> None:
         if self.caller.user:
-            self._check_if_outdated()  # A stream is not tracked while it sends a response.
+            self.check_if_outdated()  # A stream is not tracked while it sends a response.
             self._task = asyncio.current_task()
             self._authenticator.active_calls.add(self)
 
@@ -242,7 +253,7 @@ class _TaskCall:
         if kind is None and self._request is None:
             self.check()  # This also ends a plaintext stream once the node requires TLS.
         elif kind is None or (self._is_cancelled and kind is asyncio.CancelledError):
-            self._check_if_outdated()
+            self.check_if_outdated()
 
     def check(self) -> Principal:
         """Return the caller with its current permissions, or raise the error that ends the call."""
@@ -251,7 +262,8 @@ class _TaskCall:
             raise self._error
         return self.caller
 
-    def _check_if_outdated(self) -> None:
+    def check_if_outdated(self) -> None:
+        """Call `check` if the rules have changed or the credential has expired since the last time."""
         if (
             self._error is not None
             or self._authenticator.map is not self._map

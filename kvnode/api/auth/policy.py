@@ -25,6 +25,7 @@ from kvnode.codec.messages import (
     DeleteRequest,
     GetRequest,
     IncrementRequest,
+    KeyspaceRequest,
     PutRequest,
     RangeRequest,
     TxnRequest,
@@ -35,7 +36,8 @@ from kvnode.peer.rpcs import PEER_RPCS
 from kvnode.protocol.placement.cluster_map import node_of
 from kvnode.routing.ranges import range_bounds
 from kvnode.security.audit import CHANGE, WRITE
-from kvnode.security.principal import Principal
+from kvnode.security.principal import Principal, covers
+from kvnode.shard.keyspace.requests import Footprint, is_administrative
 
 Rule = Callable[[Principal, Any], None]
 """A check of one request, which raises the error of `denied` if the caller may not make it."""
@@ -179,6 +181,42 @@ def _require_lease_owner(caller: Principal, leases: Sequence[int]) -> None:
             )
 
 
+def _keyspace(caller: Principal, request: KeyspaceRequest) -> None:
+    """Check the native keys that a request may touch, and state whose leases it may use."""
+    permissions = caller.permissions
+    if is_administrative(request) or request.list_shard is not None:
+        if request.list_shard is None or not (permissions.operate or b"" in permissions.read):
+            raise denied(caller, "list or change keyspaces: these require --operator and the role admin")
+        return
+    footprint = Footprint(request)
+    for key in footprint.puts:
+        _write(caller, key)
+    for intervals, prefixes, action in (
+        (footprint.reads, permissions.read, "read"),
+        (footprint.deletes, permissions.write, "delete"),
+    ):
+        for start, end in intervals:
+            if not covers(prefixes, start, end):
+                raise denied(caller, f"{action} all keys from {quote_key(start)} to {quote_key(end or b'')}")
+    prefix = footprint.prefix
+    uses_lease = request.lease_grant or request.lease_revoke or request.lease_keep_alive
+    if request.compact is not None:
+        is_allowed = prefix.startswith(permissions.write)
+    elif request.lease_leases is not None:
+        is_allowed = prefix.startswith(permissions.read)
+    else:
+        needed = permissions.write if uses_lease is not None else permissions.read
+        is_allowed = any(prefix.startswith(own) or own.startswith(prefix) for own in needed)
+    if not is_allowed and not (request.describe is not None and permissions.operate):
+        raise denied(
+            caller, f"make this request, because its roles do not cover the prefix {quote_key(prefix)}"
+        )
+    request.owner = caller.number if caller.kind == "user" else 0
+    request.own_leases_only = not prefix.startswith(permissions.write)
+    if request.lease_time_to_live is not None:
+        request.own_leases_only = request.lease_time_to_live.keys and not prefix.startswith(permissions.read)
+
+
 def _read_all(caller: Principal, request: Any) -> None:
     if b"" not in caller.permissions.read:
         raise denied(
@@ -229,6 +267,12 @@ POLICIES: Mapping[str, MethodPolicy] = {
             rule=lambda caller, request: _require_lease_owner(caller, [request.lease]), audited=WRITE
         ),
         Leases=READ_ALL,
+    ),
+    **_service(
+        "kvapi.v1.Keyspaces",
+        Keyspace=MethodPolicy(rule=_keyspace, audited=WRITE),
+        KeepAlive=MethodPolicy(rule=_keyspace),
+        ChangeKeyspace=ADMINISTER,
     ),
     **_service(
         "kvapi.v1.Cluster",

@@ -1,0 +1,73 @@
+"""Validates each `KeyspaceRequest`, and chooses its operation. `KvService` calls this after admission."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+
+from kvnode.api.validation import kv
+from kvnode.codec.messages import KeyspaceRequest
+from kvnode.errors import InvalidRequest
+from kvnode.etcd import validation
+from kvnode.etcd.handlers import Handlers
+from kvnode.etcd.operations import AtLeader, AtReplica, KeyspaceWrite, LargeReads, NodeWrites, ReadKeys
+from kvnode.routing.operation import Operation, Services
+from kvnode.runtime.request_context import RequestContext
+from kvnode.shard.keyspace.requests import is_logged, operations_of
+from kvnode.types import Hlc
+
+
+class KeyspaceOperations:
+    """Creates the operations of one node's keyspace requests."""
+
+    def __init__(
+        self, services: Services, handlers: Handlers, clock: Callable[[], Hlc], rng: random.Random
+    ) -> None:
+        self._services = services
+        self._handlers = handlers
+        self._rng = rng
+        self._writes = NodeWrites(self._new_session, clock)
+        self._large_reads = LargeReads(services.driver.loop)
+
+    def _new_session(self) -> bytes:
+        return self._rng.randbytes(16)
+
+    def operation_for(self, request: KeyspaceRequest, context: RequestContext) -> Operation:
+        """Return the request's operation. Raise a `KvnodeError` if it is invalid."""
+        services = self._services
+        handlers = self._handlers
+        writes = self._writes
+        validation.check_request(request, services.shard_map.shards)
+        services.proposer.check_no_split_restore()
+        if request.lease_keep_alive is not None:
+            return AtLeader(services, context, request, handlers.keep_alive)
+        if context.is_renewal:
+            raise InvalidRequest("operation", "the method KeepAlive serves only lease_keep_alive")
+        if is_logged(request):
+            kv.check_request_id(request.request)
+            if request.lease_grant is not None and not request.lease_grant.ID:
+                request.lease_grant.ID = self._rng.randrange(1, 1 << 63)
+            return KeyspaceWrite(services, context, request, writes)
+        if request.range is not None or request.txn is not None or request.hash is not None:
+            return ReadKeys(services, context, request, _is_linearizable(request), writes, self._large_reads)
+        if request.lease_time_to_live is not None:
+            return AtLeader(services, context, request, handlers.time_to_live)
+        if request.lease_leases is not None:
+            return AtReplica(services, context, request, True, writes, handlers.leases)
+        if request.changes is not None:
+            return AtReplica(services, context, request, True, writes, handlers.changes)
+        if request.describe is not None:
+            return AtReplica(
+                services, context, request, request.describe.linearizable, writes, handlers.describe
+            )
+        return AtReplica(services, context, request, True, writes, handlers.list_shard)
+
+
+def _is_linearizable(request: KeyspaceRequest) -> bool:
+    if request.range is not None:
+        return not request.range.serializable
+    if request.hash is not None:  # Operators compare the hashes of the replicas, so each reports its own.
+        return False
+    # etcd also answers a transaction without reads from the local state. Its comparisons would then be stale.
+    reads = [item.request_range for item in operations_of(request) if item.request_range is not None]
+    return not reads or not all(read.serializable for read in reads)

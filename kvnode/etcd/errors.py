@@ -1,0 +1,102 @@
+"""Translates the node's errors into etcd's. Clients recognize an error by its code and its exact text.
+
+The node's own explanation travels in the status details.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from google.rpc import error_details_pb2
+from grpc import StatusCode
+
+from kvnode.errors import KvnodeError
+from kvnode.grpc_status import CODES, DETAILS_KEY, to_status
+
+
+class EtcdStatus(NamedTuple):
+    """The status of a failed call on a keyspace's port."""
+
+    code: int
+    text: str
+
+
+def _status(code: StatusCode, text: str) -> EtcdStatus:
+    return EtcdStatus(code.value[0], text)
+
+
+NO_LEADER: Final = _status(StatusCode.UNAVAILABLE, "etcdserver: no leader")
+TIMED_OUT: Final = _status(StatusCode.UNAVAILABLE, "etcdserver: request timed out")
+
+BY_KIND: Final[Mapping[str, EtcdStatus]] = {
+    "empty_key": _status(StatusCode.INVALID_ARGUMENT, "etcdserver: key is not provided"),
+    "key_not_found": _status(StatusCode.INVALID_ARGUMENT, "etcdserver: key not found"),
+    "value_provided": _status(StatusCode.INVALID_ARGUMENT, "etcdserver: value is provided"),
+    "lease_provided": _status(StatusCode.INVALID_ARGUMENT, "etcdserver: lease is provided"),
+    "too_many_operations": _status(
+        StatusCode.INVALID_ARGUMENT, "etcdserver: too many operations in txn request"
+    ),
+    "duplicate_key": _status(StatusCode.INVALID_ARGUMENT, "etcdserver: duplicate key given in txn request"),
+    "invalid_sort": _status(StatusCode.INVALID_ARGUMENT, "etcdserver: invalid sort option"),
+    "too_large": _status(StatusCode.INVALID_ARGUMENT, "etcdserver: request is too large"),
+    "compacted": _status(StatusCode.OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted"),
+    "future_revision": _status(
+        StatusCode.OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision"
+    ),
+    "lease_not_found": _status(StatusCode.NOT_FOUND, "etcdserver: requested lease not found"),
+    "lease_exists": _status(StatusCode.FAILED_PRECONDITION, "etcdserver: lease already exists"),
+    "ttl_too_large": _status(StatusCode.OUT_OF_RANGE, "etcdserver: too large lease TTL"),
+    "auth_disabled": _status(StatusCode.FAILED_PRECONDITION, "etcdserver: authentication is not enabled"),
+    "auth_failed": _status(
+        StatusCode.INVALID_ARGUMENT, "etcdserver: authentication failed, invalid user ID or password"
+    ),
+    "no_user": _status(StatusCode.INVALID_ARGUMENT, "etcdserver: user name is empty"),
+    "bad_transferee": _status(StatusCode.FAILED_PRECONDITION, "etcdserver: bad leader transferee"),
+    "not_leader": _status(StatusCode.FAILED_PRECONDITION, "etcdserver: not leader"),
+    "election_no_leader": _status(StatusCode.UNKNOWN, "election: no leader"),
+    "election_not_leader": _status(StatusCode.UNKNOWN, "election: not leader"),
+    "session_expired": _status(StatusCode.UNKNOWN, "mutex: session is expired"),
+    "missing_leader_key": _status(StatusCode.UNKNOWN, '"leader" field must be provided'),
+    "lock_lease_not_found": _status(StatusCode.UNKNOWN, "etcdserver: requested lease not found"),
+    # etcd has no equivalent of the following errors, so their text is the node's own message.
+    "following": _status(StatusCode.UNAVAILABLE, ""),
+    "too_much_work": _status(StatusCode.RESOURCE_EXHAUSTED, ""),
+    "unsupported": _status(StatusCode.UNIMPLEMENTED, ""),
+}
+"""The status for the metadata `kind` of an error."""
+
+BY_REASON: Final[Mapping[str, EtcdStatus]] = {
+    "NO_LEADER": NO_LEADER,
+    "NOT_LEADER": NO_LEADER,
+    "WRONG_SHARD": NO_LEADER,
+    "UNAVAILABLE": NO_LEADER,
+    "OUTCOME_UNKNOWN": TIMED_OUT,
+    "DEADLINE_EXCEEDED": TIMED_OUT,
+    "SESSION_EXPIRED": TIMED_OUT,
+    "OVERLOADED": _status(StatusCode.RESOURCE_EXHAUSTED, "etcdserver: too many requests"),
+    "NO_SPACE": _status(StatusCode.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded"),
+    "CORRUPT": _status(StatusCode.DATA_LOSS, "etcdserver: corrupt cluster"),
+    "UNAUTHENTICATED": _status(StatusCode.UNAUTHENTICATED, "etcdserver: invalid auth token"),
+    "PERMISSION_DENIED": _status(StatusCode.PERMISSION_DENIED, "etcdserver: permission denied"),
+}
+"""The status for the node's other errors."""
+
+
+def etcd_status(error: KvnodeError) -> EtcdStatus:
+    """Return the status that etcd's clients expect for an error."""
+    known = BY_KIND.get(error.metadata.get("kind", "")) or BY_REASON.get(error.reason)
+    if known is None:
+        return EtcdStatus(error.code, error.message)
+    return known if known.text else EtcdStatus(known.code, error.message)
+
+
+def grpc_ending(error: KvnodeError) -> tuple[StatusCode, str, tuple[tuple[str, bytes], ...]]:
+    """Return the code, the text and the trailing metadata with which a gRPC call ends."""
+    code, text = etcd_status(error)
+    # Go's client takes the code and the text from the details if there are any, so both must be etcd's.
+    details = to_status(error)
+    details.code = code
+    details.message = text
+    details.details.add().Pack(error_details_pb2.LocalizedMessage(locale="en", message=error.message))
+    return CODES[code], text, ((DETAILS_KEY, details.SerializeToString()),)

@@ -1,0 +1,209 @@
+"""Serves etcd's services `Lock` and `Election` with transactions and the history.
+
+Both use the keys of etcd's own recipes, so they interoperate with etcdctl and Go programs, which take the
+same locks without these services. Each candidate puts the key `NAME/LEASE`, with the lease in hexadecimal.
+The key with the lowest create revision holds the lock, and each candidate waits for the key before its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from typing import Final
+
+from kvapi.v1 import etcd_pb2
+from kvcommon.key_text import quote_key
+from kvnode.codec.messages import (
+    EtcdCompare,
+    EtcdDeleteRangeRequest,
+    EtcdEvent,
+    EtcdKeyValue,
+    EtcdLeaseGrantRequest,
+    EtcdPutRequest,
+    EtcdRangeRequest,
+    EtcdRangeResponse,
+    EtcdRequestOp,
+    EtcdResponseHeader,
+    EtcdTxnRequest,
+    EtcdTxnResponse,
+    KeyspaceChanges,
+    KeyspaceRequest,
+)
+from kvnode.errors import KeyspaceError
+from kvnode.etcd.session import Session, library_header
+from kvnode.shard.keyspace.commands import DELETE_EVENT
+from kvnode.shard.keyspace.evaluate import COMPARE_CREATE, COMPARE_VALUE, DESCEND, SORT_CREATE
+
+DEFAULT_TTL_S: Final = 60
+"""The TTL of the lease that is granted for a request without one. Nothing renews that lease."""
+
+
+async def lock(session: Session, request: etcd_pb2.EtcdLockRequest) -> etcd_pb2.EtcdLockResponse:
+    """Wait for a lock. A client that stops waiting loses its place."""
+    header, own = await _acquire(session, request.name, request.lease, None)
+    return etcd_pb2.EtcdLockResponse(header=library_header(header), key=own.key)
+
+
+async def unlock(session: Session, request: etcd_pb2.EtcdUnlockRequest) -> etcd_pb2.EtcdHeaderResponse:
+    """Release a lock."""
+    response = await _txn(session, EtcdTxnRequest(success=[_delete(request.key)]))
+    return etcd_pb2.EtcdHeaderResponse(header=library_header(response.header))
+
+
+async def campaign(session: Session, request: etcd_pb2.EtcdCampaignRequest) -> etcd_pb2.EtcdCampaignResponse:
+    """Wait to become the leader of an election."""
+    header, own = await _acquire(session, request.name, request.lease, request.value)
+    proof = etcd_pb2.EtcdLeaderKey(name=request.name, key=own.key, rev=own.create_revision, lease=own.lease)
+    return etcd_pb2.EtcdCampaignResponse(header=library_header(header), leader=proof)
+
+
+async def proclaim(session: Session, request: etcd_pb2.EtcdProclaimRequest) -> etcd_pb2.EtcdHeaderResponse:
+    """Change the leader's value."""
+    proof = _proof(request)
+    put = EtcdRequestOp(request_put=EtcdPutRequest(key=proof.key, value=request.value, lease=proof.lease))
+    response = await _txn(session, EtcdTxnRequest(compare=[_created_at(proof.key, proof.rev)], success=[put]))
+    if not response.succeeded:
+        raise KeyspaceError(f"key {quote_key(proof.key)} has lost the election", kind="election_not_leader")
+    return etcd_pb2.EtcdHeaderResponse(header=library_header(response.header))
+
+
+async def resign(session: Session, request: etcd_pb2.EtcdProclaimRequest) -> etcd_pb2.EtcdHeaderResponse:
+    """Give up the leadership, if the caller still has it."""
+    proof = _proof(request)
+    txn = EtcdTxnRequest(compare=[_created_at(proof.key, proof.rev)], success=[_delete(proof.key)])
+    return etcd_pb2.EtcdHeaderResponse(header=library_header((await _txn(session, txn)).header))
+
+
+async def leader(session: Session, request: etcd_pb2.EtcdLeaderRequest) -> etcd_pb2.EtcdLeaderResponse:
+    """Return the leader's key and value."""
+    found = await _range(session, _candidates(request.name))
+    if not found.kvs:
+        raise KeyspaceError(f"election {quote_key(request.name)} has no candidate", kind="election_no_leader")
+    return _leader_response(found.header, found.kvs[0])
+
+
+async def observe(
+    session: Session, request: etcd_pb2.EtcdLeaderRequest
+) -> AsyncGenerator[etcd_pb2.EtcdLeaderResponse, None]:
+    """Yield the leader's key and value, and again whenever either changes."""
+    candidates = _candidates(request.name)
+    while True:
+        found = await _range(session, candidates)
+        if not found.kvs:
+            await _first_event(
+                session, found, KeyspaceChanges(key=candidates.key, range_end=candidates.range_end)
+            )
+            continue
+        yield _leader_response(found.header, found.kvs[0])
+        async for header, event in _events(session, found, KeyspaceChanges(key=found.kvs[0].key)):
+            if event.type == DELETE_EVENT:
+                break
+            yield _leader_response(header, event.kv)
+
+
+async def _acquire(
+    session: Session, name: bytes, lease: int, value: bytes | None
+) -> tuple[EtcdResponseHeader | None, EtcdKeyValue]:
+    """Enter the queue of a lock or an election, and return the own key once it is the first."""
+    if not lease:
+        granted = (
+            await session.call(KeyspaceRequest(lease_grant=EtcdLeaseGrantRequest(TTL=DEFAULT_TTL_S)))
+        ).lease
+        assert granted is not None
+        lease = granted.ID
+    key = b"%b/%x" % (name, lease)
+    try:
+        created = await _enter(session, key, lease, value)
+        earlier = _candidates(name)
+        earlier.sort_order = DESCEND
+        earlier.max_create_revision = created - 1  # It is never 0, because the first revision of a key is 2.
+        while (found := await _range(session, earlier)).kvs:
+            await _first_event(session, found, KeyspaceChanges(key=found.kvs[0].key, no_put=True))
+        own = await _range(session, EtcdRangeRequest(key=key))
+    except BaseException:
+        session.clean_up(KeyspaceRequest(delete_range=EtcdDeleteRangeRequest(key=key)))
+        raise
+    if not own.kvs or own.kvs[0].create_revision != created:
+        raise KeyspaceError(
+            f"lease {lease} ended while it waited for {quote_key(name)}", kind="session_expired"
+        )
+    return own.header, own.kvs[0]
+
+
+async def _enter(session: Session, key: bytes, lease: int, value: bytes | None) -> int:
+    """Put the candidate's key unless it exists with that value, and return its create revision."""
+    put = EtcdRequestOp(request_put=EtcdPutRequest(key=key, value=value or b"", lease=lease))
+    get = EtcdRequestOp(request_range=EtcdRangeRequest(key=key))
+    txn = EtcdTxnRequest(compare=[_created_at(key, 0)], success=[put, get], failure=[get])
+    if value is not None:
+        has_value = EtcdCompare(key=key, target=COMPARE_VALUE, value=value)
+        txn.failure = [EtcdRequestOp(request_txn=EtcdTxnRequest(compare=[has_value], failure=[put])), get]
+    try:
+        entered = (await _txn(session, txn)).responses[-1].response_range
+    except KeyspaceError as error:
+        if error.metadata["kind"] != "lease_not_found":
+            raise
+        raise KeyspaceError(error.message, kind="lock_lease_not_found") from None
+    assert entered is not None
+    return entered.kvs[0].create_revision
+
+
+async def _events(
+    session: Session, after: EtcdRangeResponse, asked: KeyspaceChanges
+) -> AsyncGenerator[tuple[EtcdResponseHeader, EtcdEvent], None]:
+    """Yield the events after a read, until the history that they need has been compacted."""
+    assert after.header is not None
+    asked.start_revision = after.header.revision + 1
+    asked.wait = True
+    while True:
+        response = (await session.call(KeyspaceRequest(changes=asked))).changes
+        assert response is not None
+        assert response.header is not None
+        if response.compact_revision:
+            return
+        for event in response.events:
+            yield response.header, event
+        asked.start_revision = response.header.revision + 1
+
+
+async def _first_event(session: Session, after: EtcdRangeResponse, asked: KeyspaceChanges) -> None:
+    async with aclosing(_events(session, after, asked)) as events:
+        await anext(events, None)
+
+
+async def _range(session: Session, request: EtcdRangeRequest) -> EtcdRangeResponse:
+    response = (await session.call(KeyspaceRequest(range=request))).range
+    assert response is not None
+    return response
+
+
+async def _txn(session: Session, request: EtcdTxnRequest) -> EtcdTxnResponse:
+    response = (await session.call(KeyspaceRequest(txn=request))).txn
+    assert response is not None
+    return response
+
+
+def _candidates(name: bytes) -> EtcdRangeRequest:
+    """Return the read of the oldest candidate. "0" is the byte after "/"."""
+    return EtcdRangeRequest(key=name + b"/", range_end=name + b"0", sort_target=SORT_CREATE, limit=1)
+
+
+def _created_at(key: bytes, revision: int) -> EtcdCompare:
+    return EtcdCompare(key=key, target=COMPARE_CREATE, create_revision=revision)
+
+
+def _delete(key: bytes) -> EtcdRequestOp:
+    return EtcdRequestOp(request_delete_range=EtcdDeleteRangeRequest(key=key))
+
+
+def _proof(request: etcd_pb2.EtcdProclaimRequest) -> etcd_pb2.EtcdLeaderKey:
+    if not request.HasField("leader"):
+        raise KeyspaceError("the request has no field leader", kind="missing_leader_key")
+    return request.leader
+
+
+def _leader_response(
+    header: EtcdResponseHeader | None, kv: EtcdKeyValue | None
+) -> etcd_pb2.EtcdLeaderResponse:
+    value = etcd_pb2.EtcdKeyValue.FromString(kv.encode() if kv else b"")
+    return etcd_pb2.EtcdLeaderResponse(header=library_header(header), kv=value)

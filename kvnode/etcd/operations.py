@@ -1,0 +1,429 @@
+"""The operations that serve validated `KeyspaceRequest`s. Their result is a serialized `KeyspaceResponse`.
+
+etcd's clients expect the server to wait through an election, and they never repeat a write. The node that
+receives a request therefore retries it, and gives a write a request id so that it executes at most once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+from typing import Any, Final
+
+from kvcommon.keyspaces import prefix_of
+from kvnode import limits
+from kvnode.codec.messages import Command, EtcdResponseHeader, KeyspaceRequest, RequestId
+from kvnode.codec.protobuf import UNLIMITED, Reader
+from kvnode.errors import KeyspaceError, KvnodeError, OutcomeUnknown, SessionExpired
+from kvnode.protocol.two_phase_commit.locks import Interval, Locks
+from kvnode.routing.operation import Operation, Services
+from kvnode.routing.planner import Forward, Read, Serve, WaitForLeader
+from kvnode.routing.reads import ShardRead
+from kvnode.routing.writes import StrongWrite, reused_request_id
+from kvnode.runtime.request_context import RequestContext
+from kvnode.shard.client_sessions import TxnResult
+from kvnode.shard.keyspace import commands
+from kvnode.shard.keyspace.evaluate import Evaluation
+from kvnode.shard.keyspace.history import ACTIVE, FOLLOWING, Keyspace
+from kvnode.shard.keyspace.requests import Footprint
+from kvnode.shard.replica import Replica
+from kvnode.shard.transaction_table import Locked
+from kvnode.types import EVENTUAL, STRONG, Hlc, NodeName, Seconds, Shard
+
+METHOD: Final = "Keyspace"
+"""The method under which requests are forwarded."""
+RETRY_FOR: Final[Seconds] = 7.0
+"""The time for which a request is retried. It is etcd's default timeout."""
+RETRY_DELAY: Final[Seconds] = 0.05
+RETRIED: Final = frozenset(
+    {"NO_LEADER", "NOT_LEADER", "WRONG_SHARD", "UNAVAILABLE", "OUTCOME_UNKNOWN", "SESSION_EXPIRED"}
+)
+OWN_WRITES_VISIBLE_FOR: Final[Seconds] = 1.0
+
+Handler = Callable[[Replica, KeyspaceRequest, RequestContext], Awaitable[bytes]]
+"""Serves a request on a replica, and returns the serialized `KeyspaceResponse`."""
+
+
+def shard_of(services: Services, request: KeyspaceRequest) -> Shard:
+    """Return the shard that serves a request."""
+    if request.list_shard is not None:
+        return request.list_shard
+    return services.shard_map.shard_of(prefix_of(request.keyspace))
+
+
+def keyspace_of(replica: Replica, request: KeyspaceRequest) -> Keyspace:
+    """Return the request's keyspace. Raise `KeyspaceError` if it is missing or does not serve the request."""
+    return replica.machine.keyspaces.get(request.keyspace, FOLLOWING if request.importing else ACTIVE)
+
+
+def header_of(replica: Replica, keyspace: Keyspace, member: int) -> EtcdResponseHeader:
+    """Return a response header with the keyspace's current revision."""
+    return commands.fill_header(
+        EtcdResponseHeader(), keyspace, replica.machine.generation, replica.raft.term, member
+    )
+
+
+def may_retry(operation: Operation, error: KvnodeError, until: Seconds) -> bool:
+    """Return True if the node that received a request should try it again after this error."""
+    services = operation.services
+    return (
+        not operation.done()
+        and not operation.context.hops
+        and error.reason in RETRIED
+        and services.proposer.serving
+        and services.driver.time() + RETRY_DELAY < min(until, operation.deadline)
+    )
+
+
+class NodeWrites:
+    """The writes that this node has received from etcd's clients. To the shards, the node is their client."""
+
+    def __init__(self, new_session: Callable[[], bytes], clock: Callable[[], Hlc]) -> None:
+        self._new_session = new_session
+        self._session = b""
+        self._clock = clock
+        self._sequence = 0
+        self._acknowledged = 0
+        self._ended: dict[int, None] = {}
+        self._forwarded: dict[str, tuple[int, Seconds]] = {}
+        """The revision and the time of each keyspace's latest write that another node has answered."""
+
+    def begin(self, started: Hlc = 0) -> RequestId:
+        """Return the id of a new write. `started` replaces the node's clock."""
+        self._session = self._session or self._new_session()
+        self._sequence += 1
+        return RequestId(
+            session=self._session,
+            sequence=self._sequence,
+            acknowledged=self._acknowledged,
+            started=started or self._clock(),
+        )
+
+    def end(self, request: RequestId) -> None:
+        """Allow the shards to forget a write's result."""
+        self._ended[request.sequence] = None
+        while self._acknowledged + 1 in self._ended:
+            self._acknowledged += 1
+            del self._ended[self._acknowledged]
+
+    def on_forwarded(self, keyspace: str, response: bytes, now: Seconds) -> None:
+        """Record the revision of a serialized `KeyspaceResponse`, whose result starts with its header."""
+        reader = Reader(response, UNLIMITED)
+        reader.uint64()
+        reader.enter()
+        reader.uint64()
+        revision = EtcdResponseHeader.read(reader, reader.enter()).revision
+        known, at = self._forwarded.get(keyspace, (0, now))
+        self._forwarded[keyspace] = (
+            max(revision, known) if now < at + OWN_WRITES_VISIBLE_FOR else revision,
+            now,
+        )
+
+    def is_ahead_of(self, keyspace: Keyspace, now: Seconds) -> bool:
+        """Return True if this node has just acknowledged a write that its own replica has not applied."""
+        revision, at = self._forwarded.get(keyspace.info.name, (0, 0.0))
+        return revision > keyspace.info.revision and now < at + OWN_WRITES_VISIBLE_FOR
+
+
+class KeyspaceWrite(StrongWrite):
+    """A request that becomes a log entry."""
+
+    def __init__(
+        self, services: Services, context: RequestContext, request: KeyspaceRequest, writes: NodeWrites
+    ) -> None:
+        request.shard = shard_of(services, request)
+        super().__init__(services, context, METHOD, request, request.shard)
+        self._write = request
+        self._writes = writes
+        self._retry_until = services.driver.time() + RETRY_FOR
+        self._is_in_doubt = False
+        self._own_id: RequestId | None = None
+        if request.request is None:
+            self._own_id = request.request = writes.begin()
+
+    def locks_in(self, replica: Replica) -> Locks:
+        """Return the locks on everything that the request may touch. The state machine checks them again."""
+        return commands.locks_of(replica.machine, self._write)
+
+    def command(self) -> Command:
+        """Return the request as a command."""
+        return Command(keyspace=self._write, request=self._write.request)
+
+    def on_result(self, replica: Replica, result: Any) -> None:
+        """Respond with the entry's result, unless the entry has found a key locked."""
+        if type(result) is Locked:
+            self.advance()
+        elif isinstance(result, TxnResult):
+            self.finish(result.response)
+        else:
+            raise reused_request_id()
+
+    def on_forwarded(self, response: bytes) -> None:
+        """Respond with the leader's response."""
+        if self._own_id is not None:
+            self._writes.on_forwarded(self._write.keyspace, response, self.services.driver.time())
+        self.finish(response)
+
+    def fail(self, error: KvnodeError) -> None:
+        """Retry the write if the leader may have changed, and otherwise end it with the error."""
+        own_id = self._own_id
+        is_expired = isinstance(error, SessionExpired)
+        if (
+            own_id is not None
+            and may_retry(self, error, self._retry_until)
+            and not (is_expired and self._is_in_doubt)
+        ):
+            self._is_in_doubt = self._is_in_doubt or not error.definite
+            if is_expired:  # No attempt has taken effect, so the write may start again with a new id.
+                self._writes.end(own_id)
+                self._own_id = self._write.request = self._writes.begin(int(error.metadata.get("clock", 0)))
+            self.wait(partial(asyncio.sleep, RETRY_DELAY))
+        elif self._is_in_doubt and error.definite:
+            super().fail(
+                OutcomeUnknown(
+                    "the leader changed during the write, which may or may not have taken effect. "
+                    f"The retry failed: {error.message}"
+                )
+            )
+        else:
+            super().fail(error)
+
+    def on_end(self, error: BaseException | None) -> None:
+        """Release the request id."""
+        if self._own_id is not None:
+            self._writes.end(self._own_id)
+
+
+class KeyspaceRead(ShardRead):
+    """A request that any replica serves, after a read index unless the request accepts stale data."""
+
+    def __init__(
+        self,
+        services: Services,
+        context: RequestContext,
+        request: KeyspaceRequest,
+        is_linearizable: bool,
+        writes: NodeWrites,
+    ) -> None:
+        targets: list[bytes | Interval] = []
+        read = Read(shard_of(services, request), targets, STRONG)
+        replica = services.local.replicas.get(read.shard)
+        now = services.driver.time()
+        if not is_linearizable:
+            keyspace = None if replica is None else replica.machine.keyspaces.by_name.get(request.keyspace)
+            # In etcd, a client reads its own writes from the member that it has sent them to.
+            if replica is None or (keyspace is not None and not writes.is_ahead_of(keyspace, now)):
+                read.consistency = EVENTUAL
+        super().__init__(services, context, read)
+        self.request = request
+        self._retry_until = now + RETRY_FOR
+
+    def advance(self) -> None:
+        """Carry out the planner's next step. The keys matter only if the shard has locks."""
+        read = self.read
+        replica = self.services.local.replicas.get(read.shard)
+        if not read.targets and replica is not None and replica.machine.transactions.locks:
+            read.targets.extend(Footprint(self.request).reads)
+        super().advance()
+
+    def forward_to(self, node: NodeName) -> None:
+        """Forward the request."""
+        may_wait = self.request.changes is not None and self.request.changes.wait
+        self.forward(node, METHOD, self.request.encode(), is_write=False, is_parked=may_wait)
+
+    def fail(self, error: KvnodeError) -> None:
+        """Retry the read if the leader may have changed, and otherwise end it with the error."""
+        if may_retry(self, error, self._retry_until):
+            self.wait(partial(asyncio.sleep, RETRY_DELAY))
+        else:
+            super().fail(error)
+
+
+class ReadKeys(KeyspaceRead):
+    """A range, a hash, or a transaction that only reads. A large one takes turns with other work."""
+
+    def __init__(
+        self,
+        services: Services,
+        context: RequestContext,
+        request: KeyspaceRequest,
+        is_linearizable: bool,
+        writes: NodeWrites,
+        large_reads: LargeReads,
+    ) -> None:
+        super().__init__(services, context, request, is_linearizable, writes)
+        self._large_reads = large_reads
+        self._run: _Run | None = None
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the unfinished response."""
+        return 0 if self._run is None else self._run.evaluation.size_bytes
+
+    def serve(self, replica: Replica) -> None:
+        """Pin the current revision, and read the first slice."""
+        self._run = _Run(replica, keyspace_of(replica, self.request), self.request)
+        if self._read_slice(self._run):
+            self._large_reads.add(self)
+
+    def take_turn(self) -> None:
+        """Read the next slice."""
+        self.resume(self._continue, None)
+
+    def _continue(self, _: object) -> None:
+        run = self._run
+        assert run is not None
+        self._run = None
+        replica = run.replica
+        if self.services.driver.time() >= max(self.deadline, self.context.caller_deadline):
+            raise KeyspaceError(
+                f"the deadline expired after {run.evaluation.size_bytes} bytes of the range were read; "
+                "read it in pages with a limit",
+                kind="too_much_work",
+            )
+        is_replaced = replica.machine.keyspaces.by_name.get(self.request.keyspace) is not run.keyspace
+        is_hosted = self.services.local.replicas.get(replica.shard) is replica and not replica.installing
+        info = run.keyspace.info
+        if is_replaced or not is_hosted or info.state != run.state or run.is_overtaken:
+            self.advance()  # The rows or the history that the read depends on are gone, so it starts again.
+            return
+        self._run = run
+        if self._read_slice(run):
+            self._large_reads.add(self)
+
+    def _read_slice(self, run: _Run) -> bool:
+        """Read one slice, and respond if it is the last. Return True if more are needed."""
+        evaluation = run.evaluation
+        has_more = False
+        for _ in run.slices:
+            has_more = True
+            break
+        if evaluation.size_bytes > limits.KEYSPACE_RESPONSES_SIZE_BYTES_MAX:
+            raise KeyspaceError(
+                f"the response would have more than {limits.KEYSPACE_RESPONSES_SIZE_BYTES_MAX >> 20} MiB; "
+                "read the range in pages with a limit",
+                kind="too_much_work",
+            )
+        if not has_more:
+            replica = run.replica
+            header = evaluation.header
+            commands.fill_header(
+                header, run.keyspace, replica.machine.generation, replica.raft.term, self.request.member
+            )
+            header.revision = evaluation.revision
+            self.finish(evaluation.response.encode())
+        return has_more
+
+    def on_end(self, error: BaseException | None) -> None:
+        """Free the unfinished response."""
+        self._run = None
+
+
+class _Run:
+    """One attempt of `ReadKeys` on one replica."""
+
+    def __init__(self, replica: Replica, keyspace: Keyspace, request: KeyspaceRequest) -> None:
+        self.replica = replica
+        self.keyspace = keyspace
+        self.state = keyspace.info.state
+        self.evaluation = Evaluation(replica.machine, replica.machine.expiry, keyspace, request, False)
+        self.slices: Iterator[None] = self.evaluation.run()
+
+    @property
+    def is_overtaken(self) -> bool:
+        """True if changes after the pinned revision have been compacted."""
+        info = self.keyspace.info
+        return info.revision > self.evaluation.revision and info.compacted > self.evaluation.revision + 1
+
+
+class LargeReads:
+    """Gives one slice per loop iteration to the reads that need several, in turn.
+
+    While their responses exceed the memory limit together, only the largest read continues.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._queue: deque[ReadKeys] = deque()
+        self._is_scheduled = False
+
+    def add(self, read: ReadKeys) -> None:
+        """Queue a read for its next slice."""
+        self._queue.append(read)
+        self._schedule()
+
+    def _schedule(self) -> None:
+        if self._queue and not self._is_scheduled:
+            self._is_scheduled = True
+            self._loop.call_soon(self._serve_next)
+
+    def _serve_next(self) -> None:
+        self._is_scheduled = False
+        queue = self._queue
+        read = queue[0]
+        if sum([queued.size_bytes for queued in queue]) > limits.KEYSPACE_RESPONSES_SIZE_BYTES_MAX:
+            read = max(queue, key=_size_of)
+        queue.remove(read)
+        read.take_turn()
+        self._schedule()
+
+
+def _size_of(read: ReadKeys) -> int:
+    return read.size_bytes
+
+
+class AtReplica(KeyspaceRead):
+    """A rare read, which a coroutine serves."""
+
+    def __init__(
+        self,
+        services: Services,
+        context: RequestContext,
+        request: KeyspaceRequest,
+        is_linearizable: bool,
+        writes: NodeWrites,
+        handler: Handler,
+    ) -> None:
+        super().__init__(services, context, request, is_linearizable, writes)
+        self._handler = handler
+
+    def serve(self, replica: Replica) -> None:
+        """Start the coroutine."""
+        self.wait(partial(self._handler, replica, self.request, self.context), self.finish)
+
+
+class AtLeader(Operation):
+    """A request that a coroutine serves on the shard's leader, which alone knows the current lease time.
+
+    It must be safe to repeat.
+    """
+
+    def __init__(
+        self, services: Services, context: RequestContext, request: KeyspaceRequest, handler: Handler
+    ) -> None:
+        super().__init__(services, context)
+        self._request = request
+        self._handler = handler
+        self._retry_until = services.driver.time() + RETRY_FOR
+
+    def advance(self) -> None:
+        """Start the coroutine, forward the request, or wait for a leader."""
+        request = self._request
+        plan = self.services.planner.plan_write(shard_of(self.services, request))
+        if isinstance(plan, Serve):
+            self.wait(partial(self._handler, plan.replica, request, self.context), self.finish)
+        elif isinstance(plan, Forward):
+            method = "KeepAlive" if self.context.is_renewal else METHOD
+            self.forward(plan.to, method, request.encode(), is_write=False)
+        else:
+            assert isinstance(plan, WaitForLeader)
+            self.wait_for_leader(plan)
+
+    def fail(self, error: KvnodeError) -> None:
+        """Retry the request if the leader may have changed, and otherwise end it with the error."""
+        if may_retry(self, error, self._retry_until):
+            self.wait(partial(asyncio.sleep, RETRY_DELAY))
+        else:
+            super().fail(error)

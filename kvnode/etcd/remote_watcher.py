@@ -1,0 +1,97 @@
+"""Serves an etcd watch on a node that has no replica of the keyspace, by asking a replica for its changes.
+
+The node asks for the next events only when its client has taken the previous ones, so a slow client uses no
+memory here. Each request is authorized and routed like any other read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from kvnode.codec.messages import EtcdResponseHeader, KeyspaceChanges, KeyspaceRequest
+from kvnode.errors import KeyspaceError, KvnodeError, Overloaded
+from kvnode.etcd.operations import RETRIED
+from kvnode.etcd.session import Session
+from kvnode.etcd.watcher import Changes
+from kvnode.types import Seconds
+from kvnode.watch.event_batch import ENCODE_US, Budget
+
+RETRY_DELAY: Seconds = 0.2
+
+
+class RemoteWatcher:
+    """A watch's position, with the same reading interface as `KeyspaceWatcher`."""
+
+    def __init__(
+        self, session: Session, asked: KeyspaceChanges, header: EtcdResponseHeader, wake: Callable[[], None]
+    ) -> None:
+        """Start at `asked.start_revision`. The watcher keeps the term in the stream's `header` current."""
+        self._session = session
+        self._asked = asked
+        self._header = header
+        self._wake = wake
+        self.revision = max(0, asked.start_revision - 1)
+        """The revision up to which all events have been read."""
+        self.compacted = 0
+        self._unread: Changes | None = None
+        self._is_read = asyncio.Event()
+        self._error: KvnodeError | None = None
+        self._task = session.backend.loop.create_task(self._poll(), name="remote etcd watch")
+
+    @property
+    def is_readable(self) -> bool:
+        """True if events or an error are waiting."""
+        return self._unread is not None or self._error is not None
+
+    def read(self, budget: Budget) -> Changes | None:
+        """Return the waiting events, if any. Raise `KvnodeError` if the watch must end."""
+        if self._error is not None:
+            raise self._error
+        batch = self._unread
+        self._unread = None
+        if batch is None:
+            return None
+        self.revision = max(self.revision, batch.revision)
+        self._is_read.set()
+        budget.left_us -= ENCODE_US * len(batch.changes)
+        return batch if batch.changes else None
+
+    def close(self) -> None:
+        """Stop asking for changes."""
+        self._task.cancel()
+
+    async def _poll(self) -> None:
+        try:
+            while True:
+                self._unread = await self._next()
+                self._is_read.clear()
+                self._wake()
+                await self._is_read.wait()
+                self._asked.start_revision = self.revision + 1
+                self._asked.wait = True
+        except KvnodeError as error:
+            self._error = error
+            self._wake()
+
+    async def _next(self) -> Changes:
+        while True:
+            try:
+                response = (await self._session.call(KeyspaceRequest(changes=self._asked))).changes
+                break
+            except KvnodeError as error:
+                is_transient = error.reason in (*RETRIED, Overloaded.reason, "DEADLINE_EXCEEDED")
+                if not is_transient or (self._session.requires_leader and not isinstance(error, Overloaded)):
+                    raise
+            await asyncio.sleep(RETRY_DELAY)
+        assert response is not None
+        assert response.header is not None
+        if response.header.cluster_id != self._header.cluster_id:
+            raise KeyspaceError("the keyspace was dropped and created again, or restored", kind="missing")
+        if response.compact_revision:
+            self.compacted = response.compact_revision
+            raise KeyspaceError(f"the history is compacted up to revision {self.compacted}", kind="compacted")
+        self._header.raft_term = max(self._header.raft_term, response.header.raft_term)
+        batch = Changes(response.events)
+        batch.revision = response.header.revision
+        return batch

@@ -1,0 +1,161 @@
+"""One call of an etcd client, and the keyspace requests that the node makes on its behalf."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+import xxhash
+
+from kvapi.v1 import etcd_pb2
+from kvnode.api.auth.authorizer import MethodAuthorizer
+from kvnode.api.auth.interceptor import await_guarded
+from kvnode.api.auth.kv_guard import KvGuard
+from kvnode.api.client_calls import AwaitedCall
+from kvnode.api.kv_service import KvService
+from kvnode.api.methods import KEYSPACE, Method
+from kvnode.api.shard_admin import ShardAdmin
+from kvnode.codec.messages import (
+    EtcdResponseHeader,
+    KeyspaceDescribe,
+    KeyspaceRequest,
+    KeyspaceResponse,
+    KeyspaceStatus,
+)
+from kvnode.errors import KvnodeError
+from kvnode.etcd.calls import with_bearer_token
+from kvnode.runtime.tasks import BackgroundTasks
+from kvnode.security.authenticator import Authenticator
+from kvnode.security.principal import Principal
+from kvnode.types import NodeName, Seconds
+from kvnode.watch.manager import WatchManager
+
+REQUIRE_LEADER: Final = ("hasleader", "true")
+"""The metadata with which a client asks to be disconnected from a node that has no leader."""
+
+
+def member_id(name: NodeName) -> int:
+    """Return etcd's id of a member. Member names are never reused, so neither are the ids."""
+    return xxhash.xxh3_64_intdigest(name.encode()) or 1
+
+
+def library_header(header: EtcdResponseHeader | None) -> etcd_pb2.EtcdResponseHeader:
+    """Convert a header for a response that is a library message."""
+    return etcd_pb2.EtcdResponseHeader.FromString(header.encode() if header else b"")
+
+
+@dataclass(eq=False, repr=False, kw_only=True)
+class Backend:
+    """The parts of a node that serve one keyspace's port."""
+
+    keyspace: str
+    url: Callable[[], str]
+    """Returns the URL at which clients reach the port."""
+    me: NodeName
+    kv: KvService
+    watches: WatchManager
+    shards: ShardAdmin
+    authenticator: Authenticator
+
+    def __post_init__(self) -> None:
+        self.loop = self.watches.loop
+        self.shard_map = self.kv.services.shard_map
+        self.member = member_id(self.me)
+        self.envelope = KeyspaceRequest(keyspace=self.keyspace, member=self.member).encode()
+        """The fields that all requests of the port share, serialized."""
+        self.authorizer = MethodAuthorizer(self.authenticator, KEYSPACE.path)
+        self.tasks = BackgroundTasks(self.loop)
+        """The work that outlasts its call."""
+        self._guards: dict[str, KvGuard] = {}
+
+    def guard(self, label: str, method: Method = KEYSPACE) -> KvGuard:
+        """Return the guard for requests that metrics and traces show as the operation `etcd_LABEL`."""
+        if label not in self._guards:
+            authorizer = MethodAuthorizer(self.authenticator, method.path)
+            self._guards[label] = KvGuard(
+                self.authenticator, authorizer, method.labelled(f"etcd_{label}"), self.kv
+            )
+        return self._guards[label]
+
+
+@dataclass(eq=False, repr=False)
+class Session:
+    """A call on a keyspace's port, over gRPC or HTTP. It has the reading methods of a gRPC context."""
+
+    backend: Backend
+    label: str
+    """The method's name in metrics and traces."""
+    connection: Any
+    """The connection's gRPC `auth_context()`."""
+    metadata: Any
+    address: str
+    """The client's address in gRPC's format."""
+    deadline: Seconds | None = None
+
+    def __post_init__(self) -> None:
+        self.metadata = with_bearer_token(self.metadata)
+
+    # ---- the gRPC context ----------------------------------------------------------------------------------
+
+    def time_remaining(self) -> Seconds | None:
+        """Return the seconds until the deadline, or None if there is none."""
+        return None if self.deadline is None else max(0.0, self.deadline - self.backend.loop.time())
+
+    def auth_context(self) -> Any:
+        """Return the security properties of the connection."""
+        return self.connection
+
+    def invocation_metadata(self) -> Any:
+        """Return the metadata that the client sent."""
+        return self.metadata
+
+    def peer(self) -> str:
+        """Return the client's address."""
+        return self.address
+
+    def done(self) -> bool:
+        """Return False, because the handler is cancelled when the call ends."""
+        return False
+
+    # ---- requests ------------------------------------------------------------------------------------------
+
+    @property
+    def requires_leader(self) -> bool:
+        """True if the client wants its streams to end while the node knows no leader."""
+        return any(tuple(item) == REQUIRE_LEADER for item in self.metadata)
+
+    def caller(self) -> Principal:
+        """Authenticate the client. Raise `Unauthenticated` or `Unavailable`."""
+        authorizer = self.backend.authorizer
+        try:
+            return authorizer.authenticate(self.connection, self.metadata, self.address)
+        except KvnodeError as error:
+            raise authorizer.audit_denial(error, self.address) from None
+
+    async def send(self, request: bytes, method: Method = KEYSPACE) -> bytes:
+        """Serve a serialized `KeyspaceRequest` with the client's permissions. Raise its `KvnodeError`."""
+        guard = self.backend.guard(self.label, method)
+        outcome, _ = await await_guarded(guard, AwaitedCall(self, self.backend.loop), request)
+        if isinstance(outcome, KvnodeError):
+            raise outcome
+        return outcome
+
+    async def call(self, request: KeyspaceRequest) -> KeyspaceResponse:
+        """Serve a request in the port's keyspace, and return its response. Raise its `KvnodeError`."""
+        return KeyspaceResponse.decode(await self.send(self.backend.envelope + request.encode()))
+
+    async def status(self, is_linearizable: bool = False) -> KeyspaceStatus:
+        """Return the state of the keyspace."""
+        response = await self.call(KeyspaceRequest(describe=KeyspaceDescribe(linearizable=is_linearizable)))
+        assert response.status is not None
+        return response.status
+
+    def clean_up(self, request: KeyspaceRequest) -> None:
+        """Make a request in the background, regardless of the call's deadline, and ignore its outcome."""
+        self.backend.tasks.start(replace(self, deadline=None)._call_quietly(request), "clean up a call")
+
+    async def _call_quietly(self, request: KeyspaceRequest) -> None:
+        with suppress(KvnodeError):
+            await self.call(request)

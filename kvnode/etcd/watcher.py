@@ -1,0 +1,224 @@
+"""Reads the changes of a keyspace's key range from a local replica, in whole revisions.
+
+A `KeyspaceWatcher` is a member of the replica's `WatcherGroup`, which wakes it like a native watcher. It
+reads the shard's event buffer while that reaches back far enough, and otherwise the stored history.
+
+Invariant 33: a watcher returns every matching change up to its `revision` exactly once and in order, and
+never splits a revision.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any, Final
+
+from kvcommon.keyspaces import prefix_of
+from kvnode.codec.messages import EtcdEvent, EtcdWatchResponse, KeyspaceChanges
+from kvnode.errors import KeyspaceError, KvnodeError
+from kvnode.shard.event_buffer import ORDINAL_MAX, Position, position_after
+from kvnode.shard.keyspace.commands import DELETE_EVENT
+from kvnode.shard.keyspace.history import Keyspace
+from kvnode.shard.keyspace.requests import bounds_of
+from kvnode.shard.version import Version, decode_version
+from kvnode.types import Seconds
+from kvnode.watch.event_batch import EXAMINED_PER_BATCH_MAX, SKIP_US, VISIT_US, Budget, is_full
+from kvnode.watch.filter import DELETE, PUT, Filter
+from kvnode.watch.watcher import no_replica_error
+from kvnode.watch.watcher_group import WatcherGroup
+
+NO_POSITION: Final = -1
+
+
+def filter_of(keyspace: str, changes: KeyspaceChanges) -> Filter:
+    """Return the filter for the changes of a key range."""
+    start, end = bounds_of(prefix_of(keyspace), changes.key, changes.range_end)
+    kinds = [
+        kind for kind, is_left_out in ((PUT, changes.no_put), (DELETE, changes.no_delete)) if not is_left_out
+    ]
+    return Filter(start, end, frozenset(kinds), 0, changes.prev_kv, False, False, False, keyspace)
+
+
+class Changes:
+    """The matching events of whole revisions. Watchers that are at the same position share one object."""
+
+    def __init__(self, changes: list[EtcdEvent]) -> None:
+        self.changes = changes
+        self.size_bytes = 0
+        self.revision = 0
+        """The revision up to which the events are complete."""
+        self.position: Position = NO_POSITION
+        self._data = b""
+
+    def data(self) -> bytes:
+        """Return the events as a serialized `EtcdWatchResponse`, to which other fields can be prepended."""
+        if not len(self._data):
+            self._data = EtcdWatchResponse(events=self.changes).encode()
+        return self._data
+
+
+class KeyspaceWatcher:
+    """The position of one etcd watch in a local replica."""
+
+    def __init__(
+        self,
+        watchers: WatcherGroup,
+        keyspace: Keyspace,
+        watch_filter: Filter,
+        start_revision: int,
+        wake: Callable[[], None],
+        user: str,
+    ) -> None:
+        """Join the watcher group, which may raise `Overloaded`. `wake` is called when there is work."""
+        self._watchers = watchers
+        self._replica = watchers.replica
+        self._name = keyspace.info.name
+        self._created = keyspace.info.created
+        self._state = keyspace.info.state
+        self._filter = watch_filter
+        self.wake = wake
+        self.staleness_max: Seconds = math.inf
+        self.compacted = keyspace.info.compacted
+        """The keyspace's oldest available revision, as of the last `read`."""
+        self._error: KvnodeError | None = None
+        self._revision = max(0, start_revision - 1)
+        self._position: Position = NO_POSITION
+        """The place in the event buffer that corresponds to `_revision`, if it is known."""
+        self._group = watchers.join(self, watch_filter, user)
+        if start_revision < self.compacted:
+            self._error = keyspace.compacted_error(start_revision)
+        elif self._revision >= keyspace.info.revision:
+            self._group.synced[self] = None
+
+    @property
+    def revision(self) -> int:
+        """The revision up to which all events have been read. It may be a future one that was asked for."""
+        if self in self._group.synced:
+            return max(self._revision, self._watchers.revision_of(self._name, self._created))
+        return self._revision
+
+    # ---- the interface for `WatcherGroup` ------------------------------------------------------------------
+
+    def notify(self, since: Position) -> None:
+        """Leave the synced state, because there may be matching events after `since`."""
+        before = self._watchers.revision_of(self._name, self._created)
+        self._position = since if self._revision <= before else NO_POSITION
+        self._revision = max(self._revision, before)
+        self.wake()
+
+    def notify_pending(self) -> None:
+        """Do nothing, because etcd's API shows no tentative values."""
+
+    def end(self, error: KvnodeError) -> None:
+        """Make the next `read` raise `error`."""
+        self._error = error
+        self.wake()
+
+    # ---- reading -------------------------------------------------------------------------------------------
+
+    @property
+    def is_readable(self) -> bool:
+        """True if `read` has work to do."""
+        return self._error is not None or not (self in self._group.synced or self in self._watchers.paused)
+
+    def read(self, budget: Budget) -> Changes | None:
+        """Return the next events, or None if none are ready. Raise `KvnodeError` if the watch must end."""
+        keyspace = self._current_keyspace()
+        if self in self._group.synced:
+            return None
+        if self._replica.installing:  # The rows are not one consistent state meanwhile.
+            self._watchers.paused[self] = None
+            return None
+        if self._position != NO_POSITION and self._watchers.events.reaches(self._position):
+            cache: dict[Any, Any] = self._watchers.batch_cache
+            key = (self._group, self._position)
+            if key not in cache:
+                cache[key] = self._read_buffer(keyspace, budget)
+            batch: Changes = cache[key]
+        else:
+            batch = self._read_history(keyspace, budget)
+        self._revision = max(self._revision, batch.revision)
+        self._position = batch.position
+        if self._revision >= keyspace.info.revision or self._position >= self._group.last:
+            self._group.synced[self] = None
+        return batch if batch.changes else None
+
+    def _current_keyspace(self) -> Keyspace:
+        replica = self._replica
+        if self._error is not None:
+            raise self._error
+        if replica.waiters.is_closed or replica.machine.corruption is not None:
+            raise no_replica_error(replica.me.node, replica.shard)
+        if self._watchers.applied != replica.applied:
+            self._watchers.advance()
+        keyspace = replica.machine.keyspaces.get(self._name, self._state)
+        if keyspace.info.created != self._created:
+            raise KeyspaceError(f"keyspace {self._name} was dropped and created again", kind="missing")
+        self.compacted = keyspace.info.compacted
+        return keyspace
+
+    def _read_buffer(self, keyspace: Keyspace, budget: Budget) -> Changes:
+        events = self._watchers.events
+        batch = Changes([])
+        first = events.after(self._position)
+        for at in range(first, len(events.keys)):
+            position = events.positions[at]
+            if position > self._group.last:
+                break
+            if at - first >= EXAMINED_PER_BATCH_MAX and position & ORDINAL_MAX == 1:
+                batch.position = events.positions[at - 1]
+                return batch
+            budget.left_us -= SKIP_US
+            if not self._filter.has(events.keys[at]):
+                continue
+            event = events.event(at)
+            budget.left_us -= VISIT_US
+            new = decode_version(event.row)
+            if not new.keyspace_revision:  # The write was superseded, or has deleted a missing key.
+                continue
+            if new.keyspace_revision > batch.revision and is_full(len(batch.changes), batch.size_bytes):
+                batch.revision = new.keyspace_revision - 1
+                batch.position = events.positions[at - 1]
+                return batch
+            batch.revision = new.keyspace_revision
+            self._add(batch, keyspace, event.key, new, event.old)
+        batch.revision = keyspace.info.revision
+        batch.position = position_after(self._watchers.applied)
+        return batch
+
+    def _read_history(self, keyspace: Keyspace, budget: Budget) -> Changes:
+        info = keyspace.info
+        batch = Changes([])
+        batch.revision = self._revision
+        if self._revision < info.revision and self._revision + 1 < info.compacted:
+            raise keyspace.compacted_error(self._revision + 1)
+        examined = 0
+        while (
+            batch.revision < info.revision
+            and examined < EXAMINED_PER_BATCH_MAX
+            and not is_full(len(batch.changes), batch.size_bytes)
+        ):
+            batch.revision += 1
+            ordinal = 0
+            while (change := keyspace.change(batch.revision, ordinal)) is not None:
+                ordinal += 1
+                examined += 1 + (change.size_bytes >> 14)
+                if self._filter.has(change.key):
+                    self._add(batch, keyspace, change.key, change.new(), change.old())
+            examined += 1
+        budget.left_us -= VISIT_US * examined
+        return batch
+
+    def _add(self, batch: Changes, keyspace: Keyspace, key: bytes, new: Version, old: Version | None) -> None:
+        if (DELETE if new.value is None else PUT) not in self._filter.kinds:
+            return
+        event = EtcdEvent(type=DELETE_EVENT if new.value is None else 0, kv=keyspace.key_value(key, new))
+        batch.size_bytes += len(key) + len(new.value or b"")
+        if self._filter.previous and old is not None:
+            event.prev_kv = keyspace.key_value(key, old)
+            batch.size_bytes += len(key) + len(old.value or b"")
+        batch.changes.append(event)
+
+    def close(self) -> None:
+        """Leave the watcher group."""
+        self._watchers.leave(self, self._group)

@@ -1,0 +1,353 @@
+"""Applies the log entries of keyspaces. An entry that is refused changes nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final, Protocol
+
+from kvcommon.key_text import quote_key
+from kvcommon.keyspaces import prefix_of
+from kvcommon.lease_ids import OWNER_MAX
+from kvnode import limits
+from kvnode.codec.messages import (
+    EtcdHeaderResponse,
+    EtcdKeyValue,
+    EtcdLeaseGrantRequest,
+    EtcdLeaseResponse,
+    EtcdResponseHeader,
+    KeyspaceCollectCommand,
+    KeyspaceCreate,
+    KeyspaceEndpoint,
+    KeyspaceImport,
+    KeyspaceRequest,
+    KeyspaceResponse,
+    KeyspaceRetention,
+)
+from kvnode.errors import KeyspaceError, Overloaded
+from kvnode.protocol.two_phase_commit.locks import Locks
+from kvnode.shard.evaluate import Write
+from kvnode.shard.expiry import REVOKED, Expiry
+from kvnode.shard.keyspace.evaluate import Evaluation
+from kvnode.shard.keyspace.history import ACTIVE, DROPPING, FOLLOWING, Keyspace, Keyspaces
+from kvnode.shard.keyspace.leases import find_lease, lease_name, leases_of, usable_lease
+from kvnode.shard.keyspace.requests import Footprint, bounds_of
+from kvnode.shard.keyspace.view import Item, live
+from kvnode.shard.leases import lease_id
+from kvnode.shard.transaction_table import TransactionTable
+from kvnode.shard.version import Version, row_of
+from kvnode.types import Hlc, Index, Term
+
+LEASE_TTL_S_MIN: Final = 2
+"""etcd's minimum. It is shorter than an election, but lease time pauses while a shard has no leader."""
+DELETE_EVENT: Final = 1
+"""The value of `EtcdEvent.EventType.DELETE`."""
+
+
+class Machine(Protocol):
+    """The parts of `StateMachine` that keyspaces use."""
+
+    generation: Hlc
+    expiry: Expiry
+    keyspaces: Keyspaces
+    transactions: TransactionTable
+
+    def version(self, key: bytes) -> Version | None: ...
+    def scan(self, start: bytes, end: bytes | None) -> Iterator[Item]: ...
+    def count(self, start: bytes, end: bytes | None, budget: int) -> tuple[int, bytes | None]: ...
+    def write(self, index: Index, now: Hlc, write: Write) -> None: ...
+    def write_version(self, key: bytes, version: Version, old: Version | None) -> None: ...
+    def revoke(self, index: Index, lease: int) -> object: ...
+
+
+def fill_header(
+    header: EtcdResponseHeader, keyspace: Keyspace, generation: Hlc, term: Term, member: int
+) -> EtcdResponseHeader:
+    """Set the fields of a response's header for the keyspace's current revision, and return it."""
+    header.cluster_id = keyspace.cluster_id(generation)
+    header.member_id = member
+    header.revision = keyspace.info.revision
+    header.raft_term = term
+    return header
+
+
+def locks_of(machine: Machine, request: KeyspaceRequest) -> Locks:
+    """Return the locks that must be free for a write, whichever branches it takes."""
+    footprint = Footprint(request)
+    writes = footprint.puts
+    left = limits.KEYSPACE_WRITE_ROWS_MAX
+    # A range lock does not conflict with readers, so the keys that a delete finds are listed too.
+    for interval in footprint.deletes:
+        found = [key for key, _ in islice(machine.scan(interval.start, interval.end), left)]
+        left -= len(found)
+        writes.extend(found)
+    keyspace = machine.keyspaces.by_name.get(request.keyspace)
+    if keyspace is not None and request.lease_revoke is not None:
+        lease = machine.expiry.names.by_name.get(lease_name(keyspace, request.lease_revoke.ID), 0)
+        writes.extend(islice(machine.expiry.keys_of(lease), left))
+    if request.copy is not None:
+        copied = request.copy.keys + [event.kv for event in request.copy.events if event.kv is not None]
+        writes.extend([footprint.prefix + kv.key for kv in copied])
+    return Locks(tuple(writes), (), tuple(footprint.reads + footprint.deletes))
+
+
+class KeyspaceEntry:
+    """The application of one log entry to a keyspace."""
+
+    def __init__(self, machine: Machine, index: Index, term: Term, now: Hlc) -> None:
+        self._machine = machine
+        self._index = index
+        self._term = term
+        self._now = now
+
+    def apply(self, request: KeyspaceRequest) -> KeyspaceResponse:
+        """Apply a request whose locks are free. Raise a definite `KvnodeError` if it is refused."""
+        machine = self._machine
+        header = EtcdResponseHeader()
+        response = KeyspaceResponse(done=EtcdHeaderResponse(header=header))
+        if request.create is not None:
+            keyspace = self._create(request.keyspace, request.create)
+        elif request.retain is not None or request.drop is not None or request.announce is not None:
+            keyspace = machine.keyspaces.get(request.keyspace, 0)
+            self._configure(keyspace, request)
+        else:
+            is_copy = request.importing or request.copy is not None
+            keyspace = machine.keyspaces.get(request.keyspace, FOLLOWING if is_copy else ACTIVE)
+            if request.copy is not None:
+                self._copy(keyspace, request.copy)
+            elif request.compact is not None:
+                _compact(keyspace, request.compact.revision)
+            elif request.lease_grant is not None:
+                ttl_s = self._grant(keyspace, request.lease_grant, request)
+                response = KeyspaceResponse(
+                    lease=EtcdLeaseResponse(header=header, ID=request.lease_grant.ID, TTL=ttl_s)
+                )
+            elif request.lease_revoke is not None:
+                self._revoke(keyspace, request.lease_revoke.ID, request)
+            else:
+                evaluation = self._evaluate(keyspace, request)
+                header = evaluation.header
+                response = evaluation.response
+        fill_header(header, keyspace, machine.generation, self._term, request.member)
+        return response
+
+    def _evaluate(self, keyspace: Keyspace, request: KeyspaceRequest) -> Evaluation:
+        machine = self._machine
+        evaluation = Evaluation(machine, machine.expiry, keyspace, request, True)
+        for _ in evaluation.run():
+            pass
+        if evaluation.size_bytes > limits.KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX:
+            raise KeyspaceError(
+                f"the response would have {evaluation.size_bytes} bytes, but a request that writes may "
+                f"return only {limits.KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX}; nothing was written. Read the "
+                "keys in a separate request, or leave out prev_kv",
+                kind="too_much_work",
+            )
+        written: dict[bytes, None] = {}
+        for write in evaluation.writes:
+            if write.key in written:  # A nested transaction may delete a key that an earlier one has put.
+                write.old = machine.version(write.key)
+            written[write.key] = None
+            machine.write(self._index, self._now, write)
+        return evaluation
+
+    # ---- leases --------------------------------------------------------------------------------------------
+
+    def _grant(self, keyspace: Keyspace, grant: EtcdLeaseGrantRequest, request: KeyspaceRequest) -> int:
+        machine = self._machine
+        expiry = machine.expiry
+        name = lease_name(keyspace, grant.ID)
+        lease = find_lease(expiry, keyspace, grant.ID, request) if request.importing else 0
+        if not lease and name in expiry.names.by_name:
+            raise KeyspaceError(
+                f"lease {grant.ID} of keyspace {request.keyspace} already exists; use another id, or 0",
+                kind="lease_exists",
+            )
+        if len(expiry.leases.active) >= limits.LEASES_PER_SHARD_MAX:
+            raise Overloaded(
+                f"{limits.LEASES_PER_SHARD_MAX} leases are active in the shard, which is the maximum"
+            )
+        ttl_s = min(max(grant.TTL, LEASE_TTL_S_MIN), limits.KEYSPACE_LEASE_TTL_S_MAX)
+        lease = lease or lease_id(machine.generation, self._index, request.shard, request.owner & OWNER_MAX)
+        expiry.grant_named(lease, name, ttl_s * 1000)
+        return ttl_s
+
+    def _revoke(self, keyspace: Keyspace, etcd_id: int, request: KeyspaceRequest) -> None:
+        expiry = self._machine.expiry
+        lease = usable_lease(expiry, keyspace, etcd_id, request)
+        if request.importing and next(expiry.keys_of(lease), None) is not None:
+            raise KeyspaceError(
+                f"lease {etcd_id} still has keys, so the copy lags behind etcd; try again", kind="diverged"
+            )
+        self._machine.revoke(self._index, lease)
+
+    # ---- administration ------------------------------------------------------------------------------------
+
+    def _create(self, name: str, create: KeyspaceCreate) -> Keyspace:
+        machine = self._machine
+        existing = machine.keyspaces.by_name.get(name)
+        if existing is not None:
+            what = (
+                "is still being dropped; try again" if existing.info.state == DROPPING else "already exists"
+            )
+            raise KeyspaceError(f"keyspace {name} {what}", kind="exists")
+        start, end = bounds_of(prefix_of(name), b"", b"\0")
+        for count, (key, version) in enumerate(machine.scan(start, end)):
+            if version.value is not None:
+                raise KeyspaceError(
+                    f"keyspace {name} cannot be created, because the native key {quote_key(key)} has its "
+                    "prefix; delete the keys with that prefix, or choose another name",
+                    kind="not_empty",
+                )
+            if count == limits.KEYSPACE_WRITE_ROWS_MAX:
+                raise Overloaded(f"the deleted keys of an earlier keyspace {name} still exist; try again")
+        keyspace = machine.keyspaces.create(name, self._now, FOLLOWING if create.following else ACTIVE)
+        keyspace.retain(create.retention or KeyspaceRetention())
+        return keyspace
+
+    def _configure(self, keyspace: Keyspace, request: KeyspaceRequest) -> None:
+        info = keyspace.info
+        if request.retain is not None:
+            keyspace.retain(request.retain)
+        elif request.announce is not None:
+            node = request.announce.node
+            others = [endpoint for endpoint in info.endpoints if endpoint.node != node]
+            # Member names are never reused, so the entries of removed members would otherwise pile up.
+            kept = others[1 - 2 * limits.NODES_MAX :] + ([request.announce] if request.announce.url else [])
+            info.endpoints = sorted(kept, key=_node_of)
+        else:
+            info.state = DROPPING
+
+    def collect(self, command: KeyspaceCollectCommand) -> None:
+        """Delete a batch of old history, or of everything if the keyspace is being dropped."""
+        keyspace = self._machine.keyspaces.by_name.get(command.keyspace)
+        if keyspace is None:
+            return
+        count_max = min(command.limit, limits.KEYSPACE_WRITE_ROWS_MAX)
+        if keyspace.info.state != DROPPING or keyspace.has_expendable(self._now, True):
+            keyspace.collect(self._now, count_max, command.is_urgent)
+        elif self._drop_keys(keyspace, count_max) and self._drop_leases(keyspace, count_max):
+            self._machine.keyspaces.remove(keyspace)
+
+    def _drop_keys(self, keyspace: Keyspace, count_max: int) -> bool:
+        """Delete a batch of keys. Return True if none is left."""
+        machine = self._machine
+        info = keyspace.info
+        start = max(info.dropped_up_to, keyspace.prefix + b"\0")
+        info.dropped_up_to = keyspace.end
+        deletes: list[Write] = []
+        size_bytes = 0
+        for count, (key, version) in enumerate(machine.scan(start, keyspace.end)):
+            is_full = count == count_max or size_bytes >= limits.DELETE_PREFIX_SIZE_BYTES_MAX
+            if is_full or machine.transactions.locks.is_locked(key):
+                info.dropped_up_to = key
+                break
+            if version.value is not None:
+                size_bytes += len(key) + len(version.value)
+                deletes.append(Write(key, None, version, (0, 0)))
+        for delete in deletes:
+            machine.write(self._index, self._now, delete)
+        return info.dropped_up_to == keyspace.end
+
+    def _drop_leases(self, keyspace: Keyspace, count_max: int) -> bool:
+        """End a batch of leases, which the lessor then removes. Return True if none is left."""
+        expiry = self._machine.expiry
+        leases = leases_of(expiry, keyspace)
+        for lease in leases[:count_max]:
+            expiry.leases.end(lease, REVOKED)
+        return not any(name.startswith(keyspace.prefix) for name in expiry.names.by_name)
+
+    # ---- migration -----------------------------------------------------------------------------------------
+
+    def _copy(self, keyspace: Keyspace, copy: KeyspaceImport) -> None:
+        info = keyspace.info
+        has_initial_copy = info.compacted > 0
+        changes = self._new_changes(keyspace, copy)
+        if (copy.keys and has_initial_copy) or ((copy.events or copy.promote) and not has_initial_copy):
+            raise _diverged(keyspace, "the initial copy must come before all changes, and only once")
+        last = changes[-1][0].mod_revision if changes else info.revision
+        if has_initial_copy and (copy.revision > last or last > max(copy.revision, info.revision) + 1):
+            raise _diverged(
+                keyspace, f"the events end in revision {last}, but the request names {copy.revision}"
+            )
+        written = copy.keys + [kv for kv, _, is_delete in changes if not is_delete]
+        leases = {kv.lease: self._copied_lease(keyspace, kv.lease) for kv in written}
+        for kv in copy.keys:
+            self._store(keyspace, kv, False, leases[kv.lease], -1)
+        for kv, ordinal, is_delete in changes:
+            self._store(keyspace, kv, is_delete, 0 if is_delete else leases[kv.lease], ordinal)
+        keyspace.counts.clear()
+        if has_initial_copy:
+            info.revision = max(info.revision, copy.revision)
+        elif copy.revision > 0:
+            keyspace.skip_to(copy.revision)
+        if copy.promote:
+            info.state = ACTIVE
+
+    def _new_changes(self, keyspace: Keyspace, copy: KeyspaceImport) -> list[tuple[EtcdKeyValue, int, bool]]:
+        """Return the version, the ordinal and the kind of each event that is not stored yet."""
+        changes: list[tuple[EtcdKeyValue, int, bool]] = []
+        revision = 0
+        ordinal = copy.first_ordinal - 1
+        for event in copy.events:
+            kv = event.kv or EtcdKeyValue()
+            if not revision:
+                is_gap = kv.mod_revision > keyspace.info.revision + 1 or (
+                    kv.mod_revision == keyspace.info.revision + 1
+                    and ordinal >= 0
+                    and keyspace.change(kv.mod_revision, ordinal) is None
+                )
+            else:
+                is_gap = not 0 <= kv.mod_revision - revision <= 1
+            if is_gap or kv.mod_revision <= 0:
+                raise _diverged(keyspace, f"changes before revision {kv.mod_revision} are missing")
+            ordinal = ordinal + 1 if revision in (0, kv.mod_revision) else 0
+            revision = kv.mod_revision
+            if revision > keyspace.info.revision and keyspace.change(revision, ordinal) is None:
+                changes.append((kv, ordinal, event.type == DELETE_EVENT))
+        return changes
+
+    def _copied_lease(self, keyspace: Keyspace, etcd_id: int) -> int:
+        request = KeyspaceRequest(keyspace=keyspace.info.name)
+        return usable_lease(self._machine.expiry, keyspace, etcd_id, request) if etcd_id else 0
+
+    def _store(self, keyspace: Keyspace, kv: EtcdKeyValue, is_delete: bool, lease: int, ordinal: int) -> None:
+        """Store a version with etcd's numbers. It enters the history unless `ordinal` is negative."""
+        index = self._index
+        key = keyspace.prefix + kv.key
+        stored = self._machine.version(key)
+        old = live(stored)
+        created = old.create_revision if old is not None and not is_delete else index
+        hlc = max(self._now, stored.hlc + 1 if stored else 0)
+        new = Version(index, created, 1, hlc, index, "", 0, None)
+        new.keyspace_revision = max(1, kv.mod_revision)
+        if not is_delete:
+            new.value = kv.value
+            new.lease = lease
+            new.version = max(1, kv.version)
+            new.keyspace_create_revision = kv.create_revision
+            new.keyspace_lease = kv.lease
+        keyspace.count_write(key, new.value, old)
+        if ordinal >= 0:
+            keyspace.store(kv.mod_revision, ordinal, self._now, key, row_of(new), old)
+        self._machine.write_version(key, new, stored)
+
+
+def _compact(keyspace: Keyspace, revision: int) -> None:
+    if revision <= keyspace.info.compacted:
+        raise keyspace.compacted_error(revision)
+    keyspace.check_readable(revision, keyspace.info.revision)
+    keyspace.info.compacted = revision
+
+
+def _diverged(keyspace: Keyspace, problem: str) -> KeyspaceError:
+    name = keyspace.info.name
+    return KeyspaceError(
+        f"keyspace {name} at revision {keyspace.info.revision} cannot take this copy: {problem}. Run "
+        f"kvctl etcd follow again, or start over after: kvctl etcd drop {name}",
+        kind="diverged",
+    )
+
+
+def _node_of(endpoint: KeyspaceEndpoint) -> str:
+    return endpoint.node

@@ -1,0 +1,390 @@
+"""Evaluates etcd's reads, puts, deletes and transactions on a keyspace, without changing the shard.
+
+A transaction takes three passes, as in etcd:
+
+1. All comparisons, also the nested ones, see the state before the transaction and select the operations.
+2. The selected operations are checked.
+3. They run in order, and each sees the writes of the earlier ones.
+
+The writes are only collected, so an error in any pass writes nothing. The passes are generators that yield
+after each slice of work. A read lets other work run there. Applying an entry cannot, so its work is limited.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator
+from functools import partial
+from typing import Any, Final
+
+from kvcommon.key_text import quote_key
+from kvnode import limits
+from kvnode.codec.messages import (
+    EtcdCompare,
+    EtcdDeleteRangeRequest,
+    EtcdDeleteRangeResponse,
+    EtcdHashResponse,
+    EtcdKeyValue,
+    EtcdPutRequest,
+    EtcdPutResponse,
+    EtcdRangeRequest,
+    EtcdRangeResponse,
+    EtcdRequestOp,
+    EtcdResponseHeader,
+    EtcdResponseOp,
+    EtcdTxnRequest,
+    EtcdTxnResponse,
+    KeyspaceRequest,
+    KeyspaceResponse,
+)
+from kvnode.codec.protobuf import UNLIMITED
+from kvnode.errors import KeyspaceError
+from kvnode.shard.evaluate import Write
+from kvnode.shard.expiry import Expiry
+from kvnode.shard.keyspace.history import Keyspace
+from kvnode.shard.keyspace.leases import usable_lease
+from kvnode.shard.keyspace.requests import NO_END, bounds_of
+from kvnode.shard.keyspace.view import SLICE_COST, Item, Overlay, Rows, View, live
+from kvnode.shard.version import Version
+
+EQUAL: Final = 0
+GREATER: Final = 1
+LESS: Final = 2
+NOT_EQUAL: Final = 3
+"""The values of `EtcdCompare.CompareResult`."""
+COMPARE_VERSION: Final = 0
+COMPARE_CREATE: Final = 1
+COMPARE_MOD: Final = 2
+COMPARE_VALUE: Final = 3
+COMPARE_LEASE: Final = 4
+"""The values of `EtcdCompare.CompareTarget`."""
+SORT_KEY: Final = 0
+SORT_VERSION: Final = 1
+SORT_CREATE: Final = 2
+SORT_MOD: Final = 3
+SORT_VALUE: Final = 4
+"""The values of `EtcdRangeRequest.SortTarget`."""
+DESCEND: Final = 2
+COUNTS_CACHED_MAX: Final = 256
+ITEM_OVERHEAD_BYTES: Final = 32
+"""The size that a returned key counts for in addition to its key and value."""
+
+Slices = Iterator[None]
+
+
+class Evaluation:
+    """One run of a request. After `run` is exhausted, `response` and `writes` hold its outcome."""
+
+    def __init__(
+        self, rows: Rows, expiry: Expiry, keyspace: Keyspace, request: KeyspaceRequest, is_applying: bool
+    ) -> None:
+        """Pin the keyspace's current revision. `is_applying` means that all replicas must decide alike."""
+        self._rows = rows
+        self._expiry = expiry
+        self._keyspace = keyspace
+        self._request = request
+        self._is_applying = is_applying
+        self.revision = keyspace.info.revision
+        self.response = KeyspaceResponse()
+        self.writes: list[Write] = []
+        self.header = EtcdResponseHeader()
+        """The outermost header, for the caller to fill in."""
+        self.size_bytes = 0
+        """The size of the keys and values in the response."""
+        self._overlay: Overlay = {}
+        self._cost = 0
+        self._read_bytes = 0
+        self._cost_at_yield = 0
+        self._selected: list[tuple[EtcdRequestOp, EtcdResponseOp]] = []
+
+    def run(self) -> Slices:
+        """Evaluate the request. Raise `KeyspaceError` or `PermissionDenied` if it is refused."""
+        request = self._request
+        if request.range is not None:
+            self._check_revision(request.range.revision)
+            self.response.range = EtcdRangeResponse(header=self.header)
+            return self._range(request.range, self.response.range)
+        if request.put is not None:
+            self._check_put(request.put)
+            self.response.put = EtcdPutResponse(header=self.header)
+            self._put(request.put, self.response.put)
+            return iter(())
+        if request.delete_range is not None:
+            self.response.delete_range = EtcdDeleteRangeResponse(header=self.header)
+            return self._delete(request.delete_range, self.response.delete_range)
+        if request.hash is not None:
+            self._check_revision(request.hash.revision)
+            self.response.hash = EtcdHashResponse(header=self.header)
+            return self._hash(request.hash.revision, self.response.hash)
+        self.response.txn = EtcdTxnResponse(header=self.header)
+        return self._txn(request.txn or EtcdTxnRequest(), self.response.txn)
+
+    # ---- transactions --------------------------------------------------------------------------------------
+
+    def _txn(self, txn: EtcdTxnRequest, response: EtcdTxnResponse) -> Slices:
+        yield from self._select(txn, response)
+        for operation, _ in self._selected:
+            if operation.request_put is not None:
+                self._check_put(operation.request_put)
+        for operation, _ in self._selected:
+            if operation.request_range is not None:
+                self._check_revision(operation.request_range.revision)
+        for operation, result in self._selected:
+            header = EtcdResponseHeader()
+            if operation.request_put is not None:
+                result.response_put = EtcdPutResponse(header=header)
+                self._put(operation.request_put, result.response_put)
+            elif operation.request_range is not None:
+                result.response_range = EtcdRangeResponse(header=header)
+                yield from self._range(operation.request_range, result.response_range)
+            elif operation.request_delete_range is not None:
+                result.response_delete_range = EtcdDeleteRangeResponse(header=header)
+                yield from self._delete(operation.request_delete_range, result.response_delete_range)
+            header.revision = self.revision + (1 if self.writes else 0)
+
+    def _select(self, txn: EtcdTxnRequest, response: EtcdTxnResponse) -> Slices:
+        response.succeeded = True
+        for compare in txn.compare:
+            view = self._view(compare.key, compare.range_end, 0)
+            has_keys = False
+            while response.succeeded and not view.is_done:
+                for _, version in self._read(view, UNLIMITED):
+                    has_keys = True
+                    response.succeeded = response.succeeded and _holds(compare, version)
+                if self._is_slice_over():
+                    yield None
+            if not has_keys and not _holds(compare, None):
+                response.succeeded = False
+        for operation in txn.success if response.succeeded else txn.failure:
+            result = EtcdResponseOp()
+            response.responses.append(result)
+            if operation.request_txn is None:
+                self._selected.append((operation, result))
+            else:
+                result.response_txn = EtcdTxnResponse(header=EtcdResponseHeader())
+                yield from self._select(operation.request_txn, result.response_txn)
+
+    # ---- writes --------------------------------------------------------------------------------------------
+
+    def _check_put(self, put: EtcdPutRequest) -> None:
+        keyspace = self._keyspace
+        if (put.ignore_value or put.ignore_lease) and not live(self._rows.version(keyspace.prefix + put.key)):
+            raise KeyspaceError(
+                f"key {quote_key(put.key)} does not exist, so it has no value or lease to keep",
+                kind="key_not_found",
+            )
+        if put.lease:
+            usable_lease(self._expiry, keyspace, put.lease, self._request)
+
+    def _put(self, put: EtcdPutRequest, response: EtcdPutResponse) -> None:
+        keyspace = self._keyspace
+        key = keyspace.prefix + put.key
+        stored = self._rows.version(key)
+        old = self._overlay[key] if key in self._overlay else live(stored)
+        value = put.value
+        lease = put.lease
+        lifetime = (0, usable_lease(self._expiry, keyspace, lease, self._request) if lease else 0)
+        new = Version(0, 0, 1, 0, 0, "", 0, None)
+        new.keyspace_revision = new.keyspace_create_revision = self.revision + 1
+        if old is not None:
+            new.version = old.version + 1
+            new.keyspace_create_revision = old.keyspace_create_revision
+            if put.ignore_value:
+                value = old.value or b""
+                self._add_work(0, len(value))
+            if put.ignore_lease:
+                lease = old.keyspace_lease
+                lifetime = (old.expires, old.lease)
+            if put.prev_kv:
+                response.prev_kv = self._returned(key, old, False)
+        new.value = value
+        new.keyspace_lease = lease
+        new.expires, new.lease = lifetime
+        self._overlay[key] = new
+        self.writes.append(Write(key, value, stored, lifetime))
+
+    def _delete(self, delete: EtcdDeleteRangeRequest, response: EtcdDeleteRangeResponse) -> Slices:
+        view = self._view(delete.key, delete.range_end, 0)
+        while not view.is_done:
+            for key, old in self._read(view, UNLIMITED):
+                response.deleted += 1
+                if delete.prev_kv:
+                    response.prev_kvs.append(self._returned(key, old, False))
+                self._overlay[key] = None
+                self.writes.append(Write(key, None, old, (0, 0)))
+            if self._is_slice_over():
+                yield None
+
+    # ---- reads ---------------------------------------------------------------------------------------------
+
+    def _check_revision(self, revision: int) -> None:
+        self._keyspace.check_readable(revision, self.revision)
+
+    def _range(self, request: EtcdRangeRequest, response: EtcdRangeResponse) -> Slices:
+        view = self._view(request.key, request.range_end, request.revision)
+        limit = request.limit if 0 < request.limit < UNLIMITED else UNLIMITED
+        is_sorted = request.sort_target != SORT_KEY or request.sort_order == DESCEND
+        has_filter = _has_filter(request)
+        kvs = response.kvs
+        # A sort or a filter has to look beyond the limit. Otherwise the count tells if there are more keys.
+        while not request.count_only and not view.is_done and (is_sorted or len(kvs) < limit + has_filter):
+            for key, version in self._read(view, UNLIMITED if is_sorted or has_filter else limit - len(kvs)):
+                response.count += 1
+                if not has_filter or _passes(request, version):
+                    keys_only = request.keys_only and request.sort_target != SORT_VALUE
+                    kvs.append(self._returned(key, version, keys_only))
+            if is_sorted and len(kvs) > 2 * limit:
+                self._truncate(request, response, limit)
+            if self._is_slice_over():
+                yield None
+        if is_sorted or has_filter:
+            self._truncate(request, response, limit)
+        if not view.is_done:
+            read = response.count
+            yield from self._count_rest(view, request, response)
+            response.more = response.more or (not request.count_only and response.count > read)
+        if request.keys_only and request.sort_target == SORT_VALUE:
+            for kv in kvs:
+                kv.value = b""
+
+    def _truncate(self, request: EtcdRangeRequest, response: EtcdRangeResponse, limit: int) -> None:
+        """Sort the result, and cut it at the limit. Keys with equal sort fields stay in ascending order."""
+        kvs = response.kvs
+        kvs.sort(key=partial(_sort_field, request.sort_target), reverse=request.sort_order == DESCEND)
+        if len(kvs) > limit:
+            response.more = True
+            self.size_bytes -= sum([_size_of(kv) for kv in kvs[limit:]])
+            del kvs[limit:]
+
+    def _count_rest(self, view: View, request: EtcdRangeRequest, response: EtcdRangeResponse) -> Slices:
+        if self._is_applying:  # The work of `View.count` depends on the replica's memtable.
+            while not view.is_done:
+                response.count += len(self._read(view, UNLIMITED))
+            return
+        revision = request.revision if request.revision > 0 else self.revision
+        counts = self._keyspace.counts
+        kvs = response.kvs
+        has_all_read = len(kvs) == response.count
+        total = counts.get((revision, request.key, view.end))
+        while total is None and not view.is_done:
+            before = view.cost
+            response.count += view.count()
+            self._add_work(view.cost - before, 0)
+            if self._is_slice_over():
+                yield None
+        if total is not None:
+            response.count = total
+        counts[revision, request.key, view.end] = response.count
+        if kvs and has_all_read:  # The client's next page starts directly after the last key.
+            counts[revision, kvs[-1].key + b"\0", view.end] = response.count - len(kvs)
+        while len(counts) > COUNTS_CACHED_MAX:
+            del counts[next(iter(counts))]
+
+    def _hash(self, revision: int, response: EtcdHashResponse) -> Slices:
+        response.hash_revision = revision if revision > 0 else self.revision
+        response.compact_revision = self._keyspace.info.compacted
+        view = self._view(b"", NO_END, revision)
+        while not view.is_done:
+            for key, version in self._read(view, UNLIMITED):
+                response.hash = zlib.crc32(self._keyspace.key_value(key, version).encode(), response.hash)
+            if self._is_slice_over():
+                yield None
+
+    def _view(self, key: bytes, range_end: bytes, revision: int) -> View:
+        start, end = bounds_of(self._keyspace.prefix, key, range_end)
+        if revision > 0:
+            return View(self._rows, self._keyspace, revision, start, end, {})
+        return View(self._rows, self._keyspace, self.revision, start, end, self._overlay)
+
+    # ---- limits --------------------------------------------------------------------------------------------
+
+    def _read(self, view: View, count_max: int) -> list[Item]:
+        cost = view.cost
+        size_bytes = view.size_bytes
+        items = view.read(count_max)
+        self._add_work(view.cost - cost, view.size_bytes - size_bytes)
+        return items
+
+    def _add_work(self, cost: int, size_bytes: int) -> None:
+        self._cost += cost
+        self._read_bytes += size_bytes
+        if self._is_applying and (
+            self._cost > limits.KEYSPACE_WRITE_ROWS_MAX
+            or self._read_bytes > limits.KEYSPACE_WRITE_READ_BYTES_MAX
+        ):
+            raise KeyspaceError(
+                f"a request that writes may read or delete at most {limits.KEYSPACE_WRITE_ROWS_MAX} keys or "
+                f"{limits.KEYSPACE_WRITE_READ_BYTES_MAX >> 20} MiB, counting recently deleted keys; "
+                "nothing was written. Split the range, or delete it with: kvctl del --prefix",
+                kind="too_much_work",
+            )
+
+    def _is_slice_over(self) -> bool:
+        if self._cost - self._cost_at_yield < SLICE_COST:
+            return False
+        self._cost_at_yield = self._cost
+        return True
+
+    def _returned(self, key: bytes, version: Version, keys_only: bool) -> EtcdKeyValue:
+        kv = self._keyspace.key_value(key, version, keys_only)
+        self.size_bytes += _size_of(kv)
+        return kv
+
+
+def _size_of(kv: EtcdKeyValue) -> int:
+    return ITEM_OVERHEAD_BYTES + len(kv.key) + len(kv.value)
+
+
+def _has_filter(request: EtcdRangeRequest) -> bool:
+    return bool(
+        request.min_mod_revision
+        or request.max_mod_revision
+        or request.min_create_revision
+        or request.max_create_revision
+    )
+
+
+def _passes(request: EtcdRangeRequest, version: Version) -> bool:
+    modified = version.keyspace_revision
+    created = version.keyspace_create_revision
+    return (
+        modified >= request.min_mod_revision
+        and created >= request.min_create_revision
+        and (not request.max_mod_revision or modified <= request.max_mod_revision)
+        and (not request.max_create_revision or created <= request.max_create_revision)
+    )
+
+
+def _sort_field(target: int, kv: EtcdKeyValue) -> Any:
+    if target == SORT_VERSION:
+        return kv.version
+    if target == SORT_CREATE:
+        return kv.create_revision
+    if target == SORT_MOD:
+        return kv.mod_revision
+    return kv.value if target == SORT_VALUE else kv.key
+
+
+def _holds(compare: EtcdCompare, version: Version | None) -> bool:
+    """Return True if the comparison holds for a version, or for a missing key."""
+    target = compare.target
+    difference = 0
+    if target == COMPARE_VALUE:
+        if version is None:
+            return False
+        actual = version.value or b""
+        expected = compare.value or b""
+        difference = 0 if actual == expected else 1 if actual > expected else -1
+    elif target == COMPARE_VERSION:
+        difference = (version.version if version else 0) - (compare.version or 0)
+    elif target == COMPARE_CREATE:
+        difference = (version.keyspace_create_revision if version else 0) - (compare.create_revision or 0)
+    elif target == COMPARE_MOD:
+        difference = (version.keyspace_revision if version else 0) - (compare.mod_revision or 0)
+    elif target == COMPARE_LEASE:
+        difference = (version.keyspace_lease if version else 0) - (compare.lease or 0)
+    if compare.result == EQUAL:
+        return difference == 0
+    if compare.result == NOT_EQUAL:
+        return difference != 0
+    return difference > 0 if compare.result == GREATER else difference < 0

@@ -1,0 +1,348 @@
+"""The revision counter and the stored history of each keyspace in a shard. This is replicated state.
+
+Invariant 32:
+
+- A keyspace's revision rises by exactly one for each atomic change of its keys, and for nothing else.
+- The history has every change from the revision `compacted` on. Replaying it gives the current keys.
+
+The changes of a revision have consecutive ordinals, so the history is read by lookups. A scan would have to
+sort the memtable after every write.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import xxhash
+from librt.strings import BytesWriter, read_i64_be, write_i64_be
+
+from kvcommon.keyspaces import KEY_PREFIX, prefix_of
+from kvnode.codec.messages import EtcdKeyValue, KeyspaceInfo, KeyspaceRetention
+from kvnode.codec.protobuf import signed, unsigned
+from kvnode.errors import Corrupt, KeyspaceError
+from kvnode.shard.placement import Table
+from kvnode.shard.row_layout import CHANGE, KEYSPACE
+from kvnode.shard.version import Version, decode_version, row_of
+from kvnode.types import Hlc
+
+ACTIVE: Final = 1
+FOLLOWING: Final = 2
+DROPPING: Final = 3
+"""The values of `KeyspaceState`."""
+
+AGE_MS_DEFAULT: Final = 15 * 60 * 1000
+"""Kubernetes compacts to between five and ten minutes, and expects at least that much history."""
+REVISIONS_DEFAULT: Final = 10_000
+SIZE_BYTES_MAX_DEFAULT: Final = 256 * 1024 * 1024
+ROW_OVERHEAD_BYTES: Final = 24
+"""The approximate space that the store needs for a row in addition to its key and value."""
+COLLECT_SIZE_BYTES_MAX: Final = 16 * 1024 * 1024
+"""One log entry deletes no further history once it has read this size."""
+COLLECT_BATCH_SIZE_BYTES: Final = 256 * 1024
+"""The approximate size of a batch of small changes."""
+COLLECT_BATCHES_MAX: Final = 16
+_FIELDS_SIZE: Final = 24
+"""A change starts with three 64-bit integers: its time, the size of its key, and the size of its new row."""
+
+
+class Change:
+    """One stored write or delete of a key. Its versions are decoded on demand."""
+
+    __slots__ = ("_old_at", "_row", "_row_at", "key")
+
+    def __init__(self, row: bytes) -> None:
+        """Raise `Corrupt` if the row is malformed."""
+        self._row = row
+        self._row_at = self._old_at = 0
+        if len(row) >= _FIELDS_SIZE:
+            self._row_at = _FIELDS_SIZE + unsigned(read_i64_be(row, 8))
+            self._old_at = self._row_at + unsigned(read_i64_be(row, 16))
+        if not _FIELDS_SIZE < self._row_at < self._old_at <= len(row):
+            raise Corrupt(f"a change of {len(row)} bytes in the history of a keyspace is malformed")
+        self.key = row[_FIELDS_SIZE : self._row_at]
+        """The native key."""
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the stored row."""
+        return len(self._row)
+
+    def time(self) -> Hlc:
+        """Return the timestamp of the log entry that made the change."""
+        return unsigned(read_i64_be(self._row, 0))
+
+    def new(self) -> Version:
+        """Return the version after the change, which is a tombstone for a delete."""
+        return decode_version(self._row[self._row_at : self._old_at])
+
+    def old(self) -> Version | None:
+        """Return the version before the change, or None if the key did not exist."""
+        return decode_version(self._row[self._old_at :]) if self._old_at < len(self._row) else None
+
+
+def _encode_change(time: Hlc, key: bytes, row: bytes, old: Version | None) -> bytes:
+    out = BytesWriter()
+    write_i64_be(out, signed(time))
+    write_i64_be(out, len(key))
+    write_i64_be(out, len(row))
+    out.write(key)
+    out.write(row)
+    if old is not None:
+        out.write(row_of(old))
+    return out.getvalue()
+
+
+class Keyspace:
+    """The state and the history of one keyspace."""
+
+    def __init__(self, table: Table, info: KeyspaceInfo) -> None:
+        self._table = table
+        self.info = info
+        self.prefix = prefix_of(info.name)
+        self.end = self.prefix[:-1] + b"~"
+        """The first native key after the keyspace."""
+        self.retention = KeyspaceRetention(
+            age_ms=AGE_MS_DEFAULT, revisions=REVISIONS_DEFAULT, size_bytes_max=SIZE_BYTES_MAX_DEFAULT
+        )
+        self.retain(info.retention or self.retention)
+        self.counts: dict[tuple[int, bytes, bytes], int] = {}
+        """Recent key counts by revision, start and end, so that paging does not count a range repeatedly.
+
+        This cache is not replicated state, so applying an entry must not use it.
+        """
+        self._change_prefix = CHANGE + self.prefix[len(KEY_PREFIX) :]
+        self._open_step = -1
+        self._ordinal = 0
+        self._cluster_id = (-1, 0)
+
+    def retain(self, wanted: KeyspaceRetention) -> None:
+        """Change the retention settings that are not 0 in `wanted`."""
+        before = self.retention
+        self.retention = self.info.retention = KeyspaceRetention(
+            age_ms=wanted.age_ms or before.age_ms,
+            revisions=wanted.revisions or before.revisions,
+            size_bytes_max=wanted.size_bytes_max or before.size_bytes_max,
+        )
+
+    # ---- reading -------------------------------------------------------------------------------------------
+
+    def cluster_id(self, generation: Hlc) -> int:
+        """Return the id for response headers. It changes whenever revisions or terms could repeat."""
+        if self._cluster_id[0] != generation:
+            identity = b"%b %d %d" % (self.prefix, self.info.created, generation)
+            self._cluster_id = (generation, xxhash.xxh3_64_intdigest(identity))
+        return self._cluster_id[1]
+
+    def key_value(self, key: bytes, version: Version, keys_only: bool = False) -> EtcdKeyValue:
+        """Convert a version of a native key to etcd's form."""
+        name = key[len(self.prefix) :]
+        if version.value is None:
+            return EtcdKeyValue(key=name, mod_revision=version.keyspace_revision)
+        return EtcdKeyValue(
+            key=name,
+            create_revision=version.keyspace_create_revision,
+            mod_revision=version.keyspace_revision,
+            version=version.version,
+            value=b"" if keys_only else version.value,
+            lease=version.keyspace_lease,
+        )
+
+    def change(self, revision: int, ordinal: int) -> Change | None:
+        """Return a change of a revision, or None if the revision has fewer changes or was deleted."""
+        row = self._table.get(self._change_key(revision, ordinal))
+        return None if row is None else Change(row)
+
+    def _change_key(self, revision: int, ordinal: int) -> bytes:
+        out = BytesWriter()
+        out.write(self._change_prefix)
+        write_i64_be(out, revision)
+        write_i64_be(out, ordinal)
+        return out.getvalue()
+
+    def check_readable(self, revision: int, current: int) -> None:
+        """Raise `KeyspaceError` unless a request that runs at revision `current` can read `revision`."""
+        if revision > current:
+            raise KeyspaceError(
+                f"keyspace {self.info.name} is at revision {current}, so {revision} does not exist yet",
+                kind="future_revision",
+            )
+        if 0 < revision < self.info.compacted and revision != current:
+            raise self.compacted_error(revision)
+
+    def compacted_error(self, revision: int) -> KeyspaceError:
+        """Return the error for a revision that is no longer available."""
+        name = self.info.name
+        return KeyspaceError(
+            f"revision {revision} of keyspace {name} is too old, because the history is compacted up to "
+            f"{self.info.compacted}; use a newer revision, or keep more history with kvctl etcd set {name}",
+            kind="compacted",
+        )
+
+    # ---- writing -------------------------------------------------------------------------------------------
+
+    def revision_for(self, step: int) -> int:
+        """Return the revision of a change. All changes with the same `step` number share one revision."""
+        if step != self._open_step:
+            self._open_step = step
+            self._ordinal = 0
+            self.info.revision += 1
+        return self.info.revision
+
+    def append(self, time: Hlc, key: bytes, row: bytes, old: Version | None) -> None:
+        """Add a change to the revision that `revision_for` has just returned."""
+        self.store(self.info.revision, self._ordinal, time, key, row, old)
+        self._ordinal += 1
+
+    def store(
+        self, revision: int, ordinal: int, time: Hlc, key: bytes, row: bytes, old: Version | None
+    ) -> None:
+        """Add a change at the given place. `old` is None if the key did not exist."""
+        change_key = self._change_key(revision, ordinal)
+        change = _encode_change(time, key, row, old)
+        self._table.put(change_key, change)
+        self.info.history_size_bytes += len(change_key) + len(change) + ROW_OVERHEAD_BYTES
+
+    def count_write(self, key: bytes, value: bytes | None, old: Version | None) -> None:
+        """Update the number and the size of the keys."""
+        info = self.info
+        if value is not None:
+            info.keys += 1
+            info.size_bytes += len(key) + len(value)
+        if old is not None and old.value is not None:
+            info.keys = max(0, info.keys - 1)
+            info.size_bytes = max(0, info.size_bytes - len(key) - len(old.value))
+
+    def skip_to(self, revision: int) -> None:
+        """Continue after `revision` with no history, because the keys come from a backup or from etcd."""
+        info = self.info
+        info.revision = revision
+        info.compacted = info.oldest_revision = revision + 1
+        info.oldest_ordinal = 0
+
+    # ---- deleting old history ------------------------------------------------------------------------------
+
+    def batches_to_collect(self, now: Hlc, is_urgent: bool) -> int:
+        """Return how many log entries should call `collect` now. A history above its limit gets several."""
+        if self.info.state != DROPPING and not self.has_expendable(now, is_urgent):
+            return 0
+        excess = self.info.history_size_bytes - self.retention.size_bytes_max
+        return (
+            1 if is_urgent else 1 + min(COLLECT_BATCHES_MAX - 1, max(0, excess) // COLLECT_BATCH_SIZE_BYTES)
+        )
+
+    def has_expendable(self, now: Hlc, is_urgent: bool) -> bool:
+        """Return True if `collect` has work to do."""
+        info = self.info
+        if info.oldest_revision > self._last_expendable(is_urgent):
+            return False
+        change = self.change(info.oldest_revision, info.oldest_ordinal)
+        return change is None or is_urgent or self._is_expendable(change, now)
+
+    def collect(self, now: Hlc, count_max: int, is_urgent: bool) -> None:
+        """Delete the oldest changes that are compacted or beyond the retention settings."""
+        info = self.info
+        last = self._last_expendable(is_urgent)
+        lookups = 2 * count_max
+        size_bytes = 0
+        while lookups and count_max and info.oldest_revision <= last and size_bytes < COLLECT_SIZE_BYTES_MAX:
+            lookups -= 1
+            change = self.change(info.oldest_revision, info.oldest_ordinal)
+            if change is None:
+                info.oldest_revision += 1
+                info.oldest_ordinal = 0
+                continue
+            if not is_urgent and not self._is_expendable(change, now):
+                return
+            key = self._change_key(info.oldest_revision, info.oldest_ordinal)
+            self._table.delete(key)
+            freed = len(key) + change.size_bytes + ROW_OVERHEAD_BYTES
+            info.history_size_bytes = max(0, info.history_size_bytes - freed)
+            info.compacted = max(info.compacted, info.oldest_revision + 1)
+            info.oldest_ordinal += 1
+            size_bytes += freed
+            count_max -= 1
+
+    def _last_expendable(self, is_urgent: bool) -> int:
+        if self.info.state == DROPPING:
+            return self.info.revision + 1  # A migration may have stored a part of the next revision.
+        # The current revision may be a large delete, whose history holds the space that it was to free.
+        return self.info.revision if is_urgent else self.info.revision - 1
+
+    def _is_expendable(self, change: Change, now: Hlc) -> bool:
+        info = self.info
+        retention = self.retention
+        return (
+            info.oldest_revision < info.compacted
+            or info.state == DROPPING
+            or info.history_size_bytes > retention.size_bytes_max
+            or (
+                info.revision - info.oldest_revision >= retention.revisions
+                and (now - change.time()) >> 16 >= retention.age_ms
+            )
+        )
+
+
+class Keyspaces:
+    """The keyspaces of one shard."""
+
+    def __init__(self, table: Table) -> None:
+        """Load the state that was written at the table's last freeze."""
+        self._table = table
+        self.by_name: dict[str, Keyspace] = {}
+        self._by_prefix: dict[bytes, Keyspace] = {}
+        for _, row in table.scan(KEYSPACE, bytes([KEYSPACE[0] + 1])):
+            self._register(KeyspaceInfo.decode(row))
+
+    def _register(self, info: KeyspaceInfo) -> Keyspace:
+        keyspace = Keyspace(self._table, info)
+        self.by_name[info.name] = self._by_prefix[keyspace.prefix] = keyspace
+        return keyspace
+
+    def create(self, name: str, now: Hlc, state: int) -> Keyspace:
+        """Add an empty keyspace with the default retention settings."""
+        return self._register(
+            KeyspaceInfo(name=name, state=state, created=now, revision=1, compacted=-1, oldest_revision=2)
+        )
+
+    def remove(self, keyspace: Keyspace) -> None:
+        """Forget a keyspace whose keys and history are deleted."""
+        del self.by_name[keyspace.info.name], self._by_prefix[keyspace.prefix]
+        self._table.delete(KEYSPACE + keyspace.info.name.encode())
+
+    def before_freeze(self) -> None:
+        """Write the in-memory state to the table, where it has changed."""
+        for name, keyspace in self.by_name.items():
+            row = keyspace.info.encode()
+            if self._table.get(KEYSPACE + name.encode()) != row:
+                self._table.put(KEYSPACE + name.encode(), row)
+
+    def of_key(self, key: bytes) -> Keyspace | None:
+        """Return the keyspace that a native key belongs to, if any."""
+        if not self._by_prefix or not key.startswith(KEY_PREFIX):
+            return None
+        size = key.find(b"}") + 1
+        return self._by_prefix.get(key[:size]) if size < len(key) else None
+
+    def get(self, name: str, state: int = ACTIVE) -> Keyspace:
+        """Return a keyspace. Raise `KeyspaceError` unless it is in the given state, or 0 for any state."""
+        keyspace = self.by_name.get(name)
+        if keyspace is None:
+            raise KeyspaceError(
+                f"keyspace {name} does not exist; create it with: kvctl etcd create {name}", kind="missing"
+            )
+        if state and keyspace.info.state != state:
+            raise state_error(keyspace.info)
+        return keyspace
+
+
+def state_error(info: KeyspaceInfo) -> KeyspaceError:
+    """Return the error for a request that the keyspace does not accept in its current state."""
+    name = info.name
+    if info.state == FOLLOWING:
+        return KeyspaceError(
+            f"keyspace {name} is still copying from etcd; open it with: kvctl etcd promote {name}",
+            kind="following",
+        )
+    if info.state == DROPPING:
+        return KeyspaceError(f"keyspace {name} is being dropped", kind="missing")
+    return KeyspaceError(f"keyspace {name} is active, so nothing can be copied into it", kind="active")

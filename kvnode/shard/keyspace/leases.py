@@ -1,0 +1,62 @@
+"""Finds the native lease behind a lease id of etcd's API.
+
+etcd's clients choose their lease ids and may reuse them, whereas a native id is never reused (invariant 19).
+A keyspace's lease is therefore a native lease with a name, which is the keyspace's prefix and etcd's id.
+"""
+
+from __future__ import annotations
+
+from kvcommon.lease_ids import OWNER_SHIFT
+from kvnode.codec.messages import KeyspaceRequest
+from kvnode.errors import KeyspaceError, PermissionDenied
+from kvnode.shard.expiry import Expiry
+from kvnode.shard.keyspace.history import Keyspace
+
+
+def lease_name(keyspace: Keyspace, etcd_id: int) -> bytes:
+    """Return the name of the native lease that stands for a keyspace's lease."""
+    return keyspace.prefix + etcd_id.to_bytes(8, "big", signed=True)
+
+
+def etcd_id_of(expiry: Expiry, keyspace: Keyspace, lease: int) -> int:
+    """Return etcd's id of a native lease, or 0 if it is not a lease of this keyspace."""
+    name = expiry.names.by_lease.get(lease)
+    if name is None or not name.startswith(keyspace.prefix):
+        return 0
+    return int.from_bytes(name[-8:], "big", signed=True)
+
+
+def leases_of(expiry: Expiry, keyspace: Keyspace) -> list[int]:
+    """Return the active native leases of a keyspace, in order."""
+    names = expiry.names.by_lease
+    return sorted(
+        [
+            lease
+            for lease, name in names.items()
+            if name.startswith(keyspace.prefix) and lease in expiry.leases.active
+        ]
+    )
+
+
+def find_lease(expiry: Expiry, keyspace: Keyspace, etcd_id: int, request: KeyspaceRequest) -> int:
+    """Return the native id of an active lease, or 0. Raise `PermissionDenied` if it is not the caller's."""
+    lease = expiry.names.by_name.get(lease_name(keyspace, etcd_id), 0)
+    if lease not in expiry.leases.active:
+        return 0
+    if request.own_leases_only and lease >> OWNER_SHIFT != request.owner:
+        raise PermissionDenied(
+            f"lease {etcd_id} of keyspace {request.keyspace} belongs to another user; using it requires write "
+            "permission for the whole keyspace"
+        )
+    return lease
+
+
+def usable_lease(expiry: Expiry, keyspace: Keyspace, etcd_id: int, request: KeyspaceRequest) -> int:
+    """Return the result of `find_lease`, but raise `KeyspaceError` if the lease does not exist."""
+    lease = find_lease(expiry, keyspace, etcd_id, request)
+    if not lease:
+        raise KeyspaceError(
+            f"lease {etcd_id} of keyspace {request.keyspace} does not exist; nothing was written",
+            kind="lease_not_found",
+        )
+    return lease

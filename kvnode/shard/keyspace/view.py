@@ -1,0 +1,160 @@
+"""Reads a key range of a keyspace as of one revision, in slices, while writes continue.
+
+No read transaction stays open between slices. The view reads the current rows, and takes each key that has
+changed since its revision from the first later change in the history. Reading the present therefore needs no
+history, and reading the past costs the writes since then.
+
+Invariant: the view returns exactly the keys that existed at its revision, each once, in order, and with the
+version of that revision. Whenever it reads rows, `_replaced` has every remaining key that has changed since.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator
+from typing import Final, Protocol
+
+from kvnode import limits
+from kvnode.shard.keyspace.history import Keyspace
+from kvnode.shard.version import Version
+
+SLICE_COST: Final = 1_000
+"""The work of one slice, in small rows. It takes about two milliseconds."""
+KEYS_COUNTED_PER_ROW: Final = 6
+"""Counting this many keys takes about as long as reading one row."""
+
+Item = tuple[bytes, Version]
+Overlay = dict[bytes, Version | None]
+"""Versions that take the place of the stored ones. None means that the key does not exist."""
+
+
+class Rows(Protocol):
+    """The current rows of a shard. `StateMachine` implements it."""
+
+    def version(self, key: bytes) -> Version | None: ...
+    def scan(self, start: bytes, end: bytes | None) -> Iterator[Item]: ...
+    def count(self, start: bytes, end: bytes | None, budget: int) -> tuple[int, bytes | None]: ...
+
+
+def live(version: Version | None) -> Version | None:
+    """Return the version unless it is a tombstone."""
+    return None if version is None or version.value is None else version
+
+
+class View:
+    """The native keys in [start, end) as of one revision."""
+
+    def __init__(
+        self, rows: Rows, keyspace: Keyspace, revision: int, start: bytes, end: bytes, overlay: Overlay
+    ) -> None:
+        """Create a view. `overlay` has the writes of the same transaction that the view must show."""
+        self._rows = rows
+        self._keyspace = keyspace
+        self._revision = revision
+        self.next = start
+        """The view has passed all keys below this one."""
+        self.end = end
+        self.cost = 0
+        """The work so far, in small rows. Without calls of `count`, it is the same on all replicas."""
+        self.size_bytes = 0
+        """The size of the values that were read."""
+        self._seen = revision
+        self._ordinal = 0
+        self._replaced: Overlay = {key: version for key, version in overlay.items() if start <= key < end}
+        self._replaced_keys = sorted(self._replaced)
+
+    @property
+    def is_done(self) -> bool:
+        """True if the view has passed all its keys."""
+        return self.next >= self.end
+
+    def read(self, count_max: int) -> list[Item]:
+        """Return the next keys, at most `count_max`. There may be none although the view is not done.
+
+        Raise `KeyspaceError` if the revision has been compacted meanwhile.
+        """
+        if self.is_done:
+            return []
+        key = self.next
+        if len(self.end) == len(key) + 1 and self.end == key + b"\0" and key not in self._replaced:
+            current = live(self._rows.version(key))
+            is_present = self._revision == self._keyspace.info.revision
+            if is_present or (current is not None and current.keyspace_revision <= self._revision):
+                self.next = self.end
+                self._add_cost(key, current)
+                return [] if current is None else [(key, current)]
+        return self._read_rows(count_max) if self._catch_up() else []
+
+    def _read_rows(self, count_max: int) -> list[Item]:
+        items: list[Item] = []
+        replaced = self._replaced
+        until = self.end
+        cost_max = self.cost + SLICE_COST
+        for key, version in self._rows.scan(self.next, self.end):
+            if self.cost >= cost_max or len(items) >= count_max:
+                until = key
+                break
+            self._add_cost(key, version)
+            if version.value is not None and key not in replaced:
+                items.append((key, version))
+        if replaced:
+            for key in self._replaced_before(until):
+                if (earlier := replaced[key]) is not None:
+                    items.append((key, earlier))
+            items.sort(key=_key_of)
+            if len(items) > count_max:
+                until = items[count_max][0]
+                del items[count_max:]
+        self.next = until
+        return items
+
+    def count(self) -> int:
+        """Pass the next keys without reading their values, and return their number."""
+        if self.is_done or not self._catch_up():
+            return 0
+        count, rest = self._rows.count(self.next, self.end, SLICE_COST * KEYS_COUNTED_PER_ROW)
+        until = self.end if rest is None else rest
+        self.cost += 1 + count // KEYS_COUNTED_PER_ROW
+        for key in self._replaced_before(until):
+            self.cost += 1
+            count += (self._replaced[key] is not None) - (live(self._rows.version(key)) is not None)
+        self.next = until
+        return count
+
+    def _add_cost(self, key: bytes, version: Version | None) -> None:
+        size = 0 if version is None or version.value is None else len(version.value)
+        self.size_bytes += size
+        self.cost += limits.scan_cost(key) + (size >> 12)
+
+    def _replaced_before(self, until: bytes) -> list[bytes]:
+        keys = self._replaced_keys
+        return keys[bisect_left(keys, self.next) : bisect_left(keys, until)]
+
+    def _catch_up(self) -> bool:
+        """Read a slice of the changes since the view's revision. Return True if there are no more."""
+        keyspace = self._keyspace
+        current = keyspace.info.revision
+        if self._seen == current:
+            return True
+        if self._seen + 1 < keyspace.info.compacted:
+            raise keyspace.compacted_error(self._revision)
+        # Each call must read more than was written since the last one, or the view would never catch up.
+        cost_max = self.cost + SLICE_COST + limits.APPLY_EVENTS_MAX * 4
+        while self._seen < current and self.cost < cost_max:
+            change = keyspace.change(self._seen + 1, self._ordinal)
+            if change is None:
+                self._seen += 1
+                self._ordinal = 0
+                continue
+            self._ordinal += 1
+            self.cost += 1 + (change.size_bytes >> 14)
+            key = change.key
+            if self.next <= key < self.end and key not in self._replaced:
+                self._replaced[key] = change.old()
+                self._replaced_keys.append(key)
+        self._replaced_keys.sort()
+        return self._seen == current
+
+
+def _key_of(item: Item) -> bytes:
+    return item[0]
