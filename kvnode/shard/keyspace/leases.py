@@ -39,14 +39,14 @@ def leases_of(expiry: Expiry, keyspace: Keyspace) -> list[int]:
 
 
 def find_lease(expiry: Expiry, keyspace: Keyspace, etcd_id: int, request: KeyspaceRequest) -> int:
-    """Return the native id of an active lease, or 0. Raise `PermissionDenied` if it is not the caller's."""
+    """Return the native id of an active lease, or 0. Raise `PermissionDenied` if another user owns it."""
     lease = expiry.names.by_name.get(lease_name(keyspace, etcd_id), 0)
     if lease not in expiry.leases.active:
         return 0
     if request.own_leases_only and lease >> OWNER_SHIFT != request.owner:
         raise PermissionDenied(
-            f"lease {etcd_id} of keyspace {request.keyspace} belongs to another user; using it requires write "
-            "permission for the whole keyspace"
+            f"lease {etcd_id} of keyspace {request.keyspace} belongs to another user; using it requires "
+            "write permission for the whole keyspace"
         )
     return lease
 

@@ -1,0 +1,138 @@
+"""Tests etcd's ranges and transactions on a keyspace. The differential test compares them with etcd itself."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import pytest
+from google.protobuf.message import DecodeError
+
+from kvapi.v1 import etcd_pb2
+from kvnode import limits
+from kvnode.codec import protobuf
+from kvnode.codec.messages import EtcdTxnRequest
+from kvnode.errors import KeyspaceError
+from kvnode.shard.keyspace.view import SLICE_COST
+from tests.support.keyspaces import ALL, KeyspaceMachine, delete_op, put_op, range_op, response_of
+
+State = dict[bytes, bytes]
+
+
+def contents(response: Any) -> list[tuple[bytes, bytes]]:
+    return [(kv.key, kv.value) for kv in response.kvs]
+
+
+def write_randomly(m: KeyspaceMachine, state: State, rng: random.Random, keys: int) -> None:
+    """Put or delete a few keys in one revision, and sometimes flush or collect tombstones."""
+    chosen = [b"%05d" % number for number in rng.sample(range(keys), 3)]
+    value = b"%d" % rng.randrange(10**9)
+    m.change(txn={"success": [put_op(chosen[0], value), put_op(chosen[1], value), delete_op(key=chosen[2])]})
+    state.update(dict.fromkeys(chosen[:2], value))
+    state.pop(chosen[2], None)
+    if rng.random() < 0.2:
+        m.collect(m.applied)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_every_past_revision_reads_as_it_was(seed: int) -> None:
+    rng = random.Random(seed)
+    m = KeyspaceMachine()
+    state: State = {}
+    states = {1: {}}
+    for _ in range(40):
+        write_randomly(m, state, rng, 12)
+        states[m.revision] = dict(state)
+        if rng.random() < 0.1:
+            m.restart()
+    for revision, expected in states.items():
+        items = sorted(expected.items())
+        limit = rng.randrange(1, 8)
+        page = m.read(**ALL, revision=revision, limit=limit)
+        assert (contents(page), page.count, page.more) == (items[:limit], len(items), len(items) > limit)
+        key = b"%05d" % rng.randrange(12)
+        assert contents(m.read(key=key, revision=revision)) == [item for item in items if item[0] == key]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fields", [{}, {"limit": 1_500}, {"count_only": True}], ids=["all", "page", "count"])
+def test_writes_between_slices_do_not_show(fields: dict[str, Any]) -> None:
+    rng = random.Random(1)
+    m = KeyspaceMachine()
+    keys = 8 * SLICE_COST
+    state = {b"%05d" % number: b"v" for number in range(keys) if number % 50}
+    names = list(state)
+    for first in range(0, len(names), 100):
+        m.change(txn={"success": [put_op(key) for key in names[first : first + 100]]})
+    m.restart()
+    expected = sorted(state.items())
+    evaluation = m.begin_read(range={**ALL, **fields})
+    slices = 0
+    for _ in evaluation.run():
+        slices += 1
+        for _ in range(100):
+            write_randomly(m, state, rng, keys)
+    response = response_of(evaluation)
+    assert slices > 0
+    assert response.count == len(expected)
+    assert contents(response) == ([] if "count_only" in fields else expected[: fields.get("limit")])
+
+
+def test_next_page_is_not_counted_again() -> None:
+    m = KeyspaceMachine()
+    m.change(txn={"success": [put_op(b"%02d" % number) for number in range(30)]})
+    first = m.read(**ALL, limit=10)
+    m.change(delete_range={"key": b"25"})
+    start = first.kvs[-1].key + b"\0"
+    assert m.keyspace.counts[2, start, m.keyspace.end] == 20
+    assert m.read(key=start, range_end=b"\0", limit=10, revision=2).count == 20
+    assert m.read(key=start, range_end=b"\0", limit=10).count == 19
+
+
+def test_sort_with_a_limit_considers_all_keys() -> None:
+    m = KeyspaceMachine()
+    for key, value in ((b"a", b"3"), (b"b", b"2"), (b"c", b"4"), (b"d", b"1")):
+        m.set(key, value)
+    page = m.read(**ALL, sort_target="VALUE", limit=1, keys_only=True)
+    assert (contents(page), page.count, page.more) == ([(b"d", b"")], 4, True)
+
+
+def test_operations_see_earlier_writes_but_comparisons_do_not() -> None:
+    m = KeyspaceMachine()
+    nested = {"compare": [{"key": b"a", "version": 0}], "success": [range_op(key=b"a")]}
+    response = m.change(txn={"success": [range_op(**ALL), put_op(b"a"), {"request_txn": nested}]})
+    before, _, inner = response.responses
+    assert (before.response_range.header.revision, before.response_range.count) == (1, 0)
+    after = inner.response_txn.responses[0].response_range
+    assert (after.header.revision, list(after.kvs)) == (2, list(m.read(key=b"a").kvs))
+
+
+@pytest.mark.parametrize(
+    ("last", "kind"),
+    [
+        (put_op(b"z", lease=9), "lease_not_found"),
+        (put_op(b"z", b"", ignore_value=True), "key_not_found"),
+        (range_op(key=b"a", revision=99), "future_revision"),
+        (delete_op(key=b"k", range_end=b"l"), "too_much_work"),
+    ],
+)
+def test_refused_transaction_writes_nothing(last: Any, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    m = KeyspaceMachine()
+    m.change(txn={"success": [put_op(b"k%d" % number) for number in range(6)]})
+    monkeypatch.setattr(limits, "KEYSPACE_WRITE_ROWS_MAX", 5)
+    with pytest.raises(KeyspaceError) as raised:
+        m.change(txn={"success": [put_op(b"a"), last]})
+    assert raised.value.metadata["kind"] == kind
+    assert (m.revision, m.read(**ALL).count) == (2, 6)
+
+
+def test_decoder_limits_the_nesting_of_transactions() -> None:
+    txn = etcd_pb2.EtcdTxnRequest()
+    innermost = txn
+    for _ in range(protobuf.NESTING_MAX - 1):
+        innermost = innermost.success.add().request_txn
+    innermost.SetInParent()
+    EtcdTxnRequest.decode(txn.SerializeToString())
+    innermost.success.add().request_txn.SetInParent()
+    with pytest.raises(DecodeError, match="nested"):
+        EtcdTxnRequest.decode(txn.SerializeToString())
