@@ -53,6 +53,7 @@ COMMANDS = {
     "lease": "lease",
     "txn": "txn",
     "node": "node",
+    "etcd": "etcd",
     "trace": "trace",
     "fault": "fault",
     "cert": "cert",

@@ -48,6 +48,10 @@ class Admin(Channels):
         self._deadline = time.monotonic() + timeout_s
         self._timeout_s = timeout_s
 
+    def restart_timeout(self) -> None:
+        """Give the following calls the whole timeout again."""
+        self._deadline = time.monotonic() + self._timeout_s
+
     def any(
         self,
         call: Callable[[cluster_pb2_grpc.ClusterStub, float], Response],

@@ -1,0 +1,223 @@
+"""The `kvctl etcd` commands, which manage the keyspaces that etcd's API serves."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from kvctl.cli.errors import usage
+from kvctl.cli.format import count_text, duration_text, enum_name, size_text
+from kvctl.cli.options import CLUSTER, Context, OperationTimeout, command, command_group
+from kvctl.cli.output import Notice, Result, note, spinner
+from kvctl.cli.table import Table
+from kvctl.cli.time_args import parse_duration_ms
+
+if TYPE_CHECKING:
+    from kvapi.v1.keyspaces_pb2 import KeyspaceInfo, KeyspaceStatus
+    from kvctl.remote.keyspaces import KeyspaceClient
+
+DROP_POLL_INTERVAL_S = 0.1
+
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Name of the keyspace.")]
+AgeOption = Annotated[
+    str | None,
+    typer.Option(
+        "--history-age",
+        metavar="DURATION",
+        help="Keep changes for at least this long, such as 2h (initially 15m).",
+    ),
+]
+RevisionsOption = Annotated[
+    int | None,
+    typer.Option(
+        "--history-revisions",
+        min=1,
+        max=1 << 62,
+        metavar="COUNT",
+        help="Keep at least this many revisions (initially 10000).",
+    ),
+]
+SizeOption = Annotated[
+    int | None,
+    typer.Option(
+        "--history-size-mib",
+        min=1,
+        max=1 << 30,
+        metavar="MIB",
+        help="Keep at most this much history, whatever the other two options say (initially 256).",
+    ),
+]
+
+group = command_group("etcd", CLUSTER, "Manage the keyspaces that serve etcd's API.")
+
+
+@contextmanager
+def _open_keyspace(context: Context, name: str) -> Iterator[KeyspaceClient]:
+    from kvctl.remote.keyspaces import KeyspaceClient
+
+    with context.admin() as admin:
+        yield KeyspaceClient(admin, name)
+
+
+def _retention(age: str | None, revisions: int | None, size_mib: int | None) -> dict[str, int]:
+    """Return the fields of `KeyspaceRetention`, in which 0 keeps the current value."""
+    return {
+        "age_ms": 0 if age is None else parse_duration_ms("--history-age", age),
+        "revisions": revisions or 0,
+        "size_bytes_max": (size_mib or 0) << 20,
+    }
+
+
+def _retention_text(info: KeyspaceInfo) -> str:
+    retention = info.retention
+    return (
+        f"{duration_text(retention.age_ms / 1000)} and {count_text(retention.revisions, 'revision')}, "
+        f"at most {size_text(retention.size_bytes_max)}"
+    )
+
+
+def _status_json(status: KeyspaceStatus) -> dict[str, Any]:
+    from kvapi.v1.keyspaces_pb2 import KeyspaceState
+
+    info = status.info
+    return {
+        "name": info.name,
+        "state": enum_name(KeyspaceState, info.state),
+        "revision": info.revision,
+        "compacted_revision": max(0, info.compacted),
+        "keys": info.keys,
+        "size_bytes": info.size_bytes,
+        "history_size_bytes": info.history_size_bytes,
+        "retention": {
+            "age_s": info.retention.age_ms / 1000,
+            "revisions": info.retention.revisions,
+            "size_bytes_max": info.retention.size_bytes_max,
+        },
+        "shard": status.shard,
+        "endpoints": {endpoint.node: endpoint.url for endpoint in info.endpoints},
+    }
+
+
+@command(group, "create", timeout=OperationTimeout)
+def create(
+    context: Context,
+    name: NameArgument,
+    age: AgeOption = None,
+    revisions: RevisionsOption = None,
+    size_mib: SizeOption = None,
+) -> Result:
+    """Create an empty keyspace.
+
+    A node serves the keyspace on the port that its setting etcd.listen.NAME names. The command fails if the
+    keyspace exists, or if a native key has its prefix.
+    """
+    retention = _retention(age, revisions, size_mib)
+    with _open_keyspace(context, name) as keyspace:
+        keyspace.change(create={"retention": retention})
+        status = keyspace.status()
+    advice = f"nodes serve it on the port in their setting etcd.listen.{name}; see kvctl etcd list"
+    return Result(_status_json(status), [f"created keyspace {name} in shard {status.shard}", Notice(advice)])
+
+
+@command(group, "list", "ls", timeout=OperationTimeout)
+def list_(context: Context) -> Result:
+    """List the keyspaces with their state, size and endpoints."""
+    from kvctl.remote.keyspaces import list_keyspaces
+
+    with context.admin() as admin:
+        statuses = list_keyspaces(admin)
+    data = [_status_json(status) for status in statuses]
+    rows = [
+        [
+            shown["name"],
+            shown["state"],
+            shown["revision"],
+            f"{shown['keys']:,}",
+            size_text(shown["size_bytes"]),
+            size_text(shown["history_size_bytes"]),
+            shown["compacted_revision"] or "",
+            _retention_text(status.info),
+            shown["shard"],
+            " ".join(shown["endpoints"].values()),
+        ]
+        for status, shown in zip(statuses, data, strict=True)
+    ]
+    headers = ["name", "state", "revision", "keys", "size", "history"]
+    headers += ["compacted", "retention", "shard", "endpoints"]
+    table = Table(
+        headers, rows, right="revision keys size history compacted shard", wide="compacted retention"
+    )
+    return Result(
+        {"keyspaces": data}, [table if rows else "no keyspaces; create one: kvctl etcd create NAME"]
+    )
+
+
+@command(group, "set", timeout=OperationTimeout)
+def set_(
+    context: Context,
+    name: NameArgument,
+    age: AgeOption = None,
+    revisions: RevisionsOption = None,
+    size_mib: SizeOption = None,
+) -> Result:
+    """Change how much history a keyspace keeps. Settings that are not given keep their values."""
+    retention = _retention(age, revisions, size_mib)
+    if not any(retention.values()):
+        raise usage(
+            "give at least one of --history-age, --history-revisions and --history-size-mib",
+            "kvctl etcd list -o wide shows the current values",
+        )
+    with _open_keyspace(context, name) as keyspace:
+        keyspace.change(retain=retention)
+        status = keyspace.status()
+    return Result(
+        _status_json(status), [f"keyspace {name} keeps a history of {_retention_text(status.info)}"]
+    )
+
+
+@command(group, "drop", timeout=OperationTimeout)
+def drop(
+    context: Context,
+    name: NameArgument,
+    yes: Annotated[
+        bool, typer.Option("--yes", "-y", help="Skip the confirmation. Required in scripts.")
+    ] = False,
+) -> Result:
+    """Delete a keyspace with all its keys, leases and history.
+
+    The command asks for confirmation, and waits until the keyspace is gone. If you interrupt the wait, the
+    cluster still completes the deletion.
+    """
+    with _open_keyspace(context, name) as keyspace:
+        info = keyspace.status().info
+        if not yes and not _confirms_drop(info):
+            return Result({"name": name, "dropped": False}, ["nothing was deleted"])
+        began = time.monotonic()
+        keyspace.change(drop={})
+        with spinner(f"Dropping {name} …", context.as_json) as show:
+            # Another client may create the keyspace again at any time.
+            while (status := keyspace.find()) is not None and status.info.created == info.created:
+                show(f"Dropping {name} … {_contents_text(status.info)} to go")
+                time.sleep(DROP_POLL_INTERVAL_S)
+    seconds = time.monotonic() - began
+    return Result(
+        {"name": name, "dropped": True, "keys": info.keys, "seconds": round(seconds, 3)},
+        [f"dropped keyspace {name} with {count_text(info.keys, 'key')} in {duration_text(seconds)}"],
+    )
+
+
+def _contents_text(info: KeyspaceInfo) -> str:
+    return f"{count_text(info.keys, 'key')} and {size_text(info.history_size_bytes)} of history"
+
+
+def _confirms_drop(info: KeyspaceInfo) -> bool:
+    summary = f"keyspace {info.name} with {_contents_text(info)}"
+    if not (sys.stdin and sys.stdin.isatty()):
+        raise usage(f"this would delete {summary}", "nothing was deleted; pass --yes to confirm")
+    note(summary)
+    return typer.confirm("Delete it?", err=True)

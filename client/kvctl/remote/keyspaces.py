@@ -1,0 +1,72 @@
+"""A client for the `kvapi.v1.Keyspaces` service, which administers and reads the keyspaces of etcd's API."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvapi.v1 import keyspaces_pb2 as pb
+from kvapi.v1.keyspaces_pb2_grpc import KeyspacesStub
+from kvcommon.keyspaces import NAME_PATTERN, NAME_RULE
+from kvctl.cli.errors import CliError, ExitCode, usage
+from kvctl.remote.admin import Admin
+
+
+class KeyspaceClient:
+    """Sends requests to one keyspace. Each request has the whole timeout of `admin`."""
+
+    def __init__(self, admin: Admin, name: str) -> None:
+        """Raise a usage error if `name` cannot be the name of a keyspace."""
+        if not NAME_PATTERN.fullmatch(name):
+            raise usage(f"{name!r} is not a valid name for a keyspace", NAME_RULE)
+        self._admin = admin
+        self.name = name
+
+    def read(self, **operation: Any) -> pb.KeyspaceResponse:
+        """Send a request that needs read permission. The arguments are fields of `KeyspaceRequest`."""
+        return _call(self._admin, "Keyspace", pb.KeyspaceRequest(keyspace=self.name, **operation))
+
+    def change(self, **operation: Any) -> pb.KeyspaceResponse:
+        """Send a request that needs the role admin. The arguments are fields of `KeyspaceRequest`."""
+        return _call(self._admin, "ChangeKeyspace", pb.KeyspaceRequest(keyspace=self.name, **operation))
+
+    def status(self) -> pb.KeyspaceStatus:
+        """Return the keyspace's current state. Raise `CliError` if it does not exist."""
+        return self.read(describe=pb.KeyspaceDescribe(linearizable=True)).status
+
+    def find(self) -> pb.KeyspaceStatus | None:
+        """Return the keyspace's current state, or None if it does not exist."""
+        try:
+            return self.status()
+        except CliError as error:
+            if kind_of(error) != "missing":
+                raise
+            return None
+
+
+def list_keyspaces(admin: Admin) -> list[pb.KeyspaceStatus]:
+    """Return the keyspaces of all shards, sorted by name."""
+    found: list[pb.KeyspaceStatus] = []
+    for shard in range(len(admin.topology().shards)):
+        found += _call(admin, "Keyspace", pb.KeyspaceRequest(list_shard=shard)).keyspaces.keyspaces
+    return sorted(found, key=lambda status: status.info.name)
+
+
+def kind_of(error: CliError) -> str:
+    """Return why a keyspace has refused a request, such as "missing", or "" for any other error."""
+    return error.metadata.get("kind", "") if error.reason == "KEYSPACE_ERROR" else ""
+
+
+def _call(admin: Admin, method: str, request: pb.KeyspaceRequest) -> pb.KeyspaceResponse:
+    admin.restart_timeout()
+    response: pb.KeyspaceResponse
+    try:
+        address, response = admin.any(
+            lambda stub, timeout_s: getattr(stub, method)(request, timeout=timeout_s), KeyspacesStub
+        )
+    except CliError as error:
+        if kind_of(error) == "missing":
+            error.code = ExitCode.NOT_FOUND
+        raise
+    # Otherwise, each further request would wait for an unreachable node again.
+    admin.endpoints.sort(key=lambda endpoint: endpoint != address)
+    return response
