@@ -35,7 +35,7 @@ from kvctl.cli.stdio import discard_output, prepare
 COMMANDS = {
     **dict.fromkeys(("put", "set", "get", "del", "delete", "rm", "pop", "cas"), "keys"),
     **dict.fromkeys(("expire", "touch", "persist", "ping"), "keys"),
-    **dict.fromkeys(("incr", "increment", "range", "ls", "write-status"), "keys"),
+    **dict.fromkeys(("incr", "increment", "range", "ls", "history", "write-status"), "keys"),
     "watch": "watch",
     "lock": "lock",
     **dict.fromkeys(("export", "import"), "import_export"),

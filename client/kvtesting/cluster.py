@@ -45,6 +45,11 @@ class Cluster:
         return self._playground.uri
 
     @property
+    def etcd_endpoints(self) -> list[str]:
+        """The "host:port" at which each node serves etcd's API, if the cluster was run with `etcd=True`."""
+        return self._playground.etcd_endpoints
+
+    @property
     def names(self) -> list[str]:
         """The names of all nodes, including those that were killed."""
         return self._playground.names
@@ -159,11 +164,14 @@ class Cluster:
                 time.sleep(RETRY_INTERVAL_S)
 
 
-def run_node(*, settings: Mapping[str, Any] | None = None) -> AbstractContextManager[Cluster]:
+def run_node(
+    *, settings: Mapping[str, Any] | None = None, etcd: bool = False
+) -> AbstractContextManager[Cluster]:
     """Run one node for the duration of a `with` block. This is `run_cluster` with one node.
 
     Args:
         settings: Additional settings of the node, such as `{"log.level": "debug"}`.
+        etcd: Whether to serve a keyspace through etcd's API, at `Cluster.etcd_endpoints`.
 
     Returns:
         A context manager that yields the cluster once the node accepts writes.
@@ -171,11 +179,13 @@ def run_node(*, settings: Mapping[str, Any] | None = None) -> AbstractContextMan
     Raises:
         ClusterError: The server is not installed, or the node did not start.
     """
-    return run_cluster(1, settings=settings)
+    return run_cluster(1, settings=settings, etcd=etcd)
 
 
 @contextmanager
-def run_cluster(nodes: int = 3, *, settings: Mapping[str, Any] | None = None) -> Iterator[Cluster]:
+def run_cluster(
+    nodes: int = 3, *, settings: Mapping[str, Any] | None = None, etcd: bool = False
+) -> Iterator[Cluster]:
     """Run a cluster on free loopback ports for the duration of a `with` block.
 
     The nodes are killed and their data is deleted when the block ends, or when this process is killed.
@@ -183,6 +193,7 @@ def run_cluster(nodes: int = 3, *, settings: Mapping[str, Any] | None = None) ->
     Args:
         nodes: The number of nodes, from 1 to 9.
         settings: Additional settings of all nodes, such as `{"log.level": "debug"}`.
+        etcd: Whether to serve a keyspace through etcd's API, at `Cluster.etcd_endpoints`.
 
     Yields:
         The cluster, once every shard has a leader.
@@ -199,11 +210,19 @@ def run_cluster(nodes: int = 3, *, settings: Mapping[str, Any] | None = None) ->
         command = [sys.executable, "-m", "kvtesting._launcher", str(os.getpid()), directory, "{config}"]
         with _as_cluster_error():
             playground = Playground.create(
-                directory, nodes, port, settings=SETTINGS | flatten(settings or {}), command=command
+                directory,
+                nodes,
+                port,
+                settings=SETTINGS | flatten(settings or {}),
+                command=command,
+                etcd=etcd,
             )
         try:
             cluster = Cluster(playground)
             cluster.restart()
+            if etcd:
+                with _as_cluster_error():
+                    playground.create_keyspace(TIMEOUT_S)
             yield cluster
         finally:
             playground.kill_all(playground.names)

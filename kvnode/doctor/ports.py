@@ -26,6 +26,7 @@ from kvwire.core import addresses
 
 PORT = "port"
 METRICS_PORT = "metrics port"
+ETCD_PORT = "etcd port"
 METRICS_MAX: Seconds = 1.0
 _UNPRIVILEGED = Path("/proc/sys/net/ipv4/ip_unprivileged_port_start")
 _TCP_LISTEN = "0A"
@@ -33,11 +34,11 @@ _TCP_LISTEN = "0A"
 
 
 async def check_ports(target: Target, answer: ProbeOutcome) -> list[Finding]:
-    """Check `node.listen` and, if set, `metrics.listen`. `answer` is the probe of `node.listen`."""
+    """Check `node.listen`, `metrics.listen` and `etcd.listen`. `answer` is the probe of `node.listen`."""
     findings = [check_port(target, answer)]
     if target.config.metrics.listen:
         findings.append(await _check_metrics_port(target))
-    return findings
+    return findings + [_check_etcd_port(target, keyspace) for keyspace in target.config.etcd.listen]
 
 
 def check_port(target: Target, answer: ProbeOutcome) -> Finding:
@@ -96,6 +97,22 @@ async def _check_metrics_port(target: Target) -> Finding:
     user = f"node {found}" if found else process or "another process"
     advice = "Stop it, or set metrics.listen to another port"
     return problem(METRICS_PORT, f"{listen} is in use by {user}", advice)
+
+
+def _check_etcd_port(target: Target, keyspace: str) -> Finding:
+    listen = target.config.etcd.listen[keyspace]
+    setting = f"etcd.listen.{keyspace}"
+    error = bind(listen)
+    if error is None:
+        return _check_free_port(target, ETCD_PORT, listen, setting)
+    if error.errno != errno.EADDRINUSE:
+        return _bind_problem(ETCD_PORT, listen, setting, error)
+    process = describe_listener(listen)
+    # Only the node's user and root can see whose socket it is. A running node has bound all of its ports.
+    if target.pid and (not process or process.startswith(f"process {target.pid} ")):
+        return ok(ETCD_PORT, f"{listen} is in use by this node, for keyspace {keyspace}")
+    advice = f"Stop it, or set {setting} to another port"
+    return problem(ETCD_PORT, f"{listen} is in use by {process or 'another process'}", advice)
 
 
 def _check_free_port(target: Target, name: str, listen: str, setting: str) -> Finding:

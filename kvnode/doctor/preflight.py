@@ -62,7 +62,9 @@ def _data_directory_problems(target: Target) -> Iterator[str]:
 
 def _address_problems(target: Target) -> Iterator[str]:
     config = target.config
-    for setting, address in (("node.listen", config.node.listen), ("metrics.listen", config.metrics.listen)):
+    addresses = {"node.listen": config.node.listen, "metrics.listen": config.metrics.listen}
+    addresses |= {f"etcd.listen.{keyspace}": listen for keyspace, listen in config.etcd.listen.items()}
+    for setting, address in addresses.items():
         error = bind(address) if address else None
         # A node that holds the data directory is expected to hold its ports too.
         if error is not None and not (error.errno == errno.EADDRINUSE and target.pid):

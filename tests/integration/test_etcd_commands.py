@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import socket
 import sys
 import uuid
+from pathlib import Path
 
 import pytest
 
-from kvctl.playground.cluster import Playground
+import kvtesting
+from kvctl.playground.cluster import Playground, free_base_port
+from kvctl.remote.admin import Admin
+from kvctl.remote.keyspaces import KeyspaceClient
 from tests.support import harness
+from tests.support.etcd import EtcdClient
 from tests.support.kvctl_runner import Run, run
 
 __all__ = ["run"]
@@ -80,3 +86,74 @@ def test_drop_returns_when_the_keyspace_and_its_keys_are_gone(
         assert name not in listed(kvctl)
         assert client.count(prefix=f"etcd/{{{name}}}") == 0
     assert kvctl("etcd", "create", name, "-o", "json").json["revision"] == 1
+
+
+def test_history_lists_the_changes_of_one_key(kvctl: Run, name: str) -> None:
+    key = f"etcd/{{{name}}}a"
+    assert kvctl("history", key).code == 1
+    for command in (("put", key, "1"), ("put", key + "b", "other"), ("del", key), ("put", key, "2")):
+        kvctl(*command)
+    rows = [line.split() for line in kvctl("history", key).out.splitlines()[1:]]
+    assert rows == [["2", "put", "1", "1"], ["4", "delete"], ["5", "put", "1", "2"]]
+    latest = kvctl("history", key, "--limit", "1", "-o", "json").json
+    assert ([change["mod_revision"] for change in latest["changes"]], latest["more"]) == ([5], True)
+
+
+def test_history_starts_with_the_version_from_before_the_compaction(
+    kvctl: Run, name: str, node: Playground
+) -> None:
+    prefix = f"etcd/{{{name}}}"
+    for key in "aaba":
+        kvctl("put", prefix + key, "value")
+    with Admin(node.endpoints, harness.REQUEST_TIMEOUT_S) as admin:
+        KeyspaceClient(admin, name).change(compact={"revision": 5})
+    for key, revisions in (("a", [3, 5]), ("b", [4])):
+        changes = kvctl("history", prefix + key, "-o", "json").json["changes"]
+        assert [change["mod_revision"] for change in changes] == revisions
+    assert "compacted" in kvctl("get", prefix + "a", "--at", "2").err
+
+
+def test_get_reads_a_past_revision_and_shows_both_revisions(kvctl: Run, name: str) -> None:
+    key = f"etcd/{{{name}}}a"
+    kvctl("put", key, "old")
+    native = kvctl("put", key, "new", "-o", "json").json["revision"]
+    assert kvctl("get", key, "--at", "2").out == "old\n"
+    assert [kvctl("get", key, "--at", revision).code for revision in "14"] == [1, 6]
+    current = kvctl("get", key, "-o", "json").json
+    assert current["revision"] == native
+    assert current["etcd"] == {"mod_revision": 3, "create_revision": 2, "version": 2}
+
+
+def test_keys_outside_keyspaces_have_no_history(kvctl: Run) -> None:
+    for refused in (kvctl("history", "plain"), kvctl("get", "plain", "--at", "2")):
+        assert (refused.code, "not in a keyspace" in refused.err) == (2, True)
+    kvctl("put", "etcd/{nowhere}a", "value")
+    assert "etcd" not in kvctl("get", "etcd/{nowhere}a", "-o", "json").json
+    assert "keyspace nowhere does not exist" in kvctl("history", "etcd/{nowhere}a").err
+
+
+def test_playground_serves_etcd_on_every_node_even_if_a_port_is_taken(run: Run, tmp_path: Path) -> None:
+    where = ("--dir", str(tmp_path / "pg"), "-o", "json")
+    try:
+        port = str(free_base_port(2))
+        (first,) = run("cluster", "up", "--nodes", "1", "--shards", "1", "--base-port", port, *where).json[
+            "etcd_endpoints"
+        ]
+        with EtcdClient(first) as etcd:
+            etcd.call("Put", key=b"a", value=b"1")
+        run("cluster", "down", *where)
+        with socket.create_server(("127.0.0.1", int(first.rpartition(":")[2]))):
+            (moved,) = run("cluster", "up", *where).json["etcd_endpoints"]
+            added = run("cluster", "add", *where).json["etcd_address"]
+        assert len({first, moved, added}) == 3
+        for address in (moved, added):
+            assert address in run("cluster", "status", *where[:2]).out
+            with EtcdClient(address) as etcd:
+                assert etcd.call("Range", key=b"a").kvs[0].value == b"1"
+    finally:
+        run("cluster", "down", *where)
+
+
+def test_kvtesting_serves_etcd_on_request() -> None:
+    with kvtesting.run_node(etcd=True) as cluster, EtcdClient(cluster.etcd_endpoints[0]) as etcd:
+        assert etcd.call("Put", key=b"a").header.revision == 2

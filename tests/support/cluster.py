@@ -54,6 +54,7 @@ def create_cluster(
     *,
     base_port: int | None = None,
     command: Sequence[str] | None = None,
+    etcd: bool = False,
 ) -> Playground:
     """Write the configuration of a cluster into `directory`, without starting it.
 
@@ -62,7 +63,14 @@ def create_cluster(
     """
     port = base_port or free_base_port(max(nodes, nodes_max))
     return Playground.create(
-        directory, nodes, port, shards=shards, transport=transport, settings=settings, command=command
+        directory,
+        nodes,
+        port,
+        shards=shards,
+        transport=transport,
+        settings=settings,
+        command=command,
+        etcd=etcd,
     )
 
 
@@ -76,19 +84,22 @@ def start_cluster(
     prepare: Callable[[Playground], None] = lambda playground: None,
     nodes_max: int = 0,
     command: Sequence[str] | None = None,
+    etcd: bool = False,
 ) -> Iterator[Playground]:
     """Run a cluster for the duration of a `with` block, and print the end of its logs if the block fails.
 
     `prepare` may change the configuration before the nodes start. Without `directory`, the files are
-    temporary.
+    temporary. With `etcd`, the nodes serve the keyspace `default` at `Playground.etcd_endpoints`.
     """
     root = directory or Path(tempfile.mkdtemp(prefix="kvnode-test-"))
     playground = create_cluster(
-        root / "cluster", nodes, shards, settings, transport, nodes_max, command=command
+        root / "cluster", nodes, shards, settings, transport, nodes_max, command=command, etcd=etcd
     )
     try:
         prepare(playground)
         playground.up()
+        if etcd:
+            playground.create_keyspace()
         yield playground
     except BaseException:
         harness.print_logs(playground)

@@ -9,6 +9,7 @@ from kvctl.cli.format import duration_text, hlc_time
 from kvctl.cli.options import Context
 
 if TYPE_CHECKING:
+    from kvapi.v1.etcd_pb2 import EtcdKeyValue
     from kvclient import KeyValue, Served
 
 
@@ -44,6 +45,16 @@ def item_json(context: Context, key: bytes, item: Any) -> dict[str, Any]:
         "time": hlc_time(item.hlc),
         "tentative": item.tentative,
         **({} if item.ttl_remaining is None else {"ttl_s": item.ttl_remaining}),
+        **({"lease": str(item.lease)} if item.lease else {}),
+    }
+
+
+def etcd_numbers_json(item: EtcdKeyValue) -> dict[str, Any]:
+    """Return the numbers that a key has in its keyspace, as JSON values."""
+    return {
+        "mod_revision": item.mod_revision,
+        "create_revision": item.create_revision,
+        "version": item.version,
         **({"lease": str(item.lease)} if item.lease else {}),
     }
 

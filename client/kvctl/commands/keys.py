@@ -7,18 +7,30 @@ from __future__ import annotations
 
 import sys
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from kvcommon.keyspaces import split_key
 from kvctl.atomic_write import atomic_write
 from kvctl.cli.errors import CliError, ExitCode, not_found, usage
 from kvctl.cli.format import count_text, duration_text, hlc_time, size_text
-from kvctl.cli.format_kv import item_json, items_json, served_json, served_text
-from kvctl.cli.options import KEYS, Context, ReadConsistency, Results, WriteConsistency, app, command
+from kvctl.cli.format_kv import etcd_numbers_json, item_json, items_json, served_json, served_text
+from kvctl.cli.options import (
+    KEYS,
+    Context,
+    LimitOption,
+    OperationTimeout,
+    ReadConsistency,
+    Results,
+    WriteConsistency,
+    app,
+    command,
+)
 from kvctl.cli.output import Notice, Part, Result, note, verbatim
 from kvctl.cli.progress import track_progress
 from kvctl.cli.stdio import read_input
@@ -26,7 +38,9 @@ from kvctl.cli.table import Table
 from kvctl.remote.store import open_client
 
 if TYPE_CHECKING:
+    from kvapi.v1.etcd_pb2 import EtcdKeyValue
     from kvclient import Client, KeyValue, Session
+    from kvctl.remote.keyspaces import KeyspaceClient
 
 PAGE_LIMIT = 100
 PAGE_LIMIT_MAX = 1_000
@@ -167,12 +181,26 @@ def get(
     max_staleness: StalenessOption = None,
     session: SessionOption = None,
     raw: RawOption = False,
+    at: Annotated[
+        int | None,
+        typer.Option(
+            "--at",
+            min=1,
+            max=(1 << 63) - 1,
+            metavar="REVISION",
+            help="Read a key of a keyspace as it was at this revision of the keyspace.",
+        ),
+    ] = None,
 ) -> Result:
     """Read a key and print its value.
 
     Exits with code 1 if the key does not exist.
     """
     name = context.encoding.decode(key, "KEY")
+    if at is not None:
+        if session or max_staleness or consistency is not ReadConsistency.STRONG:
+            raise usage("--at cannot be combined with --consistency, --max-staleness or --session")
+        return _get_at(context, name, at, raw)
     with open_client(context) as client, _session(client, session) as target:
         response = target.get_result(name, consistency=consistency.value, max_staleness=max_staleness)
     found = response.value
@@ -188,10 +216,91 @@ def get(
     if found.ttl_remaining is not None:
         lease = f" of lease {found.lease}" if found.lease else ""
         left = f", {duration_text(found.ttl_remaining)} left{lease}"
-    remark = f"{tentative}revision {found.revision}, version {found.version}{left}; {served}"
     data = {**key_json, "found": True, **item_json(context, name, found), "served": served_data}
+    revisions = f"revision {found.revision}"
+    if in_keyspace := _version_in_keyspace(context, name, found, consistency):
+        data["etcd"] = etcd_numbers_json(in_keyspace)
+        revisions += f", etcd revision {in_keyspace.mod_revision}"
+    remark = f"{tentative}{revisions}, version {found.version}{left}; {served}"
     value = found.value if raw else context.encoding.format_value(found.value)
     return Result(data, [value, Notice(remark, terminal_only=True)])
+
+
+@contextmanager
+def _keyspace_of(context: Context, key: bytes) -> Iterator[tuple[KeyspaceClient, bytes]]:
+    """Yield a client of the keyspace that a native key belongs to, and the key's name in that keyspace."""
+    from kvctl.remote.keyspaces import KeyspaceClient
+
+    parts = split_key(key)
+    if parts is None:
+        raise usage(
+            f"key '{context.encoding.encode(key)}' is not in a keyspace, and only keyspaces keep a history",
+            "their keys have the form etcd/{NAME}KEY; kvctl etcd list shows the names",
+        )
+    with context.admin() as admin:
+        yield KeyspaceClient(admin, parts[0]), parts[1]
+
+
+def _version_in_keyspace(
+    context: Context, key: bytes, found: KeyValue, consistency: ReadConsistency
+) -> EtcdKeyValue | None:
+    """Return `found` with the revisions of its keyspace, or None if they are unknown or will not be shown."""
+    if split_key(key) is None or not (context.as_json or sys.stderr.isatty()):
+        return None
+    # The value has been read, so the command succeeds even if no such keyspace exists.
+    with suppress(CliError), _keyspace_of(context, key) as (keyspace, name):
+        item = keyspace.get(name, serializable=consistency is not ReadConsistency.STRONG)
+        if item is not None and (item.version, item.value) == (found.version, found.value):
+            return item
+    return None
+
+
+def _get_at(context: Context, key: bytes, revision: int, raw: bool) -> Result:
+    with _keyspace_of(context, key) as (keyspace, name):
+        found = keyspace.get(name, revision)
+    data = {**context.encoding.json_field("key", key), "found": found is not None, "at": revision}
+    if found is None:
+        if context.as_json:
+            return Result(data, exit_code=ExitCode.NOT_FOUND)
+        raise not_found(f"key '{context.encoding.encode(key)}' did not exist at revision {revision}")
+    data |= {**context.encoding.json_field("value", found.value), "etcd": etcd_numbers_json(found)}
+    value = found.value if raw else context.encoding.format_value(found.value)
+    remark = f"etcd revision {found.mod_revision}, version {found.version}"
+    return Result(data, [value, Notice(remark, terminal_only=True)])
+
+
+@command(app, "history", takes_bytes=True, panel=KEYS, timeout=OperationTimeout)
+def history(context: Context, key: KeyArgument, limit: LimitOption = PAGE_LIMIT) -> Result:
+    """Show the latest changes of a key in a keyspace, which has the form etcd/{NAME}KEY.
+
+    The revisions are those of the keyspace. Exits with code 1 if no version of the key is known.
+    """
+    native = context.encoding.decode(key, "KEY")
+    with _keyspace_of(context, native) as (keyspace, name):
+        events = list(deque(keyspace.history(name), limit + 1))
+    if not events:
+        raise not_found(
+            f"key '{context.encoding.encode(native)}' does not exist, and is not in the history of keyspace "
+            f"{keyspace.name}"
+        )
+    changes: list[dict[str, Any]] = []
+    rows: list[list[object]] = []
+    for event in events[-limit:]:
+        item = event.kv
+        if event.type == event.DELETE:
+            changes.append({"type": "delete", "mod_revision": item.mod_revision})
+            rows.append([item.mod_revision, "delete", "", ""])
+        else:
+            value_json = context.encoding.json_field("value", item.value)
+            changes.append({"type": "put", **etcd_numbers_json(item), **value_json})
+            rows.append([item.mod_revision, "put", item.version, context.encoding.encode(item.value)])
+    parts: list[Part] = [
+        Table(["revision", "change", "version", "value"], rows, right="revision version", data="value")
+    ]
+    if len(events) > limit:
+        parts.append(Notice("there are older changes: raise --limit to see them"))
+    data = {**context.encoding.json_field("key", native), "changes": changes, "more": len(events) > limit}
+    return Result(data, parts)
 
 
 @command(app, "del", "delete", "rm", takes_bytes=True, panel=KEYS)

@@ -81,6 +81,7 @@ def node_json(node: Node) -> dict[str, Any]:
         "log": str(node.log_path),
         "data": str(node.data_path),
         "zone": node.zone,
+        "etcd_address": node.etcd_address,
     }
 
 
@@ -127,6 +128,14 @@ def up(
             help="Change a setting on all nodes. An empty VALUE restores the default. Can be repeated.",
         ),
     ] = None,
+    etcd: Annotated[
+        bool | None,
+        typer.Option(
+            "--etcd/--no-etcd",
+            help="Serve the keyspace `default` through etcd's API, on a second port of each node "
+            "(default: on for a new cluster).",
+        ),
+    ] = None,
 ) -> Result:
     """Start a local cluster and wait until it is ready.
 
@@ -142,7 +151,14 @@ def up(
     directory = directory_of(context.directory)
     is_new = not (directory / "cluster.json").exists()
     playground = Playground.create(
-        directory, nodes, base_port, shards=shards, zones=zones, transport=transport, settings=added
+        directory,
+        nodes,
+        base_port,
+        shards=shards,
+        zones=zones,
+        transport=transport,
+        settings=added,
+        etcd=True if is_new and etcd is None else etcd,
     )
     try:
         with spinner(f"Starting {len(playground.names)} nodes …", context.as_json):
@@ -159,12 +175,14 @@ def up(
             "could not save this playground as the default; to use it, run: "
             f"export KVCTL_ENDPOINTS={','.join(playground.endpoints)}"
         )
+    etcd_notices = _serve_etcd(playground, context.timeout_s)
     seconds = time.monotonic() - began
     non_members = playground.non_members()
     started = [name for name in started if name not in non_members]
     data = {
         "endpoints": playground.endpoints,
         "uri": playground.uri,
+        "etcd_endpoints": playground.etcd_endpoints,
         "cluster_id": playground.cluster_id,
         "directory": str(playground.directory),
         "started": started,
@@ -184,13 +202,27 @@ def up(
         f"kvctl cluster remove {name} --dir {_short_path(playground.directory)}"
         for name in non_members
     ]
-    if (added or transport) and len(started) + len(non_members) < len(playground.names):
+    notices += etcd_notices
+    if (added or transport or etcd is not None) and len(started) + len(non_members) < len(playground.names):
         notices.append("restart the running nodes to apply the new settings: kvctl cluster restart")
     notices.append(
         "try: kvctl put greeting hello    "
         f"stop it: kvctl cluster down --dir {_short_path(playground.directory)}"
     )
     return Result(data, [",".join(playground.endpoints), *map(Notice, notices)])
+
+
+def _serve_etcd(playground: Playground, timeout_s: float) -> list[str]:
+    """Create the playground's keyspace if it has ports for etcd's API, and return the notices to print."""
+    from kvctl.playground.cluster import PlaygroundError
+
+    if not playground.etcd_endpoints:
+        return []
+    try:
+        playground.create_keyspace(timeout_s)
+    except PlaygroundError as error:  # The cluster itself is ready, so the command succeeds.
+        return [f"{error.message}; {error.hint}"]
+    return [f"etcd's API: etcdctl --endpoints {','.join(playground.etcd_endpoints)}"]
 
 
 def _short_path(directory: Path) -> str:
@@ -443,12 +475,25 @@ def processes_table(playground: Playground, statuses: list[NodeStatus]) -> Table
             serves = state_text(answer)
             leads = leads_text(answer)
         log = _short_path(node.log_path)
-        rows.append([node.name, node.address, node.state, node.pid or "", uptime, serves, leads, log])
+        rows.append(
+            [
+                node.name,
+                node.address,
+                node.state,
+                node.pid or "",
+                uptime,
+                serves,
+                leads,
+                log,
+                node.etcd_address,
+            ]
+        )
     title = (
         f"{_short_path(playground.directory)}: cluster {playground.cluster_id}, {playground.shards} shards"
     )
-    headers = ["node", "address", "process", "pid", "uptime", "state", "leads", "log"]
-    return Table(headers, rows, title, right="pid uptime leads", wide="log")
+    headers = ["node", "address", "process", "pid", "uptime", "state", "leads", "log", "etcd"]
+    wide = "log" if playground.etcd_endpoints else "log etcd"
+    return Table(headers, rows, title, right="pid uptime leads", wide=wide)
 
 
 @command(group, "down", timeout=StopTimeout)

@@ -25,6 +25,7 @@ from kvctl.cli.errors import NO_ANSWER, CliError
 from kvctl.playground import process
 from kvctl.playground.daemons import STOP_TIMEOUT_S, Daemons, check_config, free_base_port
 from kvctl.playground.files import (
+    KEYSPACE,
     NodeRecord,
     PlaygroundError,
     PlaygroundFiles,
@@ -65,6 +66,8 @@ class Node:
     data_path: Path
     zone: str
     """The node's zone, or an empty string if it has none."""
+    etcd_address: str = ""
+    """The "host:port" for etcd's API, or an empty string if the node does not serve it."""
 
 
 @dataclass(frozen=True)
@@ -102,11 +105,12 @@ class Playground:
         transport: str | None = None,
         settings: Mapping[str, Any] | None = None,
         command: Sequence[str] | None = None,
+        etcd: bool | None = None,
     ) -> Self:
         """Create the files of a new cluster without starting it, or open the cluster in `directory`.
 
-        For an existing cluster, only `transport`, `settings` and `command` can change. They take effect when
-        a node next starts.
+        For an existing cluster, only `transport`, `settings`, `command` and `etcd` can change. They take
+        effect when a node next starts.
 
         Args:
             directory: The directory for the configuration, logs and data of all nodes.
@@ -119,6 +123,7 @@ class Playground:
                 value of None removes a setting. kvnode validates them before any file is written.
             command: The command that starts a node instead of the installed kvnode. `{config}` is replaced by
                 the path of the configuration file.
+            etcd: Whether each node has a port for etcd's API. Defaults to False. See `create_keyspace`.
 
         Raises:
             PlaygroundError: An argument is invalid or conflicts with the existing cluster, or the directory
@@ -133,7 +138,7 @@ class Playground:
                     record = files.load()
                     wanted = {"nodes": nodes, "base_port": base_port, "shards": shards, "zones": zones}
                     check_unchanged(files.directory, record, wanted)
-                    if transport is None and not flat and command is None:
+                    if transport is None and not flat and command is None and etcd is None:
                         return cls(files.directory)
                 else:
                     record = new_record(nodes or 3, base_port or 7401, shards or 8, zones or 0)
@@ -142,6 +147,7 @@ class Playground:
                     name: value for name, value in (record.settings | flat).items() if value is not None
                 }
                 record.command = list(command) if command else record.command
+                record.etcd = record.etcd if etcd is None else etcd
                 if transport is not None or flat:
                     check_config(files, record)
             except PlaygroundError:
@@ -179,6 +185,11 @@ class Playground:
     def endpoints(self) -> list[str]:
         """The "host:port" address of every node, including nodes that are not running."""
         return [node.address for node in self._files.load().nodes.values()]
+
+    @property
+    def etcd_endpoints(self) -> list[str]:
+        """The "host:port" at which each node serves etcd's API. It is empty unless `etcd` was requested."""
+        return [node.etcd_address for node in self._files.load().nodes.values() if node.etcd_address]
 
     @property
     def uri(self) -> str:
@@ -261,6 +272,28 @@ class Playground:
                 self._daemons.terminate(started, STOP_TIMEOUT_S)
             raise
         return started
+
+    def create_keyspace(self, timeout_s: float = UP_TIMEOUT_S) -> None:
+        """Create the keyspace that `etcd_endpoints` serve, unless it exists. The cluster must be running.
+
+        Raises:
+            PlaygroundError: The cluster did not accept the request, for example without the role admin.
+        """
+        from kvctl.remote.admin import Admin
+        from kvctl.remote.keyspaces import KeyspaceClient, kind_of
+
+        running = [node.address for node in self.nodes if node.state == "running"]
+        try:
+            with Admin(running or self.endpoints, timeout_s) as admin:
+                keyspace = KeyspaceClient(admin, KEYSPACE)
+                if keyspace.find() is None:
+                    keyspace.change(create={})
+        except CliError as error:
+            if kind_of(error) != "exists":
+                raise PlaygroundError(
+                    f"cannot create the keyspace {KEYSPACE} for etcd's API: {error.message}",
+                    hint=f"create it later: kvctl etcd create {KEYSPACE}",
+                ) from None
 
     def down(self, *, purge: bool = False, timeout_s: float = STOP_TIMEOUT_S) -> dict[str, float]:
         """Stop all nodes in parallel, and return the seconds that each took to exit.
@@ -473,12 +506,21 @@ class Playground:
     def _node(self, name: str, record: NodeRecord) -> Node:
         paths = (self._files.config_path(name), self._files.log_path(name), self._files.data_path(name))
         if record.process is None:
-            return Node(name, record.address, "stopped", None, None, *paths, record.zone)
+            return Node(name, record.address, "stopped", None, None, *paths, record.zone, record.etcd_address)
         state = process.state_of(record.process)
         if state is ProcessState.GONE:
-            return Node(name, record.address, "died", None, None, *paths, record.zone)
+            return Node(name, record.address, "died", None, None, *paths, record.zone, record.etcd_address)
         uptime_s = process.age_s(record.process)
-        return Node(name, record.address, state.value, record.process.pid, uptime_s, *paths, record.zone)
+        return Node(
+            name,
+            record.address,
+            state.value,
+            record.process.pid,
+            uptime_s,
+            *paths,
+            record.zone,
+            record.etcd_address,
+        )
 
     def _running_names(self, but: str = "") -> list[str]:
         return [node.name for node in self.nodes if node.name != but and node.state == "running"]

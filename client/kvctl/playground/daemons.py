@@ -18,7 +18,15 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from kvctl.playground import process
-from kvctl.playground.files import HOST, ClusterRecord, PlaygroundError, PlaygroundFiles, ProcessId, record_of
+from kvctl.playground.files import (
+    HOST,
+    ClusterRecord,
+    PlaygroundError,
+    PlaygroundFiles,
+    ProcessId,
+    etcd_addresses_for,
+    record_of,
+)
 from kvctl.playground.process import ProcessState
 
 STOP_TIMEOUT_S = 15.0
@@ -98,6 +106,11 @@ class Daemons:
             process.send_signal(node.process, signal.SIGCONT)
             return False
         _check_port_free(name, node.address)
+        if node.etcd_address and not _bindable(_port_of(node.etcd_address)):
+            # The user has not chosen this port, so another program that holds it must not stop the node.
+            free = (address for address in etcd_addresses_for(record, name) if _bindable(_port_of(address)))
+            node.etcd_address = next(free, node.etcd_address)
+            self._files.write_config(record, name)
         if not self._files.config_path(name).exists():
             self._files.write_config(record, name)
         config = str(self._files.config_path(name))
@@ -180,8 +193,12 @@ def _bindable(port: int) -> bool:
         return True
 
 
+def _port_of(address: str) -> int:
+    return int(address.rpartition(":")[2])
+
+
 def _check_port_free(name: str, address: str) -> None:
-    if not _bindable(int(address.rpartition(":")[2])):
+    if not _bindable(_port_of(address)):
         raise PlaygroundError(
             f"{name} cannot listen on {address}: the port is in use",
             hint="choose another --base-port, or check for a running playground with kvctl cluster status",

@@ -24,6 +24,10 @@ from typing import Any
 
 FORMAT = 1
 HOST = "127.0.0.1"
+KEYSPACE = "default"
+"""The keyspace that a playground serves through etcd's API."""
+ETCD_PORTS = range(10_000, 15_000)
+"""The ports for etcd's API. They are apart from those of `free_base_port` and from the ephemeral ports."""
 NODES_MAX = 9
 ZONE_SIZE_MAX = 63
 """The longest zone name that kvnode accepts, in characters."""
@@ -94,6 +98,8 @@ class NodeRecord:
     """The hash of the last generated configuration. Manual edits are kept until this hash changes."""
     log_offset: int = 0
     """The size of the log in bytes when the current process was started."""
+    etcd_address: str = ""
+    """The "host:port" for etcd's API, or an empty string if the node does not serve it."""
 
 
 @dataclass
@@ -112,6 +118,8 @@ class ClusterRecord:
     """Extra settings for all nodes, keyed by "section.field"."""
     command: list[str] | None = None
     """The command to run instead of the installed kvnode. `{config}` stands for the configuration file."""
+    etcd: bool = False
+    """True if every node serves `KEYSPACE` through etcd's API."""
 
 
 def flatten(settings: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
@@ -242,6 +250,21 @@ def next_node(record: ClusterRecord, zone: str | None = None) -> tuple[str, Node
     return f"n{number}", NodeRecord(f"{HOST}:{record.base_port + number - 1}", zone=node_zone)
 
 
+def etcd_addresses_for(record: ClusterRecord, name: str) -> Iterator[str]:
+    """Yield the addresses at which a node may serve etcd's API, in the order of preference.
+
+    The first one follows from the node's own port, so that different playgrounds prefer different ports.
+    """
+    port = int(record.nodes[name].address.rpartition(":")[2])
+    taken = {node.etcd_address for other, node in record.nodes.items() if other != name}
+    taken |= {f"{HOST}:{record.base_port + offset}" for offset in range(NODES_MAX)}
+    for offset in range(len(ETCD_PORTS)):
+        # The step skips the ports that the following nodes prefer.
+        address = f"{HOST}:{ETCD_PORTS[(port + offset * NODES_MAX) % len(ETCD_PORTS)]}"
+        if address not in taken:
+            yield address
+
+
 def check_unchanged(directory: Path, record: ClusterRecord, wanted: Mapping[str, int | None]) -> None:
     """Raise PlaygroundError if a value in `wanted` differs from that of the existing cluster."""
     actual = {
@@ -368,6 +391,10 @@ class PlaygroundFiles:
 
         An existing file is left alone if the generated text has not changed, which preserves manual edits.
         """
+        node = record.nodes[name]
+        node.etcd_address = (
+            (node.etcd_address or next(etcd_addresses_for(record, name))) if record.etcd else ""
+        )
         text = self.config_text(record, name)
         digest = hashlib.sha256(text.encode()).hexdigest()[:16]
         if record.nodes[name].config_digest == digest and self.config_path(name).exists():
@@ -400,6 +427,8 @@ class PlaygroundFiles:
         for section, fields in sections.items():
             lines += ["", f"[{section}]"]
             lines += [f"{key} = {_toml_value(key, value)}" for key, value in fields.items()]
+        if etcd_address := record.nodes[name].etcd_address:
+            lines += ["", "[etcd.listen]", f'{KEYSPACE} = "{etcd_address}"']
         lines += ["", "[cluster.members]"]
         lines += [f'{member} = "{node.address}"' for member, node in record.nodes.items()]
         return "\n".join(lines) + "\n"

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 from kvapi.v1 import keyspaces_pb2 as pb
+from kvapi.v1.etcd_pb2 import EtcdEvent, EtcdKeyValue
 from kvapi.v1.keyspaces_pb2_grpc import KeyspacesStub
 from kvcommon.keyspaces import NAME_PATTERN, NAME_RULE
 from kvctl.cli.errors import CliError, ExitCode, usage
@@ -41,6 +43,30 @@ class KeyspaceClient:
             if kind_of(error) != "missing":
                 raise
             return None
+
+    def get(self, key: bytes, revision: int = 0, *, serializable: bool = False) -> EtcdKeyValue | None:
+        """Return a key as of a revision, or None if it did not exist. 0 means the current revision."""
+        found = self.read(range={"key": key, "revision": revision, "serializable": serializable}).range.kvs
+        return found[0] if found else None
+
+    def history(self, key: bytes) -> Iterator[EtcdEvent]:
+        """Yield the known versions of a key from the oldest on, including the one before the history."""
+        end = self.status().info.revision
+        start = 0
+        is_first = True
+        while start <= end:
+            changes = self.read(changes={"key": key, "start_revision": start, "prev_kv": is_first}).changes
+            if changes.compact_revision and not is_first:
+                raise CliError(
+                    ExitCode.REFUSED, "COMPACTED", "the history was compacted while it was read", "try again"
+                )
+            if is_first and changes.events and changes.events[0].HasField("prev_kv"):
+                yield EtcdEvent(kv=changes.events[0].prev_kv)
+            yield from changes.events
+            is_first = is_first and not changes.events
+            start = changes.compact_revision or changes.header.revision + 1
+        if is_first and (current := self.get(key)) is not None:
+            yield EtcdEvent(kv=current)
 
 
 def list_keyspaces(admin: Admin) -> list[pb.KeyspaceStatus]:
