@@ -42,8 +42,11 @@ def etcd_program(name: str) -> str:
 
 
 @contextmanager
-def start_etcd(*options: str) -> Iterator[str]:
-    """Run an empty etcd of one member on free loopback ports, and yield the "host:port" for its clients."""
+def start_etcd(*options: str, tls_address: str = "") -> Iterator[str]:
+    """Run an empty etcd of one member on free loopback ports, and yield the "host:port" for its clients.
+
+    With `tls_address`, etcd also listens there with TLS. `options` must then name its certificate.
+    """
     port = free_base_port(2)
     address = f"127.0.0.1:{port}"
     peer_url = f"http://127.0.0.1:{port + 1}"
@@ -52,7 +55,7 @@ def start_etcd(*options: str) -> Iterator[str]:
         command = [
             etcd_program("etcd"),
             f"--data-dir={directory}/data",
-            f"--listen-client-urls=http://{address}",
+            f"--listen-client-urls=http://{address}" + (f",https://{tls_address}" if tls_address else ""),
             f"--advertise-client-urls=http://{address}",
             f"--listen-peer-urls={peer_url}",
             f"--initial-advertise-peer-urls={peer_url}",

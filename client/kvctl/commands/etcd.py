@@ -2,26 +2,32 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from kvctl.cli.errors import usage
 from kvctl.cli.format import count_text, duration_text, enum_name, size_text
-from kvctl.cli.options import CLUSTER, Context, OperationTimeout, command, command_group
+from kvctl.cli.options import CLUSTER, Context, OperationTimeout, command, command_group, timeout_option
 from kvctl.cli.output import Notice, Result, note, spinner
 from kvctl.cli.table import Table
 from kvctl.cli.time_args import parse_duration_ms
 
 if TYPE_CHECKING:
     from kvapi.v1.keyspaces_pb2 import KeyspaceInfo, KeyspaceStatus
+    from kvctl.migration.follower import Follower
+    from kvctl.migration.source import SourceAccess
     from kvctl.remote.keyspaces import KeyspaceClient
 
-DROP_POLL_INTERVAL_S = 0.1
+MIGRATION_TIMEOUT_S = 30.0
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Name of the keyspace.")]
 AgeOption = Annotated[
@@ -53,7 +59,7 @@ SizeOption = Annotated[
     ),
 ]
 
-group = command_group("etcd", CLUSTER, "Manage the keyspaces that serve etcd's API.")
+group = command_group("etcd", CLUSTER, "Manage the keyspaces that serve etcd's API, and migrate from etcd.")
 
 
 @contextmanager
@@ -198,12 +204,9 @@ def drop(
         if not yes and not _confirms_drop(info):
             return Result({"name": name, "dropped": False}, ["nothing was deleted"])
         began = time.monotonic()
-        keyspace.change(drop={})
         with spinner(f"Dropping {name} …", context.as_json) as show:
-            # Another client may create the keyspace again at any time.
-            while (status := keyspace.find()) is not None and status.info.created == info.created:
-                show(f"Dropping {name} … {_contents_text(status.info)} to go")
-                time.sleep(DROP_POLL_INTERVAL_S)
+            for left in keyspace.drop(info):
+                show(f"Dropping {name} … {_contents_text(left)} to go")
     seconds = time.monotonic() - began
     return Result(
         {"name": name, "dropped": True, "keys": info.keys, "seconds": round(seconds, 3)},
@@ -221,3 +224,104 @@ def _confirms_drop(info: KeyspaceInfo) -> bool:
         raise usage(f"this would delete {summary}", "nothing was deleted; pass --yes to confirm")
     note(summary)
     return typer.confirm("Delete it?", err=True)
+
+
+_source_option = partial(typer.Option, rich_help_panel="Connection to etcd")
+FromOption = Annotated[
+    str,
+    _source_option("--from", metavar="URL,...", help="Client URLs of etcd, such as https://10.0.0.1:2379."),
+]
+CaOption = Annotated[
+    Path | None, _source_option("--from-cacert", metavar="FILE", help="CA certificate that verifies etcd.")
+]
+CertificateOption = Annotated[
+    Path | None, _source_option("--from-cert", metavar="FILE", help="Client certificate for etcd.")
+]
+KeyOption = Annotated[
+    Path | None, _source_option("--from-key", metavar="FILE", help="Private key of the client certificate.")
+]
+UserOption = Annotated[
+    str | None,
+    _source_option(
+        "--from-user", metavar="NAME", help="User of etcd, whose password is in ETCDCTL_PASSWORD."
+    ),
+]
+MigrationTimeout = Annotated[float | None, timeout_option("Timeout for each request (default: 30).")]
+
+
+def _access(ca: Path | None, certificate: Path | None, key: Path | None, user: str | None) -> SourceAccess:
+    from kvctl.migration.source import SourceAccess
+
+    password = os.environ.get("ETCDCTL_PASSWORD", "")
+    if user and (":" in user or not password):
+        raise usage(
+            "--from-user takes only a name, and the password must be in the variable ETCDCTL_PASSWORD",
+            "other users of this host could read a password on the command line",
+        )
+    return SourceAccess(ca, certificate, key, user or "", password)
+
+
+@contextmanager
+def _open_follower(context: Context, name: str, urls: str, access: SourceAccess) -> Iterator[Follower]:
+    from kvctl.migration.follower import Follower
+    from kvctl.migration.source import Source
+
+    context = replace(context, timeout_option_s=context.timeout_option_s or MIGRATION_TIMEOUT_S)
+    with (
+        _open_keyspace(context, name) as keyspace,
+        Source(urls, access, context.timeout_s) as source,
+        spinner("Connecting …", context.as_json) as show,
+    ):
+        yield Follower(source, keyspace, show, (lambda _: None) if context.as_json else note)
+
+
+@command(group, "follow", timeout=MigrationTimeout)
+def follow(
+    context: Context,
+    name: NameArgument,
+    urls: FromOption,
+    once: Annotated[
+        bool, typer.Option("--once", help="Exit when the keyspace has caught up with etcd.")
+    ] = False,
+    ca: CaOption = None,
+    certificate: CertificateOption = None,
+    key: KeyOption = None,
+    user: UserOption = None,
+) -> Result:
+    """Copy a running etcd cluster into a new keyspace, and keep copying its changes.
+
+    The keys keep their revisions, versions and leases. The keyspace serves no clients until kvctl etcd promote
+    opens it, which also ends this command. After an interruption, run the command again to continue.
+    """
+    with _open_follower(context, name, urls, _access(ca, certificate, key, user)) as follower:
+        data = _status_json(follower.follow(once=once))
+    outcome = "was promoted" if data["state"] == "ACTIVE" else "has caught up"
+    return Result(data, [f"keyspace {name} {outcome}, and is at revision {data['revision']}"])
+
+
+@command(group, "promote", timeout=MigrationTimeout)
+def promote(
+    context: Context,
+    name: NameArgument,
+    urls: FromOption,
+    ca: CaOption = None,
+    certificate: CertificateOption = None,
+    key: KeyOption = None,
+    user: UserOption = None,
+) -> Result:
+    """Open a keyspace that follows etcd to clients. First cut all applications off from etcd.
+
+    The command copies the last changes, compares all keys, and gives each lease its whole TTL. If etcd changes
+    meanwhile or a key differs, it exits with code 6, and the keyspace stays closed.
+    """
+    with _open_follower(context, name, urls, _access(ca, certificate, key, user)) as follower:
+        status, leases = follower.promote()
+    data = _status_json(status)
+    contents = f"{count_text(status.info.keys, 'key')} and {count_text(leases, 'lease')}"
+    advice = f"point the applications at: {','.join(data['endpoints'].values())}"
+    if not data["endpoints"]:
+        advice = f"no node serves the keyspace yet; give the nodes the setting etcd.listen.{name}"
+    return Result(
+        {**data, "leases": leases},
+        [f"promoted keyspace {name} at revision {status.info.revision}, with {contents}", Notice(advice)],
+    )

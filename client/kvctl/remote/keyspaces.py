@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -11,6 +12,8 @@ from kvapi.v1.keyspaces_pb2_grpc import KeyspacesStub
 from kvcommon.keyspaces import NAME_PATTERN, NAME_RULE
 from kvctl.cli.errors import CliError, ExitCode, usage
 from kvctl.remote.admin import Admin
+
+DROP_POLL_INTERVAL_S = 0.1
 
 
 class KeyspaceClient:
@@ -43,6 +46,14 @@ class KeyspaceClient:
             if kind_of(error) != "missing":
                 raise
             return None
+
+    def drop(self, info: pb.KeyspaceInfo) -> Iterator[pb.KeyspaceInfo]:
+        """Delete the keyspace that `info` describes, and yield what is left of it until it is gone."""
+        self.change(drop={})
+        # Another client may create the keyspace again at any time.
+        while (status := self.find()) is not None and status.info.created == info.created:
+            yield status.info
+            time.sleep(DROP_POLL_INTERVAL_S)
 
     def get(self, key: bytes, revision: int = 0, *, serializable: bool = False) -> EtcdKeyValue | None:
         """Return a key as of a revision, or None if it did not exist. 0 means the current revision."""

@@ -170,6 +170,9 @@ class KeyspaceEntry:
         ttl_s = min(max(grant.TTL, LEASE_TTL_S_MIN), limits.KEYSPACE_LEASE_TTL_S_MAX)
         lease = lease or lease_id(machine.generation, self._index, request.shard, request.owner & OWNER_MAX)
         expiry.grant_named(lease, name, ttl_s * 1000)
+        if request.importing:
+            # An expiry would add a revision that etcd does not have, so the TTL starts with the promotion.
+            expiry.leases.renew(lease, expiry.lease_time_ms + limits.KEYSPACE_LEASE_TTL_S_MAX * 1000)
         return ttl_s
 
     def _revoke(self, keyspace: Keyspace, etcd_id: int, request: KeyspaceRequest) -> None:
@@ -283,6 +286,9 @@ class KeyspaceEntry:
             keyspace.skip_to(copy.revision)
         if copy.promote:
             info.state = ACTIVE
+            expiry = self._machine.expiry
+            for lease in leases_of(expiry, keyspace):
+                expiry.leases.grant(lease, expiry.leases.active[lease].ttl_ms, expiry.lease_time_ms)
 
     def _new_changes(self, keyspace: Keyspace, copy: KeyspaceImport) -> list[tuple[EtcdKeyValue, int, bool]]:
         """Return the version, the ordinal and the kind of each event that is not stored yet."""
