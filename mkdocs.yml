@@ -42,6 +42,7 @@ nav:
       - Maintain:
           - Membership: members.md
           - Backup and restore: backup.md
+          - Migrate from etcd: etcd_migration.md
       - Observe:
           - Observability: observability.md
           - Latency: latency.md

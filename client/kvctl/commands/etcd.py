@@ -290,8 +290,8 @@ def follow(
 ) -> Result:
     """Copy a running etcd cluster into a new keyspace, and keep copying its changes.
 
-    The keys keep their revisions, versions and leases. The keyspace serves no clients until kvctl etcd promote
-    opens it, which also ends this command. After an interruption, run the command again to continue.
+    The keys keep their revisions, versions and leases. The keyspace serves no clients until kvctl etcd
+    promote opens it, which also ends this command. After an interruption, run the command again to continue.
     """
     with _open_follower(context, name, urls, _access(ca, certificate, key, user)) as follower:
         data = _status_json(follower.follow(once=once))
@@ -311,8 +311,8 @@ def promote(
 ) -> Result:
     """Open a keyspace that follows etcd to clients. First cut all applications off from etcd.
 
-    The command copies the last changes, compares all keys, and gives each lease its whole TTL. If etcd changes
-    meanwhile or a key differs, it exits with code 6, and the keyspace stays closed.
+    The command copies the last changes, compares all keys, and gives each lease its whole TTL. If etcd
+    changes meanwhile or a key differs, it exits with code 6, and the keyspace stays closed.
     """
     with _open_follower(context, name, urls, _access(ca, certificate, key, user)) as follower:
         status, leases = follower.promote()

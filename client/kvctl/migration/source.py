@@ -114,7 +114,7 @@ class Source:
             pb.EtcdWatchResponse.FromString,
         )
         create = pb.EtcdWatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=start_revision)
-        # With `hasleader`, a member that is cut off from its cluster ends the watch instead of falling silent.
+        # With `hasleader`, a partitioned member ends the watch instead of falling silent.
         metadata = (*self._metadata(), ("hasleader", "true"))
         call = watch(iter([pb.EtcdWatchRequest(create_request=create)]), metadata=metadata)
         received: queue.Queue[Any] = queue.Queue(RESPONSES_QUEUED_MAX)

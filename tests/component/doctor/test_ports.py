@@ -203,3 +203,13 @@ def test_wildcard_address_is_probed_on_loopback() -> None:
     """Connecting to a wildcard address does not work on every system."""
     probed = [reachable(listen) for listen in ("0.0.0.0:1", "[::]:2", "10.0.0.1:3", "[fd00::1]:4")]
     assert probed == ["127.0.0.1:1", "[::1]:2", "10.0.0.1:3", "[fd00::1]:4"]
+
+
+async def test_etcd_port_passes_if_it_is_free_or_held_by_the_node(taken: str, tmp_path: Path) -> None:
+    target = target_at(free_address(), tmp_path, etcd__listen={"free": free_address(), "k8s": taken})
+    _, free, held = await check_ports(target, REFUSED)
+    assert (free.severity, held.severity) == (Severity.OK, Severity.PROBLEM)
+    assert f"process {os.getpid()}" in held.found
+    assert "etcd.listen.k8s" in held.advice
+    for pid, severity in ((os.getpid(), Severity.OK), (os.getppid(), Severity.PROBLEM)):
+        assert (await check_ports(replace(target, pid=pid), REFUSED))[2].severity == severity
