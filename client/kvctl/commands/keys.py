@@ -39,7 +39,7 @@ from kvctl.remote.store import open_client
 
 if TYPE_CHECKING:
     from kvapi.v1.etcd_pb2 import EtcdKeyValue
-    from kvclient import Client, KeyValue, Session
+    from kvclient import Client, KeyValue, Session, Value
     from kvctl.remote.keyspaces import KeyspaceClient
 
 PAGE_LIMIT = 100
@@ -242,7 +242,7 @@ def _keyspace_of(context: Context, key: bytes) -> Iterator[tuple[KeyspaceClient,
 
 
 def _version_in_keyspace(
-    context: Context, key: bytes, found: KeyValue, consistency: ReadConsistency
+    context: Context, key: bytes, found: Value, consistency: ReadConsistency
 ) -> EtcdKeyValue | None:
     """Return `found` with the revisions of its keyspace, or None if they are unknown or will not be shown."""
     if split_key(key) is None or not (context.as_json or sys.stderr.isatty()):
