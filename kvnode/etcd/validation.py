@@ -24,7 +24,7 @@ BRANCH_OPERATIONS_MAX: Final = 128
 """etcd's default for a branch or a list of comparisons. A nested transaction gets the remainder."""
 OPERATION_OVERHEAD_BYTES: Final = 24
 """The size that etcd's encoding adds to a put. It counts towards the size of the request."""
-HISTORY_SIZE_BYTES_MIN: Final = 1024 * 1024
+HISTORY_SIZE_BYTES_MIN = 1024 * 1024
 URL_SIZE_MAX: Final = 512
 
 

@@ -58,7 +58,7 @@ PROGRESS_POLL_INTERVAL: Final[Seconds] = 0.05
 """The interval at which an unanswered progress request is checked, because quiet watches are not woken."""
 NO_LEADER_AFTER: Final[Seconds] = 3.0
 """The time without a leader after which a stream ends, if its client has asked for that."""
-FRAGMENT_SIZE_BYTES: Final = 2 * 1024 * 1024
+FRAGMENT_SIZE_BYTES = 2 * 1024 * 1024
 UNREAD_REPLIES_MAX: Final = 10_000
 """A stream is closed when its client keeps sending requests while this many replies are unread."""
 

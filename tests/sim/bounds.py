@@ -13,10 +13,17 @@ from contextlib import contextmanager
 from kvclient._async import subscription
 from kvnode import limits
 from kvnode.api import kv_service
+from kvnode.etcd import validation
+from kvnode.etcd import watch as etcd_watch
+from kvnode.etcd import watcher as etcd_watcher
 from kvnode.shard import client_sessions
+from kvnode.shard.keyspace import evaluate, view
 from kvnode.watch import scan, watcher
 
-SMALL: tuple[tuple[object, str, tuple[int, ...]], ...] = (
+Bounds = tuple[tuple[object, str, tuple[float, ...]], ...]
+"""Limits, each with its module, its name and the values to choose from."""
+
+SMALL: Bounds = (
     (limits, "TRANSACTION_OUTCOMES_PER_SHARD_MAX", (4, 32)),
     (limits, "TRANSACTIONS_PREPARED_PER_SHARD_MAX", (2, 4)),
     (limits, "TRANSACTION_WAITING_EVENTUAL_MAX", (1, 4)),
@@ -41,15 +48,32 @@ SMALL: tuple[tuple[object, str, tuple[int, ...]], ...] = (
 )
 
 
+SMALL_FOR_KEYSPACES: Bounds = (
+    (view, "SLICE_COST", (1, 3)),
+    (evaluate, "SLICE_COST", (1, 2, 5)),
+    (etcd_watcher, "EXAMINED_PER_BATCH_MAX", (1, 4, 2_000)),
+    (etcd_watch, "FRAGMENT_SIZE_BYTES", (100, 1_000)),
+    (etcd_watch, "PROGRESS_NOTIFY_INTERVAL", (0.1, 1.0)),
+    (validation, "HISTORY_SIZE_BYTES_MIN", (1,)),
+    (limits, "WATCH_PAGE_EVENTS_MAX", (1, 3, 100)),
+    (limits, "GC_TOMBSTONES_MAX", (3, 1_000)),
+    (limits, "KEYSPACE_WRITE_ROWS_MAX", (30, 20_000)),
+    (limits, "EXPIRE_MAX", (1, 2, 256)),
+)
+"""The limits that every run of the scenario `keyspaces` sets."""
+
+
 @contextmanager
-def small_bounds(rng: random.Random) -> Iterator[None]:
-    """In half of the runs, shrink a random subset of the limits for the duration of the block."""
+def small_bounds(rng: random.Random, always: Bounds = ()) -> Iterator[None]:
+    """Shrink the limits in `always` for the duration of the block, and in half of the runs some others."""
     share = rng.choice((0.0, 0.5))
-    before = [(module, name, getattr(module, name)) for module, name, _ in SMALL]
+    before = [(module, name, getattr(module, name)) for module, name, _ in (*SMALL, *always)]
     try:
         for module, name, values in SMALL:
             if rng.random() < share:
                 setattr(module, name, rng.choice(values))
+        for module, name, values in always:
+            setattr(module, name, rng.choice(values))
         yield
     finally:
         for module, name, value in before:

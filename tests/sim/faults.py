@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from .directories import Directories
 from .loop import SimulatedWorker
 from .machine import SimNode
-from .named_crash_points import ACCESS_POINTS, BACKUP_POINTS, COMMON
+from .named_crash_points import ACCESS_POINTS, BACKUP_POINTS, COMMON, KEYSPACE_POINTS
 from .network import LinkQuality
 from .targeted_faults import (
     BUSY_LEADER_DIES,
@@ -92,6 +92,7 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "restore": (WRONG_DATE, *PROCESS, *NETWORK),
     "import": (*PROCESS, *NETWORK),
     "everything": (WRONG_DATE, "inbound calls blocked", *MEMBERS, *PROCESS, *NETWORK, *DISK, *CLOCK),
+    "keyspaces": (*MEMBERS[:3], *PROCESS, *NETWORK, "disk full", "disk slow", "clock jumps", BUSY_LEADER_DIES),
     "failover": (BUSY_LEADER_DIES,),
     "lost-acks": (LEADER_LOSES_ACKS,),
     "divergence": (LEADER_DIVERGES,),
@@ -103,6 +104,7 @@ EXTRA_CRASH_POINTS = {
     "backup": BACKUP_POINTS,
     "access": ACCESS_POINTS,
     "restore": BACKUP_POINTS,
+    "keyspaces": KEYSPACE_POINTS,
     "everything": BACKUP_POINTS + ACCESS_POINTS,
 }
 """The extra crash points that only some scenarios reach."""

@@ -358,8 +358,8 @@ class InvariantChecker:
             write(revision, key, value, old, hlc, strong, *origin)
             if is_first():
                 note("delete" if value is None else "put", key, value, old, bool(placed))
-            # `workloads.counters` checks increments, and `workloads.locks` checks expiring keys.
-            if is_first() and not (placed and placed[0].adds) and not key.startswith(b"ttl/"):
+            # Increments, expiring keys and keyspaces are checked by their own workloads.
+            if is_first() and not (placed and placed[0].adds) and not key.startswith((b"ttl/", b"etcd/")):
                 applied = AppliedWrite(
                     key, revision, hlc, not placed, forgotten=old is None, place=machine.applied + 1
                 )

@@ -235,6 +235,7 @@ class SimNode:
             authenticator,
             build_metrics(node),
         )
+        world.on_serving(self, authenticator)
         world.network.register(
             self.name,
             self._handle,

@@ -149,16 +149,26 @@ PREFIX_POINTS = (
     *_both(["apply of delete_prefix"]),
 )
 """Only directed tests reach these."""
+KEYSPACE_COMMANDS = ("keyspace", "keyspace_collect")
+KEYSPACE_POINTS = (
+    *_messages(
+        ("forwarded Keyspace", "forwarded KeepAlive"),
+        ("ChangeKeyspace", "DeleteRange", "Compact", "HashKV", "Lock"),
+    ),
+    *_messages((), ("LeaseGrant", "LeaseRevoke", "LeaseKeepAlive", "LeaseTimeToLive")),
+    *_both(f"apply of {name}" for name in KEYSPACE_COMMANDS),
+)
+"""etcd's `Put`, `Range`, `Txn` and `Watch` share their points with the native methods of these names."""
 COMMON = (
     *_messages(BETWEEN_NODES, FROM_CLIENTS),
     *_both(f"logging of {name}" for name in RECORDS),
     *_both(DISK_OPERATIONS),
-    *_both(f"apply of {name}" for name in COMMANDS if name != "delete_prefix"),
+    *_both(f"apply of {name}" for name in COMMANDS if name not in ("delete_prefix", *KEYSPACE_COMMANDS)),
     *_both(STEPS),
     *ROLES,
 )
 """The points from which every scenario draws. A change of this list changes the runs of the saved seeds."""
-CRASH_POINTS = (*COMMON, *BACKUP_POINTS, *ACCESS_POINTS, *PREFIX_POINTS, *REPAIR_POINTS)
+CRASH_POINTS = (*COMMON, *BACKUP_POINTS, *ACCESS_POINTS, *PREFIX_POINTS, *KEYSPACE_POINTS, *REPAIR_POINTS)
 """All crash points. A run that reaches an unlisted one fails."""
 
 

@@ -22,7 +22,7 @@ from kvclient import Change, KvError
 from kvnode.protocol.raft import leader
 from tests.support.loggers import reset_loggers
 
-from .bounds import small_bounds
+from .bounds import SMALL_FOR_KEYSPACES, small_bounds
 from .convergence import disagreement, require_progress
 from .faults import Faults
 from .history import (
@@ -54,6 +54,7 @@ from .workloads.counters import SumWorkload
 from .workloads.disk_filler import DiskFiller
 from .workloads.full_store import FullStoreScenario
 from .workloads.hot_key import check_hot_key
+from .workloads.keyspaces import KeyspaceWorkload
 from .workloads.locks import LockWorkload
 from .workloads.membership import unfinished_change
 from .workloads.queues import Queues
@@ -84,6 +85,7 @@ class Mix(NamedTuple):
     access: bool = False
     queues: bool = False
     small_disks: bool = False
+    keyspace: bool = False
     is_light: bool = False
     """True if the ordinary clients are few and slow. Half of them then use the SDK in every run."""
     think_time_factor: float = 1.0
@@ -108,6 +110,7 @@ MIXES = {
     "restore": _MIGRATION,
     "import": _MIGRATION,
     "everything": _MIGRATION._replace(transactions=True, sums=True, access=True, small_disks=True),
+    "keyspaces": Mix(keyspace=True, is_light=True, think_time_factor=10.0, fault_time_s_max=15.0),
     "failover": Mix(fault_time_s_max=8.0),
     "lost-acks": Mix(is_light=True, fault_time_s_max=8.0),
     "divergence": Mix(is_light=True, think_time_factor=5.0, fault_time_s_max=8.0),
@@ -193,7 +196,7 @@ class Simulation:
         spares = (
             rng.choice((2, 3, 4))
             if scenario == "members"
-            else {"watches": 1, "everything": 2, "absence": 2}.get(scenario, 0)
+            else {"watches": 1, "keyspaces": 1, "everything": 2, "absence": 2}.get(scenario, 0)
         )
         self.world = World(
             loop,
@@ -215,6 +218,7 @@ class Simulation:
         self.loop = loop
         self.scenario = scenario
         interval_s_mean = rng.choice((0.2, 0.5, 1.0) if mix.is_light else (0.1, 0.3, 1.0, 3.0))
+        interval_s_mean *= 3 if mix.keyspace else 1  # Its checks need a shard that is available most of the time.
         self.faults = Faults(self.world, scenario, without=without, interval_s_mean=interval_s_mean)
         clients = rng.choice((2, 4) if mix.is_light else (2, 4, 8, 12))
         steps_per_s = rng.choice((15.0, 30.0) if mix.is_light else (20.0, 60.0, 200.0))
@@ -261,6 +265,9 @@ class Simulation:
         # Only the keepalive aborts a snapshot on a dead connection.
         self.progress_bound = 10.0 + KEEPALIVE_S + 4 * election_s + detection_s
         self.progress_bound += self.world.config.transactions.push_after_ms / 1000
+        self._keyspace = KeyspaceWorkload(self.world, self.progress_bound) if mix.keyspace else None
+        if self._keyspace is not None:
+            self._background.append(self._keyspace)
 
     async def run(self) -> None:
         """Run all phases."""
@@ -319,6 +326,8 @@ class Simulation:
             await check_hot_key(world)
         await self._converge()
         await self.watchers.stop(self.progress_bound)
+        if self._keyspace is not None and not world.violations:
+            self._keyspace.check()
         if not world.violations:
             await self._drain()
             await check_outcomes(world, self.workload)
@@ -613,9 +622,11 @@ def _run_cluster(
             simulation.world.over = True
 
     fuzz = _fuzz(result.seed)
+    always = SMALL_FOR_KEYSPACES if result.scenario == "keyspaces" else ()
+    bounds = small_bounds(random.Random(f"{name}/bounds"), always)
     try:
         # When all clients use one key, small limits would reject most of their requests.
-        with nullcontext() if result.scenario == "hot-key" else small_bounds(random.Random(f"{name}/bounds")):
+        with nullcontext() if result.scenario == "hot-key" else bounds:
             run(lambda loop: main(loop), seed=name, until=600.0, steps_max=STEPS_MAX, strict=False, fuzz=fuzz)
     except SimulationError as error:
         result.violations.append(Violation("the run terminates", str(error)[:3000]))

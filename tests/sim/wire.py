@@ -52,6 +52,8 @@ Watch = Callable[[Any], Callable[[Any], None]]
 WatchRights = Callable[[Pairs, Any], Callable[[Any], None] | None]
 """Takes a call's metadata and its request, or None for a stream. Returns the response's check, if any."""
 INLINE_CALLS = "calls answered by inline handlers"
+ETCD_SERVICES = ("/etcdserverpb.", "/v3lockpb.")
+"""The calls with these path prefixes are checked by `workloads.keyspaces`, and not by the server's hooks."""
 AWAITED_EVERY = 4
 """Every fourth call of a channel bypasses the inline handlers, as all calls do on grpcio."""
 
@@ -317,14 +319,15 @@ class SimulatedServer:
         # The handlers of `KV` take and return bytes.
         is_raw = handler.request_deserializer is None
         method = call.path.rsplit("/", 1)[1]
-        request = parse_kv_request(method, data) if is_raw else handler.request_deserializer(data)
-        checks = (self._watch and self._watch(request), self._watch_rights(call.metadata, request))
+        request: Any = None
+        checks: tuple[Callable[[Any], None] | None, ...] = ()
+        if not call.path.startswith(ETCD_SERVICES):
+            request = parse_kv_request(method, data) if is_raw else handler.request_deserializer(data)
+            checks = (self._watch and self._watch(request), self._watch_rights(call.metadata, request))
 
         def check(response: Any) -> None:
-            parsed = parse_kv_response(method, response) if is_raw else response
-            for each in checks:
-                if each is not None:
-                    each(parsed)
+            for each in filter(None, checks):
+                each(parse_kv_response(method, response) if is_raw else response)
 
         peer = call.connection.peer
         if call.path in self._inline_handlers and call.number % AWAITED_EVERY:
@@ -357,9 +360,9 @@ class SimulatedServer:
         )
         with contextlib.suppress(grpc.aio.AbortError):
             async for response in handler.stream_stream(
-                requests.messages(handler.request_deserializer), context
+                requests.messages(handler.request_deserializer or bytes), context
             ):
-                data = handler.response_serializer(response)
+                data = (handler.response_serializer or bytes)(response)
                 if check_rights := self._watch_rights(call.metadata, None):
                     check_rights(WatchResponse.FromString(data))
                 await responses.write(data)

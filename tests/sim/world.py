@@ -30,6 +30,7 @@ from .network import Network
 from .trace import VIOLATION, Trace
 
 if TYPE_CHECKING:
+    from kvnode.security.authenticator import Authenticator
     from kvnode.shard.replica import Replica
 
 KIB = 1024
@@ -112,6 +113,8 @@ class World:
         self.counts: Counter[str] = Counter()
         self.on_configured: Callable[[SimNode, Replica], None] = lambda sim, replica: None
         """Called when a leader has appended a configuration change, before it is replicated."""
+        self.on_serving: Callable[[SimNode, Authenticator], None] = lambda sim, authenticator: None
+        """Called when a process has registered its services, before it accepts calls."""
         self.checker = InvariantChecker(self)
         self._sleeper: asyncio.Future[None] | None = None
 

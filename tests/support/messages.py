@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvapi.v1 import failure_detection_pb2, kv_pb2, relay_pb2, replication_pb2, two_phase_commit_pb2
+from kvapi.v1 import failure_detection_pb2, keyspaces_pb2, kv_pb2, relay_pb2, replication_pb2, two_phase_commit_pb2
 from kvnode.codec import messages, protobuf
 
 _FILES = (kv_pb2, replication_pb2, two_phase_commit_pb2, relay_pb2, failure_detection_pb2)
+_KEYSPACE_METHODS = ("Keyspace", "ChangeKeyspace", "KeepAlive")
 
 
 def to_generated(message: Any) -> Any:
@@ -34,10 +35,14 @@ def method_name(request: Any) -> str:
 
 
 def parse_kv_request(method: str, data: bytes) -> Any:
-    """Parse the request of a unary `KV` method as a library message."""
+    """Parse the request of a unary method of `KV` or `Keyspaces` as a library message."""
+    if method in _KEYSPACE_METHODS:
+        return keyspaces_pb2.KeyspaceRequest.FromString(data)
     return getattr(kv_pb2, f"{method}Request").FromString(data)
 
 
 def parse_kv_response(method: str, data: bytes) -> Any:
-    """Parse the response of a unary `KV` method as a library message."""
+    """Parse the response of a unary method of `KV` or `Keyspaces` as a library message."""
+    if method in _KEYSPACE_METHODS:
+        return keyspaces_pb2.KeyspaceResponse.FromString(data)
     return getattr(kv_pb2, f"{method}Response").FromString(data)

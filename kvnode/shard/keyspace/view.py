@@ -18,7 +18,7 @@ from kvnode import limits
 from kvnode.shard.keyspace.history import Keyspace
 from kvnode.shard.version import Version
 
-SLICE_COST: Final = 1_000
+SLICE_COST = 1_000
 """The work of one slice, in small rows. It takes about two milliseconds."""
 KEYS_COUNTED_PER_ROW: Final = 6
 """Counting this many keys takes about as long as reading one row."""

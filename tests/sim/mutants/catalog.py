@@ -10,6 +10,7 @@ from . import (
     elections,
     eventual,
     expiry,
+    keyspaces,
     members,
     replication,
     request_path,
@@ -35,6 +36,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *access.MUTANTS,
     *request_path.MUTANTS,
     *space.MUTANTS,
+    *keyspaces.MUTANTS,
 )
 
 

@@ -1,0 +1,1 @@
+"""The clients and the checker of a keyspace, which the simulator and the nemesis share."""
