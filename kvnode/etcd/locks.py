@@ -8,7 +8,6 @@ The key with the lowest create revision holds the lock, and each candidate waits
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
 from typing import Final
 
 from kvapi.v1 import etcd_pb2
@@ -26,6 +25,7 @@ from kvnode.codec.messages import (
     EtcdResponseHeader,
     EtcdTxnRequest,
     EtcdTxnResponse,
+    EtcdWatchResponse,
     KeyspaceChanges,
     KeyspaceRequest,
 )
@@ -90,8 +90,8 @@ async def observe(
     while True:
         found = await _range(session, candidates)
         if not found.kvs:
-            await _first_event(
-                session, found, KeyspaceChanges(key=candidates.key, range_end=candidates.range_end)
+            await _next_events(
+                session, found.header, KeyspaceChanges(key=candidates.key, range_end=candidates.range_end)
             )
             continue
         yield _leader_response(found.header, found.kvs[0])
@@ -118,7 +118,7 @@ async def _acquire(
         earlier.sort_order = DESCEND
         earlier.max_create_revision = created - 1  # It is never 0, because the first revision of a key is 2.
         while (found := await _range(session, earlier)).kvs:
-            await _first_event(session, found, KeyspaceChanges(key=found.kvs[0].key, no_put=True))
+            await _next_events(session, found.header, KeyspaceChanges(key=found.kvs[0].key, no_put=True))
         own = await _range(session, EtcdRangeRequest(key=key))
     except BaseException:
         session.clean_up(KeyspaceRequest(delete_range=EtcdDeleteRangeRequest(key=key)))
@@ -152,23 +152,27 @@ async def _events(
     session: Session, after: EtcdRangeResponse, asked: KeyspaceChanges
 ) -> AsyncGenerator[tuple[EtcdResponseHeader, EtcdEvent], None]:
     """Yield the events after a read, until the history that they need has been compacted."""
-    assert after.header is not None
-    asked.start_revision = after.header.revision + 1
+    header = after.header
+    while (response := await _next_events(session, header, asked)).events:
+        header = response.header
+        assert header is not None
+        for event in response.events:
+            yield header, event
+
+
+async def _next_events(
+    session: Session, after: EtcdResponseHeader | None, asked: KeyspaceChanges
+) -> EtcdWatchResponse:
+    """Wait for events after a header's revision. The response has none if that history is compacted."""
     asked.wait = True
     while True:
+        assert after is not None
+        asked.start_revision = after.revision + 1
         response = (await session.call(KeyspaceRequest(changes=asked))).changes
         assert response is not None
-        assert response.header is not None
-        if response.compact_revision:
-            return
-        for event in response.events:
-            yield response.header, event
-        asked.start_revision = response.header.revision + 1
-
-
-async def _first_event(session: Session, after: EtcdRangeResponse, asked: KeyspaceChanges) -> None:
-    async with aclosing(_events(session, after, asked)) as events:
-        await anext(events, None)
+        if response.events or response.compact_revision:
+            return response
+        after = response.header
 
 
 async def _range(session: Session, request: EtcdRangeRequest) -> EtcdRangeResponse:

@@ -92,7 +92,7 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "restore": (WRONG_DATE, *PROCESS, *NETWORK),
     "import": (*PROCESS, *NETWORK),
     "everything": (WRONG_DATE, "inbound calls blocked", *MEMBERS, *PROCESS, *NETWORK, *DISK, *CLOCK),
-    "keyspaces": (*MEMBERS[:3], *PROCESS, *NETWORK, "disk full", "disk slow", "clock jumps", BUSY_LEADER_DIES),
+    "keyspaces": (*MEMBERS[:3], *PROCESS, *NETWORK, "disk full", "disk slow", "clock jumps"),
     "failover": (BUSY_LEADER_DIES,),
     "lost-acks": (LEADER_LOSES_ACKS,),
     "divergence": (LEADER_DIVERGES,),

@@ -218,7 +218,9 @@ class Simulation:
         self.loop = loop
         self.scenario = scenario
         interval_s_mean = rng.choice((0.2, 0.5, 1.0) if mix.is_light else (0.1, 0.3, 1.0, 3.0))
-        interval_s_mean *= 3 if mix.keyspace else 1  # Its checks need a shard that is available most of the time.
+        interval_s_mean *= (
+            3 if mix.keyspace else 1
+        )  # Its checks need a shard that is available most of the time.
         self.faults = Faults(self.world, scenario, without=without, interval_s_mean=interval_s_mean)
         clients = rng.choice((2, 4) if mix.is_light else (2, 4, 8, 12))
         steps_per_s = rng.choice((15.0, 30.0) if mix.is_light else (20.0, 60.0, 200.0))
@@ -280,6 +282,8 @@ class Simulation:
         for name in world.initial_members:
             world.outside(self.rng.uniform(0.0, 0.2), world.nodes[name].start)
         await world.sleep(self.rng.uniform(0.0, 3.0))
+        if self._keyspace is not None:
+            await self._keyspace.create()
         self.workload.start()
         self.transactions.start()
         self.sdk.start()

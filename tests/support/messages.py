@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvapi.v1 import failure_detection_pb2, keyspaces_pb2, kv_pb2, relay_pb2, replication_pb2, two_phase_commit_pb2
+from kvapi.v1 import (
+    failure_detection_pb2,
+    keyspaces_pb2,
+    kv_pb2,
+    relay_pb2,
+    replication_pb2,
+    two_phase_commit_pb2,
+)
 from kvnode.codec import messages, protobuf
 
 _FILES = (kv_pb2, replication_pb2, two_phase_commit_pb2, relay_pb2, failure_detection_pb2)

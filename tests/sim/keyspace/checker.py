@@ -86,7 +86,8 @@ class _Checker:
         if not 1 <= revision <= self._history.revision:
             yield Violation(AGREES, f"the history ends at revision {self._history.revision}: {call}")
         has_written = any(
-            isinstance(part, pb.EtcdPutResponse) or getattr(part, "deleted", 0) for part in parts(call.response)
+            isinstance(part, pb.EtcdPutResponse) or getattr(part, "deleted", 0)
+            for part in parts(call.response)
         )
         if _is_linearizable(call) and revision - has_written < self._seen_before(call):
             yield Violation(LINEARIZABLE, f"revision {self._seen_before(call)} was seen before {call}")
@@ -107,7 +108,9 @@ class _Checker:
             elif expected.events != events:
                 yield Violation(AGREES, f"{call}, but revision {revision} has {show(*events)}")
         elif not self._agrees(call, revision):
-            yield Violation(AGREES, f"{call}, but the keys are {show(*self._history.state(revision).values())}")
+            yield Violation(
+                AGREES, f"{call}, but the keys are {show(*self._history.state(revision).values())}"
+            )
 
     def _agrees(self, call: Call, revision: int) -> bool:
         """Return True if the response of a lock, a hash or a lease matches the keys."""
@@ -205,7 +208,9 @@ class _Checker:
                 later = bisect_left(revisions, call.response.header.revision + 1)
                 for revision, write in self._strong_writes[later : later + 10]:
                     keys = map(_key_of, self._history.events[revision])
-                    if (write.answered or 0) < call.invoked and any(covers(call.request, key) for key in keys):
+                    if (write.answered or 0) < call.invoked and any(
+                        covers(call.request, key) for key in keys
+                    ):
                         yield Violation(LINEARIZABLE, f"{write} has revision {revision}, but preceded {call}")
 
 
@@ -231,7 +236,9 @@ def _of_leases(events: Sequence[pb.EtcdEvent]) -> list[pb.EtcdEvent]:
 
 
 def _is_linearizable(call: Call) -> bool:
-    return call.method not in ("HashKV", "LeaseKeepAlive") and not getattr(call.request, "serializable", False)
+    return call.method not in ("HashKV", "LeaseKeepAlive") and not getattr(
+        call.request, "serializable", False
+    )
 
 
 def _without_headers(response: Any) -> Any:

@@ -48,7 +48,9 @@ async def create_keyspace(channel: Any, retention: keyspaces_pb2.KeyspaceRetenti
         keyspace=KEYSPACE, create=keyspaces_pb2.KeyspaceCreate(retention=retention)
     )
     try:
-        await channel.unary_unary("/kvapi.v1.Keyspaces/ChangeKeyspace")(request.SerializeToString(), timeout=2)
+        await channel.unary_unary("/kvapi.v1.Keyspaces/ChangeKeyspace")(
+            request.SerializeToString(), timeout=2
+        )
     except grpc.aio.AioRpcError as error:
         return "already exists" in (error.details() or "")
     return True
@@ -83,7 +85,9 @@ class Clients:
                 response = await self._exchange(channel, method, request, timeout)
             else:
                 send = channel.unary_unary(described.path)
-                response = described.response.FromString(await send(request.SerializeToString(), timeout=timeout))
+                response = described.response.FromString(
+                    await send(request.SerializeToString(), timeout=timeout)
+                )
         except _STREAM_ERRORS as error:
             self.log.end(call, self.outcome_of(error), error=getattr(error, "details", str)() or "")
             return None
@@ -147,6 +151,7 @@ class Requester:
         self._name = name
         self._rng = rng
         self._kv = kv
+        self._channel = rng.choice(clients.channels)
 
     async def step(self) -> None:
         """Run a random operation."""
@@ -170,8 +175,11 @@ class Requester:
         return 0 if response is None else int(response.header.revision)
 
     async def _call(self, method: str, request: Any) -> Any:
-        channel = self._rng.choice(self._clients.channels)
-        return await self._clients.call(self._name, channel, method, request, self._rng.choice(TIMEOUTS_S))
+        timeout = self._rng.choice(TIMEOUTS_S)
+        response = await self._clients.call(self._name, self._channel, method, request, timeout)
+        if response is None or self._maybe(0.2):
+            self._channel = self._rng.choice(self._clients.channels)
+        return response
 
     # ---- Requests ----
 
@@ -300,7 +308,9 @@ class Requester:
         write: Awaitable[Any]
         if kind == "txn":
             outside = [kvclient.Put(b"outside/%d" % rng.randrange(8), self._value())]
-            write = kv.txn(then=[kvclient.Put(prefix + put.key, put.value) for put in puts] + outside, **options)
+            write = kv.txn(
+                then=[kvclient.Put(prefix + put.key, put.value) for put in puts] + outside, **options
+            )
         elif kind == "delete":
             equivalent.success[0].request_delete_range.key = keys[0]
             write = kv.delete(prefix + keys[0], **options)
@@ -354,7 +364,9 @@ class Watcher:
     def _end_complete_watches(self) -> bool:
         """Return False if the goal is set and every watch has reached it."""
         if self._goal:
-            self.watches = {key: each for key, each in self.watches.items() if each.start_revision <= self._goal}
+            self.watches = {
+                key: each for key, each in self.watches.items() if each.start_revision <= self._goal
+            }
         return bool(self.watches) or not self._goal
 
     async def follow(self, seconds: float) -> None:

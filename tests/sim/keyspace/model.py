@@ -181,7 +181,9 @@ class Execution:
         if not found and field == "value":
             return False
         relation = _RELATIONS[compare.result]
-        return all(relation(getattr(kv, field), getattr(compare, field)) for kv in found or [pb.EtcdKeyValue()])
+        return all(
+            relation(getattr(kv, field), getattr(compare, field)) for kv in found or [pb.EtcdKeyValue()]
+        )
 
 
 def parts(message: Any) -> Iterator[Any]:

@@ -69,7 +69,7 @@ class KeyspaceWorkload:
     # ---- Clients ----
 
     def start(self) -> None:
-        """Create the keyspace and start the clients."""
+        """Start the clients."""
         self._task = self._world.loop.create_task(self._run(), name="keyspace")
 
     async def stop(self) -> None:
@@ -77,9 +77,12 @@ class KeyspaceWorkload:
         self._is_running = False
         await asyncio.wait([self._task], timeout=self._catch_up_s_max + 30.0)
         if not self._task.done():
-            self._world.violate("progress", "the keyspace's last read failed, or its watches did not catch up")
+            self._world.violate(
+                "progress", "the keyspace's last read failed, or its watches did not catch up"
+            )
 
-    async def _run(self) -> None:
+    async def create(self) -> None:
+        """Create the keyspace. Faults would often delay that until most of the run is over."""
         rng = self._rng
         retention = KeyspaceRetention(
             age_ms=rng.choice((1, 1000)),
@@ -88,6 +91,8 @@ class KeyspaceWorkload:
         )
         while not await create_keyspace(rng.choice(self._clients.channels), retention):
             await self._world.sleep(0.1)
+
+    async def _run(self) -> None:
         await asyncio.gather(
             *(self._request(f"e{number + 1}") for number in range(REQUESTERS)),
             *(self._watch(f"ew{number + 1}") for number in range(WATCHERS)),
@@ -129,7 +134,9 @@ class KeyspaceWorkload:
 
         def apply_and_check(entry: Entry) -> Any:
             keyspace = machine.keyspaces.by_name.get(KEYSPACE)
-            revision, size_bytes = (keyspace.info.revision, keyspace.info.history_size_bytes) if keyspace else (1, 0)
+            revision, size_bytes = (
+                (keyspace.info.revision, keyspace.info.history_size_bytes) if keyspace else (1, 0)
+            )
             result = apply(entry)
             has_collected = keyspace is not None and keyspace.info.history_size_bytes < size_bytes
             self._world.counts["keyspace history collected"] += has_collected
