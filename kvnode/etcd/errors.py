@@ -61,6 +61,7 @@ BY_KIND: Final[Mapping[str, EtcdStatus]] = {
     "lock_lease_not_found": _status(StatusCode.UNKNOWN, "etcdserver: requested lease not found"),
     # etcd has no equivalent of the following errors, so their text is the node's own message.
     "following": _status(StatusCode.UNAVAILABLE, ""),
+    "malformed": _status(StatusCode.INVALID_ARGUMENT, ""),
     "too_much_work": _status(StatusCode.RESOURCE_EXHAUSTED, ""),
     "unsupported": _status(StatusCode.UNIMPLEMENTED, ""),
 }

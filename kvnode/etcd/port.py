@@ -18,15 +18,14 @@ from kvcommon.addresses import as_target
 from kvnode import limits
 from kvnode.api.auth.authorizer import UNAUTHENTICATED_SIZE_BYTES_MAX
 from kvnode.api.listener import EVICTION_GRACE
-from kvnode.codec.messages import KeyspaceDescribe, KeyspaceEndpoint, KeyspaceRequest, KeyspaceResponse
+from kvnode.codec.messages import KeyspaceDescribe, KeyspaceEndpoint, KeyspaceRequest
 from kvnode.errors import KvnodeError
 from kvnode.etcd import calls
 from kvnode.etcd.errors import grpc_ending
+from kvnode.etcd.gateway import Gateway
+from kvnode.etcd.gateway_http import HttpServer
 from kvnode.etcd.services import AUTHENTICATE, METHODS, EtcdMethod
 from kvnode.etcd.session import Backend, Session
-from kvnode.routing.operation import Callback
-from kvnode.runtime.request_context import RequestContext
-from kvnode.runtime.waiters import resolve
 from kvnode.startup_errors import cannot_listen
 from kvnode.types import Seconds
 
@@ -97,31 +96,21 @@ async def announce(backend: Backend) -> None:
     while True:
         own = KeyspaceEndpoint(node=backend.me, url=backend.url())
         with suppress(KvnodeError):
-            status = (await _call_as_node(backend, KeyspaceRequest(describe=KeyspaceDescribe()))).status
+            status = (await backend.call_as_node(KeyspaceRequest(describe=KeyspaceDescribe()))).status
             if status is not None and status.info is not None and own not in status.info.endpoints:
-                await _call_as_node(backend, KeyspaceRequest(announce=own))
+                await backend.call_as_node(KeyspaceRequest(announce=own))
         await asyncio.sleep(ANNOUNCE_INTERVAL)
 
 
-async def _call_as_node(backend: Backend, request: KeyspaceRequest) -> KeyspaceResponse:
-    request.keyspace = backend.keyspace
-    context = RequestContext(backend.loop.time() + limits.REQUEST_TIMEOUT_S_DEFAULT)
-    operation = backend.kv.operation_for(request, context)
-    future: asyncio.Future[bytes] = backend.loop.create_future()
-    operation.start(Callback(partial(resolve, future)))
-    try:
-        return KeyspaceResponse.decode(await future)
-    finally:
-        operation.cancel()
-
-
 class Port:
-    """The server on one keyspace's address."""
+    """The server on one keyspace's address. A connection's first bytes choose between gRPC and HTTP/1.1."""
 
     def __init__(self, backend: Backend, listen: str) -> None:
         self._backend = backend
         self._listen = listen
         self.server = kvwire.server(options=SERVER_OPTIONS)
+        self._http = HttpServer(backend.loop, Gateway(backend).serve)
+        self.server.fallback = self._http.connect
         self._tls = backend.authenticator.tls
         self._credentials = kvwire.ServerCredentials(None, allow_plaintext=True)
         add_methods(self.server, backend)
@@ -140,10 +129,11 @@ class Port:
         """Use the authenticator's current TLS settings for new connections."""
         before = self._tls
         tls = self._tls = self._backend.authenticator.tls
-        self._credentials.context = tls.context if tls else None
+        self._credentials.context = tls.etcd_context if tls else None
         self.server.header_filter = self._check_headers if tls else None
         if tls and before and tls.trusts_less_than(before):
             self.server.evict(tls.needs_new_handshake, EVICTION_GRACE)
+            self._http.evict(tls.needs_new_handshake, EVICTION_GRACE)
 
     def _check_headers(self, call: kvwire.ServerCall) -> bool:
         """Authenticate a call from its headers, so that anonymous clients cannot send large messages."""
@@ -160,5 +150,5 @@ class Port:
 
     async def stop(self, grace: Seconds) -> None:
         """Reject new calls, and wait up to `grace` seconds for those in flight."""
-        await self.server.stop(grace)
+        await asyncio.gather(self.server.stop(grace), self._http.stop(grace))
         await self._backend.tasks.stop()

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final
 
 import xxhash
 
 from kvapi.v1 import etcd_pb2
+from kvnode import limits
 from kvnode.api.auth.authorizer import MethodAuthorizer
 from kvnode.api.auth.interceptor import await_guarded
 from kvnode.api.auth.kv_guard import KvGuard
@@ -26,7 +29,10 @@ from kvnode.codec.messages import (
 )
 from kvnode.errors import KvnodeError
 from kvnode.etcd.calls import with_bearer_token
+from kvnode.routing.operation import Callback
+from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.tasks import BackgroundTasks
+from kvnode.runtime.waiters import resolve
 from kvnode.security.authenticator import Authenticator
 from kvnode.security.principal import Principal
 from kvnode.types import NodeName, Seconds
@@ -78,6 +84,19 @@ class Backend:
                 self.authenticator, authorizer, method.labelled(f"etcd_{label}"), self.kv
             )
         return self._guards[label]
+
+    async def call_as_node(
+        self, request: KeyspaceRequest, timeout: Seconds = limits.REQUEST_TIMEOUT_S_DEFAULT
+    ) -> KeyspaceResponse:
+        """Serve a request of the node itself, without authorization. Raise its `KvnodeError`."""
+        request.keyspace = self.keyspace
+        operation = self.kv.operation_for(request, RequestContext(self.loop.time() + timeout))
+        future: asyncio.Future[bytes] = self.loop.create_future()
+        operation.start(Callback(partial(resolve, future)))
+        try:
+            return KeyspaceResponse.decode(await future)
+        finally:
+            operation.cancel()
 
 
 @dataclass(eq=False, repr=False)

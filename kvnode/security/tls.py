@@ -60,14 +60,10 @@ class Tls:
             _check_names(self._chain[0], name)
             self.for_peers = peer_credentials(own, config.security)
             _check_trust_domain(self._chain[0], name, config.security)
-            context = kvwire.ssl_server_credentials([(own.private_key, own.cert_chain)], own.ca_certs).context
-            assert context is not None
-            # A client with a token needs no certificate. Session resumption is disabled, because it would
-            # skip the verification of the client's certificate.
-            context.verify_mode = ssl.CERT_OPTIONAL
-            context.num_tickets = 0
-            context.options |= ssl.OP_NO_TICKET
-            self.context = context
+            self.context = _server_context(own)
+            self.etcd_context = _server_context(own)
+            # gRPC clients offer only h2. Clients that offer both, such as curl, want the JSON gateway.
+            self.etcd_context.set_alpn_protocols(["http/1.1", "h2"])
             for server_name in (ANY_NODE, f"{name}.{ANY_NODE}"):
                 self._test_handshake(server_name)
             if not own_authorities(self._chain, self.authorities):
@@ -173,6 +169,17 @@ class Tls:
                     )
             return self._needs_handshake[pem]
         return False
+
+
+def _server_context(own: Credentials) -> ssl.SSLContext:
+    context = kvwire.ssl_server_credentials([(own.private_key, own.cert_chain)], own.ca_certs).context
+    assert context is not None
+    # A client with a token needs no certificate. Session resumption is disabled, because it would skip the
+    # verification of the client's certificate.
+    context.verify_mode = ssl.CERT_OPTIONAL
+    context.num_tickets = 0
+    context.options |= ssl.OP_NO_TICKET
+    return context
 
 
 def _check_issuer_keys(own: Credentials, transport: str) -> None:

@@ -180,7 +180,7 @@ class Tls(asyncio.Protocol, asyncio.Transport):
         if plaintext:
             protocol.data_received(plaintext)
         if not is_open:
-            protocol.eof_received()
+            self.eof_received()
             self.close()
 
     def eof_received(self) -> None:
@@ -245,6 +245,10 @@ class Tls(asyncio.Protocol, asyncio.Transport):
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         """Return the TLS object for "ssl_object", and the socket's information for other names."""
         return self._tls if name == "ssl_object" else self._socket.get_extra_info(name, default)
+
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        """Replace the application protocol."""
+        self._protocol = cast(asyncio.Protocol, protocol)
 
     def is_closing(self) -> bool:
         """Return True if the socket is closing or closed."""

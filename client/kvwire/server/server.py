@@ -23,6 +23,7 @@ import grpc.aio
 from kvwire.core import addresses, compression, limits
 from kvwire.core.callbacks import released
 from kvwire.core.credentials import ALPN, ServerCredentials, auth_context
+from kvwire.core.frames import PREFACE
 from kvwire.core.headers import RequestHeaders
 from kvwire.core.memory_quota import MemoryQuota
 from kvwire.core.metadata import Metadatum
@@ -68,6 +69,39 @@ class ServerProtocol(H2Protocol):
         super().abort(reason, limit)
 
 
+Fallback = Callable[[str, dict[str, list[bytes]]], asyncio.Protocol]
+"""Creates the protocol for a connection from the peer's address and its `auth_context`."""
+
+
+class SwitchingProtocol(ServerProtocol):
+    """A connection that is handed to another protocol if it does not begin with the HTTP/2 preface."""
+
+    fallback: Fallback
+    _first_bytes: bytes | None = b""
+
+    def data_received(self, data: bytes) -> None:
+        """Collect input until it shows the protocol, and then pass it on."""
+        if self._first_bytes is None:
+            super().data_received(data)
+            return
+        data = self._first_bytes + data
+        if len(data) < len(PREFACE) and PREFACE.startswith(data):
+            self._first_bytes = data
+            return
+        self._first_bytes = None
+        connection = self.connection
+        transport = self.transport
+        is_ending = connection.closed is not None or connection.goaway_sent is not None
+        if data.startswith(PREFACE) or is_ending or transport is None:
+            super().data_received(data)
+            return
+        self.connection_lost(None)
+        protocol = self.fallback(self.peer, self.auth_context)
+        transport.set_protocol(protocol)
+        protocol.connection_made(transport)
+        protocol.data_received(data)
+
+
 class Server(grpc.aio.Server):
     """An implementation of `grpc.aio.Server`. It runs on the event loop that calls `start`."""
 
@@ -92,6 +126,8 @@ class Server(grpc.aio.Server):
 
         At the connection limit, the oldest of them is closed to make room.
         """
+        self.fallback: Fallback | None = None
+        """Takes over the connections that do not speak HTTP/2, including their limits and their closing."""
         self.default_compression = response_compression
         self._bound: list[tuple[Any, ServerCredentials | None]] = []
         self._listening: list[Listener] = []
@@ -183,7 +219,12 @@ class Server(grpc.aio.Server):
             released,
             self.options.ping_strikes_max,
         )
-        protocol = ServerProtocol(self.loop, connection, self._on_made, self._on_lost)
+        protocol: ServerProtocol
+        if self.fallback is None:
+            protocol = ServerProtocol(self.loop, connection, self._on_made, self._on_lost)
+        else:
+            protocol = SwitchingProtocol(self.loop, connection, self._on_made, self._on_lost)
+            protocol.fallback = self.fallback
         connection.accept = partial(ServerCall, self, self._dispatcher, protocol)
         connection.on_drained = protocol.half_close
         connection.on_limit = self.on_limit
@@ -210,7 +251,7 @@ class Server(grpc.aio.Server):
             )
         elif self._stopping is not None:
             protocol.abort(SHUTDOWN_DETAILS)
-        elif tls is not None and tls.selected_alpn_protocol() not in ALPN:
+        elif tls is not None and self.fallback is None and tls.selected_alpn_protocol() not in ALPN:
             protocol.abort("the client did not negotiate HTTP/2 with ALPN")
         elif tls is not None and not any(own and own.context is tls.context for _, own in self._bound):
             protocol.abort("the server's certificates were rotated during the TLS handshake")
