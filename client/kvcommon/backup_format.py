@@ -10,12 +10,13 @@ from __future__ import annotations
 import hashlib
 import struct
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, MutableSequence
 from typing import BinaryIO
 
 from google.protobuf.message import DecodeError
 
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader, BackupRecord, BackupTrailer
+from kvcommon.keyspaces import NAME_PATTERN
 
 FIRST_LINE = b"kvnode backup 1\n"
 RECORD_SIZE_BYTES_MAX = 16 * 1024 * 1024
@@ -44,8 +45,13 @@ def _framed(record: BackupRecord) -> bytes:
     return _FRAME.pack(len(data), zlib.crc32(data)) + data
 
 
+def optional_columns(chunk: BackupChunk) -> tuple[MutableSequence[int], ...]:
+    """Return the columns that are empty if they would hold only zeros."""
+    return chunk.leases, chunk.keyspace_revisions, chunk.keyspace_create_revisions
+
+
 def is_well_formed(chunk: BackupChunk) -> bool:
-    """Return True if every column has one entry per key. Only the column of leases may be empty instead."""
+    """Return True if every column has one entry per key or is left out, and the keyspaces have valid names."""
     columns = (
         chunk.values,
         chunk.revisions,
@@ -55,7 +61,11 @@ def is_well_formed(chunk: BackupChunk) -> bool:
         chunk.ttls_ms,
     )
     keys = len(chunk.keys)
-    return all(len(column) == keys for column in columns) and len(chunk.leases) in (0, keys)
+    return (
+        all(len(column) == keys for column in columns)
+        and all(len(column) in (0, keys) for column in optional_columns(chunk))
+        and all(NAME_PATTERN.fullmatch(keyspace.info.name) for keyspace in chunk.keyspaces)
+    )
 
 
 class BackupFile:

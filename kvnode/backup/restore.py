@@ -2,20 +2,24 @@
 
 The restored node starts as a single-node cluster, which the other configured nodes then join.
 
-No revision, clock or fencing token goes backward (invariant 25). Keys keep their revisions, and every log
-continues at `generation.first_index`. The logs start after the restored data, so a joining node receives a
-snapshot.
+No revision, clock or fencing token goes backward (invariant 25). Keys keep their revisions, and every log and
+every keyspace continues at `generation.first_index`. The logs start after the restored data, so a joining
+node receives a snapshot.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
 
-from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
+from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader, BackupKeyspace
 from kvapi.v1.members_pb2 import ClusterCommand
+from kvcommon.backup_format import optional_columns
 from kvcommon.hashing import shard_of
+from kvcommon.keyspaces import prefix_of
 from kvcommon.lease_ids import OWNER_SHIFT
+from kvnode.codec.messages import KeyspaceInfo
 from kvnode.config.settings import Config, ConfigError
 from kvnode.membership import generation
 from kvnode.membership.bootstrap import single_node_map
@@ -24,10 +28,12 @@ from kvnode.protocol.placement.cluster_map import ClusterMap, record_member_name
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.runtime.wal_replay import IDENTITY_RECORD, MAP_RECORD, Identity, clock_record
 from kvnode.shard.expiry import EXPIRING, LEASED
+from kvnode.shard.keyspace.history import FOLLOWING
+from kvnode.shard.keyspace.leases import etcd_id_of, lease_name
 from kvnode.shard.leases import lease_id
 from kvnode.shard.row_layout import DATA, HISTORY
 from kvnode.shard.state_machine import StateMachine
-from kvnode.shard.version import encode_version
+from kvnode.shard.version import Version, row_of
 from kvnode.storage import data_format
 from kvnode.storage.disk import Disk
 from kvnode.storage.memtable import Table
@@ -119,9 +125,11 @@ def restore(
     )
     tables = [Table(shard, store) for shard in shards]
     states = [StateMachine(table) for table in tables]
-    index = generation.first_index(max(header.cut, default=0), header.taken_ms, now_ms)
+    first_unused = partial(generation.first_index, known_at_ms=header.taken_ms, now_ms=now_ms)
+    index = first_unused(max(header.cut, default=0))
     generation_hlc = max(now_ms << 16, header.hlc) + 1
-    clock = max(generation_hlc, _store_keys(store, states, chunks, generation_hlc, index) + 1)
+    latest = _Loader(store, states, generation_hlc, index, first_unused).load(chunks)
+    clock = max(generation_hlc, latest + 1)
     for state in states:
         state.applied = index
         state.applied_term = TERM
@@ -143,23 +151,76 @@ def restore(
     wal.close()
 
 
-def _store_keys(
-    store: Store,
-    states: list[StateMachine],
-    chunks: Iterable[BackupChunk],
-    generation_hlc: Hlc,
-    first_index: Index,
-) -> Hlc:
-    """Store and count the keys. Return their highest HLC timestamp.
+class _Loader:
+    """Stores and counts the keys, leases and keyspaces of a backup.
 
-    Each lease is replaced by a lease with a new id in every shard that has keys attached to it. The old
-    holder cannot renew the new lease, and an operator can revoke it.
+    Each lease is replaced by a lease with a new native id in every shard that has keys attached to it. The old
+    holder cannot renew the new lease, and an operator can revoke it. A keyspace's lease keeps the id that
+    etcd's clients know, so they can renew it, as they can after a restore of etcd.
     """
-    rows: dict[Shard, list[Row]] = defaultdict(list)
-    new_leases: dict[tuple[int, Shard], int] = {}
-    latest = 0
-    size = 0
-    for chunk in chunks:
+
+    def __init__(
+        self,
+        store: Store,
+        states: list[StateMachine],
+        generation_hlc: Hlc,
+        first_index: Index,
+        first_unused: Callable[[int], int],
+    ) -> None:
+        """`first_unused` takes the backup's value of a counter, and returns one that was never issued."""
+        self._store = store
+        self._states = states
+        self._generation_hlc = generation_hlc
+        self._first_index = first_index
+        self._first_unused = first_unused
+        self._rows: dict[Shard, list[Row]] = defaultdict(list)
+        self._new_leases: dict[tuple[int, Shard], int] = {}
+
+    def load(self, chunks: Iterable[BackupChunk]) -> Hlc:
+        """Store the chunks. Return the highest HLC timestamp of their keys."""
+        latest = 0
+        size = 0
+        for chunk in chunks:
+            for keyspace in chunk.keyspaces:
+                self._add_keyspace(keyspace)
+            self._add_keys(chunk)
+            latest = max(latest, max(chunk.hlcs, default=0))
+            size += chunk.ByteSize()
+            if size >= COMMIT_SIZE_BYTES:
+                self._store.commit(self._rows)
+                self._rows = defaultdict(list)
+                size = 0
+        self._store.commit(self._rows)
+        return latest
+
+    def _add_keyspace(self, saved: BackupKeyspace) -> None:
+        info = KeyspaceInfo.decode(saved.info.SerializeToString())
+        shard = shard_of(prefix_of(info.name), len(self._states))
+        state = self._states[shard]
+        keyspace = state.keyspaces.by_name.get(info.name)
+        if keyspace is None:
+            keyspace = state.keyspaces.create(info.name, info.created, info.state)
+            keyspace.retain(info.retention or keyspace.retention)
+            if info.state == FOLLOWING and info.compacted > 0:  # Its initial copy is complete.
+                keyspace.skip_to(info.revision)
+            # The first unused revision goes to the writes that have none in the backup.
+            keyspace.begin_generation(self._first_unused(info.revision) + 1)
+            keyspace.info.oldest_revision = keyspace.info.revision + 1
+        for lease in saved.leases:
+            granted = self._replace_lease(lease.lease, shard, lease.ttl_ms)
+            state.expiry.names.add(granted, lease_name(keyspace, lease.id), lease.ttl_ms)
+
+    def _replace_lease(self, old_lease: int, shard: Shard, ttl_ms: int) -> int:
+        if (old_lease, shard) not in self._new_leases:
+            # These ids cannot collide: all later grants in this generation have indexes above `first_index`.
+            index = self._first_index - len(self._new_leases)
+            granted = lease_id(self._generation_hlc, index, shard, old_lease >> OWNER_SHIFT)
+            self._new_leases[old_lease, shard] = granted
+            self._states[shard].expiry.leases.grant(granted, ttl_ms, 0)
+        return self._new_leases[old_lease, shard]
+
+    def _add_keys(self, chunk: BackupChunk) -> None:
+        rows = self._rows
         columns = (
             chunk.keys,
             chunk.values,
@@ -168,38 +229,25 @@ def _store_keys(
             chunk.versions,
             chunk.hlcs,
             chunk.ttls_ms,
+            *(column or [0] * len(chunk.keys) for column in optional_columns(chunk)),
         )
-        old_leases = chunk.leases or [0] * len(chunk.keys)
-        for key, value, revision, created, version, hlc, ttl_ms, old_lease in zip(
-            *columns, old_leases, strict=True
+        for key, value, revision, created, version, hlc, ttl_ms, old_lease, *in_keyspace in zip(
+            *columns, strict=True
         ):
-            shard = shard_of(key, len(states))
-            state = states[shard]
-            expires = 0
-            lease = 0
+            shard = shard_of(key, len(self._states))
+            state = self._states[shard]
+            new = Version(revision, created, version, hlc, revision, "", 0, value)
             if old_lease:
-                if (old_lease, shard) not in new_leases:
-                    # These ids cannot collide: all later grants in this generation have indexes above
-                    # `first_index`.
-                    granted = lease_id(
-                        generation_hlc, first_index - len(new_leases), shard, old_lease >> OWNER_SHIFT
-                    )
-                    new_leases[old_lease, shard] = granted
-                    state.expiry.leases.grant(granted, ttl_ms, 0)
-                lease = new_leases[old_lease, shard]
+                lease = new.lease = self._replace_lease(old_lease, shard, ttl_ms)
                 rows[shard].append((LEASED + lease.to_bytes(8, "big") + key, b""))
             elif ttl_ms:
-                expires = expiry(0, ttl_ms)
-                rows[shard].append((EXPIRING + expires.to_bytes(8, "big") + key, b""))
+                new.expires = expiry(0, ttl_ms)
+                rows[shard].append((EXPIRING + new.expires.to_bytes(8, "big") + key, b""))
                 state.expiry.keys += 1
-            row = encode_version(revision, created, version, hlc, revision, "", 0, value, expires, lease)
-            rows[shard].append((DATA + key, row))
+            if (keyspace := state.keyspaces.of_key(key)) is not None:
+                new.keyspace_revision = in_keyspace[0] or max(1, keyspace.info.revision - 1)
+                new.keyspace_create_revision = in_keyspace[1] or new.keyspace_revision
+                new.keyspace_lease = etcd_id_of(state.expiry, keyspace, new.lease)
+                keyspace.count_write(key, value, None)
+            rows[shard].append((DATA + key, row_of(new)))
             state.keys += 1
-        latest = max(latest, max(chunk.hlcs, default=0))
-        size += chunk.ByteSize()
-        if size >= COMMIT_SIZE_BYTES:
-            store.commit(rows)
-            rows = defaultdict(list)
-            size = 0
-    store.commit(rows)
-    return latest

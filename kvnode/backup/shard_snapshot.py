@@ -6,19 +6,24 @@ import heapq
 from collections.abc import Iterable, Iterator
 from operator import itemgetter
 
-from kvapi.v1.backup_pb2 import BackupChunk
+from kvapi.v1.backup_pb2 import BackupChunk, BackupKeyspace, BackupLease
 from kvapi.v1.backup_peer_pb2 import CommittedTransaction, SnapshotVote
+from kvapi.v1.keyspaces_pb2 import KeyspaceInfo
 from kvapi.v1.two_phase_commit_pb2 import TransactionId
+from kvcommon.backup_format import optional_columns
 from kvnode.shard.evaluate import Write, effects_of
+from kvnode.shard.keyspace.history import DROPPING, Keyspace
+from kvnode.shard.keyspace.leases import split_lease_name
 from kvnode.shard.row_layout import DATA
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.transaction_table import TxnOutcome
-from kvnode.shard.version import Version, decode_version, encode_version
+from kvnode.shard.version import Version, decode_version
 from kvnode.storage.memtable import Table
-from kvnode.storage.store import Row, successor
+from kvnode.storage.store import successor
 from kvnode.types import Txn
 
 SLICE_ROWS = 64
+SLICE_LEASES = 256
 SLICE_SIZE_BYTES = 64 * 1024
 """The limit on the data that is read in one event loop iteration."""
 
@@ -48,22 +53,35 @@ def votes_of(state: StateMachine) -> list[SnapshotVote]:
 
 
 def append_slice(chunk: BackupChunk, part: BackupChunk) -> None:
-    """Append the keys of `part` to `chunk`, keeping the optional lease column aligned with the keys."""
-    if part.leases and not chunk.leases:
-        chunk.leases.extend([0] * len(chunk.keys))
+    """Append the keys of `part` to `chunk`, keeping the optional columns aligned with the keys."""
+    for column, added in zip(optional_columns(chunk), optional_columns(part), strict=True):
+        if added and not column:
+            column.extend([0] * len(chunk.keys))
+        elif column and not added:
+            column.extend([0] * len(part.keys))
     chunk.MergeFrom(part)
-    if chunk.leases and not part.leases:
-        chunk.leases.extend([0] * len(part.keys))
 
 
 class ShardSnapshot:
-    """A point-in-time view of the keys of a shard that start with a prefix."""
+    """A point-in-time view of the keys of a shard that start with a prefix, and of their keyspaces.
+
+    A keyspace that is being dropped is left out with its remaining keys, because the drop was acknowledged.
+    """
 
     def __init__(self, state: StateMachine, table: Table, prefix: bytes = b"") -> None:
         """Capture the current state of `state` and its `table`. Raises `CorruptRow`."""
         self._prefix = prefix
         self._lease_time_ms = state.expiry.lease_time_ms
         self._leases = dict(state.expiry.leases.active)
+        self._lease_names = dict(state.expiry.names.by_lease)
+        keyspaces = state.keyspaces.by_name.values()
+        self._keyspaces = {
+            keyspace.prefix: _saved_info(keyspace)
+            for keyspace in keyspaces
+            if keyspace.info.state != DROPPING
+            and (keyspace.prefix.startswith(prefix) or prefix.startswith(keyspace.prefix))
+        }
+        self._dropped = [keyspace.prefix for keyspace in keyspaces if keyspace.info.state == DROPPING]
         self._rows = table.view(DATA + prefix, successor(DATA + prefix) or b"")
         self.missing = 0 if prefix else state.keys
         """The number of keys not read yet. If it is not 0 at the end, the store has lost rows."""
@@ -75,17 +93,19 @@ class ShardSnapshot:
         }
 
     def slices(self, commits: Iterable[CommittedTransaction]) -> Iterator[BackupChunk]:
-        """Yield the keys in order, with the writes of the prepared transactions in `commits` applied.
+        """Yield the keyspaces, and then the keys in order, with the prepared transactions in `commits` applied.
 
         A snapshot can be read only once.
         """
+        yield from self._keyspace_slices()
         keys: list[bytes] = []
         versions: list[Version] = []
         size = 0
-        for count, (key, row) in enumerate(self._rows_with_commits(commits), 1):
-            version = decode_version(row)
-            size += len(key) + len(row)
-            if version.value is not None:
+        for count, (key, version) in enumerate(self._versions_with_commits(commits), 1):
+            size += len(key) + len(version.value or b"")
+            if version.value is not None and self._dropped and self._is_dropped(key[1:]):
+                self._count(1)
+            elif version.value is not None:
                 keys.append(key[1:])
                 versions.append(version)
             if count % SLICE_ROWS == 0 or size >= SLICE_SIZE_BYTES:
@@ -95,22 +115,44 @@ class ShardSnapshot:
                 size = 0
         yield self._chunk(keys, versions)
 
-    def _rows_with_commits(self, commits: Iterable[CommittedTransaction]) -> Iterable[Row]:
-        written: dict[bytes, bytes] = {}
+    def _keyspace_slices(self) -> Iterator[BackupChunk]:
+        found = {prefix: BackupKeyspace(info=info) for prefix, info in self._keyspaces.items()}
+        for count, (lease, name) in enumerate(self._lease_names.items(), 1):
+            prefix, etcd_id = split_lease_name(name)
+            if prefix in self._keyspaces:
+                if prefix not in found:
+                    found[prefix] = BackupKeyspace(info=self._keyspaces[prefix])
+                found[prefix].leases.append(BackupLease(id=etcd_id, lease=lease, ttl_ms=self._lease_ttl_ms(lease)))
+            if count % SLICE_LEASES == 0:
+                yield BackupChunk(keyspaces=found.values())
+                found = {}
+        if found:
+            yield BackupChunk(keyspaces=found.values())
+
+    def _is_dropped(self, key: bytes) -> bool:
+        return any(key.startswith(prefix) and key != prefix for prefix in self._dropped)
+
+    def _versions_with_commits(self, commits: Iterable[CommittedTransaction]) -> Iterable[tuple[bytes, Version]]:
+        written: dict[bytes, Version] = {}
         for commit in commits:
             txn = Txn(commit.transaction.start, commit.transaction.id)
             index, effects = self._staged.get((txn, commit.succeeded), (0, []))
             for effect in effects:
                 if effect.key.startswith(self._prefix):
-                    written[DATA + effect.key] = _row(effect, index, commit.committed_at)
+                    written[DATA + effect.key] = _written_version(effect, index, commit.committed_at)
                     self._count(
                         (effect.old is not None and effect.old.value is not None) - (effect.value is not None)
                     )
         if not written:
-            return self._rows
+            return self._stored_versions(written)
         return heapq.merge(
-            sorted(written.items()), (row for row in self._rows if row[0] not in written), key=itemgetter(0)
+            sorted(written.items(), key=itemgetter(0)), self._stored_versions(written), key=itemgetter(0)
         )
+
+    def _stored_versions(self, replaced: dict[bytes, Version]) -> Iterator[tuple[bytes, Version]]:
+        for key, row in self._rows:
+            if key not in replaced:
+                yield key, decode_version(row)
 
     def _count(self, keys: int) -> None:
         if not self._prefix:
@@ -120,7 +162,6 @@ class ShardSnapshot:
         if not keys:
             return BackupChunk()
         self._count(len(keys))
-        leases = [version.lease for version in versions]
         return BackupChunk(
             keys=keys,
             values=[version.value or b"" for version in versions],
@@ -129,21 +170,49 @@ class ShardSnapshot:
             versions=[version.version for version in versions],
             hlcs=[version.hlc for version in versions],
             ttls_ms=[self._ttl_ms(version) for version in versions],
-            leases=leases if any(leases) else [],
+            leases=_unless_zeros([version.lease for version in versions]),
+            keyspace_revisions=_unless_zeros([version.keyspace_revision for version in versions]),
+            keyspace_create_revisions=_unless_zeros([version.keyspace_create_revision for version in versions]),
         )
 
     def _ttl_ms(self, version: Version) -> int:
         """Return the remaining TTL. A leased key gets the lease's full TTL, which its holder may rely on."""
         if version.lease:
-            return self._leases[version.lease].ttl_ms if version.lease in self._leases else 1
+            return self._lease_ttl_ms(version.lease)
         return max(1, version.expires - 1 - self._lease_time_ms) if version.expires else 0
 
+    def _lease_ttl_ms(self, lease: int) -> int:
+        return self._leases[lease].ttl_ms if lease in self._leases else 1
 
-def _row(effect: Write, revision: int, hlc: int) -> bytes:
+
+def _unless_zeros(column: list[int]) -> list[int]:
+    return column if any(column) else []
+
+
+def _saved_info(keyspace: Keyspace) -> KeyspaceInfo:
+    info = KeyspaceInfo.FromString(keyspace.info.encode())
+    return KeyspaceInfo(
+        name=info.name,
+        state=info.state,
+        retention=info.retention,
+        created=info.created,
+        revision=info.revision,
+        compacted=info.compacted,
+    )
+
+
+def _written_version(effect: Write, revision: int, hlc: int) -> Version:
+    """Return the version that a prepared transaction writes.
+
+    Its revision in a keyspace stays 0, and the restore assigns an unused one. Any guess could be a revision at
+    which a client of the lost cluster has seen another value.
+    """
     old = effect.old
     expires, lease = effect.lifetime
     created, version = (
         (old.create_revision, old.version + 1) if old and old.value is not None else (revision, 1)
     )
     hlc = max(hlc, old.hlc + 1 if old else 0)
-    return encode_version(revision, created, version, hlc, revision, "", 0, effect.value, expires, lease)
+    new = Version(revision, created, version, hlc, revision, "", 0, effect.value, expires, lease)
+    new.keyspace_create_revision = old.keyspace_create_revision if old else 0
+    return new

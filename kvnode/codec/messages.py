@@ -1457,6 +1457,7 @@ class KeyspaceInfo(protobuf.Message):
         "retention",
         "revision",
         "size_bytes",
+        "skips_at_promotion",
         "state",
     )
     RETENTION_FIELD: Final = 3
@@ -1478,6 +1479,7 @@ class KeyspaceInfo(protobuf.Message):
         history_size_bytes: int = 0,
         endpoints: list[KeyspaceEndpoint] | None = None,
         dropped_up_to: bytes = b"",
+        skips_at_promotion: bool = False,
     ) -> None:
         self.name = name
         self.state = state
@@ -1492,6 +1494,7 @@ class KeyspaceInfo(protobuf.Message):
         self.history_size_bytes = history_size_bytes
         self.endpoints: list[KeyspaceEndpoint] = [] if endpoints is None else endpoints
         self.dropped_up_to = dropped_up_to
+        self.skips_at_promotion = skips_at_promotion
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -1521,6 +1524,8 @@ class KeyspaceInfo(protobuf.Message):
             protobuf.write_blob(out, 12, endpoints_item.encode())
         if len(self.dropped_up_to):
             protobuf.write_blob(out, 13, self.dropped_up_to)
+        if self.skips_at_promotion:
+            protobuf.write_boolean(out, 20, self.skips_at_promotion)
         return out.getvalue()
 
     @staticmethod
@@ -1564,6 +1569,8 @@ class KeyspaceInfo(protobuf.Message):
                 decoded.endpoints.append(KeyspaceEndpoint.read(reader, reader.enter()))
             elif tag == 106:
                 decoded.dropped_up_to = reader.blob()
+            elif tag == 160:
+                decoded.skips_at_promotion = reader.boolean()
             else:
                 raise UnusualEncoding
         reader.leave(end)

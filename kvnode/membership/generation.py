@@ -24,7 +24,7 @@ def first_index(last_known: Index, known_at_ms: int, now_ms: int) -> Index:
     """Return a log index above all indexes that the lost generation can have assigned.
 
     No shard commits a million entries a second, so the time in microseconds is such an index. It also exceeds
-    the indexes of an earlier restore of the same data.
+    the indexes of an earlier restore of the same data. The same holds for the revisions of a keyspace.
 
     Args:
         last_known: The highest index in the surviving data.

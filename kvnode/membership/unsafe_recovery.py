@@ -100,10 +100,9 @@ def force_new_cluster(
         entries = _last_entries(survivor, shard, new_map)
         records += [EntryRecord(shard, entry.index, entry.term, entry.kind, entry.data) for entry in entries]
         records.append(HardStateRecord(shard, entries[-1].term, survivor.me, entries[-1].index))
-        index = generation.first_index(entries[-1].index, survivor.recovered.alive_ms, now_ms)
-        rows[shard] = _rows_at(index, survivor, shard, store, entries)
-    # One WAL batch switches to the new generation. The store then skips the indexes that the lost nodes may
-    # have used.
+        rows[shard] = _recovered_rows(survivor, shard, store, entries, now_ms)
+    # One WAL batch switches to the new generation. The store then skips the indexes and the keyspaces'
+    # revisions that the lost nodes may have used.
     wal.write(records)
     store.commit(rows)
 
@@ -126,10 +125,10 @@ def _last_entries(survivor: Survivor, shard: Shard, new_map: ClusterMap) -> list
     return entries
 
 
-def _rows_at(
-    index: Index, survivor: Survivor, shard: Shard, store: Store, last_entries: list[Entry]
+def _recovered_rows(
+    survivor: Survivor, shard: Shard, store: Store, last_entries: list[Entry], now_ms: int
 ) -> Iterable[Change]:
-    """Apply the shard's whole log in memory. Return the changed rows, with `index` as the applied index."""
+    """Apply the shard's whole log in memory. Return the changed rows, with all counters moved ahead."""
     table = Table(shard, store)
     machine = StateMachine(table)
     raft_log = survivor.recovered.shard(shard).log(shard, machine.applied, machine.applied_term, 1 << 62)
@@ -137,7 +136,10 @@ def _rows_at(
     for entry in unapplied + last_entries:
         machine.apply(entry)
         machine.events.reset(entry.index)
-    machine.applied = index
+    alive_ms = survivor.recovered.alive_ms
+    machine.applied = generation.first_index(last_entries[-1].index, alive_ms, now_ms)
+    for keyspace in machine.keyspaces.by_name.values():
+        keyspace.begin_generation(generation.first_index(keyspace.info.revision, alive_ms, now_ms))
     machine.before_freeze()
     return table.freeze().items()
 

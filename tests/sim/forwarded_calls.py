@@ -46,7 +46,7 @@ class CheckedReceiver:
         for number in request.cancelled:
             self._end_call(number)
         for call in request.calls:
-            if call.hops:
+            if call.hops and call.method not in ("Keyspace", "KeepAlive"):
                 forwarded = parse_kv_request(call.method, call.request)
                 timeout = call.timeout_us / 1e6
                 deadline = self._sim.world.loop.time() + timeout

@@ -1,4 +1,5 @@
 from kvapi.v1 import access_pb2 as _access_pb2
+from kvapi.v1 import keyspaces_pb2 as _keyspaces_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
@@ -91,7 +92,7 @@ class BackupHeader(_message.Message):
     def __init__(self, release: _Optional[str] = ..., cluster_id: _Optional[str] = ..., hlc: _Optional[int] = ..., cut: _Optional[_Iterable[int]] = ..., access: _Optional[_Union[_access_pb2.AccessRules, _Mapping]] = ..., pending_eventual: _Optional[int] = ..., losses: _Optional[_Iterable[str]] = ..., taken_ms: _Optional[int] = ..., nodes: _Optional[_Iterable[str]] = ..., removed_nodes: _Optional[_Iterable[str]] = ..., sequence_offset: _Optional[int] = ..., generation: _Optional[int] = ...) -> None: ...
 
 class BackupChunk(_message.Message):
-    __slots__ = ("keys", "values", "revisions", "create_revisions", "versions", "hlcs", "ttls_ms", "leases")
+    __slots__ = ("keys", "values", "revisions", "create_revisions", "versions", "hlcs", "ttls_ms", "leases", "keyspaces", "keyspace_revisions", "keyspace_create_revisions")
     KEYS_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
     REVISIONS_FIELD_NUMBER: _ClassVar[int]
@@ -100,6 +101,9 @@ class BackupChunk(_message.Message):
     HLCS_FIELD_NUMBER: _ClassVar[int]
     TTLS_MS_FIELD_NUMBER: _ClassVar[int]
     LEASES_FIELD_NUMBER: _ClassVar[int]
+    KEYSPACES_FIELD_NUMBER: _ClassVar[int]
+    KEYSPACE_REVISIONS_FIELD_NUMBER: _ClassVar[int]
+    KEYSPACE_CREATE_REVISIONS_FIELD_NUMBER: _ClassVar[int]
     keys: _containers.RepeatedScalarFieldContainer[bytes]
     values: _containers.RepeatedScalarFieldContainer[bytes]
     revisions: _containers.RepeatedScalarFieldContainer[int]
@@ -108,7 +112,28 @@ class BackupChunk(_message.Message):
     hlcs: _containers.RepeatedScalarFieldContainer[int]
     ttls_ms: _containers.RepeatedScalarFieldContainer[int]
     leases: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., values: _Optional[_Iterable[bytes]] = ..., revisions: _Optional[_Iterable[int]] = ..., create_revisions: _Optional[_Iterable[int]] = ..., versions: _Optional[_Iterable[int]] = ..., hlcs: _Optional[_Iterable[int]] = ..., ttls_ms: _Optional[_Iterable[int]] = ..., leases: _Optional[_Iterable[int]] = ...) -> None: ...
+    keyspaces: _containers.RepeatedCompositeFieldContainer[BackupKeyspace]
+    keyspace_revisions: _containers.RepeatedScalarFieldContainer[int]
+    keyspace_create_revisions: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., values: _Optional[_Iterable[bytes]] = ..., revisions: _Optional[_Iterable[int]] = ..., create_revisions: _Optional[_Iterable[int]] = ..., versions: _Optional[_Iterable[int]] = ..., hlcs: _Optional[_Iterable[int]] = ..., ttls_ms: _Optional[_Iterable[int]] = ..., leases: _Optional[_Iterable[int]] = ..., keyspaces: _Optional[_Iterable[_Union[BackupKeyspace, _Mapping]]] = ..., keyspace_revisions: _Optional[_Iterable[int]] = ..., keyspace_create_revisions: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class BackupKeyspace(_message.Message):
+    __slots__ = ("info", "leases")
+    INFO_FIELD_NUMBER: _ClassVar[int]
+    LEASES_FIELD_NUMBER: _ClassVar[int]
+    info: _keyspaces_pb2.KeyspaceInfo
+    leases: _containers.RepeatedCompositeFieldContainer[BackupLease]
+    def __init__(self, info: _Optional[_Union[_keyspaces_pb2.KeyspaceInfo, _Mapping]] = ..., leases: _Optional[_Iterable[_Union[BackupLease, _Mapping]]] = ...) -> None: ...
+
+class BackupLease(_message.Message):
+    __slots__ = ("id", "lease", "ttl_ms")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    LEASE_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    lease: int
+    ttl_ms: int
+    def __init__(self, id: _Optional[int] = ..., lease: _Optional[int] = ..., ttl_ms: _Optional[int] = ...) -> None: ...
 
 class BackupTrailer(_message.Message):
     __slots__ = ("keys", "sha256")

@@ -38,7 +38,7 @@ class KeyspaceEndpoint(_message.Message):
     def __init__(self, node: _Optional[str] = ..., url: _Optional[str] = ...) -> None: ...
 
 class KeyspaceInfo(_message.Message):
-    __slots__ = ("name", "state", "retention", "created", "revision", "compacted", "oldest_revision", "oldest_ordinal", "keys", "size_bytes", "history_size_bytes", "endpoints", "dropped_up_to")
+    __slots__ = ("name", "state", "retention", "created", "revision", "compacted", "oldest_revision", "oldest_ordinal", "keys", "size_bytes", "history_size_bytes", "endpoints", "dropped_up_to", "skips_at_promotion")
     NAME_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     RETENTION_FIELD_NUMBER: _ClassVar[int]
@@ -52,6 +52,7 @@ class KeyspaceInfo(_message.Message):
     HISTORY_SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
     ENDPOINTS_FIELD_NUMBER: _ClassVar[int]
     DROPPED_UP_TO_FIELD_NUMBER: _ClassVar[int]
+    SKIPS_AT_PROMOTION_FIELD_NUMBER: _ClassVar[int]
     name: str
     state: KeyspaceState
     retention: KeyspaceRetention
@@ -65,7 +66,8 @@ class KeyspaceInfo(_message.Message):
     history_size_bytes: int
     endpoints: _containers.RepeatedCompositeFieldContainer[KeyspaceEndpoint]
     dropped_up_to: bytes
-    def __init__(self, name: _Optional[str] = ..., state: _Optional[_Union[KeyspaceState, str]] = ..., retention: _Optional[_Union[KeyspaceRetention, _Mapping]] = ..., created: _Optional[int] = ..., revision: _Optional[int] = ..., compacted: _Optional[int] = ..., oldest_revision: _Optional[int] = ..., oldest_ordinal: _Optional[int] = ..., keys: _Optional[int] = ..., size_bytes: _Optional[int] = ..., history_size_bytes: _Optional[int] = ..., endpoints: _Optional[_Iterable[_Union[KeyspaceEndpoint, _Mapping]]] = ..., dropped_up_to: _Optional[bytes] = ...) -> None: ...
+    skips_at_promotion: bool
+    def __init__(self, name: _Optional[str] = ..., state: _Optional[_Union[KeyspaceState, str]] = ..., retention: _Optional[_Union[KeyspaceRetention, _Mapping]] = ..., created: _Optional[int] = ..., revision: _Optional[int] = ..., compacted: _Optional[int] = ..., oldest_revision: _Optional[int] = ..., oldest_ordinal: _Optional[int] = ..., keys: _Optional[int] = ..., size_bytes: _Optional[int] = ..., history_size_bytes: _Optional[int] = ..., endpoints: _Optional[_Iterable[_Union[KeyspaceEndpoint, _Mapping]]] = ..., dropped_up_to: _Optional[bytes] = ..., skips_at_promotion: bool = ...) -> None: ...
 
 class KeyspaceCreate(_message.Message):
     __slots__ = ("retention", "following")

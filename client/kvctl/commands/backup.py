@@ -60,7 +60,7 @@ def backup(
         ),
     ] = None,
 ) -> Result:
-    """Save a consistent snapshot of all keys, users and roles, or verify a backup file.
+    """Save a consistent snapshot of all keys, keyspaces, users and roles, or verify a backup file.
 
     The cluster keeps serving during a backup. FILE appears only when it is complete. Use kvnode restore to
     restore it.
@@ -110,6 +110,7 @@ def _save(
     if file == "-" and sys.stdout.isatty():
         raise usage("cannot write a backup to a terminal", "pass a FILE, or redirect the output")
     size = 0
+    keyspaces: set[str] = set()
     with (
         open_output(file, 0o600) as target,
         BackupStream(context, b"", rate * 1024 * 1024, pause_ms) as stream,
@@ -117,7 +118,7 @@ def _save(
     ):
         on_begun(stream.begun.header)
         stream.begun.header.taken_ms = int(time.time() * 1000)  # This host usually verifies the age, too.
-        for part in encode_backup(stream.begun.header, _counted(stream, progress)):
+        for part in encode_backup(stream.begun.header, _counted(stream, progress, keyspaces)):
             target.write(part)
             size += len(part)
             if size % SYNC_INTERVAL_BYTES < len(part):
@@ -126,20 +127,21 @@ def _save(
     paused_ms = stream.begun.held_us / 1000
     lines = [
         f"saved  {progress}; {size_text(size)}; commits paused for {paused_ms:.1f} ms",
-        *_describe(header),
+        *_describe(header, keyspaces),
     ]
     if file == "-":
         return Result(parts=[Notice(line) for line in lines])
-    return Result({**_summary_json(file, header, progress.number, size), "paused_ms": paused_ms}, lines)
+    return Result({**_summary_json(file, header, keyspaces, progress.number, size), "paused_ms": paused_ms}, lines)
 
 
 def _verify(context: Context, file: str, max_age: float | None) -> Result:
     from kvcommon.backup_format import BackupFile, InvalidBackup
 
+    keyspaces: set[str] = set()
     try:
         with open_input(file) as source, track_progress("Reading", "key", context.as_json) as progress:
             found = BackupFile(source)
-            expiring = sum(sum(map(bool, chunk.ttls_ms)) for chunk in _counted(found, progress))
+            expiring = sum(sum(map(bool, chunk.ttls_ms)) for chunk in _counted(found, progress, keyspaces))
     except InvalidBackup as error:
         name = "the input" if file == "-" else file
         raise CliError(
@@ -167,20 +169,22 @@ def _verify(context: Context, file: str, max_age: float | None) -> Result:
         )
     keys = f"{count_text(found.keys, 'key')}, {expiring:,} with a ttl"
     summary = f"intact  {keys}; {size_text(found.size_bytes)}; {duration_text(age_s)} old"
-    data = _summary_json(file, found.header, found.keys, found.size_bytes) | {
+    data = _summary_json(file, found.header, keyspaces, found.keys, found.size_bytes) | {
         "expiring_keys": expiring,
         "age_s": round(age_s, 3),
     }
-    return Result(data, [summary, *_describe(found.header)])
+    return Result(data, [summary, *_describe(found.header, keyspaces)])
 
 
-def _counted(chunks: Iterable[BackupChunk], progress: Progress) -> Iterator[BackupChunk]:
+def _counted(chunks: Iterable[BackupChunk], progress: Progress, keyspaces: set[str]) -> Iterator[BackupChunk]:
+    """Yield the chunks. Count their keys in `progress`, and add the names of their keyspaces to `keyspaces`."""
     for chunk in chunks:
+        keyspaces.update(keyspace.info.name for keyspace in chunk.keyspaces)
         progress.advance_to(progress.number + len(chunk.keys))
         yield chunk
 
 
-def _describe(header: BackupHeader) -> Iterator[str]:
+def _describe(header: BackupHeader, keyspaces: set[str]) -> Iterator[str]:
     counts = (
         (len(header.cut), "shard"),
         (len(header.access.users), "user"),
@@ -188,13 +192,15 @@ def _describe(header: BackupHeader) -> Iterator[str]:
     )
     contents = ", ".join(count_text(*count) for count in counts)
     yield f"{header.cluster_id} as of {time_text(header.taken_ms)}: {contents}"
+    if keyspaces:
+        yield f"keyspaces: {', '.join(sorted(keyspaces))}"
     if header.pending_eventual:
         yield f"not included: {count_text(header.pending_eventual, 'pending eventual write')}"
     if header.losses:
         yield from ("This backup was salvaged from data directories:", *header.losses)
 
 
-def _summary_json(file: str, header: BackupHeader, keys: int, size_bytes: int) -> dict[str, Any]:
+def _summary_json(file: str, header: BackupHeader, keyspaces: set[str], keys: int, size_bytes: int) -> dict[str, Any]:
     return {
         "file": file,
         "cluster_id": header.cluster_id,
@@ -202,6 +208,7 @@ def _summary_json(file: str, header: BackupHeader, keys: int, size_bytes: int) -
         "taken_ms": header.taken_ms,
         "shard_revisions": list(header.cut),
         "keys": keys,
+        "keyspaces": sorted(keyspaces),
         "size_bytes": size_bytes,
         "users": len(header.access.users),
         "roles": len(header.access.roles),

@@ -289,6 +289,9 @@ class KeyspaceEntry:
             expiry = self._machine.expiry
             for lease in leases_of(expiry, keyspace):
                 expiry.leases.grant(lease, expiry.leases.active[lease].ttl_ms, expiry.lease_time_ms)
+            if info.skips_at_promotion:
+                # After a restore or a recovery, the log index is above that event's time in microseconds.
+                keyspace.begin_generation(info.revision + self._index)
 
     def _new_changes(self, keyspace: Keyspace, copy: KeyspaceImport) -> list[tuple[EtcdKeyValue, int, bool]]:
         """Return the version, the ordinal and the kind of each event that is not stored yet."""

@@ -2,7 +2,8 @@
 
 Invariant 32:
 
-- A keyspace's revision rises by exactly one for each atomic change of its keys, and for nothing else.
+- A keyspace's revision rises by exactly one for each atomic change of its keys, and for nothing else. The only
+  exception is `begin_generation`, after a restore or a recovery.
 - The history has every change from the revision `compacted` on. Replaying it gives the current keys.
 
 The changes of a revision have consecutive ordinals, so the history is read by lookups. A scan would have to
@@ -213,11 +214,22 @@ class Keyspace:
             info.size_bytes = max(0, info.size_bytes - len(key) - len(old.value))
 
     def skip_to(self, revision: int) -> None:
-        """Continue after `revision` with no history, because the keys come from a backup or from etcd."""
+        """Continue after `revision` with no history, because the keys come from etcd."""
         info = self.info
         info.revision = revision
         info.compacted = info.oldest_revision = revision + 1
         info.oldest_ordinal = 0
+
+    def begin_generation(self, revision: int) -> None:
+        """Continue at `revision`, which is above all that a lost cluster has issued (invariant 25).
+
+        That revision has no changes, so a watch can start at it. All earlier ones count as compacted, which
+        makes every cache list the keys again. A following keyspace needs etcd's revisions until it is promoted.
+        """
+        info = self.info
+        info.skips_at_promotion = info.state == FOLLOWING
+        if not info.skips_at_promotion:
+            info.revision = info.compacted = revision
 
     # ---- deleting old history ------------------------------------------------------------------------------
 
@@ -248,7 +260,9 @@ class Keyspace:
             lookups -= 1
             change = self.change(info.oldest_revision, info.oldest_ordinal)
             if change is None:
-                info.oldest_revision += 1
+                info.oldest_revision = (
+                    info.oldest_revision + 1 if info.oldest_ordinal else self._revision_after_gap()
+                )
                 info.oldest_ordinal = 0
                 continue
             if not is_urgent and not self._is_expendable(change, now):
@@ -261,6 +275,13 @@ class Keyspace:
             info.oldest_ordinal += 1
             size_bytes += freed
             count_max -= 1
+
+    def _revision_after_gap(self) -> int:
+        """Return the next revision that may have changes. `begin_generation` skips too many to try each."""
+        first = self.info.oldest_revision + 1
+        for key, _ in self._table.scan(self._change_key(first, 0), self._change_prefix + b"\xff"):
+            return read_i64_be(key, len(self._change_prefix))
+        return max(first, self.info.revision + 1)
 
     def _last_expendable(self, is_urgent: bool) -> int:
         if self.info.state == DROPPING:

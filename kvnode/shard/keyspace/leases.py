@@ -18,12 +18,17 @@ def lease_name(keyspace: Keyspace, etcd_id: int) -> bytes:
     return keyspace.prefix + etcd_id.to_bytes(8, "big", signed=True)
 
 
+def split_lease_name(name: bytes) -> tuple[bytes, int]:
+    """Return the keyspace's prefix and etcd's id that a lease's name consists of."""
+    return name[:-8], int.from_bytes(name[-8:], "big", signed=True)
+
+
 def etcd_id_of(expiry: Expiry, keyspace: Keyspace, lease: int) -> int:
     """Return etcd's id of a native lease, or 0 if it is not a lease of this keyspace."""
     name = expiry.names.by_lease.get(lease)
     if name is None or not name.startswith(keyspace.prefix):
         return 0
-    return int.from_bytes(name[-8:], "big", signed=True)
+    return split_lease_name(name)[1]
 
 
 def leases_of(expiry: Expiry, keyspace: Keyspace) -> list[int]:

@@ -1,0 +1,117 @@
+"""Tests that every kind of native write into a keyspace is an ordinary revision for etcd's clients."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from kvapi.v1 import etcd_pb2 as pb
+from kvclient import AsyncClient, Put
+from kvclient.errors import KvError
+from kvcommon.hashing import shard_of
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.directed.decisions import withhold_decisions
+from tests.sim.directed.etcd.caller import ALL, PREFIX, Caller, create, keyspace_on
+from tests.sim.workloads.txn import spread
+
+ELSEWHERE = next(key for key in spread(b"k", 2, 2) if shard_of(key, 2) != shard_of(PREFIX, 2))
+"""A key in the other of two shards."""
+
+
+def summary(events: list[Any]) -> list[tuple[int, bytes, bytes | None]]:
+    """Return the revision, the key and the value of each event. The value of a delete is None."""
+    return [(event.kv.mod_revision, event.kv.key, None if event.type else event.kv.value) for event in events]
+
+
+@on_simulated_cluster(shards=2)
+async def test_native_writes_are_watched_live_and_from_the_history(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await create(cluster)
+    etcd = Caller(cluster, "n2")
+    live = await etcd.watch(prev_kv=True)
+    await kv.put(PREFIX + b"a", "strong")
+    await kv.delete(PREFIX + b"missing")
+    await kv.increment(PREFIX + b"n")
+    await kv.txn().then(Put(PREFIX + b"a", "txn"), Put(PREFIX + b"b", "txn"), Put(ELSEWHERE, "txn")).commit()
+    await kv.put(PREFIX + b"b", "ttl", ttl=1)
+    await asyncio.sleep(2)
+    async with kv.lease(10) as lease:
+        await kv.put(PREFIX + b"c", "leased", lease=lease)
+        assert (await etcd.call("Range", key=b"c")).kvs[0].lease == 0
+    await kv.put(PREFIX + b"a", "eventual", consistency="eventual")
+    await asyncio.sleep(1)
+    await kv.delete_prefix(PREFIX)
+    events = await live.events(10)
+    assert summary(events) == [
+        (2, b"a", b"strong"),
+        (3, b"n", b"1"),
+        (4, b"a", b"txn"),
+        (4, b"b", b"txn"),
+        (5, b"b", b"ttl"),
+        (6, b"b", None),
+        (7, b"c", b"leased"),
+        (8, b"c", None),
+        (9, b"a", b"eventual"),
+        (10, b"a", None),
+        (10, b"n", None),
+    ]
+    assert await (await etcd.watch(start_revision=1, prev_kv=True)).events(10) == events
+
+
+async def lock_key(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """Commit a cross-shard transaction that puts the key k, and leave it prepared until a push."""
+    withhold_decisions(cluster)
+    await kv.txn().then(Put(PREFIX + b"k", "txn"), Put(ELSEWHERE, "txn")).commit()
+    assert keyspace_on(cluster).info.keys == 0
+
+
+@pytest.mark.parametrize("node", ["n1", "n2"])
+@pytest.mark.parametrize("method", ["Range", "Put", "DeleteRange", "Txn"])
+@on_simulated_cluster(shards=2)
+async def test_request_waits_for_an_acknowledged_transaction(
+    cluster: SimulatedCluster, kv: AsyncClient, method: str, node: str
+) -> None:
+    etcd = await create(cluster, node)
+    await lock_key(cluster, kv)
+    if method == "Range":
+        assert [item.value for item in (await etcd.list()).kvs] == [b"txn"]
+    elif method == "Put":
+        assert (await etcd.call("Put", key=b"k", prev_kv=True)).prev_kv.value == b"txn"
+    elif method == "DeleteRange":
+        assert (await etcd.call("DeleteRange", **ALL)).deleted == 1
+    else:
+        compare = pb.EtcdCompare(key=b"k", target="VALUE", value=b"txn")
+        assert (await etcd.call("Txn", compare=[compare])).succeeded
+
+
+@on_simulated_cluster(shards=2)
+async def test_eventual_writes_behind_a_lock_get_a_revision_each(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    etcd = await create(cluster)
+    watch = await etcd.watch()
+    await kv.txn().then(Put(PREFIX + b"other", "v"), Put(ELSEWHERE, "v")).commit()
+    await watch.events(2)
+    withhold_decisions(cluster)
+    await kv.txn().then(Put(PREFIX + b"k", "10"), Put(ELSEWHERE, "txn")).commit()
+    for _ in range(2):
+        await kv.increment(PREFIX + b"k", consistency="eventual")
+    assert keyspace_on(cluster).info.revision == 2
+    assert summary(await watch.events(5)) == [(3, b"k", b"10"), (4, b"k", b"11"), (5, b"k", b"12")]
+
+
+@on_simulated_cluster(shards=2)
+async def test_drop_deletes_the_key_of_a_prepared_transaction(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """The transaction creates its key after the deletion has passed that place."""
+    etcd = await create(cluster)
+    keyspaces = cluster.node("n1").replicas[shard_of(PREFIX, 2)].machine.keyspaces
+    await asyncio.sleep(1 - cluster.loop.now % 1)
+    await lock_key(cluster, kv)
+    await etcd.change(drop={})
+    with pytest.raises(KvError, match="being dropped"):
+        await kv.put(PREFIX + b"late", "v")
+    await cluster.until(lambda: not keyspaces.by_name)
+    assert await kv.count(prefix=PREFIX) == 0
