@@ -16,7 +16,7 @@ from kvcommon.keyspaces import prefix_of
 from kvnode import limits
 from kvnode.codec.messages import Command, EtcdResponseHeader, KeyspaceRequest, RequestId
 from kvnode.codec.protobuf import UNLIMITED, Reader
-from kvnode.errors import KeyspaceError, KvnodeError, OutcomeUnknown, SessionExpired
+from kvnode.errors import CorruptRow, KeyspaceError, KvnodeError, OutcomeUnknown, SessionExpired
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing.operation import Operation, Services
 from kvnode.routing.planner import Forward, Read, Serve, WaitForLeader
@@ -71,7 +71,8 @@ def may_retry(operation: Operation, error: KvnodeError, until: Seconds) -> bool:
     return (
         not operation.done()
         and not operation.context.hops
-        and error.reason in RETRIED
+        # A corrupt replica is repaired from another one, and etcd's clients do not retry after DATA_LOSS.
+        and (error.reason in RETRIED or isinstance(error, CorruptRow))
         and services.proposer.serving
         and services.driver.time() + RETRY_DELAY < min(until, operation.deadline)
     )

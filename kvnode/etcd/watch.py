@@ -29,6 +29,7 @@ from kvnode.codec.messages import (
     KeyspaceStatus,
 )
 from kvnode.errors import (
+    CorruptRow,
     InvalidRequest,
     KeyspaceError,
     KvnodeError,
@@ -395,8 +396,9 @@ class WatchStream:
 
     def _on_failed(self, watch: Watch, error: KvnodeError) -> None:
         reader = watch.reader
-        if isinstance(error, StaleShardMap) and isinstance(reader, KeyspaceWatcher):
-            watch.asked.start_revision = reader.revision + 1  # The shard has moved to other nodes.
+        if isinstance(error, StaleShardMap | CorruptRow) and isinstance(reader, KeyspaceWatcher):
+            # The shard has moved to other nodes, or its replica here is being repaired.
+            watch.asked.start_revision = reader.revision + 1
             reader.close()
             self._due.pop(watch, None)
             watch.reader = RemoteWatcher(self._session, watch.asked, self._header, watch.wake)

@@ -144,8 +144,9 @@ class Proposer:
         # apply the entry.
         if replica.shard in self.corrupt_shards or len(replica.raft.voters) == 1:
             _verify_rows(replica, command)
+        copies = 1
         if replica.machine.keyspaces.by_name and command.keyspace is None:
-            _check_keyspaces_active(replica, _native_writes(command))
+            copies += _check_keyspaces(replica, _native_writes(command))
         command.hlc = self._clock()
         command.age_ms = replica.lease_time_ms()
         # The events of two-phase commit take their trace from the transaction's part.
@@ -155,7 +156,8 @@ class Proposer:
         size = self._proposal_bytes.total + len(data)
         limits.admit(size, limits.PROPOSED_SIZE_BYTES_MAX, "bytes of writes are waiting", node=self._me)
         growth = growth_of(command, lambda key: self._frees(replica, key))
-        self._check_space(replica, growth, len(data) + _kept_bytes(replica, command))
+        size_bytes = len(data) + _kept_bytes(replica, command)
+        self._check_space(replica, growth, size_bytes * copies)
         timeline.enter(WAL_QUEUE)
         index = replica.raft.log.last_index + 1
         replica.propose([(waiter, data)])
@@ -187,8 +189,9 @@ class Proposer:
         self.check_writable()
         if self._map.is_restoring:
             raise Unavailable(RESTORING_MESSAGE)
+        copies = 1
         if replica.machine.keyspaces.by_name:
-            _check_keyspaces_active(replica, [key])
+            copies += _check_keyspaces(replica, [key])
         replicas = len(replica.raft.configuration.replicas)
         if acks > replicas:
             raise InvalidRequest(
@@ -208,7 +211,8 @@ class Proposer:
                 shard=replica.shard,
             )
         if change is not None:
-            self._check_space(replica, ADDS, len(key) + (len(change) if isinstance(change, bytes) else 0))
+            size_bytes = len(key) + (len(change) if isinstance(change, bytes) else 0)
+            self._check_space(replica, ADDS, size_bytes * copies)
         else:
             is_first = self._frees(replica, key) and not replica.pending_writes.held_at_key(key)
             self._check_space(replica, Growth.FREES if is_first else Growth.RESIDUE, len(key))
@@ -230,12 +234,19 @@ def _native_writes(command: Command) -> list[bytes]:
     return [] if part is None else written_keys(part.then + part.otherwise)
 
 
-def _check_keyspaces_active(replica: Replica, keys: list[bytes]) -> None:
-    """Raise `KeyspaceError` if one of the keys is in a keyspace that is being filled or dropped."""
+def _check_keyspaces(replica: Replica, keys: list[bytes]) -> int:
+    """Return 1 if a keyspace's history will hold a copy of a write to these keys, and otherwise 0.
+
+    Raise `KeyspaceError` if one of the keys is in a keyspace that is being filled or dropped.
+    """
+    copies = 0
     for key in keys:
         keyspace = replica.machine.keyspaces.of_key(key)
-        if keyspace is not None and keyspace.info.state != ACTIVE:
-            raise state_error(keyspace.info)
+        if keyspace is not None:
+            if keyspace.info.state != ACTIVE:
+                raise state_error(keyspace.info)
+            copies = 1
+    return copies
 
 
 def _history_bytes(replica: Replica, request: KeyspaceRequest) -> int:

@@ -125,6 +125,7 @@ def test_restored_leases_can_be_renewed_before_the_other_nodes_have_joined() -> 
         return await take_backup(cluster)
 
     async def after(cluster: SimulatedCluster) -> None:
+        await asyncio.sleep(10)  # The node first checks that no other node was restored.
         etcd = Caller(cluster)
         renewals = etcd.stream("LeaseKeepAlive")
         for _ in range(2):

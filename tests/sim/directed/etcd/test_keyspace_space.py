@@ -73,8 +73,8 @@ async def test_history_is_kept_for_its_count_even_beyond_its_age(
 @on_simulated_cluster(nodes=1)
 async def test_size_limit_overrides_age_and_count(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """Each change holds the new and the previous value."""
-    etcd = await create(cluster, size_bytes_max=9 * len(VALUE))
-    revisions = [await etcd.put(b"k", VALUE) for _ in range(10)]
+    etcd = await create(cluster, size_bytes_max=MIB)
+    revisions = [await etcd.put(b"k", bytes(MIB // 9)) for _ in range(10)]
     await asyncio.sleep(3)
     assert await oldest_readable(etcd) == revisions[-4]
     assert len(history_rows(cluster)) == 4
@@ -172,6 +172,7 @@ async def test_full_disk_is_emptied_by_one_request(cluster: SimulatedCluster, kv
         await etcd.change(drop={})
     spaces = [cluster.node(name).storage.space for name in cluster.nodes]
     await cluster.until(lambda: all(space.used_bytes < MIB // 4 and not space.is_full for space in spaces), 30)
+    await asyncio.sleep(1)  # The leader learns of the followers' room from their next heartbeats.
     await kv.put("again", VALUE)
 
 
