@@ -122,7 +122,9 @@ class ShardSnapshot:
             if prefix in self._keyspaces:
                 if prefix not in found:
                     found[prefix] = BackupKeyspace(info=self._keyspaces[prefix])
-                found[prefix].leases.append(BackupLease(id=etcd_id, lease=lease, ttl_ms=self._lease_ttl_ms(lease)))
+                found[prefix].leases.append(
+                    BackupLease(id=etcd_id, lease=lease, ttl_ms=self._lease_ttl_ms(lease))
+                )
             if count % SLICE_LEASES == 0:
                 yield BackupChunk(keyspaces=found.values())
                 found = {}
@@ -132,7 +134,9 @@ class ShardSnapshot:
     def _is_dropped(self, key: bytes) -> bool:
         return any(key.startswith(prefix) and key != prefix for prefix in self._dropped)
 
-    def _versions_with_commits(self, commits: Iterable[CommittedTransaction]) -> Iterable[tuple[bytes, Version]]:
+    def _versions_with_commits(
+        self, commits: Iterable[CommittedTransaction]
+    ) -> Iterable[tuple[bytes, Version]]:
         written: dict[bytes, Version] = {}
         for commit in commits:
             txn = Txn(commit.transaction.start, commit.transaction.id)
@@ -172,7 +176,9 @@ class ShardSnapshot:
             ttls_ms=[self._ttl_ms(version) for version in versions],
             leases=_unless_zeros([version.lease for version in versions]),
             keyspace_revisions=_unless_zeros([version.keyspace_revision for version in versions]),
-            keyspace_create_revisions=_unless_zeros([version.keyspace_create_revision for version in versions]),
+            keyspace_create_revisions=_unless_zeros(
+                [version.keyspace_create_revision for version in versions]
+            ),
         )
 
     def _ttl_ms(self, version: Version) -> int:

@@ -131,7 +131,9 @@ def _save(
     ]
     if file == "-":
         return Result(parts=[Notice(line) for line in lines])
-    return Result({**_summary_json(file, header, keyspaces, progress.number, size), "paused_ms": paused_ms}, lines)
+    return Result(
+        {**_summary_json(file, header, keyspaces, progress.number, size), "paused_ms": paused_ms}, lines
+    )
 
 
 def _verify(context: Context, file: str, max_age: float | None) -> Result:
@@ -200,7 +202,9 @@ def _describe(header: BackupHeader, keyspaces: set[str]) -> Iterator[str]:
         yield from ("This backup was salvaged from data directories:", *header.losses)
 
 
-def _summary_json(file: str, header: BackupHeader, keyspaces: set[str], keys: int, size_bytes: int) -> dict[str, Any]:
+def _summary_json(
+    file: str, header: BackupHeader, keyspaces: set[str], keys: int, size_bytes: int
+) -> dict[str, Any]:
     return {
         "file": file,
         "cluster_id": header.cluster_id,

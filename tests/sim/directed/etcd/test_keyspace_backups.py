@@ -89,7 +89,11 @@ def test_restore_keeps_keys_and_leases_and_reuses_no_revision(take: Any, shards:
     async def after(cluster: SimulatedCluster) -> None:
         etcd = Caller(cluster)
         restored = keyspace_on(cluster).info
-        assert (restored.retention, restored.keys, restored.size_bytes) == (info.retention, 2, info.size_bytes)
+        assert (restored.retention, restored.keys, restored.size_bytes) == (
+            info.retention,
+            2,
+            info.size_bytes,
+        )
         assert not history_rows(cluster)
         await check_new_generation(etcd, saved, saved.header.revision + 1_000_000)
         renewals = etcd.stream("LeaseKeepAlive")
@@ -165,7 +169,11 @@ def test_prepared_transaction_gets_a_revision_that_the_lost_cluster_never_issued
     async def before(cluster: SimulatedCluster, kv: AsyncClient) -> Backup:
         await (await create(cluster)).put(b"old")
         withhold_decisions(cluster)
-        await kv.txn().then(*(Put(key, "txn") for key in (PREFIX + b"old", PREFIX + b"new", elsewhere))).commit()
+        await (
+            kv.txn()
+            .then(*(Put(key, "txn") for key in (PREFIX + b"old", PREFIX + b"new", elsewhere)))
+            .commit()
+        )
         assert keyspace_on(cluster).info.revision == 2
         return await take_backup(cluster)
 
@@ -174,7 +182,9 @@ def test_prepared_transaction_gets_a_revision_that_the_lost_cluster_never_issued
         revision = listed.header.revision - 1
         assert revision > EPOCH_MS * 1000
         assert list(listed.kvs) == [
-            pb.EtcdKeyValue(key=b"new", value=b"txn", create_revision=revision, mod_revision=revision, version=1),
+            pb.EtcdKeyValue(
+                key=b"new", value=b"txn", create_revision=revision, mod_revision=revision, version=1
+            ),
             pb.EtcdKeyValue(key=b"old", value=b"txn", create_revision=2, mod_revision=revision, version=2),
         ]
 

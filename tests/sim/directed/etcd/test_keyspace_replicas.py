@@ -61,7 +61,9 @@ async def test_restart_keeps_the_history_and_long_leases(
 
 
 @on_simulated_cluster()
-async def test_snapshot_carries_the_history_to_open_watches(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_snapshot_carries_the_history_to_open_watches(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     etcd = await create(cluster)
     behind = Caller(cluster, "n3")
     watch = await behind.watch(prev_kv=True)
@@ -96,7 +98,9 @@ async def test_watch_is_cancelled_if_a_snapshot_skips_compacted_revisions(
 
 
 @on_simulated_cluster(nodes=4)
-async def test_node_without_a_replica_serves_every_service(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_node_without_a_replica_serves_every_service(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     etcd = await create(cluster, without_replica(cluster))
     watch = await etcd.watch()
     await etcd.call("LeaseGrant", ID=7, TTL=60)
@@ -294,7 +298,9 @@ async def test_compaction_of_a_corrupt_history_repairs_the_replica(
 
 @pytest.mark.slow
 @on_simulated_cluster()
-async def test_scrubber_repairs_history_that_is_never_read(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_scrubber_repairs_history_that_is_never_read(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     await corrupt_history(cluster, "n2")
     await cluster.until(lambda: cluster.node("n2").peers.scrubber.repaired, within=FIRST_SCRUB_AFTER + 20)
     assert history_rows(cluster, "n2") == history_rows(cluster, "n1")

@@ -157,7 +157,9 @@ async def test_overwrites_continue_on_a_disk_that_is_smaller_than_the_history(
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["range", "lease", "prefix", "drop"])
 @on_simulated_cluster()
-async def test_full_disk_is_emptied_by_one_request(cluster: SimulatedCluster, kv: AsyncClient, way: str) -> None:
+async def test_full_disk_is_emptied_by_one_request(
+    cluster: SimulatedCluster, kv: AsyncClient, way: str
+) -> None:
     """The history of the delete holds all the deleted values, which are larger than the reserve."""
     etcd = await on_small_disks(cluster)
     await etcd.call("LeaseGrant", ID=7, TTL=600)
@@ -171,7 +173,9 @@ async def test_full_disk_is_emptied_by_one_request(cluster: SimulatedCluster, kv
     else:
         await etcd.change(drop={})
     spaces = [cluster.node(name).storage.space for name in cluster.nodes]
-    await cluster.until(lambda: all(space.used_bytes < MIB // 4 and not space.is_full for space in spaces), 30)
+    await cluster.until(
+        lambda: all(space.used_bytes < MIB // 4 and not space.is_full for space in spaces), 30
+    )
     await asyncio.sleep(1)  # The leader learns of the followers' room from their next heartbeats.
     await kv.put("again", VALUE)
 

@@ -104,7 +104,9 @@ async def test_eventual_writes_behind_a_lock_get_a_revision_each(
 
 
 @on_simulated_cluster(shards=2)
-async def test_drop_deletes_the_key_of_a_prepared_transaction(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_drop_deletes_the_key_of_a_prepared_transaction(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The transaction creates its key after the deletion has passed that place."""
     etcd = await create(cluster)
     keyspaces = cluster.node("n1").replicas[shard_of(PREFIX, 2)].machine.keyspaces
