@@ -27,6 +27,7 @@ nav:
       - Recipes: recipes.md
       - Testing your application: testing.md
       - Command line: cli.md
+      - etcd's API: etcd.md
       - Frameworks:
           - Django: frameworks/django.md
           - Celery: frameworks/celery.md
@@ -72,6 +73,7 @@ nav:
           - Failure detection: protocols/failure_detection.md
           - Gossip: protocols/gossip.md
           - Storage: protocols/storage.md
+          - Keyspaces: protocols/keyspaces.md
           - gRPC transport: protocols/wire.md
           - Peer API: reference/peer_grpc.md
       - Testing:

@@ -24,6 +24,7 @@ ANSWERS: Final = (
     "INVALID_ARGUMENT",
     "NOT_FOUND",
     "COMPACTED",
+    "KEYSPACE_ERROR",
     "SESSION_EXPIRED",
     "SESSION_LOST",
 )

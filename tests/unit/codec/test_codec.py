@@ -33,6 +33,7 @@ VALUES: dict[int, list[Any]] = {
     FieldDescriptor.TYPE_BYTES: [b"", bytes(127), bytes(128), b"\xff"],
     FieldDescriptor.TYPE_ENUM: [0, 1, 77, 2**31 - 1, -(2**31), -1],
     FieldDescriptor.TYPE_FIXED64: EDGES,
+    FieldDescriptor.TYPE_INT64: [sign * number for number in EDGES[:-2] for sign in (1, -1)] + [-(2**63)],
     FieldDescriptor.TYPE_SINT64: [sign * number for number in EDGES[:-2] for sign in (1, -1)] + [-(2**63)],
     FieldDescriptor.TYPE_STRING: ["", "\0", "\ufeff", "\U0010ffff" * 32, "é"],
     FieldDescriptor.TYPE_UINT32: [number for number in EDGES if number < 2**32],

@@ -1,4 +1,4 @@
-"""Tests etcd's ranges and transactions on a keyspace. The differential test compares them with etcd itself."""
+"""Tests etcd's ranges and transactions on a keyspace. The differential test compares them with etcd."""
 
 from __future__ import annotations
 
