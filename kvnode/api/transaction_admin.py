@@ -20,6 +20,8 @@ from kvnode.types import NodeName, Shard, Txn
 COMMITTING = two_phase_commit_pb2.TRANSACTION_STATE_COMMITTING
 LIMIT_DEFAULT = 100
 KEYS_SHOWN_MAX = 256
+KEYS_SHOWN_SIZE_BYTES_MAX = 2 * 1024 * 1024
+"""The keys of all listed transactions. gRPC clients accept a response of 4 MiB by default."""
 HOT_KEYS_SHOWN_MAX = 100
 
 
@@ -57,6 +59,11 @@ class TransactionAdmin:
         ]
         active = [info for replica in replicas for info in self._active(replica, only)]
         active.sort(key=lambda info: int(info.transaction_id.partition(".")[0]))
+        size_bytes = 0
+        for info in active:
+            size_bytes += sum(map(len, (*info.write_keys, *info.read_keys, *info.read_prefixes)))
+            if size_bytes > KEYS_SHOWN_SIZE_BYTES_MAX:
+                del info.write_keys[:], info.read_keys[:], info.read_prefixes[:]
         if request.ended or only is not None:
             ended = [info for replica in replicas for info in self._ended(replica, only)]
             ended.sort(key=lambda info: -int(info.transaction_id.partition(".")[0]))

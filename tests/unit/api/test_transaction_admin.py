@@ -190,3 +190,15 @@ async def test_resolving_an_unknown_transaction_is_rejected(harness: TwoPhaseHar
     with pytest.raises(InvalidRequest, match="ask another node"):
         await resolve(harness, ONE)
     assert not harness.replica.machine.transactions.ended
+
+
+@simulated
+async def test_long_keys_do_not_make_the_list_too_large_for_grpc(harness: TwoPhaseHarness) -> None:
+    for number in range(1, 11):
+        keys = [(b"%d/%d" % (number, n)).ljust(4096, b".") for n in range(128)]
+        await harness.lock(txn(number, 10 * number), *map(put, keys))
+    response = await admin(harness).list(cluster_pb2.TransactionsRequest())
+    assert response.ByteSize() < 4 * 1024 * 1024
+    assert [len(info.write_keys) for info in response.transactions] == [128] * 4 + [0] * 6
+    last = cluster_pb2.TransactionsRequest(transaction_id=response.transactions[-1].transaction_id)
+    assert len((await admin(harness).list(last)).transactions[0].write_keys) == 128
