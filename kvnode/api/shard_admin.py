@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import accumulate
 
 from kvapi.v1 import cluster_pb2
 from kvnode.api.validation.kv import check_shard
@@ -22,6 +23,8 @@ from kvnode.shard.waiters import ShardWaiters
 from kvnode.types import Origin, Seconds, Shard
 
 TRANSFER_WAIT_MAX: Seconds = 5.0
+SUPERSEDED_SIZE_BYTES_MAX = 3 * 1024 * 1024
+"""The size of the listed writes. gRPC clients accept a response of 4 MiB by default."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -109,4 +112,6 @@ class ShardAdmin:
                     hlc=record.hlc,
                 )
         latest = sorted(response.writes, key=lambda write: -write.hlc)[: request.limit or 100]
-        return cluster_pb2.SupersededResponse(total=response.total, writes=latest)
+        sizes = accumulate(write.ByteSize() for write in latest)
+        count = sum(size_bytes <= SUPERSEDED_SIZE_BYTES_MAX for size_bytes in sizes)
+        return cluster_pb2.SupersededResponse(total=response.total, writes=latest[:count])

@@ -1,0 +1,35 @@
+"""Tests of the admin API that lists superseded writes."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+from kvapi.v1 import cluster_pb2
+from kvnode.api.shard_admin import ShardAdmin
+from kvnode.protocol.eventual.conflict import LATER_WRITE, Superseded
+from kvnode.shard.superseded import SupersededRecord
+from kvnode.types import Origin
+
+
+async def test_long_keys_do_not_make_the_list_too_large_for_grpc() -> None:
+    me = Origin("n1", 1)
+    records = {
+        number: SupersededRecord(me, number, bytes(4096), number, Superseded(LATER_WRITE, 1), number)
+        for number in range(1, 1025)
+    }
+    machine = SimpleNamespace(superseded=records, superseded_total=1024)
+    unused: Any = None
+    admin = ShardAdmin(
+        me=me,
+        replicas={0: SimpleNamespace(shard=0, machine=machine)},
+        shard_map=SimpleNamespace(shards=1, operation_suffix=""),
+        router=unused,
+        loop=unused,
+        driver=unused,
+        detector=unused,
+        addresses=unused,
+    )
+    response = await admin.superseded(cluster_pb2.SupersededRequest(limit=1024))
+    assert 2 * 1024 * 1024 < response.ByteSize() < 4 * 1024 * 1024
+    assert (response.total, response.writes[0].revision) == (1024, 1024)
