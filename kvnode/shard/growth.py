@@ -52,9 +52,18 @@ def growth_of(command: Command, exists: Callable[[bytes], bool]) -> Growth:
         return Growth.ADDS
     # The results of reads are stored with the client's session, and can be larger than what is deleted.
     deleted = [item.delete.key for item in operations if item.delete is not None]
-    if len(deleted) == len(operations) and any(exists(key) for key in deleted):
+    if (len(deleted) == len(operations) or _is_pop(part)) and any(exists(key) for key in deleted):
         return Growth.FREES
     return Growth.RESIDUE
+
+
+def _is_pop(part: TransactionPart) -> bool:
+    """Return True if the part reads one key and deletes it, so that its result replaces the value."""
+    if len(part.then) != 2 or part.otherwise:
+        return False
+    get = part.then[0].get
+    delete = part.then[1].delete
+    return get is not None and delete is not None and get.key == delete.key
 
 
 def adds_data(entry_data: bytes) -> bool:

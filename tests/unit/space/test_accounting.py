@@ -59,6 +59,15 @@ def test_transaction_growth_considers_both_branches(operation: str, otherwise: s
 
 
 @pytest.mark.parametrize(
+    ("read", "deleted", "growth"),
+    [(b"k", b"k", Growth.FREES), (b"absent", b"absent", Growth.RESIDUE), (b"other", b"k", Growth.RESIDUE)],
+)
+def test_pop_of_an_existing_key_counts_as_a_delete(read: bytes, deleted: bytes, growth: Growth) -> None:
+    part = {"then": [{"get": {"key": read}}, {"delete": {"key": deleted}}]}
+    assert growth_of(to_generated(Command(transact={"part": part})), lambda key: key == b"k") is growth  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
     "relief",
     [StoreUsage(1000, 400, 0, True), StoreUsage(500, 500, 0, True), StoreUsage(1000, 500, 0, False)],
     ids=["deletes", "compaction", "the backup ends"],
