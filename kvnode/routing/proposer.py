@@ -22,6 +22,7 @@ from kvnode.shard.growth import Growth, growth_of, part_of
 from kvnode.shard.prefix_deletion import PrefixPage
 from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
+from kvnode.storage.long_keys import LONG_KEY_SIZE_BYTES_MIN
 from kvnode.types import Change, Hlc, Index, NodeName, Shard
 
 ADDS: Final = Growth.ADDS
@@ -116,7 +117,12 @@ class Proposer:
             space.headroom_bytes -= size_bytes
 
     def _frees(self, replica: Replica, key: bytes) -> bool:
-        """Return True if deleting the key frees space. The key is looked up only while the node is full."""
+        """Return True if deleting the key frees space. The key is looked up only while the node is full.
+
+        Raise `Overloaded` if the key is long and its tombstone does not fit yet.
+        """
+        if len(key) >= LONG_KEY_SIZE_BYTES_MIN:
+            self._space.admit_long_tombstone(replica, len(key))
         if not self._space.is_full:
             return True
         version = replica.machine.version(key)

@@ -28,12 +28,13 @@ class ShardGc(Subsystem):
     def tick(self) -> None:
         """Propose garbage collection once a second.
 
-        A shard that has more tombstones than one log entry can remove gets a proposal on every tick.
+        A shard that has more tombstones than one log entry can remove gets a proposal on every tick. So do
+        all shards while deletes are waiting for space.
         """
         driver = self._driver
         space = self._space
         self._ticks += 1
-        is_due = self._ticks % TICKS_PER_SECOND == 0
+        is_due = self._ticks % TICKS_PER_SECOND == 0 or space.wants_gc
         count_max = space.rows_per_shard_max(limits.GC_TOMBSTONES_MAX)
         for shard, replica in driver.replicas.items():
             if replica.is_leader and (is_due or replica.machine.tombstones > count_max):

@@ -24,6 +24,7 @@ from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
 from kvnode.storage.capacity import capacity_of
 from kvnode.storage.disk import BALLAST_NAME, Disk, OutOfSpace
+from kvnode.storage.long_keys import LONG_KEY_FACTOR
 from kvnode.storage.memtable import Table
 from kvnode.storage.store import Store, StoreUsage
 from kvnode.storage.wal import Wal
@@ -148,6 +149,7 @@ class Space:
         self._overrun_until: dict[Shard, Seconds] = {}
         self._used_when_settled = 0
         self._stuck_until: Seconds = 0.0
+        self._wants_gc_until: Seconds = 0.0
         self.tick()
 
     # ---- accounting ----------------------------------------------------------------------------------------
@@ -440,6 +442,26 @@ class Space:
             raise Overloaded(
                 f"{self._me} is short of space, and must flush before it accepts more writes; try again"
             )
+
+    def admit_long_tombstone(self, replica: Replica, key_size_bytes: int) -> None:
+        """Raise `Overloaded` if the delete of a long key must wait for garbage collection.
+
+        Such a delete stores the key a second time, and a burst of them would use up the reserve. A shard
+        without tombstones or writes in flight always accepts one.
+        """
+        keys_bytes = (replica.machine.tombstones + replica.pending_writes.size) * key_size_bytes
+        size_bytes = LONG_KEY_FACTOR * (keys_bytes + replica.proposals.size_bytes)
+        if size_bytes * len(self._tables) > max(0, self.headroom_bytes) + self.capacity.reserve_bytes // 4:
+            self._wants_gc_until = self._driver.time() + SETTLE_TIME
+            raise Overloaded(
+                f"{self._me} is short of space, and must collect the tombstones of shard {replica.shard} "
+                "before it deletes more long keys; try again"
+            )
+
+    @property
+    def wants_gc(self) -> bool:
+        """True if deletes are waiting for garbage collection."""
+        return self._driver.time() < self._wants_gc_until
 
     def _explain(self) -> str:
         capacity = self.capacity

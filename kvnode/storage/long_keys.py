@@ -24,6 +24,9 @@ from kvnode.types import Shard
 LINK_SIZE_BYTES: Final = 511
 """The size of the longest key that LMDB accepts. Only links have this size."""
 ROOT_SIZE_BYTES: Final = 2
+LONG_KEY_SIZE_BYTES_MIN: Final = LINK_SIZE_BYTES - ROOT_SIZE_BYTES
+LONG_KEY_FACTOR: Final = 3
+"""A long key that shares no link with others takes up to this many times its size in LMDB's pages."""
 CHILD_FLAG: Final = 0x8000
 """The bit that is set in the shard number of all nodes except the root."""
 _DIGEST_DROPPED_BYTES: Final = 28

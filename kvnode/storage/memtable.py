@@ -19,6 +19,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
 from kvnode.invariant import invariant
+from kvnode.storage.long_keys import LONG_KEY_FACTOR, LONG_KEY_SIZE_BYTES_MIN
 from kvnode.types import Shard
 
 if TYPE_CHECKING:
@@ -37,6 +38,17 @@ _CHANGES_PER_COUNT: Final = 256
 """A count checks its budget after this many keys of the memtable."""
 Row = tuple[bytes, bytes]
 Change = tuple[bytes, bytes | None]
+
+
+def row_bytes(key: bytes) -> int:
+    """Return the size that a row counts as, without its value.
+
+    Flushes and the accounting of disk space rely on this size, so it includes the links of a long key.
+    """
+    size_bytes = len(key)
+    if size_bytes >= LONG_KEY_SIZE_BYTES_MIN:
+        size_bytes *= LONG_KEY_FACTOR
+    return size_bytes + ROW_OVERHEAD_BYTES
 
 
 class _Keys:
@@ -89,7 +101,7 @@ class Table:
         self._memory: dict[bytes, bytes | None] = {}
         self._keys = _Keys()
         self.size_bytes = 0
-        """The approximate memory use of the active memtable."""
+        """The approximate size of the active memtable. See `row_bytes`."""
         self._frozen: dict[bytes, bytes | None] | None = None
         self._frozen_keys = _Keys()
         self._frozen_bytes = 0
@@ -115,7 +127,7 @@ class Table:
                 self._added.pop(key, 0)
         else:
             self._keys.new.append(key)
-            self.size_bytes += len(key) + len(value) + ROW_OVERHEAD_BYTES
+            self.size_bytes += row_bytes(key) + len(value)
         memory[key] = value
 
     def delete(self, key: bytes) -> None:
@@ -126,7 +138,7 @@ class Table:
             self._added.pop(key, 0)
         else:
             self._keys.new.append(key)
-            self.size_bytes += len(key) + ROW_OVERHEAD_BYTES
+            self.size_bytes += row_bytes(key)
         memory[key] = None
 
     def scan(self, start: bytes, end: bytes | None, reverse: bool = False) -> Iterator[Row]:
@@ -212,9 +224,7 @@ class Table:
         if not flushed:
             self._memory = {**self._frozen, **self._memory}
             self._keys = _Keys(list(self._memory))
-            self.size_bytes = sum(
-                len(key) + len(value or b"") + ROW_OVERHEAD_BYTES for key, value in self._memory.items()
-            )
+            self.size_bytes = sum(row_bytes(key) + len(value or b"") for key, value in self._memory.items())
         self._frozen, self._frozen_keys = None, _Keys()
 
     def reset(self) -> None:
@@ -230,7 +240,7 @@ class Table:
 
     @property
     def unflushed_bytes(self) -> int:
-        """The approximate memory use of the active and the frozen memtable together."""
+        """The approximate size of the active and the frozen memtable together."""
         return self.size_bytes + (0 if self._frozen is None else self._frozen_bytes)
 
     def __len__(self) -> int:

@@ -78,6 +78,24 @@ def test_full_file_system_is_emptied_and_compacted(transport: str) -> None:
         assert [item.key for item in kv.range(prefix="", timeout=20)] == [b"kept", b"later"]
 
 
+@pytest.mark.parametrize("by_prefix", [False, True])
+def test_long_keys_are_deleted_within_the_reserve(by_prefix: bool) -> None:
+    """Keys that share no prefix take the most space, and their tombstones take as much again."""
+    with (
+        harness.small_file_system(16 * MIB) as directory,
+        start_cluster(1, SETTINGS, directory, shards=4) as cluster,
+        harness.connect_sync(cluster) as kv,
+    ):
+        with pytest.raises(NoSpace, match="is full"):
+            kv.put_many({b"k" + os.urandom(4095): "" for _ in range(2000)}, timeout=120)
+        if by_prefix:
+            kv.delete_prefix("k", timeout=120)
+        else:
+            kv.delete_many([item.key for item in kv.range(prefix="k", keys_only=True)], timeout=120)
+        assert kv.count(prefix="k") == 0
+        assert "out of space" not in (cluster.directory / "n1" / "log.jsonl").read_text()
+
+
 @pytest.mark.any_transport
 def test_playground_can_be_purged_on_a_full_file_system() -> None:
     with harness.small_file_system(MIB) as directory:

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+from pathlib import Path
+from random import Random
+
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
@@ -9,6 +13,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from kvnode.invariant import InvariantViolated
 from kvnode.storage.memtable import ROW_OVERHEAD_BYTES, Table
+from kvnode.storage.store import LmdbStore
 from tests.support.memory_store import MemoryStore
 
 
@@ -110,6 +115,18 @@ def test_table_size_counts_rows_once() -> None:
     assert table.size_bytes == 3 + ROW_OVERHEAD_BYTES
     table.put(b"key", b"")
     assert (table.size_bytes, len(table)) == (3 + ROW_OVERHEAD_BYTES, 1)
+
+
+@pytest.mark.parametrize("key_size_bytes", [600, 1500, 4096])
+def test_table_size_covers_the_pages_of_long_keys(tmp_path: Path, key_size_bytes: int) -> None:
+    with closing(LmdbStore(tmp_path, 1 << 26)) as store:
+        table = Table(0, store)
+        random = Random(0)
+        for _ in range(500):
+            table.put(random.randbytes(key_size_bytes), b"")
+        size_bytes = table.size_bytes
+        store.commit({0: table.freeze().items()})
+        assert size_bytes / 2 < store.usage().used_bytes < size_bytes
 
 
 def test_table_scan_stays_valid_while_the_caller_writes() -> None:
