@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from .directories import Directories
 from .loop import SimulatedWorker
 from .machine import SimNode
-from .named_crash_points import ACCESS_POINTS, BACKUP_POINTS, COMMON
+from .named_crash_points import ACCESS_POINTS, BACKUP_POINTS, COMMON, PREFIX_POINTS
 from .network import LinkQuality
 from .targeted_faults import (
     BUSY_LEADER_DIES,
@@ -74,6 +74,7 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "mixed": (*PROCESS, *NETWORK, *DISK, *CLOCK),
     "transactions": (*PROCESS, *NETWORK),
     "counters": (*PROCESS, *NETWORK),
+    "deletes": (*PROCESS, *NETWORK),
     "hot-key": (*PROCESS, *NETWORK),
     "leases": ("pause", "SIGTERM", "isolate", "one-way partition", "bad network", "slow link", "WAL hangs"),
     "crash-points": ("crash at a crash point",),
@@ -102,6 +103,7 @@ SCENARIOS: dict[str, Sequence[str]] = {
 EXTRA_CRASH_POINTS = {
     "backup": BACKUP_POINTS,
     "access": ACCESS_POINTS,
+    "deletes": PREFIX_POINTS,
     "restore": BACKUP_POINTS,
     "everything": BACKUP_POINTS + ACCESS_POINTS,
 }

@@ -148,7 +148,6 @@ PREFIX_POINTS = (
     *_messages(("forwarded DeletePrefix",), ("DeletePrefix",)),
     *_both(["apply of delete_prefix"]),
 )
-"""Only directed tests reach these."""
 COMMON = (
     *_messages(BETWEEN_NODES, FROM_CLIENTS),
     *_both(f"logging of {name}" for name in RECORDS),

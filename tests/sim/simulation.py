@@ -51,6 +51,7 @@ from .workload import WeakRead, Workload, kind_of
 from .workloads.backups import CHAIN, BackupWorkload
 from .workloads.bootstrap import BootstrapScenario
 from .workloads.counters import SumWorkload
+from .workloads.deletes import Deletes
 from .workloads.disk_filler import DiskFiller
 from .workloads.full_store import FullStoreScenario
 from .workloads.hot_key import check_hot_key
@@ -83,6 +84,7 @@ class Mix(NamedTuple):
     """The mean pause between backups, or 0 for no backups."""
     access: bool = False
     queues: bool = False
+    deletes: bool = False
     small_disks: bool = False
     is_light: bool = False
     """True if the ordinary clients are few and slow. Half of them then use the SDK in every run."""
@@ -100,6 +102,7 @@ _MIGRATION = Mix(
 MIXES = {
     "transactions": Mix(transactions=True),
     "counters": Mix(sums=True),
+    "deletes": Mix(deletes=True, watchers=1, is_light=True),
     "watches": Mix(transactions=True, watchers=5),
     "expiry": Mix(holders=4),
     "backup": Mix(transactions=True, backup_pause_s_mean=0.08),
@@ -246,6 +249,7 @@ class Simulation:
             (mix.access, Revocations(self.world, lambda: self.faults.running)),
             (mix.access, Tenants(self.world)),
             (mix.queues, self.queues),
+            (mix.deletes, Deletes(self.world)),
             (mix.small_disks, DiskFiller(self.world)),
         )
         self._background = [workload for is_wanted, workload in optional if is_wanted]
