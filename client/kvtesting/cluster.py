@@ -5,12 +5,13 @@ from __future__ import annotations
 import importlib.util
 import math
 import os
+import shutil
 import sys
 import tempfile
 import time
 import uuid
 from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -48,6 +49,11 @@ class Cluster:
     def names(self) -> list[str]:
         """The names of all nodes, including those that were killed."""
         return self._playground.names
+
+    @property
+    def killed(self) -> list[str]:
+        """The names of the nodes that are not running."""
+        return [node.name for node in self._playground.nodes if node.pid is None]
 
     def new_namespace_url(self) -> str:
         """Return the URL of a namespace that has not been used before.
@@ -129,10 +135,10 @@ class Cluster:
 
     def _wait_for_leaders(self, deadline: float) -> dict[int, str]:
         while len(leaders := self._playground.leaders()) < self._playground.shards:
-            if time.monotonic() > deadline:
+            if len(self.killed) == len(self.names) or time.monotonic() > deadline:
                 states = ", ".join(f"{node.name}: {node.state}" for node in self._playground.nodes)
                 raise ClusterError(
-                    f"some shards have no leader after {TIMEOUT_S:.0f} s ({states}). "
+                    f"some shards have no leader ({states}). "
                     "A majority of the nodes must run, so call restart() first"
                 )
             time.sleep(RETRY_INTERVAL_S)
@@ -188,25 +194,35 @@ def run_cluster(nodes: int = 3, *, settings: Mapping[str, Any] | None = None) ->
         The cluster, once every shard has a leader.
 
     Raises:
+        ValueError: `nodes` is out of range.
         ClusterError: The server is not installed, or a node did not start.
     """
+    if not 1 <= nodes <= 9:
+        raise ValueError(f"cannot run a cluster of {nodes} nodes: pass a number from 1 to 9")
     _check_server_installed()
     from kvctl.playground.cluster import Playground
     from kvctl.playground.daemons import reserved_base_port
     from kvctl.playground.files import flatten
 
-    with tempfile.TemporaryDirectory(prefix="kvtesting-") as directory, reserved_base_port(nodes) as port:
-        command = [sys.executable, "-m", "kvtesting._launcher", str(os.getpid()), directory, "{config}"]
+    settings = SETTINGS | flatten(settings or {})
+    for name in ("KVCLIENT_CREDENTIALS", "KVCLIENT_TOKEN"):
+        if os.environ.get(name) and "security.credentials" not in settings:
+            raise ClusterError(f"cannot start a node without TLS while {name} is set; unset the variable")
+    owner_pid = os.getpid()
+    with reserved_base_port(nodes) as port, ExitStack() as cleanup:
+        directory = tempfile.mkdtemp(prefix="kvtesting-")
+        cleanup.callback(shutil.rmtree, directory, ignore_errors=True)
+        command = [sys.executable, "-m", "kvtesting._launcher", str(owner_pid), directory, "{config}"]
         with _as_cluster_error():
-            playground = Playground.create(
-                directory, nodes, port, settings=SETTINGS | flatten(settings or {}), command=command
-            )
+            playground = Playground.create(directory, nodes, port, settings=settings, command=command)
+        cleanup.callback(playground.kill_all, playground.names)
+        cluster = Cluster(playground)
+        cluster.restart()
         try:
-            cluster = Cluster(playground)
-            cluster.restart()
             yield cluster
         finally:
-            playground.kill_all(playground.names)
+            if os.getpid() != owner_pid:  # A forked child that calls `sys.exit` leaves the block too.
+                cleanup.pop_all()
 
 
 def _check_server_installed() -> None:

@@ -31,6 +31,15 @@ def kvnode_server() -> Iterator[Cluster]:
         yield node
 
 
+@pytest.fixture(autouse=True)
+def _kvnode_restart(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Restart the shared node after a test that killed it, also if `kvnode_server` is overridden."""
+    server = request.getfixturevalue("kvnode_server") if "kvnode_server" in request.fixturenames else None
+    yield
+    if isinstance(server, Cluster) and server.killed:
+        server.restart()
+
+
 @pytest.fixture
 def kvnode_url(kvnode_server: Cluster, monkeypatch: pytest.MonkeyPatch) -> str:
     """Return the URL of an empty namespace on the shared node, and set KVCLIENT_URL to it during the test."""

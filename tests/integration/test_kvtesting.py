@@ -154,6 +154,42 @@ def test_node_ends_and_deletes_its_files_when_its_parent_is_killed(tmp_path: Pat
     assert list(tmp_path.iterdir()) == []
 
 
+def test_forked_child_that_leaves_the_block_does_not_end_the_node() -> None:
+    script = """
+import os, sys, kvclient, kvtesting
+with kvtesting.run_node() as node:
+    if not (child := os.fork()):
+        sys.exit()
+    os.waitpid(child, 0)
+    assert node.killed == []
+    with kvclient.connect_sync(node.url + "?timeout=60") as kv:
+        kv.put("key", "value")
+"""
+    subprocess.run([sys.executable, "-c", script], check=True)
+
+
+def test_cluster_without_a_running_node_fails_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    with kvtesting.run_node() as node:
+        assert [node.kill_leader()] == node.killed
+        monkeypatch.setattr(kvtesting.cluster, "TIMEOUT_S", DAY_S)
+        for call in (node.kill_leader, lambda: node.advance_time(1)):
+            with pytest.raises(kvtesting.ClusterError, match=r"call restart\(\) first"):
+                call()
+
+
+@pytest.mark.parametrize("nodes", [-1, 0, 10])
+def test_number_of_nodes_is_checked(nodes: int) -> None:
+    with pytest.raises(ValueError, match="from 1 to 9"), kvtesting.run_cluster(nodes):
+        pass
+
+
+@pytest.mark.parametrize("name", ["KVCLIENT_CREDENTIALS", "KVCLIENT_TOKEN"])
+def test_credentials_in_the_environment_are_reported(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    monkeypatch.setenv(name, "production")
+    with pytest.raises(kvtesting.ClusterError, match=f"{name} is set; unset"), kvtesting.run_node():
+        pass
+
+
 def test_failed_start_reports_the_log_of_the_node() -> None:
     with (
         pytest.raises(kvtesting.ClusterError, match=r"(?s)n1 .* exited unexpectedly.*log\.level"),

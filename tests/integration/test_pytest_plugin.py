@@ -92,6 +92,27 @@ def test_kill(kvnode_cluster, round):
     assert_all_pass(run_pytest(tmp_path, code), 2)
 
 
+@pytest.mark.parametrize("scope", [None, "module", "function"])
+def test_killed_single_node_is_restarted_for_the_next_test(tmp_path: Path, scope: str | None) -> None:
+    override = f"""
+@pytest.fixture(scope={scope!r})
+def kvnode_server():
+    with kvtesting.run_node() as node:
+        yield node
+"""
+    code = f"""
+import kvtesting, psutil, pytest
+{override if scope else ""}
+def test_kill(kvnode_server):
+    kvnode_server.kill_leader()
+
+def test_next(kv):
+    kv.put("key", "value", timeout=60)
+    assert len(psutil.Process().children()) == 1
+"""
+    assert_all_pass(run_pytest(tmp_path, code), 2)
+
+
 def test_unused_plugin_imports_nothing_else_of_the_project(tmp_path: Path) -> None:
     code = """
 import sys
