@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 from celery import Celery, chord, group
-from kombu.exceptions import EncodeError
+from kombu.exceptions import DecodeError, EncodeError
 
 import kvclient
 import kvtesting
@@ -109,6 +109,19 @@ def test_always_retry_applies_to_an_unreachable_cluster(caplog: pytest.LogCaptur
     with pytest.raises(Exception, match="failed to store result"):
         backend.store_result("id", 1, "SUCCESS")
     assert caplog.text.count("Retrying") == 2
+
+
+def test_always_retry_applies_to_a_full_store() -> None:
+    assert backend_of(UNREACHABLE).exception_safe_to_retry(kvclient.NoSpace("the store is full"))
+
+
+@pytest.mark.parametrize("value", ["text", "1", "{}"])
+def test_undecodable_value_is_reported_with_its_key(kv: kvclient.Client, value: str) -> None:
+    kv.put_many({"celery-task-meta-id": value, "celery-taskset-meta-id": value})
+    backend = backend_of("kv://")
+    for read in (backend.get_state, backend.restore_group):
+        with pytest.raises(DecodeError, match=r"meta-id.*delete the key"):
+            read("id")
 
 
 def test_threads_share_a_backend(kvnode_url: str) -> None:

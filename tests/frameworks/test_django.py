@@ -273,7 +273,16 @@ def test_empty_location_follows_the_environment(kv: kvclient.Client, monkeypatch
     assert kv.get("django//:1:k").text == "7"
     monkeypatch.delenv("KVCLIENT_URL")
     with pytest.raises(kvclient.InvalidArgument, match="KVCLIENT_URL"):
-        KvnodeCache("", {})
+        KvnodeCache("", {}).get("k")
+
+
+@pytest.mark.parametrize("value", [b"", b"text", b"\x80", b"\x80\x04cno_such_module\nName\n."])
+def test_undecodable_value_is_reported_with_its_key(cache: Any, kv: kvclient.Client, value: bytes) -> None:
+    kv.put("django//:1:k", value)
+    for read in (cache.get, cache.incr, lambda key: cache.get_many([key])):
+        with pytest.raises(kvclient.KvError, match=r"django//:1:k.*delete the key") as raised:
+            read("k")
+        assert not isinstance(raised.value, ValueError)  # Callers of `incr` take it for a missing key.
 
 
 def test_list_of_locations_is_rejected_with_advice() -> None:
@@ -289,7 +298,8 @@ def test_wsgi_requests_share_one_client(url: str, view: str, monkeypatch: pytest
         browser = Client()
         assert [int(browser.get(view).content) for _ in range(3)] == [1, 2, 3]
         assert in_threads(lambda: Client().get(view).content, 8) == [b"1"] * 8
-    assert (len(blocking), len(native)) == (1, 0)
+    assert len(blocking) <= 1  # An earlier test may have created the client.
+    assert native == []
 
 
 async def test_asgi_requests_use_sessions(url: str) -> None:

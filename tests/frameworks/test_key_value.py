@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from key_value.aio.adapters.pydantic import PydanticAdapter
-from key_value.aio.errors import InvalidTTLError, SerializationError, ValueTooLargeError
+from key_value.aio.errors import DeserializationError, InvalidTTLError, SerializationError, ValueTooLargeError
 from key_value.aio.protocols import key_value as protocols
 from key_value.aio.wrappers.prefix_collections import PrefixCollectionsWrapper
 from pydantic import BaseModel
@@ -31,6 +31,15 @@ def test_store_implements_the_protocols(store: KvnodeStore) -> None:
     assert isinstance(store, protocols.AsyncEnumerateCollectionsProtocol)
     assert isinstance(store, protocols.AsyncDestroyCollectionProtocol)
     assert isinstance(store, protocols.AsyncDestroyStoreProtocol)
+
+
+@pytest.mark.parametrize("value", [b"text", b"\xff", b"1", b"{}"])
+async def test_undecodable_value_is_reported_with_its_key(
+    store: KvnodeStore, kv: kvclient.Client, value: bytes
+) -> None:
+    kv.put("key-value/c/a", value)
+    with pytest.raises(DeserializationError, match=r"key-value/c/a.*delete the key"):
+        await store.get("a", collection="c")
 
 
 async def test_missing_key(store: KvnodeStore) -> None:

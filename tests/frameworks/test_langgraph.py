@@ -343,3 +343,12 @@ def test_concurrent_writes_of_one_task_are_merged(saver: KvnodeSaver) -> None:
 @pytest.mark.parametrize("example", examples("frameworks/langgraph.md"), ids=str)
 def test_documented_example(example: Example, kvnode_url: str) -> None:
     example.run(patient(kvnode_url))
+
+
+@pytest.mark.parametrize("value", [b"", b"text", b"*two words", b"\xff\xff"])
+def test_undecodable_value_is_reported_with_its_key(
+    saver: KvnodeSaver, kv: kvclient.Client, value: bytes
+) -> None:
+    kv.put("langgraph/checkpoints/{t}//1", value)
+    with pytest.raises(kvclient.KvError, match=r"checkpoints/\{t\}//1.*delete the key"):
+        saver.get_tuple({"configurable": {"thread_id": "t"}})

@@ -166,6 +166,42 @@ def test_strategies_keep_separate_counts_that_all_expire(
     assert kv.count(prefix="limits/") == 0
 
 
+@every_strategy
+def test_zero_and_negative_costs_count_as_in_memory(new_limiter: Callable[[str], Any], strategy: str) -> None:
+    limit = parse("3/day")
+    in_memory = limits.strategies.STRATEGIES[strategy](storage_from_string("memory://"))
+    results = [
+        [(one.hit(limit, cost=cost), one.get_window_stats(limit).remaining) for cost in (True, 2, 0, -1, 1)]
+        for one in (new_limiter(strategy), in_memory)
+    ]
+    assert results[0] == results[1]
+
+
+def test_free_hits_do_not_grow_the_log_of_a_moving_window(
+    new_limiter: Callable[[str], Any], kv: kvclient.Client
+) -> None:
+    assert new_limiter(MOVING).hit(parse("1/hour"), cost=0)
+    assert kv.count(prefix="limits/") == 0
+
+
+@every_strategy
+def test_fractional_cost_is_rejected(new_limiter: Callable[[str], Any], strategy: str) -> None:
+    with pytest.raises(kvclient.InvalidArgument, match=r"cost .*ada.* is 1\.5; pass an integer"):
+        new_limiter(strategy).hit(parse("3/hour"), "ada", cost=1.5)
+
+
+@every_strategy
+def test_undecodable_value_is_reported_with_its_key(
+    new_limiter: Callable[[str], Any], kv: kvclient.Client, strategy: str
+) -> None:
+    limiter, limit = new_limiter(strategy), parse("3/hour")
+    limiter.hit(limit)
+    [stored] = kv.range()
+    kv.put(stored.key, "text")
+    with pytest.raises(kvclient.KvError, match=r"key 'limits/.*delete the key"):
+        limiter.test(limit)
+
+
 def test_reset_deletes_only_limits(url: str, kv: kvclient.Client) -> None:
     kv.put("other", "data")
     for reset in (

@@ -17,12 +17,14 @@ each call of the client, and `run` or `run_async` sends back the call's result.
 
 from __future__ import annotations
 
+import re
 import secrets
 from collections.abc import Callable, Generator
 from typing import Any, TypeAlias, TypeVar
 
 import kvclient
 from kvclient import Delete, Expire, Key, Put
+from kvclient.contrib._shared import undecodable
 
 T = TypeVar("T")
 AnyClient: TypeAlias = kvclient.Client | kvclient.AsyncClient
@@ -80,8 +82,8 @@ def read(kv: AnyClient, stored: Stored | None) -> Steps[bytes | None]:
     while stored is not None:
         if stored.value.startswith(_INLINE):
             return stored.value[1:]
-        upload, count = stored.value[1:].decode().split()
-        keys = [f"{upload}{number}" for number in range(int(count))]
+        upload, count = _manifest(stored)
+        keys = [f"{upload}{number}" for number in range(count)]
         chunks = []
         for key in keys:
             if (chunk := (yield kv.get(key))) is None:
@@ -123,6 +125,14 @@ def collect_garbage(kv: AnyClient) -> Steps[None]:
             yield from _discard(kv, upload)
 
 
+def _manifest(stored: Stored) -> tuple[str, int]:
+    """Return the upload that a manifest names, and the number of its chunks."""
+    match = re.fullmatch(rb"\*([!-~]+/) (\d+)", stored.value)
+    if match is None:
+        raise undecodable(stored.key, "a record of LangGraph", ValueError("unknown format"))
+    return match[1].decode(), int(match[2])
+
+
 def _replace(kv: AnyClient, key: str, chunk_prefix: str, old: Stored | None, value: bytes) -> Steps[bool]:
     """Write a value and return True, unless the key has changed since `old` or the upload has expired."""
     txn = kv.txn().if_(Key(key).revision == (old.revision if old else 0))
@@ -137,7 +147,7 @@ def _replace(kv: AnyClient, key: str, chunk_prefix: str, old: Stored | None, val
         txn.then(Put(key, _MANIFEST + f"{upload} {count}".encode()))
         txn.then(Delete(upload + _WRITER), Delete(_UNREFERENCED + upload))
     if old is not None and old.value.startswith(_MANIFEST):
-        replaced = old.value[1:].decode().split()[0]
+        replaced, _ = _manifest(old)
         txn.then(Put(_UNREFERENCED + replaced, b""))
     is_written = bool((yield txn.commit()))
     if garbage := replaced if is_written else upload:

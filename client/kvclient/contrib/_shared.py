@@ -9,50 +9,97 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
-from collections.abc import AsyncGenerator
+import re
+from collections.abc import AsyncGenerator, Callable
+from typing import Generic, TypeVar
 
 import kvclient
-from kvclient.uri import URL_VARIABLE
+from kvclient.uri import SCHEME, URL_VARIABLE, parse_uri
 
 TTL_S_MIN = 0.1
 TTL_S_MAX = 100 * 365 * 86_400
 NAME_SIZE_BYTES_MAX = 2_048
 """Longer names are hashed. The rest of a key's 4 KiB is left for the namespace and the adapter's prefix."""
 
-_clients: dict[str | None, kvclient.Client] = {}
-_async_clients: dict[
-    tuple[asyncio.AbstractEventLoop, str | None], tuple[kvclient.AsyncClient, AsyncGenerator[None, None]]
-] = {}
+AnyClient = TypeVar("AnyClient", "kvclient.Client", "kvclient.AsyncClient")
+
+_LOOP_ATTRIBUTE = "_kvclient_shared_clients"
+
+
+class _Clients(Generic[AnyClient]):
+    """The clients of a process or an event loop. URLs that differ only in the namespace share connections.
+
+    A test suite would otherwise keep one set of connections for each test.
+    """
+
+    def __init__(self) -> None:
+        self.by_url: dict[str, AnyClient] = {}
+
+    def get(self, url: str | None, connect: Callable[[str], AnyClient]) -> AnyClient:
+        """Return the client for `url`. The environment is read in every call, because tests change it."""
+        url = url if names_cluster(url) else None
+        resolved = url or os.environ.get(URL_VARIABLE, "").strip()
+        if (client := self.by_url.get(resolved)) is not None:
+            return client
+        namespace = parse_uri(url).namespace
+        root = re.sub(r"^(kv://[^/?]*)[^?]*", r"\1", resolved)
+        # A fork could inherit a lock in the locked state. A client that loses the race never connects.
+        client = self.by_url.get(root) or self.by_url.setdefault(root, connect(root))
+        return self.by_url.setdefault(resolved, client.namespace(namespace) if namespace else client)
+
+
+_blocking: _Clients[kvclient.Client] = _Clients()
+
+
+def names_cluster(url: str | None) -> bool:
+    """Return False for None, "" and a bare "kv://", which all stand for the URL in KVCLIENT_URL."""
+    return url not in (None, "", SCHEME)
+
+
+def check_url(url: str | None) -> None:
+    """Raise `InvalidArgument` for an invalid URL. KVCLIENT_URL is not checked, as it may be set later."""
+    if names_cluster(url):
+        shared_client(url)
 
 
 def shared_client(url: str | None) -> kvclient.Client:
-    """Return the process's blocking client for `url`, where None means KVCLIENT_URL. Do not close it."""
-    url = url or os.environ.get(URL_VARIABLE) or None  # Tests change the variable.
-    # A lock could be inherited in the locked state by a fork. A client that loses the race never connects.
-    return _clients.get(url) or _clients.setdefault(url, kvclient.connect_sync(url))
+    """Return the process's blocking client for `url`. Call this for each operation, and do not close it."""
+    return _blocking.get(url, kvclient.connect_sync)
 
 
 async def shared_async_client(url: str | None) -> kvclient.AsyncClient:
     """Return the running event loop's client for `url`. It is closed when the loop shuts down."""
-    url = url or os.environ.get(URL_VARIABLE) or None
-    key = (asyncio.get_running_loop(), url)
-    if key not in _async_clients:
-        for other in list(_async_clients):
-            if other[0].is_closed():
-                _async_clients.pop(other, None)
-        client = kvclient.connect(url)
-        closer = _close_at_shutdown(client)
-        _async_clients[key] = (client, closer)
-        await anext(closer)
-    return _async_clients[key][0]
+    # A client refers to its loop, so even a weak dictionary would keep an abandoned loop and its sockets.
+    attributes = vars(asyncio.get_running_loop())
+    if _LOOP_ATTRIBUTE not in attributes:
+        owner = _own_until_shutdown()
+        attributes[_LOOP_ATTRIBUTE] = (await anext(owner), owner)
+    clients: _Clients[kvclient.AsyncClient] = attributes[_LOOP_ATTRIBUTE][0]
+    return clients.get(url, kvclient.connect)
 
 
-async def _close_at_shutdown(client: kvclient.AsyncClient) -> AsyncGenerator[None, None]:
-    """Close `client` in `loop.shutdown_asyncgens`, which is the only hook that asyncio calls at its end."""
+async def _own_until_shutdown() -> AsyncGenerator[_Clients[kvclient.AsyncClient], None]:
+    """Close a loop's clients in `shutdown_asyncgens`, the only hook that asyncio calls at its end."""
+    clients: _Clients[kvclient.AsyncClient] = _Clients()
     try:
-        yield
+        yield clients
     finally:
-        await client.close()
+        for client in list(clients.by_url.values()):
+            await client.close()
+
+
+def undecodable(key: bytes, expected: str, cause: Exception) -> kvclient.KvError:
+    """Return the error for a stored value that an adapter cannot decode.
+
+    It is no `ValueError`, with which Django's `incr` reports a missing key.
+    """
+    return kvclient.KvError(
+        f"cannot decode the value as {expected} ({type(cause).__name__}: {cause}); delete the key, and if "
+        "another program wrote it, give each program its own namespace",
+        reason="UNDECODABLE_VALUE",
+        definite=True,
+        key=key,
+    )
 
 
 def encode_name(name: str) -> bytes:

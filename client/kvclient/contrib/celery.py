@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from celery import states
 from celery.backends.base import KeyValueStoreBackend
-from kombu.exceptions import EncodeError
+from kombu.exceptions import DecodeError, EncodeError
 
 import kvclient
-from kvclient.contrib._shared import clamp_ttl, shared_client
+from kvclient.contrib._shared import clamp_ttl, shared_client, undecodable
 
 _TRANSIENT_ERRORS = (
     kvclient.DeadlineExceeded,
+    kvclient.NoSpace,
     kvclient.OutcomeUnknown,
     kvclient.Overloaded,
     kvclient.Unavailable,
@@ -43,11 +44,15 @@ class KvnodeBackend(KeyValueStoreBackend):
 
     def __init__(self, app: Any, url: str | None = None, **options: Any) -> None:
         super().__init__(app, url=url, **options)
-        self._kv = shared_client(None if url == "kv://" else url)
+        shared_client(url)  # A worker without a valid URL must not start and consume tasks.
         failure_expires = app.conf.result_failure_expires
         self._failure_expires = (
             self.expires if failure_expires is None else self.prepare_expires(failure_expires)
         )
+
+    @property
+    def _kv(self) -> kvclient.Client:
+        return shared_client(self.url)
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
@@ -85,7 +90,7 @@ class KvnodeBackend(KeyValueStoreBackend):
             exc: The error of the operation.
 
         Returns:
-            True if the cluster was unreachable or overloaded.
+            True if the cluster was unreachable, overloaded or full.
         """
         return isinstance(exc, _TRANSIENT_ERRORS)
 
@@ -134,10 +139,22 @@ class KvnodeBackend(KeyValueStoreBackend):
         # retry before it stores RETRY, so that state could replace the result of the next attempt.
         data = _checked(key, value)
         ttl = _ttl(self._failure_expires if state == states.FAILURE else self.expires)
-        while (old := self._kv.get(key)) is None or self.decode(old.value)["status"] != states.SUCCESS:
+        while (old := self._kv.get(key)) is None or self._state_of(old) != states.SUCCESS:
             with contextlib.suppress(kvclient.CompareFailed):
                 self._kv.compare_and_set(key, data, old.revision if old else 0, ttl=ttl, keep_ttl=False)
                 return
+
+    def _state_of(self, found: kvclient.Value) -> Any:
+        with _naming_key(found.key):
+            return self.decode(found.value)["status"]
+
+    def _get_task_meta_for(self, task_id: str) -> Any:
+        with _naming_key(self.get_key_for_task(task_id)):
+            return super()._get_task_meta_for(task_id)
+
+    def _restore_group(self, group_id: str) -> Any:
+        with _naming_key(self.get_key_for_group(group_id)):
+            return super()._restore_group(group_id)
 
     def delete(self, key: bytes) -> None:
         """Delete a key, which need not exist.
@@ -171,6 +188,15 @@ class KvnodeBackend(KeyValueStoreBackend):
             self._kv.expire(key, clamp_ttl(value))
         else:
             self._kv.persist(key)
+
+
+@contextlib.contextmanager
+def _naming_key(key: bytes) -> Iterator[None]:
+    """Add the key to the errors that Celery raises for a value that is not one of its results."""
+    try:
+        yield
+    except (DecodeError, KeyError, TypeError) as error:
+        raise DecodeError(str(undecodable(key, "a result of Celery", error))) from error
 
 
 def _ttl(expires: float | None) -> float | None:

@@ -16,6 +16,7 @@ from django.core.exceptions import ImproperlyConfigured, SynchronousOnlyOperatio
 
 from kvclient import (
     AsyncOptimisticTransaction,
+    Client,
     CompareFailed,
     Increment,
     IncrementResult,
@@ -25,11 +26,16 @@ from kvclient import (
     TxnResult,
     Value,
 )
-from kvclient.contrib._shared import clamp_ttl, encode_name, shared_async_client, shared_client
+from kvclient.contrib._shared import (
+    check_url,
+    clamp_ttl,
+    encode_name,
+    shared_async_client,
+    shared_client,
+    undecodable,
+)
 
 AsyncMethod = TypeVar("AsyncMethod", bound=Callable[..., Awaitable[Any]])
-
-_PICKLE_MARK = pickle.PROTO[0]
 
 
 def _native_on_main_thread(method: AsyncMethod) -> AsyncMethod:
@@ -56,7 +62,7 @@ class KvnodeCache(BaseCache):
     every request, does nothing, because all instances in a process share their connections.
 
     Args:
-        location: The setting LOCATION, which is a `kv://` URL. If it is empty, KVCLIENT_URL is used.
+        location: The setting LOCATION, which is a `kv://` URL. "" and "kv://" mean KVCLIENT_URL.
         params: The other settings of the cache, such as TIMEOUT and KEY_PREFIX.
 
     Raises:
@@ -71,11 +77,15 @@ class KvnodeCache(BaseCache):
                 f"the LOCATION of a kvnode cache is a {type(location).__name__}; "
                 'list all nodes in one string, such as "kv://host1:7401,host2:7401"'
             )
-        self._url = location or None
-        self._kv = shared_client(self._url)
+        check_url(location)
+        self._url = location
         # KEY_FUNCTION may put KEY_PREFIX anywhere, so `clear` needs a prefix of its own. Quoting keeps the
         # caches "a" and "a/b" apart.
         self._prefix = f"django/{quote(self.key_prefix, safe='')}/".encode()
+
+    @property
+    def _kv(self) -> Client:
+        return shared_client(self._url)
 
     def get_backend_timeout(self, timeout: Any = DEFAULT_TIMEOUT) -> float | None:
         if timeout is DEFAULT_TIMEOUT:
@@ -89,13 +99,13 @@ class KvnodeCache(BaseCache):
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         found = self._kv.get(self._key(key, version))
-        return default if found is None else _loads(found.value)
+        return default if found is None else _loads(found)
 
     @_native_on_main_thread
     async def aget(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         kv = await shared_async_client(self._url)
         found = await kv.get(self._key(key, version))
-        return default if found is None else _loads(found.value)
+        return default if found is None else _loads(found)
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         names = {self._key(key, version): key for key in keys}
@@ -294,12 +304,16 @@ async def _adumps(value: Any) -> bytes:
         return data
 
 
-def _loads(data: bytes) -> Any:
-    return pickle.loads(data) if data[0] == _PICKLE_MARK else int(data)
+def _loads(found: Value) -> Any:
+    data = found.value
+    try:
+        return pickle.loads(data) if data.startswith(pickle.PROTO) else int(data)
+    except Exception as error:  # Unpickling can raise anything.
+        raise undecodable(found.key, "an integer or a pickle", error) from error
 
 
 def _loads_many(names: Mapping[Any, Any], found: Mapping[Any, Value | None]) -> dict[Any, Any]:
-    return {names[stored]: _loads(value.value) for stored, value in found.items() if value is not None}
+    return {names[stored]: _loads(value) for stored, value in found.items() if value is not None}
 
 
 def _sum_of(result: TxnResult) -> int | None:
@@ -309,4 +323,4 @@ def _sum_of(result: TxnResult) -> int | None:
 def _add(key: Any, found: Value | None, delta: Any) -> Any:
     if found is None:
         raise ValueError(f"Key '{key}' not found. Create it with add() before incrementing it.")
-    return _loads(found.value) + delta
+    return _loads(found) + delta

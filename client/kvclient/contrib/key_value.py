@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import datetime
 
-from key_value.aio.errors import ValueTooLargeError
+from key_value.aio.errors import DeserializationError, ValueTooLargeError
 from key_value.aio.stores.base import (
     BaseContextManagerStore,
     BaseDestroyCollectionStore,
@@ -17,7 +17,7 @@ from key_value.aio.stores.base import (
 
 import kvclient
 from kvclient.contrib._key_segments import decode_segment, encode_segment
-from kvclient.contrib._shared import clamp_ttl, shared_async_client
+from kvclient.contrib._shared import check_url, clamp_ttl, shared_async_client, undecodable
 
 _PREFIX = "key-value/"
 
@@ -37,10 +37,14 @@ class KvnodeStore(
     Args:
         url: The cluster's `kv://` URL. Defaults to the environment variable KVCLIENT_URL.
         default_collection: The collection of the calls that name none. Defaults to "default_collection".
+
+    Raises:
+        InvalidArgument: The URL is invalid.
     """
 
     def __init__(self, url: str | None = None, *, default_collection: str | None = None) -> None:
         super().__init__(default_collection=default_collection, stable_api=True)
+        check_url(url)
         self._url = url
 
     async def _get_managed_entry(self, *, collection: str, key: str) -> ManagedEntry | None:
@@ -134,7 +138,12 @@ class KvnodeStore(
         return document
 
     def _decode(self, found: kvclient.Value | None) -> ManagedEntry | None:
-        return None if found is None else self._serialization_adapter.load_json(found.text)
+        if found is None:
+            return None
+        try:
+            return self._serialization_adapter.load_json(found.text)
+        except (DeserializationError, TypeError, ValueError) as error:
+            raise DeserializationError(str(undecodable(found.key, "an entry", error))) from error
 
 
 def _collection_prefix(collection: str) -> str:

@@ -39,7 +39,7 @@ from kvclient.contrib._large_values import (
     scan,
     update,
 )
-from kvclient.contrib._shared import shared_async_client, shared_client
+from kvclient.contrib._shared import check_url, shared_async_client, shared_client
 
 _CHECKPOINTS = "langgraph/checkpoints/"
 _WRITES = "langgraph/writes/"
@@ -96,10 +96,14 @@ class KvnodeSaver(BaseCheckpointSaver[int]):
     Args:
         url: The cluster's `kv://` URL. Defaults to the environment variable KVCLIENT_URL.
         serde: The serializer of checkpoints, metadata and writes. Defaults to LangGraph's.
+
+    Raises:
+        InvalidArgument: The URL is invalid.
     """
 
     def __init__(self, url: str | None = None, *, serde: SerializerProtocol | None = None) -> None:
         super().__init__(serde=serde)
+        check_url(url)
         self._url = url
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:

@@ -14,8 +14,22 @@ from limits import storage
 from limits.aio import storage as async_storage
 from limits.storage.base import TimestampedSlidingWindow
 
-from kvclient import AsyncOptimisticTransaction, KvError, OptimisticTransaction, Value
-from kvclient.contrib._shared import clamp_ttl, encode_name, shared_async_client, shared_client
+from kvclient import (
+    AsyncOptimisticTransaction,
+    Client,
+    InvalidArgument,
+    KvError,
+    OptimisticTransaction,
+    Value,
+)
+from kvclient.contrib._shared import (
+    check_url,
+    clamp_ttl,
+    encode_name,
+    shared_async_client,
+    shared_client,
+    undecodable,
+)
 
 _PREFIX = b"limits/"
 _ENTRY = struct.Struct(">dq")
@@ -43,13 +57,18 @@ class KvnodeStorage(
 
     def __init__(self, uri: str | None = None, wrap_exceptions: bool = False) -> None:
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
-        self._kv = shared_client(_url(uri))
+        self._url = _url(uri)
+
+    @property
+    def _kv(self) -> Client:
+        return shared_client(self._url)
 
     @property
     def base_exceptions(self) -> type[Exception]:
         return KvError
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
+        amount = _cost(key, amount)
         return cast(int, self._kv.increment(_counter_key(key), amount, ttl=clamp_ttl(expiry)).value)
 
     def get(self, key: str) -> int:
@@ -59,6 +78,8 @@ class KvnodeStorage(
         return _expires_at(self._kv.get(_counter_key(key)))
 
     def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+        if _cost(key, amount) <= 0:
+            return True
         stored = _log_key(key)
 
         def acquire(transaction: OptimisticTransaction) -> bool:
@@ -73,6 +94,7 @@ class KvnodeStorage(
         return _moving_window(self._kv.get(_log_key(key)), expiry)
 
     def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+        amount = _cost(key, amount)
         window = _SlidingWindow.now(key, expiry)
         allowed = limit - window.weighted(self._kv.get(window.previous_key))
         return bool(self._kv.increment(window.current_key, amount, max=allowed, ttl=window.counter_ttl))
@@ -109,6 +131,9 @@ class AsyncKvnodeStorage(
     Args:
         uri: An `async+kv://` URL. If it is None or only "async+kv://", KVCLIENT_URL is used.
         wrap_exceptions: If True, a `KvError` is raised as `limits.errors.StorageError`.
+
+    Raises:
+        InvalidArgument: The URL is invalid.
     """
 
     STORAGE_SCHEME = ["async+kv"]  # noqa: RUF012
@@ -123,6 +148,7 @@ class AsyncKvnodeStorage(
 
     async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         kv = await shared_async_client(self._url)
+        amount = _cost(key, amount)
         return cast(int, (await kv.increment(_counter_key(key), amount, ttl=clamp_ttl(expiry))).value)
 
     async def get(self, key: str) -> int:
@@ -135,6 +161,8 @@ class AsyncKvnodeStorage(
 
     async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         kv = await shared_async_client(self._url)
+        if _cost(key, amount) <= 0:
+            return True
         stored = _log_key(key)
 
         async def acquire(transaction: AsyncOptimisticTransaction) -> bool:
@@ -151,6 +179,7 @@ class AsyncKvnodeStorage(
 
     async def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         kv = await shared_async_client(self._url)
+        amount = _cost(key, amount)
         window = _SlidingWindow.now(key, expiry)
         allowed = limit - window.weighted(await kv.get(window.previous_key))
         return bool(await kv.increment(window.current_key, amount, max=allowed, ttl=window.counter_ttl))
@@ -220,9 +249,16 @@ class _Entry(NamedTuple):
     amount: int
 
 
-def _url(uri: str | None) -> str | None:
-    url = (uri or "kv://").removeprefix("async+")
-    return None if url == "kv://" else url
+def _url(uri: str | None) -> str:
+    url = (uri or "").removeprefix("async+")
+    check_url(url)
+    return url
+
+
+def _cost(key: str, amount: int) -> int:
+    if not isinstance(amount, int):
+        raise InvalidArgument(f"the cost of a hit of the limit {key!r} is {amount!r}; pass an integer")
+    return int(amount)  # The SDK rejects a bool.
 
 
 # Each strategy has its own keys, because limits gives all strategies the same name for a limit.
@@ -235,7 +271,12 @@ def _log_key(key: str) -> bytes:
 
 
 def _count(found: Value | None) -> int:
-    return int(found.value) if found else 0
+    if found is None:
+        return 0
+    try:
+        return int(found.value)
+    except ValueError as error:
+        raise undecodable(found.key, "the counter of a rate limit", error) from error
 
 
 def _expires_at(found: Value | None) -> float:
@@ -244,8 +285,12 @@ def _expires_at(found: Value | None) -> float:
 
 
 def _entries_after(found: Value | None, start: float) -> list[_Entry]:
-    log = found.value if found else b""
-    return [_Entry(at, amount) for at, amount in _ENTRY.iter_unpack(log) if at > start]
+    if found is None:
+        return []
+    try:
+        return [_Entry(at, amount) for at, amount in _ENTRY.iter_unpack(found.value) if at > start]
+    except struct.error as error:
+        raise undecodable(found.key, "the log of a moving window", error) from error
 
 
 def _moving_window(found: Value | None, expiry: int) -> tuple[float, int]:
