@@ -11,7 +11,7 @@ from typing import Any
 
 from loaders import Failed, replay
 from measure import process_cpu_s, process_memory_mib
-from systems import Etcd, Kvnode, System
+from systems import Etcd, Kvnode, KvnodeKeyspace, System
 from workloads import KEYS, PREFIX, Requests, Workload, fill
 
 CALLERS_PER_CONNECTION = 128
@@ -44,6 +44,8 @@ class Clusters:
     def _start(self, name: str) -> System | None:
         if name == "etcd":
             return Etcd(self._etcd) if self._etcd else None
+        if name == "keyspace":
+            return KvnodeKeyspace(self._python)
         return Kvnode(
             python=self._python,
             transport="grpcio" if name == "grpcio" else None,

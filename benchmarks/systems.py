@@ -27,8 +27,10 @@ from measure import kvctl
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc
 from kvcommon.credentials import ANY_NODE, DIRECTORY_VARIABLE, Credentials
 from kvcommon.hashing import shard_of
+from kvcommon.keyspaces import prefix_of
 from kvctl.ca import CertificateAuthority
 from kvctl.playground.cluster import Playground, free_base_port
+from kvctl.playground.files import KEYSPACE
 
 KEYS = [b"bench/%03d/key-%06d" % (number % 100, number) for number in range(1_000)]
 PUT_STRONG = "strong put"
@@ -43,6 +45,7 @@ class System(ABC):
     """A cluster under test on the loopback interface."""
 
     name = ""
+    has_etcd_api = False
     paths: ClassVar[Mapping[str, str]] = {}
     """The gRPC method of each operation."""
     tails: ClassVar[Mapping[str, str]] = {}
@@ -75,6 +78,11 @@ class System(ABC):
     @abstractmethod
     def pids(self) -> list[int]:
         """The process ids of all nodes."""
+
+    @property
+    @abstractmethod
+    def directory(self) -> Path:
+        """The directory that contains the data of all nodes."""
 
     def channel(self, address: str) -> grpc.Channel:
         """Open a channel to a node."""
@@ -142,6 +150,7 @@ class Kvnode(System):
         transport: The value of `node.transport`, or None for the default.
         tls_prefix: If this is set, the cluster uses mutual TLS, and the client is a user whose role may read
             and write only this prefix.
+        etcd: Whether the nodes have ports for etcd's API.
     """
 
     name = "kvnode"
@@ -166,6 +175,7 @@ class Kvnode(System):
         python: Sequence[str] = (sys.executable,),
         transport: str | None = None,
         tls_prefix: str = "",
+        etcd: bool = False,
     ) -> None:
         self._directory = Path(tempfile.mkdtemp(prefix="kvnode-bench-"))
         self._killed = ""
@@ -177,6 +187,7 @@ class Kvnode(System):
             transport=transport,
             settings={"security.credentials": "tls"} if tls_prefix else None,
             command=[*python, "-m", "kvnode", "run", "--config", "{config}"],
+            etcd=etcd,
         )
         try:
             if tls_prefix:
@@ -250,11 +261,43 @@ class Kvnode(System):
         self.playground.down()
         shutil.rmtree(self._directory)
 
+    @property
+    def directory(self) -> Path:
+        return self._directory
+
+
+class KvnodeKeyspace(Kvnode):
+    """A kvnode cluster with default settings that is called through etcd's API."""
+
+    has_etcd_api = True
+    paths: ClassVar[Mapping[str, str]] = {PUT_STRONG: "/etcdserverpb.KV/Put"}
+    tails: ClassVar[Mapping[str, str]] = {}
+
+    def __init__(self, python: Sequence[str]) -> None:
+        super().__init__(python=python, etcd=True)
+        try:
+            self.playground.create_keyspace(30.0)
+        except BaseException:
+            self.close()
+            raise
+
+    @property
+    def addresses(self) -> list[str]:
+        return self.playground.etcd_endpoints
+
+    def leaders(self, keys: Iterable[bytes]) -> dict[bytes, str]:
+        """Return the same address for every key, because a keyspace lies in one shard."""
+        [leader] = super().leaders([prefix_of(KEYSPACE)]).values()
+        return dict.fromkeys(
+            keys, next(node.etcd_address for node in self.playground.nodes if node.address == leader)
+        )
+
 
 class Etcd(System):
     """A three-node etcd cluster with default settings."""
 
     name = "etcd"
+    has_etcd_api = True
     paths: ClassVar[Mapping[str, str]] = {
         PUT_STRONG: "/etcdserverpb.KV/Put",
         GET_STRONG: "/etcdserverpb.KV/Range",
@@ -296,6 +339,10 @@ class Etcd(System):
         ]
         command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
         return subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+
+    @property
+    def directory(self) -> Path:
+        return self._directory
 
     def _address(self, number: int) -> str:
         return f"127.0.0.1:{self._port + number}"
@@ -351,7 +398,7 @@ def etcd_program() -> str | None:
 
 
 def field(number: int, value: int | bytes) -> bytes:
-    """Encode a varint or length-delimited protobuf field. The project has no generated classes for etcd."""
+    """Encode a varint or length-delimited protobuf field."""
     if isinstance(value, int):
         return _varint(number << 3) + _varint(value)
     return _varint(number << 3 | 2) + _varint(len(value)) + value

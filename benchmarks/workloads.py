@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 from loaders import Failed
-from systems import Etcd, System, field, fields_of
+from systems import System, field, fields_of
 
 from kvapi.v1 import kv_pb2
 
@@ -146,13 +146,13 @@ class Workload:
     group: str = "core"
     """The part of the report that shows the row. Only "core" counts toward the geometric mean."""
     cluster: str = "kvnode"
-    """The cluster under test: "kvnode", "tls" or "grpcio"."""
+    """The cluster under test: "kvnode", "tls", "grpcio", or "keyspace" for kvnode through etcd's API."""
     baseline: str = "etcd"
     """The cluster that is measured in turns with it: "etcd" or "kvnode"."""
 
     def requests_for(self, cluster: str) -> Requests | None:
         """Return the requests in the API of a cluster."""
-        return self.etcd if cluster == "etcd" else self.kvnode
+        return self.etcd if cluster in ("etcd", "keyspace") else self.kvnode
 
 
 def _transaction(name: str, keys: Callable[[int], list[bytes]], **more: Any) -> Workload:
@@ -277,7 +277,7 @@ def fill(system: System) -> None:
 
 def _fill_node(system: System, leader: str, keys: list[bytes]) -> None:
     batches = [keys[first : first + PAGE_KEYS] for first in range(0, len(keys), PAGE_KEYS)]
-    if isinstance(system, Etcd):
+    if system.has_etcd_api:
         _send(system, leader, "/etcdserverpb.KV/Txn", map(_etcd_put_batch, batches))
         grants = (field(1, 3_600) + field(2, lease) for lease in range(1, ETCD_LEASES + 1))
         _send(system, leader, "/etcdserverpb.Lease/LeaseGrant", grants)
@@ -290,7 +290,7 @@ def _fill_node(system: System, leader: str, keys: list[bytes]) -> None:
 
 def _send(system: System, address: str, path: str, requests: Iterable[bytes]) -> list[bytes]:
     # Three kvnode leaders are filled at the same time, whereas etcd has only one.
-    callers = 8 if isinstance(system, Etcd) else 2
+    callers = 8 if system.has_etcd_api else 2
     with system.channel(address) as channel, ThreadPoolExecutor(callers) as pool:
         call = channel.unary_unary(path)
         return list(pool.map(lambda request: call(request, timeout=30), requests))

@@ -148,7 +148,6 @@ PREFIX_POINTS = (
     *_messages(("forwarded DeletePrefix",), ("DeletePrefix",)),
     *_both(["apply of delete_prefix"]),
 )
-"""Only directed tests reach these."""
 KEYSPACE_COMMANDS = ("keyspace", "keyspace_collect")
 KEYSPACE_POINTS = (
     *_messages(
