@@ -9,13 +9,15 @@ from __future__ import annotations
 from .bank import Bank
 from .eventual import Eventual
 from .grow_set import GrowSet
+from .keyspace import Keyspace
 from .record import History
 from .sessions import Sessions
 from .single_keys import CompareAndSet, Register
 from .workload import Failure, Workload
 
 WORKLOADS: dict[str, type[Workload]] = {
-    workload.name: workload for workload in (Register, CompareAndSet, Bank, GrowSet, Eventual, Sessions)
+    workload.name: workload
+    for workload in (Register, CompareAndSet, Bank, GrowSet, Eventual, Sessions, Keyspace)
 }
 
 

@@ -35,11 +35,12 @@ from .admin_ops import RotateCertificates
 from .check import format_report
 from .checker import WORKLOADS, check_history
 from .faults import INJECTED_FAULTS, FaultTarget
+from .keyspace import Keyspace, add_ports
 from .kinds import FAULTS, faults_for
 from .nemesis import execute, heal_all, schedule
 from .record import History, Recorder
 from .summary import progress
-from .workload import Client, Failure, Pinned, Workload, pinned
+from .workload import Client, Failure, Workload, pinned
 
 PROGRESS_S_MAX = 30.0
 """The time after healing within which every shard and every workload must make progress.
@@ -83,7 +84,9 @@ async def run(plan: Plan) -> tuple[History, list[Failure]]:
         settings["faults.enabled"] = True
     if has_tls := RotateCertificates.kind in plan.faults:
         settings |= secured.SETTINGS
-    cluster = create_cluster(plan.directory / "cluster", plan.nodes, plan.shards, settings)
+    cluster = create_cluster(
+        plan.directory / "cluster", plan.nodes, plan.shards, settings, nodes_max=2 * plan.nodes
+    )
     header = {
         "seed": plan.seed, "seconds": plan.seconds, "nodes": plan.nodes, "shards": plan.shards,
         "workloads": list(plan.workloads), "faults": list(plan.faults), "transport": harness.TRANSPORT,
@@ -93,6 +96,8 @@ async def run(plan: Plan) -> tuple[History, list[Failure]]:
             secured.as_admin(secured.certify(cluster)) if has_tls else nullcontext(),
             plan.history_path.open("w") as file,
         ):
+            if Keyspace.name in plan.workloads:
+                add_ports(cluster)
             await asyncio.to_thread(cluster.up)
             recorder = Recorder(file, header)
             try:
@@ -123,11 +128,11 @@ class _Run:
                 workload.name: [await self._client(stack, workload, n) for n in range(workload.clients)]
                 for workload in self.workloads
             }
-            nodes = [
-                await self._pinned(stack, name, address) for name, address in self.target.addresses.items()
-            ]
+            connect = partial(self._channel, stack)
+            nodes = [pinned(name, connect(address)) for name, address in self.target.addresses.items()]
             for workload in self.workloads:
                 workload.nodes = nodes
+                await workload.prepare(self.cluster, connect)
             tasks = [
                 asyncio.create_task(workload.run(c, stop))
                 for workload in self.workloads
@@ -168,13 +173,13 @@ class _Run:
         kv = await stack.enter_async_context(harness.connect(self.cluster))
         return Client(name, kv, random.Random(f"{self.plan.seed}/{name}"))
 
-    async def _pinned(self, stack: AsyncExitStack, name: str, address: str) -> Pinned:
+    def _channel(self, stack: AsyncExitStack, address: str) -> Any:
         options = [("grpc.max_reconnect_backoff_ms", 500)]
         channel = authenticated(
             partial(async_channel, harness.TRANSPORT, address, options), address, Credentials.of_environment()
         )
         stack.push_async_callback(channel.close)
-        return pinned(name, channel)
+        return channel
 
     async def _faults(self, tasks: Sequence[asyncio.Task[None]]) -> None:
         """Run the nemesis for the planned time. A task that exits early is a harness bug and ends the run."""

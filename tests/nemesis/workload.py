@@ -21,6 +21,7 @@ import grpc
 
 import kvclient
 from kvapi.v1 import kv_pb2_grpc
+from kvctl.playground.cluster import Playground
 from tests.sim.history import Outcome
 
 from .record import History, Op, Recorder
@@ -114,6 +115,9 @@ class Workload:
         self.rotation = Rotation()
         self.nodes: Sequence[Pinned] = ()
         """A direct connection to each node, set when the run begins."""
+
+    async def prepare(self, cluster: Playground, connect: Callable[[str], Any]) -> None:
+        """Set up what the clients need, before the faults begin. `connect` opens a channel to an address."""
 
     async def step(self, client: Client) -> None:
         """Run the client's next operation."""

@@ -307,10 +307,9 @@ class Requester:
             options["consistency"] = kvclient.Consistency.EVENTUAL
         write: Awaitable[Any]
         if kind == "txn":
-            outside = [kvclient.Put(b"outside/%d" % rng.randrange(8), self._value())]
-            write = kv.txn(
-                then=[kvclient.Put(prefix + put.key, put.value) for put in puts] + outside, **options
-            )
+            outside = kvclient.Put(b"outside/%d" % rng.randrange(8), self._value())
+            inside = [kvclient.Put(prefix + put.key, put.value) for put in puts]
+            write = kv.txn().then(*inside, outside).commit(**options)
         elif kind == "delete":
             equivalent.success[0].request_delete_range.key = keys[0]
             write = kv.delete(prefix + keys[0], **options)

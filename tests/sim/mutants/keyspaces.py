@@ -68,7 +68,7 @@ MUTANTS = (
     ),
     _mutant(
         "etcd-retry-gets-new-id",
-        "A node retries an etcd write with a new request id, although the first attempt may have been executed.",
+        "A node retries an etcd write with a new request id, although it may have been executed.",
         OPERATIONS,
         "if is_expired:  #",
         "if True:  #",

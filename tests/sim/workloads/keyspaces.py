@@ -31,7 +31,7 @@ from tests.sim.wire import SimulatedChannel
 from tests.sim.world import World
 
 EQUAL = "a keyspace is equal on all replicas"
-REQUESTERS = 8
+REQUESTERS = 6
 WATCHERS = 3
 
 
@@ -76,7 +76,9 @@ class KeyspaceWorkload:
         """Stop the clients, and require that every watch catches up."""
         self._is_running = False
         await asyncio.wait([self._task], timeout=self._catch_up_s_max + 30.0)
-        if not self._task.done():
+        if self._task.done():
+            self._task.result()
+        else:
             self._world.violate(
                 "progress", "the keyspace's last read failed, or its watches did not catch up"
             )
