@@ -51,7 +51,7 @@ def optional_columns(chunk: BackupChunk) -> tuple[MutableSequence[int], ...]:
 
 
 def is_well_formed(chunk: BackupChunk) -> bool:
-    """Return True if every column has one entry per key or is left out, and the keyspaces have valid names."""
+    """Return True if every column has one entry per key or is left out, and keyspace names are valid."""
     columns = (
         chunk.values,
         chunk.revisions,

@@ -154,8 +154,8 @@ def restore(
 class _Loader:
     """Stores and counts the keys, leases and keyspaces of a backup.
 
-    Each lease is replaced by a lease with a new native id in every shard that has keys attached to it. The old
-    holder cannot renew the new lease, and an operator can revoke it. A keyspace's lease keeps the id that
+    Each lease is replaced by a lease with a new native id in every shard that has keys attached to it. The
+    old holder cannot renew the new lease, and an operator can revoke it. A keyspace's lease keeps the id that
     etcd's clients know, so they can renew it, as they can after a restore of etcd.
     """
 

@@ -93,7 +93,7 @@ class ShardSnapshot:
         }
 
     def slices(self, commits: Iterable[CommittedTransaction]) -> Iterator[BackupChunk]:
-        """Yield the keyspaces, and then the keys in order, with the prepared transactions in `commits` applied.
+        """Yield the keyspaces, and then the keys in order, with the transactions in `commits` applied.
 
         A snapshot can be read only once.
         """
@@ -210,8 +210,8 @@ def _saved_info(keyspace: Keyspace) -> KeyspaceInfo:
 def _written_version(effect: Write, revision: int, hlc: int) -> Version:
     """Return the version that a prepared transaction writes.
 
-    Its revision in a keyspace stays 0, and the restore assigns an unused one. Any guess could be a revision at
-    which a client of the lost cluster has seen another value.
+    Its revision in a keyspace stays 0, and the restore assigns an unused one. Any guess could be a revision
+    at which a client of the lost cluster has seen another value.
     """
     old = effect.old
     expires, lease = effect.lifetime

@@ -179,7 +179,7 @@ def _verify(context: Context, file: str, max_age: float | None) -> Result:
 
 
 def _counted(chunks: Iterable[BackupChunk], progress: Progress, keyspaces: set[str]) -> Iterator[BackupChunk]:
-    """Yield the chunks. Count their keys in `progress`, and add the names of their keyspaces to `keyspaces`."""
+    """Yield the chunks. Count their keys in `progress`, and add their keyspaces' names to `keyspaces`."""
     for chunk in chunks:
         keyspaces.update(keyspace.info.name for keyspace in chunk.keyspaces)
         progress.advance_to(progress.number + len(chunk.keys))

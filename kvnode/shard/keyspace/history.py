@@ -2,8 +2,8 @@
 
 Invariant 32:
 
-- A keyspace's revision rises by exactly one for each atomic change of its keys, and for nothing else. The only
-  exception is `begin_generation`, after a restore or a recovery.
+- A keyspace's revision rises by exactly one for each atomic change of its keys, and for nothing else. The
+  only exception is `begin_generation`, after a restore or a recovery.
 - The history has every change from the revision `compacted` on. Replaying it gives the current keys.
 
 The changes of a revision have consecutive ordinals, so the history is read by lookups. A scan would have to
@@ -224,7 +224,7 @@ class Keyspace:
         """Continue at `revision`, which is above all that a lost cluster has issued (invariant 25).
 
         That revision has no changes, so a watch can start at it. All earlier ones count as compacted, which
-        makes every cache list the keys again. A following keyspace needs etcd's revisions until it is promoted.
+        makes every cache list the keys again. A following keyspace keeps etcd's revisions until promotion.
         """
         info = self.info
         info.skips_at_promotion = info.state == FOLLOWING
