@@ -58,6 +58,9 @@ def _commands() -> list[Command]:
         Command(decide=replication_pb2.DecideCommand(transaction=txn[1], commit=True, succeeded=True)),
         Command(decide=replication_pb2.DecideCommand(transaction=txn[2], commit=False)),
         Command(decide=replication_pb2.DecideCommand(transaction=txn[3], commit=False)),
+        Command(keyspace={"keyspace": "ks", "create": {}}),
+        Command(keyspace={"keyspace": "ks", "lease_grant": {"ID": 1, "TTL": 60}}),
+        *(Command(keyspace={"keyspace": "ks", "put": {"key": b"k", "lease": lease}}) for lease in (0, 1)),
     ]
 
 
@@ -72,9 +75,7 @@ def rows() -> tuple[tuple[bytes, bytes], ...]:
         machine.apply(Entry(index, 1, int(replication_pb2.ENTRY_KIND_COMMAND), command.SerializeToString()))
     machine.before_freeze()
     found = tuple(table.scan(b"", None))
-    assert {key[:1] for key, _ in found} == {b"c", b"d", b"e", b"h", b"m", b"n", b"p", b"s", b"t", b"w"}, (
-        "a kind of row is missing"
-    )
+    assert {key[0] for key, _ in found} == set(b"cdehjkmnpqstuwz"), "a kind of row is missing"
     assert len(found) < limits.RANGE_ROWS_SCANNED_MAX
     return found
 

@@ -10,14 +10,14 @@ from google.protobuf import message_factory
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from kvapi.v1 import cluster_pb2, kv_pb2
+from kvapi.v1 import cluster_pb2, keyspaces_pb2, kv_pb2
 from kvnode.errors import InvalidRequest
 from kvnode.routing import session
 from kvnode.shard.superseded import operation_id, parse_operation_id
 from tests.fuzz.cluster import NODES, Cluster, run_in_cluster
 from tests.sim.cluster import simulated_cluster
 from tests.support.hypothesis_profile import fuzz
-from tests.support.node_services import cluster_service
+from tests.support.node_services import cluster_service, serve
 from tests.support.protobuf_strategies import keys, messages, names, numbers_64
 
 
@@ -84,6 +84,35 @@ def test_arbitrary_client_requests_leave_replicas_equal(
         for to, request, hops in sent:
             cluster.to_kv(to, request, hops)
             await cluster.world.sleep(0.002 * hops)
+
+    run_in_cluster(send)
+
+
+keyspace_requests = messages(
+    keyspaces_pb2.KeyspaceRequest,
+    {
+        **dict.fromkeys(("key", "range_end"), st.sampled_from((b"a", b"b", b"c", b"\0")) | keys),
+        **dict.fromkeys(
+            ("ID", "TTL", "lease", "revision", "start_revision", "mod_revision", "limit", "list_shard"), small
+        ),
+        "keyspace": st.sampled_from(("active", "active", "following", "missing")),
+        "importing": st.sampled_from((False, False, True)),
+        "RequestId": request_ids,
+    },
+) | messages(keyspaces_pb2.KeyspaceRequest, {"keyspace": st.just("active")})
+
+
+@pytest.mark.slow
+@given(sent=st.lists(st.tuples(st.sampled_from(NODES), keyspace_requests), min_size=8, max_size=24))
+@fuzz(12)
+def test_arbitrary_keyspace_requests_leave_replicas_equal(sent: list[tuple[str, Any]]) -> None:
+    async def send(cluster: Cluster) -> None:
+        for name in ("active", "following"):
+            create = keyspaces_pb2.KeyspaceRequest(keyspace=name, create={"following": name == "following"})
+            await serve(cluster.node("n1").kv, create)
+        for to, request in sent:
+            cluster.to_kv(to, request)
+            await cluster.world.sleep(0.005)
 
     run_in_cluster(send)
 

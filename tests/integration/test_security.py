@@ -94,7 +94,8 @@ MAY_CALL = {
         "n2",
     },
     "Cluster.Compact": {"operator", "admin", "n2"},
-    "Fault.AdvanceLeaseTime": {"admin"},
+    "Fault.AdvanceLeaseTime Keyspaces.ChangeKeyspace": {"admin"},
+    "Keyspaces.Keyspace Keyspaces.KeepAlive": {"auditor", "admin", "n2"},
     "Cluster.ChangeMembers Access.ListAccess Access.ChangeAccess Fault.InjectFault Fault.Heal": {"admin"},
 }
 """The callers that may call each method with a request that names no key. Other methods are for nodes."""

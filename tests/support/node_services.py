@@ -11,7 +11,7 @@ from typing import Any
 from kvnode.api.client_calls import AwaitedCall
 from kvnode.api.cluster_service import ClusterService
 from kvnode.api.kv_service import KvService
-from kvnode.api.methods import METHODS, Method
+from kvnode.api.methods import KEYSPACE_METHODS, METHODS, Method
 from kvnode.errors import KvnodeError
 from kvnode.node import Node
 from kvnode.routing.operation import Callback, Operation
@@ -22,7 +22,7 @@ from kvnode.security.authenticator import Authenticator
 from kvnode.server import build_cluster_service, build_metrics
 from tests.support.messages import method_name, parse_kv_response, to_generated, to_library
 
-KV_METHODS: Mapping[str, Method] = {method.name: method for method in METHODS}
+KV_METHODS: Mapping[str, Method] = {method.name: method for method in (*METHODS, *KEYSPACE_METHODS)}
 PEER = "ipv4:127.0.0.1:1"
 
 
