@@ -31,7 +31,7 @@ PARALLEL_FILES = -n $(CLUSTER_WORKERS) --dist loadfile
 # These tests run on the sources. `make test` leaves out those with the marker `slow`.
 SOURCE_TESTS := $(addprefix tests/,lint unit component golden fuzz wire sim nemesis)
 # These tests run on the compiled wheels. `make test` runs those with the marker `smoke`.
-DEPLOYMENT_TESTS := $(addprefix tests/,packaging containers kubernetes)
+DEPLOYMENT_TESTS := $(addprefix tests/,packaging containers kubernetes etcd_compat/test_tools.py)
 CLUSTER_TESTS := $(addprefix tests/,systemd integration)
 # These tests of the sources are repeated on the compiled wheels, because mypyc gives some Python code another meaning.
 REPEATED_TESTS := $(addprefix tests/,unit golden sim/directed component/kvwire component/storage)
@@ -69,7 +69,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-slow lock upgrade newest lowest-venv frameworks-venv frameworks run demo docs docs-serve docs-test quick test test-sources test-slow tools workflows compiled-wheels wheel-venv coverage check fmt lint type proto proto-check house-rules unit unit-lowest packaging golden fuzz properties fuzz-wire sim sim-replay sim-soak nemesis endurance mutants integration systemd-test bench curves pictures bench-wire compiled interpreted dist deb clean
+.PHONY: help setup setup-slow lock upgrade newest lowest-venv frameworks-venv frameworks etcd-compat etcd-differential run demo docs docs-serve docs-test quick test test-sources test-slow tools workflows compiled-wheels wheel-venv coverage check fmt lint type proto proto-check house-rules unit unit-lowest packaging golden fuzz properties fuzz-wire sim sim-replay sim-soak nemesis endurance mutants integration systemd-test bench curves pictures bench-wire compiled interpreted dist deb clean
 
 help: ## Print this list.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -167,6 +167,12 @@ test-slow: wheel-venv lowest-venv workflows docs-test frameworks ## Run the seco
 frameworks: frameworks-venv ## Test the adapters with their frameworks' own test suites, and test the example.
 	.venv-frameworks/bin/python -m pytest -q $(PARALLEL_FILES) tests/frameworks
 	cd examples/fastapi_service && ../../.venv-frameworks/bin/python -m pytest -q
+
+etcd-compat: wheel-venv ## Run Kubernetes, Patroni and other users of etcd's API on kvnode. Run `make tools` first.
+	NO_SKIPS=1 $(WHEEL_PYTEST) -q tests/etcd_compat
+
+etcd-differential: wheel-venv ## Compare kvnode's answers with etcd's for SEEDS (50) new random request sequences.
+	ETCD_SEEDS="$$(shuf -i 1-1000000000 -n $(SEEDS))" $(WHEEL_PYTEST) -q tests/integration/test_etcd_differential.py
 
 tools: ## Install the programs that `make test-slow` needs. It needs Debian or Ubuntu, root and micromamba.
 	.ci/install-tools

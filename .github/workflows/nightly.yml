@@ -24,6 +24,7 @@ jobs:
           - fuzz-wire SECONDS=600
           - properties
           - mutants
+          - etcd-differential SEEDS=200
           - newest
     steps:
       - uses: actions/checkout@v5
@@ -31,3 +32,16 @@ jobs:
         with:
           python-version: "3.13"
       - run: make ${{ matrix.target }} PYTHON=python
+
+  etcd-compat:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - uses: mamba-org/setup-micromamba@v2
+      - run: sudo env "PATH=$PATH" make tools
+      - run: sudo apt-get install --yes postgresql && sudo chown -R "$USER" build
+      - run: make etcd-compat PYTHON=python

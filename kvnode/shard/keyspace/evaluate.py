@@ -105,6 +105,8 @@ class Evaluation:
             self.response.range = EtcdRangeResponse(header=self.header)
             return self._range(request.range, self.response.range)
         if request.put is not None:
+            if request.put.lease:  # Outside a transaction, etcd reports a missing lease before a missing key.
+                usable_lease(self._expiry, self._keyspace, request.put.lease, request)
             self._check_put(request.put)
             self.response.put = EtcdPutResponse(header=self.header)
             self._put(request.put, self.response.put)
