@@ -16,30 +16,18 @@ from typing import Any, ClassVar
 from google.protobuf import text_format
 
 from kvapi.v1 import etcd_pb2 as pb
-from kvapi.v1.keyspaces_pb2 import KeyspaceRetention
-from kvctl.playground.cluster import Node, Playground
+from kvctl.playground.cluster import Playground
+from kvctl.playground.files import KEYSPACE
 from tests.sim.history import Outcome, Violation
 from tests.sim.keyspace.calls import WATCH, Call, CallLog
 from tests.sim.keyspace.checker import check_keyspace
-from tests.sim.keyspace.clients import KEYSPACE, Clients, Requester, Watcher, create_keyspace
+from tests.sim.keyspace.clients import Clients, Requester, Watcher
 from tests.sim.keyspace.model import NO_END, KeyspaceHistory
 
 from .record import History, Op, Recorder
 from .workload import FINAL_TIMEOUT_S, Client, Failure, Workload
 
 REFERENCE = "reference"
-
-
-def add_ports(cluster: Playground) -> None:
-    """Configure each node to serve the keyspace. The ports follow those of the nodes."""
-    for node in cluster.nodes:
-        with node.config_path.open("a") as file:
-            file.write(f'\n[etcd.listen]\n{KEYSPACE} = "{_port_address(cluster, node)}"\n')
-
-
-def _port_address(cluster: Playground, node: Node) -> str:
-    host, _, port = node.address.rpartition(":")
-    return f"{host}:{int(port) + len(cluster.endpoints)}"
 
 
 class _RecordedLog(CallLog):
@@ -84,7 +72,7 @@ class Keyspace(Workload):
     def __init__(self, recorder: Recorder) -> None:
         super().__init__(recorder)
         self._channels: list[Any] = []
-        self._clients = Clients(self._channels, _RecordedLog(self), recorder.finding)
+        self._clients = Clients(KEYSPACE, self._channels, _RecordedLog(self), recorder.finding)
         self._clients.compactable = lambda: self._all_keys.start_revision - 1
         self._all_keys = pb.EtcdWatchCreateRequest(
             key=b"\0", range_end=NO_END, prev_kv=True, start_revision=2
@@ -96,9 +84,8 @@ class Keyspace(Workload):
 
     async def prepare(self, cluster: Playground, connect: Callable[[str], Any]) -> None:
         """Connect to the keyspace's ports, and create the keyspace."""
-        self._channels += [connect(_port_address(cluster, node)) for node in cluster.nodes]
-        channel = connect(cluster.endpoints[0])
-        await self.retry_final_read(lambda: create_keyspace(channel, KeyspaceRetention()), "its creation")
+        self._channels += map(connect, cluster.etcd_endpoints)
+        await asyncio.to_thread(cluster.create_keyspace)
 
     async def run(self, client: Client, stop: asyncio.Event) -> None:
         """Send requests and follow watches. The first client also follows the reference watch."""

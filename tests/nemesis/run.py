@@ -35,7 +35,7 @@ from .admin_ops import RotateCertificates
 from .check import format_report
 from .checker import WORKLOADS, check_history
 from .faults import INJECTED_FAULTS, FaultTarget
-from .keyspace import Keyspace, add_ports
+from .keyspace import Keyspace
 from .kinds import FAULTS, faults_for
 from .nemesis import execute, heal_all, schedule
 from .record import History, Recorder
@@ -85,7 +85,7 @@ async def run(plan: Plan) -> tuple[History, list[Failure]]:
     if has_tls := RotateCertificates.kind in plan.faults:
         settings |= secured.SETTINGS
     cluster = create_cluster(
-        plan.directory / "cluster", plan.nodes, plan.shards, settings, nodes_max=2 * plan.nodes
+        plan.directory / "cluster", plan.nodes, plan.shards, settings, etcd=Keyspace.name in plan.workloads
     )
     header = {
         "seed": plan.seed, "seconds": plan.seconds, "nodes": plan.nodes, "shards": plan.shards,
@@ -96,8 +96,6 @@ async def run(plan: Plan) -> tuple[History, list[Failure]]:
             secured.as_admin(secured.certify(cluster)) if has_tls else nullcontext(),
             plan.history_path.open("w") as file,
         ):
-            if Keyspace.name in plan.workloads:
-                add_ports(cluster)
             await asyncio.to_thread(cluster.up)
             recorder = Recorder(file, header)
             try:

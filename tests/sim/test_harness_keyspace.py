@@ -1,4 +1,4 @@
-"""Tests that the checker of keyspaces accepts a valid history and names the rule that an invalid one breaks."""
+"""Tests that the checker of keyspaces accepts a valid history, and names the rule that another breaks."""
 
 from __future__ import annotations
 

@@ -14,7 +14,6 @@ import grpc.aio
 
 import kvclient
 from kvapi.v1 import etcd_pb2 as pb
-from kvapi.v1 import keyspaces_pb2
 from kvcommon.keyspaces import prefix_of
 from kvnode.etcd.services import METHODS
 from tests.sim.history import Outcome
@@ -24,7 +23,6 @@ from .checker import COMPACTED, EXPIRING, FUTURE, LONG_TTL_S, NO_LEASE
 from .model import NO_END
 from .watches import ALL_WATCHES
 
-KEYSPACE = "tested"
 KEYS = (*(b"%b/%d" % (group, number) for group in (b"a", b"b") for number in range(6)), EXPIRING + b"0")
 LOCK = b"lock"
 TIMEOUTS_S = (0.05, 0.3, 0.3, 0.3, 1.0, 1.0, 4.0)
@@ -42,25 +40,14 @@ _METHODS = {method.path.rpartition("/")[2]: method for method in METHODS}
 _STREAM_ERRORS = (grpc.aio.AioRpcError, asyncio.InvalidStateError, TimeoutError)
 
 
-async def create_keyspace(channel: Any, retention: keyspaces_pb2.KeyspaceRetention) -> bool:
-    """Try once to create the keyspace through a node's own port. Return True if it exists."""
-    request = keyspaces_pb2.KeyspaceRequest(
-        keyspace=KEYSPACE, create=keyspaces_pb2.KeyspaceCreate(retention=retention)
-    )
-    try:
-        await channel.unary_unary("/kvapi.v1.Keyspaces/ChangeKeyspace")(
-            request.SerializeToString(), timeout=2
-        )
-    except grpc.aio.AioRpcError as error:
-        return "already exists" in (error.details() or "")
-    return True
-
-
 class Clients:
     """What all clients of the keyspace share: connections, the log, and what they have learned."""
 
-    def __init__(self, channels: Sequence[Any], log: CallLog, on_unexpected: Callable[[str], None]) -> None:
+    def __init__(
+        self, keyspace: str, channels: Sequence[Any], log: CallLog, on_unexpected: Callable[[str], None]
+    ) -> None:
         """`channels` lead to the keyspace's ports. `on_unexpected` receives errors that must never occur."""
+        self.prefix = prefix_of(keyspace)
         self.channels = channels
         self.log = log
         self.revision = 1
@@ -296,7 +283,7 @@ class Requester:
         """Put or delete with either consistency, put with a TTL, or write in a transaction over shards."""
         rng = self._rng
         kv = self._kv
-        prefix = prefix_of(KEYSPACE)
+        prefix = self._clients.prefix
         kind = rng.choice(("put", "put", "delete", "ttl", "txn", "txn"))
         keys = [KEYS[-1]] if kind == "ttl" else rng.sample(KEYS, 2 if kind == "txn" else 1)
         puts = [pb.EtcdPutRequest(key=key, value=self._value()) for key in keys]

@@ -10,8 +10,10 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
+import grpc.aio
+
 from kvapi.v1 import etcd_pb2 as pb
-from kvapi.v1.keyspaces_pb2 import KeyspaceRetention
+from kvapi.v1.keyspaces_pb2 import KeyspaceCreate, KeyspaceRequest, KeyspaceRetention
 from kvcommon.hashing import shard_of
 from kvcommon.keyspaces import prefix_of
 from kvnode.etcd.port import add_methods
@@ -23,13 +25,14 @@ from kvnode.shard.version import Version
 from kvnode.types import Entry, Index, Term
 from tests.sim.keyspace.calls import WATCH, Call, CallLog
 from tests.sim.keyspace.checker import check_keyspace
-from tests.sim.keyspace.clients import KEYSPACE, Clients, Requester, Watcher, create_keyspace
+from tests.sim.keyspace.clients import Clients, Requester, Watcher
 from tests.sim.keyspace.model import NO_GAPS, REPLAYS, KeyspaceHistory, show
 from tests.sim.machine import SimNode
 from tests.sim.sdk_client import SdkClient
 from tests.sim.wire import SimulatedChannel
 from tests.sim.world import World
 
+KEYSPACE = "tested"
 EQUAL = "a keyspace is equal on all replicas"
 REQUESTERS = 6
 WATCHERS = 3
@@ -48,7 +51,9 @@ class KeyspaceWorkload:
         self._infos: dict[Index, bytes] = {}
         endpoint = world.network.endpoint("etcd clients")
         channels = [SimulatedChannel(world.network, endpoint, name, name) for name in world.nodes]
-        self._clients = Clients(channels, CallLog(), partial(world.violate, "etcd's clients know each error"))
+        self._clients = Clients(
+            KEYSPACE, channels, CallLog(), partial(world.violate, "etcd's clients know each error")
+        )
         world.on_serving = self._serve
         world.checker.on_replica = self._watch_replica
         world.checker.txn_invariants.values_are_unique = False  # `ignore_value` writes a value again.
@@ -91,7 +96,7 @@ class KeyspaceWorkload:
             revisions=rng.choice((3, 30, 10_000)),
             size_bytes_max=rng.choice((0, 0, 4096)),
         )
-        while not await create_keyspace(rng.choice(self._clients.channels), retention):
+        while not await _create_keyspace(rng.choice(self._clients.channels), retention):
             await self._world.sleep(0.1)
 
     async def _run(self) -> None:
@@ -180,6 +185,18 @@ class KeyspaceWorkload:
         keys = [_key_value(keyspace, key, version) for key, version in rows if version.value is not None]
         if {kv.key: kv for kv in keys} != history.states.get(info.revision) or info.keys != len(keys):
             world.violate(REPLAYS, f"{where}, revision {info.revision}, {info.keys} keys: {show(*keys)}")
+
+
+async def _create_keyspace(channel: Any, retention: KeyspaceRetention) -> bool:
+    """Try once to create the keyspace through a node's own port. Return True if it exists."""
+    request = KeyspaceRequest(keyspace=KEYSPACE, create=KeyspaceCreate(retention=retention))
+    try:
+        await channel.unary_unary("/kvapi.v1.Keyspaces/ChangeKeyspace")(
+            request.SerializeToString(), timeout=2
+        )
+    except grpc.aio.AioRpcError as error:
+        return "already exists" in (error.details() or "")
+    return True
 
 
 def _key_value(keyspace: Keyspace, key: bytes, version: Version) -> pb.EtcdKeyValue:
