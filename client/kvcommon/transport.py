@@ -84,6 +84,16 @@ def blocking_channel(
     return cast(grpc.Channel, kvwire.BlockingChannel(_open(kvwire, kvwire, target, options, credentials, "")))
 
 
+def etcd_channel(
+    target: str, options: Sequence[tuple[str, Any]], credentials: grpc.ChannelCredentials | None
+) -> grpc.Channel:
+    """Return a blocking grpcio channel to a member of etcd, whose certificate must name the target's host."""
+    options = (*COMMON_OPTIONS, *options)
+    if credentials is None:
+        return grpc.insecure_channel(as_target(target), options)
+    return grpc.secure_channel(as_target(target), credentials, options)
+
+
 def _open(
     channels: Any,
     tls: Any,

@@ -12,6 +12,7 @@ from typing import Any, Self
 import grpc
 
 from kvapi.v1 import etcd_pb2 as pb
+from kvcommon.transport import etcd_channel
 from kvctl.cli.errors import CliError, ExitCode, usage
 from kvctl.cli.options import parse_endpoints
 
@@ -63,12 +64,8 @@ class Source:
             raise usage("--from has a URL with http://, but other arguments ask for TLS", "use https://")
         hosts = ",".join(url.removeprefix("http://").removeprefix("https://") for url in parts)
         self._addresses = parse_endpoints(hosts, "--from")
-        self._channels = {
-            address: grpc.secure_channel(address, access.credentials(), OPTIONS)
-            if has_tls
-            else grpc.insecure_channel(address, OPTIONS)
-            for address in self._addresses
-        }
+        credentials = access.credentials() if has_tls else None
+        self._channels = {address: etcd_channel(address, OPTIONS, credentials) for address in self._addresses}
         self._access = access
         self._timeout_s = timeout_s
         self._token = ""
