@@ -16,7 +16,7 @@ from kvcommon.keyspaces import prefix_of
 from kvnode import limits
 from kvnode.codec.messages import Command, EtcdResponseHeader, KeyspaceRequest, RequestId
 from kvnode.codec.protobuf import UNLIMITED, Reader
-from kvnode.errors import CorruptRow, KeyspaceError, KvnodeError, OutcomeUnknown, SessionExpired
+from kvnode.errors import CorruptRow, KeyspaceError, KvnodeError, NoLeader, OutcomeUnknown, SessionExpired
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing.operation import Operation, Services
 from kvnode.routing.planner import Forward, Read, Serve, WaitForLeader
@@ -37,6 +37,7 @@ METHOD: Final = "Keyspace"
 RETRY_FOR: Final[Seconds] = 7.0
 """The time for which a request is retried. It is etcd's default timeout."""
 RETRY_DELAY: Final[Seconds] = 0.05
+LEADER_CHECK_INTERVAL: Final[Seconds] = 0.25
 RETRIED: Final = frozenset(
     {"NO_LEADER", "NOT_LEADER", "WRONG_SHARD", "UNAVAILABLE", "OUTCOME_UNKNOWN", "SESSION_EXPIRED"}
 )
@@ -76,6 +77,37 @@ def may_retry(operation: Operation, error: KvnodeError, until: Seconds) -> bool:
         and services.proposer.serving
         and services.driver.time() + RETRY_DELAY < min(until, operation.deadline)
     )
+
+
+class _LeaderCheck:
+    """Abandons a forwarded request once another node leads the shard, so that the request is retried there.
+
+    A leader whose host has failed does not close its connections, so the request would wait for its deadline.
+    """
+
+    def __init__(self, operation: Operation, shard: Shard, to: NodeName, is_write: bool) -> None:
+        self._operation = operation
+        self._shard = shard
+        self._to = to
+        self._is_write = is_write
+        self._timer = operation.services.driver.loop.call_later(LEADER_CHECK_INTERVAL, self._check)
+
+    def _check(self) -> None:
+        services = self._operation.services
+        try:
+            plan = services.planner.plan_write(self._shard)
+            is_replaced = isinstance(plan, Serve) or (isinstance(plan, Forward) and plan.to != self._to)
+        except KvnodeError:
+            is_replaced = False
+        if not is_replaced:
+            self._timer = services.driver.loop.call_later(LEADER_CHECK_INTERVAL, self._check)
+            return
+        message = f"{self._to} lost the leadership of shard {self._shard} before it responded"
+        self._operation.abandon_step(OutcomeUnknown(message) if self._is_write else NoLeader(message))
+
+    def cancel(self) -> None:
+        """Stop checking, because the forwarded request has ended."""
+        self._timer.cancel()
 
 
 class NodeWrites:
@@ -122,10 +154,10 @@ class NodeWrites:
             now,
         )
 
-    def is_ahead_of(self, keyspace: Keyspace, now: Seconds) -> bool:
-        """Return True if this node has just acknowledged a write that its own replica has not applied."""
-        revision, at = self._forwarded.get(keyspace.info.name, (0, 0.0))
-        return revision > keyspace.info.revision and now < at + OWN_WRITES_VISIBLE_FOR
+    def is_ahead_of(self, keyspace: str, applied: int, now: Seconds) -> bool:
+        """Return True if this node has just acknowledged a write after the revision `applied`."""
+        revision, at = self._forwarded.get(keyspace, (0, 0.0))
+        return revision > applied and now < at + OWN_WRITES_VISIBLE_FOR
 
 
 class KeyspaceWrite(StrongWrite):
@@ -140,6 +172,7 @@ class KeyspaceWrite(StrongWrite):
         self._writes = writes
         self._retry_until = services.driver.time() + RETRY_FOR
         self._is_in_doubt = False
+        self._leader_check: _LeaderCheck | None = None
         self._own_id: RequestId | None = None
         if request.request is None:
             self._own_id = request.request = writes.begin()
@@ -161,6 +194,14 @@ class KeyspaceWrite(StrongWrite):
         else:
             raise reused_request_id()
 
+    def forward(
+        self, to: NodeName, method: str, request: bytes, *, is_write: bool, is_parked: bool = False
+    ) -> None:
+        """Forward the write. If this node retries it, also watch for a new leader."""
+        super().forward(to, method, request, is_write=is_write, is_parked=is_parked)
+        if self._own_id is not None and not self.done():
+            self._leader_check = _LeaderCheck(self, self._shard, to, True)
+
     def on_forwarded(self, response: bytes) -> None:
         """Respond with the leader's response."""
         if self._own_id is not None:
@@ -169,6 +210,8 @@ class KeyspaceWrite(StrongWrite):
 
     def fail(self, error: KvnodeError) -> None:
         """Retry the write if the leader may have changed, and otherwise end it with the error."""
+        if self._leader_check is not None:
+            self._leader_check.cancel()
         own_id = self._own_id
         is_expired = isinstance(error, SessionExpired)
         if (
@@ -193,6 +236,8 @@ class KeyspaceWrite(StrongWrite):
 
     def on_end(self, error: BaseException | None) -> None:
         """Release the request id."""
+        if self._leader_check is not None:
+            self._leader_check.cancel()
         if self._own_id is not None:
             self._writes.end(self._own_id)
 
@@ -215,7 +260,8 @@ class KeyspaceRead(ShardRead):
         if not is_linearizable:
             keyspace = None if replica is None else replica.machine.keyspaces.by_name.get(request.keyspace)
             # In etcd, a client reads its own writes from the member that it has sent them to.
-            if replica is None or (keyspace is not None and not writes.is_ahead_of(keyspace, now)):
+            applied = 0 if keyspace is None else keyspace.info.revision
+            if (replica is None or applied) and not writes.is_ahead_of(request.keyspace, applied, now):
                 read.consistency = EVENTUAL
         super().__init__(services, context, read)
         self.request = request
@@ -407,23 +453,34 @@ class AtLeader(Operation):
         super().__init__(services, context)
         self._request = request
         self._handler = handler
+        self._leader_check: _LeaderCheck | None = None
         self._retry_until = services.driver.time() + RETRY_FOR
 
     def advance(self) -> None:
         """Start the coroutine, forward the request, or wait for a leader."""
         request = self._request
-        plan = self.services.planner.plan_write(shard_of(self.services, request))
+        shard = shard_of(self.services, request)
+        plan = self.services.planner.plan_write(shard)
         if isinstance(plan, Serve):
             self.wait(partial(self._handler, plan.replica, request, self.context), self.finish)
         elif isinstance(plan, Forward):
             method = "KeepAlive" if self.context.is_renewal else METHOD
             self.forward(plan.to, method, request.encode(), is_write=False)
+            if not self.context.hops and not self.done():
+                self._leader_check = _LeaderCheck(self, shard, plan.to, False)
         else:
             assert isinstance(plan, WaitForLeader)
             self.wait_for_leader(plan)
 
+    def on_end(self, error: BaseException | None) -> None:
+        """Stop watching for a new leader."""
+        if self._leader_check is not None:
+            self._leader_check.cancel()
+
     def fail(self, error: KvnodeError) -> None:
         """Retry the request if the leader may have changed, and otherwise end it with the error."""
+        if self._leader_check is not None:
+            self._leader_check.cancel()
         if may_retry(self, error, self._retry_until):
             self.wait(partial(asyncio.sleep, RETRY_DELAY))
         else:

@@ -206,6 +206,12 @@ class Operation(Expiring):
         except (Exception, InvariantViolated) as error:
             self._crash(error)
 
+    def abandon_step(self, error: KvnodeError) -> None:
+        """Cancel the forwarded request or the task in progress, and continue as if it had raised `error`."""
+        if self._step is not None:
+            self._step.cancel()
+            self.resume(None, error)
+
     def finish(self, result: object) -> None:
         """End the operation with its result, which for a request is the serialized response."""
         responder = self._responder

@@ -26,7 +26,7 @@ from kvnode.codec.messages import (
 )
 from kvnode.errors import KeyspaceError, Overloaded
 from kvnode.protocol.two_phase_commit.locks import Locks
-from kvnode.shard.evaluate import Write
+from kvnode.shard.evaluate import Write, written_keys
 from kvnode.shard.expiry import REVOKED, Expiry
 from kvnode.shard.keyspace.evaluate import Evaluation
 from kvnode.shard.keyspace.history import ACTIVE, DROPPING, FOLLOWING, Keyspace, Keyspaces
@@ -236,6 +236,11 @@ class KeyspaceEntry:
         """Delete a batch of keys. Return True if none is left."""
         machine = self._machine
         info = keyspace.info
+        # A prepared transaction may create a key at a place that the deletion would already have passed.
+        for prepared in machine.transactions.prepared.values():
+            for written in written_keys(prepared.part.then + prepared.part.otherwise):
+                if written.startswith(keyspace.prefix):
+                    return False
         start = max(info.dropped_up_to, keyspace.prefix + b"\0")
         info.dropped_up_to = keyspace.end
         deletes: list[Write] = []

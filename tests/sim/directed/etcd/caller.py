@@ -60,7 +60,7 @@ class Caller:
         except KvnodeError as error:
             raise _error_of(error) from error
 
-    async def call(self, name: str, **fields: Any) -> Any:
+    async def call(self, name: str, /, **fields: Any) -> Any:
         """Call a unary method. Raise `EtcdError`."""
         method = _METHODS[name]
         request = method.request(**fields).SerializeToString()

@@ -207,7 +207,6 @@ async def test_burst_of_writes_leaves_half_of_the_reserve(
     await fill(write, writers=12)
     measuring.cancel()
     capacity = spaces[0].capacity
-    print("PEAK", way, peak_bytes, capacity, keyspace_on(cluster).info.size_bytes)
     assert capacity.limit_bytes // 2 < peak_bytes < capacity.limit_bytes + capacity.reserve_bytes // 2
     await etcd.call("DeleteRange", **ALL)
     await await_room(etcd)
