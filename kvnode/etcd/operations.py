@@ -72,8 +72,10 @@ def may_retry(operation: Operation, error: KvnodeError, until: Seconds) -> bool:
     return (
         not operation.done()
         and not operation.context.hops
-        # A corrupt replica is repaired from another one, and etcd's clients do not retry after DATA_LOSS.
-        and (error.reason in RETRIED or isinstance(error, CorruptRow))
+        # A repair or a flush ends by itself, and etcd's clients would not retry after either error.
+        and (
+            error.reason in RETRIED or isinstance(error, CorruptRow) or error.metadata.get("kind") == "flush"
+        )
         and services.proposer.serving
         and services.driver.time() + RETRY_DELAY < min(until, operation.deadline)
     )

@@ -440,7 +440,8 @@ class Space:
                 )
         if self.is_flush_behind():
             raise Overloaded(
-                f"{self._me} is short of space, and must flush before it accepts more writes; try again"
+                f"{self._me} is short of space, and must flush before it accepts more writes; try again",
+                kind="flush",
             )
 
     def admit_long_tombstone(self, replica: Replica, key_size_bytes: int) -> None:
