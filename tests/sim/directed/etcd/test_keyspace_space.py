@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from typing import Any
 
 import pytest
 
@@ -181,7 +182,7 @@ async def test_full_disk_is_emptied_by_one_request(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", ["etcd", "strong", "eventual"])
+@pytest.mark.parametrize("way", ["etcd", "native"])
 @on_simulated_cluster()
 async def test_burst_of_writes_leaves_half_of_the_reserve(
     cluster: SimulatedCluster, kv: AsyncClient, way: str
@@ -201,7 +202,7 @@ async def test_burst_of_writes_leaves_half_of_the_reserve(
         value = VALUE * 5
         if way == "etcd":
             return etcd.put(key, value)
-        return kv.put(PREFIX + key, value, consistency="strong" if way == "strong" else "eventual")
+        return kv.put(PREFIX + key, value)
 
     measuring = asyncio.create_task(measure())
     await fill(write, writers=12)
@@ -210,3 +211,18 @@ async def test_burst_of_writes_leaves_half_of_the_reserve(
     assert capacity.limit_bytes // 2 < peak_bytes < capacity.limit_bytes + capacity.reserve_bytes // 2
     await etcd.call("DeleteRange", **ALL)
     await await_room(etcd)
+
+
+@pytest.mark.parametrize("consistency", ["strong", "eventual"])
+@on_simulated_cluster(nodes=1)
+async def test_native_write_needs_room_for_its_copy_in_the_history(
+    cluster: SimulatedCluster, kv: AsyncClient, consistency: Any
+) -> None:
+    await on_small_disks(cluster)
+    for number in range(3):
+        await kv.put(f"fill/{number}", bytes(500_000))
+        await asyncio.sleep(1)
+    with pytest.raises(NoSpace):
+        await kv.put(PREFIX + b"k", bytes(400_000), consistency=consistency)
+    await asyncio.sleep(3)
+    await kv.put("outside", bytes(400_000), consistency=consistency)
