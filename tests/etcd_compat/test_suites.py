@@ -41,7 +41,7 @@ def test_aetcd(served: Playground, tmp_path: Path) -> None:
         "aetcd==1.0.0",
         cwd=tmp_path,
     )
-    run("tar", "-xzf", "aetcd-1.0.0.tar.gz", cwd=tmp_path)
+    run("tar", "-xzf", "aetcd-1.0.0.tar.gz", "aetcd-1.0.0/tests", "aetcd-1.0.0/pyproject.toml", cwd=tmp_path)
     variables = {"TEST_ETCD_HTTP_URL": f"http://{served.etcd_endpoints[0]}"}
     # kvnode does not manage users, raise alarms or write snapshots through etcd's API.
     selection = ("tests/integration", "-k", "not auth and not alarm and not snapshot")

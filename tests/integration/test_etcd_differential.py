@@ -117,7 +117,7 @@ class Comparison:
                 requests.compacted = fields["revision"]
 
     def run_round(self) -> None:
-        """Send requests while watches come and go on one stream, and then compare the events."""
+        """Send requests, create watches on one stream in between, and then compare the events."""
         requests = self._requests
         node = requests.random.choice(self._ours)
         with node.stream("Watch") as our_stream, self._etcd.stream("Watch") as etcd_stream:
