@@ -314,7 +314,7 @@ class HttpConnection(asyncio.Protocol):
     async def read_body(self) -> bytes | bytearray:
         """Return the next piece of the body, or b"" at its end. Raise `ProtocolViolation`."""
         if self._http.they_are_waiting_for_100_continue:
-            await self._send(h11.InformationalResponse(status_code=100, headers=(), reason="Continue"))
+            await self._send(h11.InformationalResponse(status_code=100, headers=[], reason="Continue"))
         while self._http.their_state is h11.SEND_BODY:
             event = await self._next_event()
             if isinstance(event, h11.Data):
@@ -339,7 +339,7 @@ class HttpConnection(asyncio.Protocol):
             if event is not h11.NEED_DATA:
                 return event
             await self._wait_for_input()
-            self._http.receive_data(self._unread[:HEAD_SIZE_BYTES_MAX])
+            self._http.receive_data(bytes(self._unread[:HEAD_SIZE_BYTES_MAX]))
             del self._unread[:HEAD_SIZE_BYTES_MAX]
             self._charge()
 
@@ -361,12 +361,12 @@ class HttpConnection(asyncio.Protocol):
         if self._http.their_state is h11.SEND_BODY:
             self._discard_input()
         head = self._head(status, (*headers, ("Content-Length", str(len(body)))))
-        await self._send(head, h11.Data(b"" if self._is_head_request else body), h11.EndOfMessage())
+        await self._send(head, _data(b"" if self._is_head_request else body), h11.EndOfMessage())
 
     async def send_chunk(self, status: int, headers: Headers, chunk: bytes | bytearray) -> None:
         """Send one chunk of a streamed response. `status` and `headers` matter only for the first."""
         head = () if self.has_responded else (self._head(status, headers),)
-        await self._send(*head, h11.Data(chunk))
+        await self._send(*head, _data(chunk))
 
     async def end_chunks(self) -> None:
         """End a streamed response."""
@@ -396,6 +396,10 @@ class HttpConnection(asyncio.Protocol):
         if data and not self._transport.is_closing():
             self._transport.write(data)
             self._charge()
+
+
+def _data(body: bytes | bytearray) -> h11.Data:
+    return h11.Data(cast(bytes, body))  # h11 passes any buffer through, so a large body needs no copy.
 
 
 def _enable_keepalive(sock: Any) -> None:

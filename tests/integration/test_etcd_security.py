@@ -136,7 +136,7 @@ def test_a_role_confines_a_user_to_its_prefixes(port: SecurePort, app: str, owne
     ):
         assert port.outcome(app, name, **fields) == expected, (name, fields)
     assert port.outcome(owner, "HashKV") == "OK"
-    assert port.outcome(port.user("stranger", write=[b"etcd/{default2}"]), "Status") == DENIED
+    assert port.outcome(port.user("tenant2", write=[b"etcd/{default2}"]), "Status") == DENIED
     with port.client(app) as client, client.stream("Watch") as watch:
         watch.send(create_request={"key": b"secret"})
         assert DENIED in watch.receive().cancel_reason
