@@ -56,6 +56,13 @@ PURPOSES = {
         "disk full",
         "cluster power loss",
     ),
+    ("keyspaces", "2"): (
+        "keyspace Txn: ok",
+        "keyspace native strong write: ok",
+        "keyspace history collected",
+        "etcd watch responses",
+        "etcd progress notifications",
+    ),
     ("addresses", "8"): ("inbound calls blocked", "addresses change"),
 }
 """The events and faults that some saved seeds must produce, since a workload that always fails checks

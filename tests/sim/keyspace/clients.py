@@ -41,7 +41,7 @@ _STREAM_ERRORS = (grpc.aio.AioRpcError, asyncio.InvalidStateError, TimeoutError)
 
 
 class Clients:
-    """What all clients of the keyspace share: connections, the log, and what they have learned."""
+    """The shared state of a keyspace's clients: their connections, their log and the known leases."""
 
     def __init__(
         self, keyspace: str, channels: Sequence[Any], log: CallLog, on_unexpected: Callable[[str], None]
