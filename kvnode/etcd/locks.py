@@ -68,7 +68,7 @@ async def proclaim(session: Session, request: etcd_pb2.EtcdProclaimRequest) -> e
 
 
 async def resign(session: Session, request: etcd_pb2.EtcdProclaimRequest) -> etcd_pb2.EtcdHeaderResponse:
-    """Give up the leadership, if the caller still has it."""
+    """Release the leadership, if the caller still has it."""
     proof = _proof(request)
     txn = EtcdTxnRequest(compare=[_created_at(proof.key, proof.rev)], success=[_delete(proof.key)])
     return etcd_pb2.EtcdHeaderResponse(header=library_header((await _txn(session, txn)).header))
