@@ -46,7 +46,7 @@ from kvnode.etcd.session import Session
 from kvnode.etcd.watcher import Changes, KeyspaceWatcher, filter_of
 from kvnode.grpc_status import CODES
 from kvnode.runtime.waiters import resolve
-from kvnode.shard.keyspace.history import ACTIVE, state_error
+from kvnode.shard.keyspace.history import ACTIVE, Keyspace, state_error
 from kvnode.shard.keyspace.requests import NO_END
 from kvnode.types import Seconds
 from kvnode.watch.event_batch import RESPONSE_US, VISIT_US, Budget
@@ -233,17 +233,21 @@ class WatchStream:
         response = EtcdWatchResponse(watch_id=NO_WATCH, created=True, canceled=True, cancel_reason=reason)
         self._reply(self._reached, response)
 
+    def _local_keyspace(self) -> Keyspace | None:
+        """Return this node's replica of the keyspace that the stream has started with, if it has one."""
+        replica = self._manager.replicas.get(self._shard)
+        keyspace = None if replica is None else replica.machine.keyspaces.by_name.get(self._backend.keyspace)
+        if replica is None or keyspace is None:
+            return None
+        return (
+            keyspace if keyspace.cluster_id(replica.machine.generation) == self._header.cluster_id else None
+        )
+
     def _add(self, watch: Watch) -> None:
         self._manager.check_limits(1, watch.size_bytes, self.user)
         group = self._manager.watcher_group(self._shard)
-        keyspace = (
-            None if group is None else group.replica.machine.keyspaces.by_name.get(self._backend.keyspace)
-        )
-        if (
-            group is not None
-            and keyspace is not None
-            and keyspace.cluster_id(group.replica.machine.generation) == self._header.cluster_id
-        ):
+        keyspace = self._local_keyspace()
+        if group is not None and keyspace is not None:
             watch_filter = filter_of(self._backend.keyspace, watch.asked)
             reader = KeyspaceWatcher(
                 group, keyspace, watch_filter, watch.first_revision, watch.wake, self.user
@@ -299,6 +303,8 @@ class WatchStream:
         """
         if not self._progress_requests or self._is_closed:
             return
+        if (keyspace := self._local_keyspace()) is not None:  # A watch of the future does not see it advance.
+            self._reached = max(self._reached, keyspace.info.revision)
         watches = self._watches.values()
         complete = [self._complete(watch) for watch in watches]
         revision = min(complete, default=self._reached)

@@ -87,6 +87,14 @@ class Caller:
         self._group.create_task(stream.receive_from(method.handler(session, stream.requests())))
         return stream
 
+    def responses(self, name: str, /, **fields: Any) -> Stream:
+        """Call a method that answers one request with a stream."""
+        method = _METHODS[name]
+        stream = Stream(method.response)
+        request = method.request(**fields).SerializeToString()
+        self._group.create_task(stream.receive_from(method.handler(self._session(name), request)))
+        return stream
+
     async def watch(self, requires_leader: bool = False, **fields: Any) -> Stream:
         """Open a stream with one watch of all keys, and wait until the watch is created."""
         stream = self.stream("Watch", requires_leader)

@@ -1,0 +1,166 @@
+"""Tests etcd's elections, range streams, large reads, progress answers and maintenance methods."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from kvapi.v1 import etcd_pb2 as pb
+from kvclient import AsyncClient
+from kvnode import limits
+from kvnode.etcd.session import member_id
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.directed.etcd.caller import ALL, Caller, EtcdError, create, keyspace_on
+from tests.support.keyspaces import put_op
+
+
+async def fill(etcd: Caller, count: int) -> list[bytes]:
+    keys = [b"%05d" % number for number in range(count)]
+    for first in range(0, count, 128):
+        await etcd.call("Txn", success=[put_op(key) for key in keys[first : first + 128]])
+    return keys
+
+
+@on_simulated_cluster()
+async def test_candidates_lead_in_order_and_observers_see_every_value(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    etcd = await create(cluster)
+    with pytest.raises(EtcdError, match="election: no leader"):
+        await etcd.call("Leader", name=b"e")
+    observer = Caller(cluster, "n2").responses("Observe", name=b"e")
+    first = (await etcd.call("Campaign", name=b"e", value=b"a1")).leader
+    assert (await observer.next()).kv.value == b"a1"
+    second = asyncio.ensure_future(Caller(cluster, "n3").call("Campaign", name=b"e", value=b"b"))
+    for value in (b"a2", b"a3"):
+        await etcd.call("Proclaim", leader=first, value=value)
+    await asyncio.sleep(3)
+    assert not second.done()
+    await etcd.call("Resign", leader=first)
+    assert (await second).leader.rev > first.rev
+    assert [(await observer.next()).kv.value for _ in range(3)] == [b"a2", b"a3", b"b"]
+    with pytest.raises(EtcdError, match="election: not leader"):
+        await etcd.call("Proclaim", leader=first, value=b"late")
+
+
+@on_simulated_cluster()
+async def test_waiter_whose_lease_has_ended_does_not_get_the_lock(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    etcd = await create(cluster)
+    await etcd.call("LeaseGrant", ID=2, TTL=2)
+    held = await etcd.call("Lock", name=b"m")
+    waiter = asyncio.ensure_future(etcd.call("Lock", name=b"m", lease=2))
+    await asyncio.sleep(4)
+    await etcd.call("Unlock", key=held.key)
+    with pytest.raises(EtcdError, match="session is expired"):
+        await waiter
+
+
+@pytest.mark.parametrize("limit", [0, 70])
+@on_simulated_cluster()
+async def test_parts_of_a_range_stream_merge_into_the_range(
+    cluster: SimulatedCluster, kv: AsyncClient, limit: int
+) -> None:
+    etcd = await create(cluster)
+    await fill(etcd, 200)
+    expected = await etcd.list(limit=limit)
+    stream = etcd.responses("RangeStream", **ALL, limit=limit)
+    merged = (await stream.next()).range_response
+    assert len(merged.kvs) < len(expected.kvs)
+    while not merged.HasField("header"):
+        await etcd.put(b"00060", b"later")
+        merged.MergeFrom((await stream.next()).range_response)
+    assert merged == expected
+
+
+@pytest.mark.slow
+@on_simulated_cluster()
+async def test_large_reads_share_a_memory_limit_and_a_larger_one_is_refused(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    etcd = await create(cluster)
+    keys = await fill(etcd, 3_000)
+    monkeypatch.setattr(limits, "KEYSPACE_RESPONSES_SIZE_BYTES_MAX", 120_000)
+    for response in await asyncio.gather(*(etcd.list() for _ in range(3))):
+        assert [item.key for item in response.kvs] == keys
+    monkeypatch.setattr(limits, "KEYSPACE_RESPONSES_SIZE_BYTES_MAX", 100_000)
+    with pytest.raises(EtcdError, match="in pages"):
+        await etcd.list()
+    assert (await etcd.list(limit=10, sort_order="DESCEND")).kvs[0].key == keys[-1]
+
+
+@on_simulated_cluster()
+async def test_progress_answer_waits_for_a_watch_that_starts_in_the_future(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    etcd = await create(cluster)
+    stream = await etcd.watch(start_revision=4)
+    stream.send(pb.EtcdWatchRequest(progress_request={}))
+    await etcd.put(b"a")
+    with pytest.raises(TimeoutError):
+        await stream.next(within=2)
+    await etcd.put(b"a")
+    answer = await stream.next()
+    assert (answer.watch_id, answer.header.revision, len(answer.events)) == (-1, 3, 0)
+
+
+@on_simulated_cluster()
+async def test_large_revision_is_split_only_for_a_watch_that_allows_it(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    etcd = await create(cluster)
+    for key in (b"a", b"b", b"c"):
+        await etcd.put(key, bytes(900_000))
+    whole = await etcd.watch(prev_kv=True)
+    split = await etcd.watch(prev_kv=True, fragment=True)
+    await etcd.call("DeleteRange", **ALL)
+    assert len((await whole.next()).events) == 3
+    parts = [await split.next(), await split.next()]
+    assert [(len(part.events), part.fragment) for part in parts] == [(2, True), (1, False)]
+
+
+@on_simulated_cluster()
+async def test_only_the_leader_moves_the_leadership(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    etcd = await create(cluster)
+    await cluster.until(lambda: len(cluster.node("n2").replicas[0].machine.keyspaces.by_name))
+    with pytest.raises(EtcdError, match="etcdserver: not leader"):
+        await Caller(cluster, "n2").call("MoveLeader", targetID=member_id("n3"))
+    with pytest.raises(EtcdError, match="bad leader transferee"):
+        await etcd.call("MoveLeader", targetID=1)
+    await etcd.call("MoveLeader", targetID=member_id("n3"))
+    assert (await etcd.call("Status")).leader == member_id("n3")
+
+
+@on_simulated_cluster()
+async def test_replicas_have_equal_hashes_of_a_past_revision(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    etcd = await create(cluster)
+    revision = await etcd.put(b"a", b"1")
+    before = (await etcd.call("HashKV")).hash
+    await etcd.put(b"a", b"2")
+    await cluster.until(
+        lambda: cluster.node("n2").replicas[0].applied == cluster.node("n1").replicas[0].applied
+    )
+    assert keyspace_on(cluster, "n2").info.revision == revision + 1
+    follower = Caller(cluster, "n2")
+    assert (
+        (await follower.call("HashKV", revision=revision)).hash
+        == before
+        != (await follower.call("HashKV")).hash
+    )
+
+
+@on_simulated_cluster()
+async def test_errors_name_the_command_to_use(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    etcd = Caller(cluster)
+    for method, command in (
+        ("Status", "kvctl etcd create apps"),
+        ("Snapshot", "kvctl backup"),
+        ("MemberAdd", "kvctl node"),
+        ("UserAdd", "kvctl user"),
+    ):
+        with pytest.raises(EtcdError, match=command):
+            await etcd.call(method)
