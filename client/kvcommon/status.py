@@ -62,6 +62,7 @@ _BY_REASON: dict[str, type[KvError]] = {
     "NOT_A_MEMBER": errors.Unavailable,
     "UNSUPPORTED": errors.Unsupported,
     "CHANGE_REFUSED": KvError,
+    "KEYSPACE_ERROR": KvError,
     "STALE_DATA_DIR": errors.WrongCluster,
 }
 """The last two reasons concern only membership changes and peers, so they have no classes of their own."""
