@@ -120,9 +120,10 @@ def test_every_setting_is_documented_with_a_variable_and_a_flag_that_work(site: 
                 node, value = next(iter(value.items()), ("n2", "127.0.0.1:7402"))
                 variable, flag = variable.replace("NAME", node.upper()), flag.replace("NAME", node)
             given = "" if name == "otlp_headers" else str(value)
-            _, origins = Config.load_with_origins(None, {}, {variable: given}, "local")
+            needed = {"KVNODE_ETCD__LISTEN__N2": given} if path == "etcd.advertise" else {}
+            _, origins = Config.load_with_origins(None, {}, {variable: given, **needed}, "local")
             assert variable in origins.origin(path)
-            _, origins = Config.load_with_origins(None, split_settings([flag, given])[1], {}, "local")
+            _, origins = Config.load_with_origins(None, split_settings([flag, given])[1], needed, "local")
             assert flag in origins.origin(path)
 
 
