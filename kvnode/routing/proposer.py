@@ -118,7 +118,7 @@ class Proposer:
         if space.is_restricted or size_bytes > space.headroom_bytes:
             space.admit(replica, growth, size_bytes)
         if growth is ADDS:
-            space.headroom_bytes -= size_bytes
+            space.on_admitted(size_bytes)
 
     def _frees(self, replica: Replica, key: bytes) -> bool:
         """Return True if deleting the key frees space. The key is looked up only while the node is full.

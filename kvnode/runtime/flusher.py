@@ -241,7 +241,7 @@ class Flusher(Subsystem):
     # ---- a full disk ---------------------------------------------------------------------------------------
 
     def _on_full(self, reason: str) -> None:
-        self._space.has_flush_failed = True
+        self._space.on_flush_failed()
         self._disk.release_ballast()
         self._retry_at = self._driver.loop.time() + FULL_RETRY_INTERVAL
         # Deletes make room, so keep accepting entries for as long as memory allows.

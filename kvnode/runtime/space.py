@@ -59,6 +59,11 @@ def mib(size_bytes: int) -> str:
     return f"{size_bytes / 2**20:,.1f} MiB"
 
 
+def _copies(replica: Replica) -> int:
+    """Return how often the replica may store a new value. The history of a keyspace has a second copy."""
+    return 2 if replica.machine.keyspaces.by_name else 1
+
+
 class FileGrowth:
     """Detects a store file that grows into the reserve although it has free pages.
 
@@ -115,7 +120,9 @@ class Space:
         """True if a stalled shard prevents WAL truncation, and its entries are too large to rewrite."""
         self.is_full = False
         self.headroom_bytes = 0
-        """The bytes that writes may add before the next tick. The proposer subtracts what it admits."""
+        """The bytes that writes may add before the next tick."""
+        self._burst_room_bytes = 0
+        """The bytes that writes may add before the next tick without making the next flush too large."""
         self.is_restricted = False
         """False if `admit` would accept any write within the headroom, so the proposer can skip it."""
         self.disk_usage = self._disk.usage()
@@ -178,7 +185,9 @@ class Space:
         self._set_full(is_short or self._has_unusable_pages or self.has_flush_failed)
         if now <= self._full_since + SETTLE_TIME:
             self._used_when_settled = self.used_bytes
-        store_bytes = max(self.usage.file_bytes, self.used_bytes + reserve_bytes // 2)
+        self._burst_room_bytes = max(0, self._flush_slack_bytes())
+        growth_bytes = max(reserve_bytes // 2, min(self._burst_room_bytes, self.headroom_bytes))
+        store_bytes = max(self.usage.file_bytes, self.used_bytes + growth_bytes)
         self._log.allowance_bytes = self.capacity.directory_bytes - store_bytes
         is_stuck = self._driver.out_of_space or now < self._stuck_until
         for replica in replicas:
@@ -306,14 +315,18 @@ class Space:
         and only while a part of its reserve remains for deletes.
         """
         replica = self._driver.replicas[shard]
+        # A backlog whose end is not in sight must leave room for the short backlogs of other shards.
+        excess_bytes_max = self.capacity.reserve_bytes // (4 if committed <= len(entries) else 8)
         for count, entry in enumerate(entries):
-            size_bytes = len(entry.data)
+            size_bytes = len(entry.data) * _copies(replica)
             is_committed = count < committed
             if is_committed and self._backlog_room_bytes <= 0:
                 return count
             excess_bytes = size_bytes - self._growth_room_bytes
             is_too_large = excess_bytes > 0 and adds_data(entry.data)
-            if is_too_large and not self._must_take(replica, is_committed, excess_bytes):
+            # Admission has limited the uncommitted entries, but nothing limits a backlog.
+            may_exceed = not is_committed or excess_bytes <= excess_bytes_max
+            if is_too_large and not (may_exceed and self._must_take(replica, is_committed)):
                 self._on_overrun(replica)
                 return count
             self._growth_room_bytes -= size_bytes
@@ -321,7 +334,7 @@ class Space:
                 self._backlog_room_bytes -= size_bytes + self.usage.page_bytes
         return len(entries)
 
-    def _must_take(self, replica: Replica, is_committed: bool, excess_bytes: int) -> bool:
+    def _must_take(self, replica: Replica, is_committed: bool) -> bool:
         """Return True if the shard needs this node to accept an entry that exceeds its room.
 
         Otherwise the entry would block the log, including the deletes that follow it.
@@ -329,8 +342,6 @@ class Space:
         others = [name for name in replica.raft.voters if name != self._me and self._detector.routable(name)]
         if not is_committed:
             others = [name for name in others if self.has_room(name)]
-        elif excess_bytes > self.capacity.reserve_bytes // 4:
-            return False  # Admission has limited the uncommitted entries, but nothing limits a backlog.
         return not replica.raft.configuration.has_won({name: name in others for name in replica.raft.voters})
 
     def _on_overrun(self, replica: Replica) -> None:
@@ -347,7 +358,7 @@ class Space:
         for shard, replica in self._driver.replicas.items():
             replica.room = self
             if replica.is_leader and replica.pending_writes.size:
-                self._sequencing_bytes += replica.sequencing_bytes
+                self._sequencing_bytes += replica.sequencing_bytes * _copies(replica)
                 if replica.pending_writes.has_unproposed:
                     self._driver.wake(shard)  # Its writes may have been waiting for room.
         can_flush = not (self.has_flush_failed or self._has_unusable_pages)
@@ -374,7 +385,7 @@ class Space:
 
     def on_held(self, size_bytes: int) -> None:
         """Record that a replica has stored `size_bytes` of its peers' eventual writes."""
-        self.headroom_bytes -= size_bytes
+        self.on_admitted(size_bytes)
         self._step_room_bytes -= size_bytes
 
     def bytes_to_sequence(self, shard: Shard) -> int:
@@ -394,8 +405,10 @@ class Space:
 
     def on_sequenced(self, shard: Shard, size_bytes: int) -> None:
         """Record that the shard's leader has put `size_bytes` of eventual writes into the log."""
+        replica = self._driver.replicas[shard]
+        size_bytes *= _copies(replica)
         self._step_room_bytes -= size_bytes
-        for name in self._driver.replicas[shard].raft.voters:
+        for name in replica.raft.voters:
             if name in self._peer_room_bytes:
                 self._peer_room_bytes[name] -= size_bytes
 
@@ -443,6 +456,15 @@ class Space:
                 f"{self._me} is short of space, and must flush before it accepts more writes; try again",
                 kind="flush",
             )
+
+    def on_admitted(self, size_bytes: int) -> None:
+        """Record that the node has accepted writes that add `size_bytes`."""
+        self.headroom_bytes -= size_bytes
+        # The writes occupy both the WAL and the store during their flush, so a burst must not wait for the
+        # next tick to be noticed. Deletes could not shrink a flush of pending eventual writes.
+        self._burst_room_bytes -= size_bytes
+        if self._burst_room_bytes < 0:
+            self.is_restricted = True
 
     def admit_long_tombstone(self, replica: Replica, key_size_bytes: int) -> None:
         """Raise `Overloaded` if the delete of a long key must wait for garbage collection.
@@ -526,6 +548,11 @@ class Space:
 
     # ---- flushes and the ballast ---------------------------------------------------------------------------
 
+    def on_flush_failed(self) -> None:
+        """Reject writes that add data from now on, because each would make the next attempt larger."""
+        self.has_flush_failed = True
+        self._set_full(True)
+
     def _flush_cost_bytes(self) -> int:
         """Estimate the free space that a flush needs. LMDB copies each page it changes, even to delete."""
         rows = 0
@@ -553,7 +580,10 @@ class Space:
 
     def is_flush_behind(self) -> bool:
         """Return True if more writes could make the next flush too large for the space that is left."""
-        return not self.has_flush_failed and self._flush_cost_bytes() > 3 * self._flush_size_bytes_max()
+        return not self.has_flush_failed and min(self._burst_room_bytes, self._flush_slack_bytes()) < 0
+
+    def _flush_slack_bytes(self) -> int:
+        return 3 * self._flush_size_bytes_max() - self._flush_cost_bytes()
 
     def _wants_ballast(self) -> bool:
         """Return True if the ballast is released and can be restored without starving the WAL or a flush."""

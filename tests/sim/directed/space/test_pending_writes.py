@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 import grpc
 import pytest
 
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient
+from kvclient.errors import NoSpace
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.directed.etcd.caller import PREFIX, create
 from tests.sim.directed.space.test_full_store import MIB, SMALL, VALUE, empty, fill, limit
 
 
@@ -42,12 +45,13 @@ def assert_reserve_is_left(cluster: SimulatedCluster) -> None:
         assert node.storage.space.used_bytes < capacity.size_bytes - capacity.reserve_bytes // 3, name
 
 
-async def drain(cluster: SimulatedCluster, kv: AsyncClient, keys: list[str]) -> None:
+async def drain(cluster: SimulatedCluster, kv: AsyncClient, keys: list[str], prefix: str = "") -> None:
     """Delete each key once a strong read shows it, then wait until no node is full or has pending writes."""
     waiting = list(keys)
     async with asyncio.timeout(120):
         while waiting:
-            for key in [item.key.decode() async for item in kv.range(prefix="pending/", keys_only=True)]:
+            listed = kv.range(prefix=f"{prefix}pending/", keys_only=True)
+            for key in [item.key.decode() async for item in listed]:
                 await kv.delete(key)
                 waiting.remove(key)
             await asyncio.sleep(0.5)
@@ -160,3 +164,38 @@ async def test_partitioned_node_with_an_uncommitted_entry_keeps_its_reserve(
     assert_reserve_is_left(cluster)
     cluster.network.heal()
     await drain(cluster, kv, pending)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("in_keyspace", "disk_size_bytes", "size_bytes", "writers"),
+    [(False, SMALL, 200_000, 12), (True, SMALL, 200_000, 12), (True, 8 * MIB, 300_000, 24)],
+)
+@on_simulated_cluster()
+async def test_burst_of_eventual_writes_leaves_room_for_their_flush(
+    cluster: SimulatedCluster,
+    kv: AsyncClient,
+    in_keyspace: bool,
+    disk_size_bytes: int,
+    size_bytes: int,
+    writers: int,
+) -> None:
+    """A flush copies the writes from the WAL. If it never fits, they are never sequenced or deleted."""
+    await limit(cluster, disk_size_bytes)
+    prefix = ""
+    if in_keyspace:
+        await create(cluster)
+        prefix = PREFIX.decode()
+    keys: list[str] = []
+
+    async def write_until_full(writer: int) -> None:
+        with suppress(NoSpace):
+            for number in range(500):
+                key = f"{prefix}pending/{writer}/{number}"
+                await kv.put(key, bytes(size_bytes), consistency="eventual")
+                keys.append(key)
+
+    await asyncio.gather(*map(write_until_full, range(writers)))
+    await asyncio.sleep(3)
+    assert_reserve_is_left(cluster)
+    await drain(cluster, kv, keys, prefix)
