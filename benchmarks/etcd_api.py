@@ -12,6 +12,7 @@ Example:
 from __future__ import annotations
 
 import argparse
+import os
 import statistics
 import sys
 from contextlib import closing
@@ -77,7 +78,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--python", default=sys.executable, help="the interpreter that runs the nodes")
+    parser.add_argument(
+        "--python", type=os.path.abspath, default=sys.executable, help="the interpreter that runs the nodes"
+    )
     parser.add_argument("--only", default="", help="run only the workloads whose name contains this text")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=2.0)
