@@ -114,6 +114,10 @@ async def _acquire(
     key = b"%b/%x" % (name, lease)
     try:
         created = await _enter(session, key, lease, value)
+    except BaseException:
+        session.clean_up(KeyspaceRequest(delete_range=EtcdDeleteRangeRequest(key=key)))
+        raise
+    try:
         earlier = _candidates(name)
         earlier.sort_order = DESCEND
         earlier.max_create_revision = created - 1  # It is never 0, because the first revision of a key is 2.
@@ -121,7 +125,9 @@ async def _acquire(
             await _next_events(session, found.header, KeyspaceChanges(key=found.kvs[0].key, no_put=True))
         own = await _range(session, EtcdRangeRequest(key=key))
     except BaseException:
-        session.clean_up(KeyspaceRequest(delete_range=EtcdDeleteRangeRequest(key=key)))
+        # The client may have lost the permission with which it wrote the key, which would block the lock.
+        leave = EtcdTxnRequest(compare=[_created_at(key, created)], success=[_delete(key)])
+        session.clean_up(KeyspaceRequest(txn=leave), as_node=True)
         raise
     if not own.kvs or own.kvs[0].create_revision != created:
         raise KeyspaceError(

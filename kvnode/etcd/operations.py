@@ -66,50 +66,60 @@ def header_of(replica: Replica, keyspace: Keyspace, member: int) -> EtcdResponse
     )
 
 
-def may_retry(operation: Operation, error: KvnodeError, until: Seconds) -> bool:
-    """Return True if the node that received a request should try it again after this error."""
-    services = operation.services
-    return (
-        not operation.done()
-        and not operation.context.hops
-        # A repair or a flush ends by itself, and etcd's clients would not retry after either error.
-        and (
-            error.reason in RETRIED or isinstance(error, CorruptRow) or error.metadata.get("kind") == "flush"
-        )
-        and services.proposer.serving
-        and services.driver.time() + RETRY_DELAY < min(until, operation.deadline)
-    )
+class _Retries:
+    """Retries an operation on the node that has received it from the client.
 
-
-class _LeaderCheck:
-    """Abandons a forwarded request once another node leads the shard, so that the request is retried there.
-
-    A leader whose host has failed does not close its connections, so the request would wait for its deadline.
+    A node whose host has failed does not close its connections, so a request that was forwarded to it would
+    wait for its deadline. Such a request is therefore abandoned once the planner chooses another node.
+    The methods take the operation as an argument, because a reference to it would be a cycle.
     """
 
-    def __init__(self, operation: Operation, shard: Shard, to: NodeName, is_write: bool) -> None:
-        self._operation = operation
+    def __init__(self, services: Services, shard: Shard) -> None:
+        self._services = services
         self._shard = shard
-        self._to = to
-        self._is_write = is_write
-        self._timer = operation.services.driver.loop.call_later(LEADER_CHECK_INTERVAL, self._check)
+        self._until = services.driver.time() + RETRY_FOR
+        self._timer: asyncio.TimerHandle | None = None
 
-    def _check(self) -> None:
-        services = self._operation.services
+    def watch(self, operation: Operation, to: NodeName, is_write: bool) -> None:
+        """Start checking whether the operation has been forwarded to the right node."""
+        if not operation.context.hops and not operation.done():
+            check = partial(self._check, operation, to, is_write)
+            self._timer = self._services.driver.loop.call_later(LEADER_CHECK_INTERVAL, check)
+
+    def _check(self, operation: Operation, to: NodeName, is_write: bool) -> None:
         try:
-            plan = services.planner.plan_write(self._shard)
-            is_replaced = isinstance(plan, Serve) or (isinstance(plan, Forward) and plan.to != self._to)
+            plan = self._services.planner.plan_write(self._shard)
+            is_replaced = isinstance(plan, Serve) or (isinstance(plan, Forward) and plan.to != to)
         except KvnodeError:
             is_replaced = False
-        if not is_replaced:
-            self._timer = services.driver.loop.call_later(LEADER_CHECK_INTERVAL, self._check)
-            return
-        message = f"{self._to} lost the leadership of shard {self._shard} before it responded"
-        self._operation.abandon_step(OutcomeUnknown(message) if self._is_write else NoLeader(message))
+        if is_replaced:
+            message = f"another node took over shard {self._shard} before {to} responded"
+            operation.abandon_step(OutcomeUnknown(message) if is_write else NoLeader(message))
+        else:
+            self.watch(operation, to, is_write)
 
-    def cancel(self) -> None:
+    def stop_watching(self) -> None:
         """Stop checking, because the forwarded request has ended."""
-        self._timer.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def maybe_retry(self, operation: Operation, error: KvnodeError) -> bool:
+        """Plan the operation again after a delay if the error is transient. Return True in that case."""
+        self.stop_watching()
+        services = self._services
+        if (
+            operation.done()
+            or operation.context.hops
+            or not services.proposer.serving
+            or services.driver.time() + RETRY_DELAY >= min(self._until, operation.deadline)
+        ):
+            return False
+        # A repair or a flush ends by itself, and etcd's clients would not retry after either error.
+        if error.reason in RETRIED or isinstance(error, CorruptRow) or error.metadata.get("kind") == "flush":
+            operation.wait(partial(asyncio.sleep, RETRY_DELAY))
+            return True
+        return False
 
 
 class NodeWrites:
@@ -172,9 +182,8 @@ class KeyspaceWrite(StrongWrite):
         super().__init__(services, context, METHOD, request, request.shard)
         self._write = request
         self._writes = writes
-        self._retry_until = services.driver.time() + RETRY_FOR
+        self._retries = _Retries(services, request.shard)
         self._is_in_doubt = False
-        self._leader_check: _LeaderCheck | None = None
         self._own_id: RequestId | None = None
         if request.request is None:
             self._own_id = request.request = writes.begin()
@@ -201,8 +210,8 @@ class KeyspaceWrite(StrongWrite):
     ) -> None:
         """Forward the write. If this node retries it, also watch for a new leader."""
         super().forward(to, method, request, is_write=is_write, is_parked=is_parked)
-        if self._own_id is not None and not self.done():
-            self._leader_check = _LeaderCheck(self, self._shard, to, True)
+        if self._own_id is not None:
+            self._retries.watch(self, to, True)
 
     def on_forwarded(self, response: bytes) -> None:
         """Respond with the leader's response."""
@@ -212,20 +221,17 @@ class KeyspaceWrite(StrongWrite):
 
     def fail(self, error: KvnodeError) -> None:
         """Retry the write if the leader may have changed, and otherwise end it with the error."""
-        if self._leader_check is not None:
-            self._leader_check.cancel()
         own_id = self._own_id
         is_expired = isinstance(error, SessionExpired)
         if (
             own_id is not None
-            and may_retry(self, error, self._retry_until)
             and not (is_expired and self._is_in_doubt)
+            and self._retries.maybe_retry(self, error)
         ):
             self._is_in_doubt = self._is_in_doubt or not error.definite
             if is_expired:  # No attempt has taken effect, so the write may start again with a new id.
                 self._writes.end(own_id)
                 self._own_id = self._write.request = self._writes.begin(int(error.metadata.get("clock", 0)))
-            self.wait(partial(asyncio.sleep, RETRY_DELAY))
         elif self._is_in_doubt and error.definite:
             super().fail(
                 OutcomeUnknown(
@@ -238,8 +244,7 @@ class KeyspaceWrite(StrongWrite):
 
     def on_end(self, error: BaseException | None) -> None:
         """Release the request id."""
-        if self._leader_check is not None:
-            self._leader_check.cancel()
+        self._retries.stop_watching()
         if self._own_id is not None:
             self._writes.end(self._own_id)
 
@@ -267,7 +272,7 @@ class KeyspaceRead(ShardRead):
                 read.consistency = EVENTUAL
         super().__init__(services, context, read)
         self.request = request
-        self._retry_until = now + RETRY_FOR
+        self._retries = _Retries(services, read.shard)
 
     def advance(self) -> None:
         """Carry out the planner's next step. The keys matter only if the shard has locks."""
@@ -278,16 +283,20 @@ class KeyspaceRead(ShardRead):
         super().advance()
 
     def forward_to(self, node: NodeName) -> None:
-        """Forward the request."""
+        """Forward the request. A node without a replica also watches for the failure of that node."""
         may_wait = self.request.changes is not None and self.request.changes.wait
         self.forward(node, METHOD, self.request.encode(), is_write=False, is_parked=may_wait)
+        if self.read.shard not in self.services.local.replicas:
+            self._retries.watch(self, node, False)
 
     def fail(self, error: KvnodeError) -> None:
         """Retry the read if the leader may have changed, and otherwise end it with the error."""
-        if may_retry(self, error, self._retry_until):
-            self.wait(partial(asyncio.sleep, RETRY_DELAY))
-        else:
+        if not self._retries.maybe_retry(self, error):
             super().fail(error)
+
+    def on_end(self, error: BaseException | None) -> None:
+        """Stop watching the node that the read was forwarded to."""
+        self._retries.stop_watching()
 
 
 class ReadKeys(KeyspaceRead):
@@ -367,6 +376,7 @@ class ReadKeys(KeyspaceRead):
 
     def on_end(self, error: BaseException | None) -> None:
         """Free the unfinished response."""
+        super().on_end(error)
         self._run = None
 
 
@@ -455,35 +465,28 @@ class AtLeader(Operation):
         super().__init__(services, context)
         self._request = request
         self._handler = handler
-        self._leader_check: _LeaderCheck | None = None
-        self._retry_until = services.driver.time() + RETRY_FOR
+        self._shard = shard_of(services, request)
+        self._retries = _Retries(services, self._shard)
 
     def advance(self) -> None:
         """Start the coroutine, forward the request, or wait for a leader."""
         request = self._request
-        shard = shard_of(self.services, request)
-        plan = self.services.planner.plan_write(shard)
+        plan = self.services.planner.plan_write(self._shard)
         if isinstance(plan, Serve):
             self.wait(partial(self._handler, plan.replica, request, self.context), self.finish)
         elif isinstance(plan, Forward):
             method = "KeepAlive" if self.context.is_renewal else METHOD
             self.forward(plan.to, method, request.encode(), is_write=False)
-            if not self.context.hops and not self.done():
-                self._leader_check = _LeaderCheck(self, shard, plan.to, False)
+            self._retries.watch(self, plan.to, False)
         else:
             assert isinstance(plan, WaitForLeader)
             self.wait_for_leader(plan)
 
     def on_end(self, error: BaseException | None) -> None:
         """Stop watching for a new leader."""
-        if self._leader_check is not None:
-            self._leader_check.cancel()
+        self._retries.stop_watching()
 
     def fail(self, error: KvnodeError) -> None:
         """Retry the request if the leader may have changed, and otherwise end it with the error."""
-        if self._leader_check is not None:
-            self._leader_check.cancel()
-        if may_retry(self, error, self._retry_until):
-            self.wait(partial(asyncio.sleep, RETRY_DELAY))
-        else:
+        if not self._retries.maybe_retry(self, error):
             super().fail(error)

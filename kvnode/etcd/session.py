@@ -171,10 +171,15 @@ class Session:
         assert response.status is not None
         return response.status
 
-    def clean_up(self, request: KeyspaceRequest) -> None:
-        """Make a request in the background, regardless of the call's deadline, and ignore its outcome."""
-        self.backend.tasks.start(replace(self, deadline=None)._call_quietly(request), "clean up a call")
+    def clean_up(self, request: KeyspaceRequest, *, as_node: bool = False) -> None:
+        """Make a request in the background, regardless of the call's deadline, and ignore its outcome.
 
-    async def _call_quietly(self, request: KeyspaceRequest) -> None:
-        with suppress(KvnodeError):
-            await self.call(request)
+        With `as_node`, the request is not authorized, so it may only undo a write of this call.
+        """
+        call = self.backend.call_as_node if as_node else replace(self, deadline=None).call
+
+        async def call_quietly() -> None:
+            with suppress(KvnodeError):
+                await call(request)
+
+        self.backend.tasks.start(call_quietly(), "clean up a call")

@@ -211,6 +211,10 @@ def test_a_revocation_ends_watches_renewals_and_lock_waits(port: SecurePort, own
                     stream.receive()
             assert list(json.loads(events.read())) == ["error"]
             assert waiting.getresponse().status in (403, 503)
+        harness.until(
+            lambda: not holder.call("Range", key=b"left/lock/%x" % lease).count,
+            what="the deletion of the waiter's key",
+        )
 
 
 def test_a_waiter_that_hangs_up_loses_its_key(port: SecurePort, owner: str) -> None:

@@ -115,6 +115,18 @@ async def test_node_without_a_replica_serves_every_service(
     assert (await watch.next()).header.revision == 3
 
 
+@pytest.mark.parametrize("method", ["Range", "Put", "LeaseTimeToLive"])
+@on_simulated_cluster(nodes=4)
+async def test_node_without_a_replica_does_not_wait_for_a_silent_node(
+    cluster: SimulatedCluster, kv: AsyncClient, method: str
+) -> None:
+    name = without_replica(cluster)
+    etcd = await create(cluster, name)
+    cluster.cut_off(cluster.node(name).core.shard_map.replicas[shard_in(cluster)][0])
+    fields = {"ID": 7} if method == "LeaseTimeToLive" else {"key": b"k"}
+    assert (await etcd.call(method, **fields)).header.revision
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @on_simulated_cluster(nodes=4)
