@@ -21,7 +21,7 @@ from kvnode.runtime.space import Space
 from kvnode.shard.evaluate import locks_of, written_keys
 from kvnode.shard.growth import Growth, growth_of, part_of
 from kvnode.shard.keyspace import commands as keyspace_commands
-from kvnode.shard.keyspace.history import ACTIVE, state_error
+from kvnode.shard.keyspace.history import ACTIVE, FOLLOWING, state_error
 from kvnode.shard.keyspace.requests import operations_of
 from kvnode.shard.prefix_deletion import PrefixPage
 from kvnode.shard.proposals import ProposalBytes
@@ -153,6 +153,7 @@ class Proposer:
         copies = 1
         if replica.machine.keyspaces.by_name and command.keyspace is None:
             copies += _check_keyspaces(replica, _native_writes(command))
+            _check_unnamed_deletes(replica, command)
         command.hlc = self._clock()
         command.age_ms = replica.lease_time_ms()
         # The events of two-phase commit take their trace from the transaction's part.
@@ -253,6 +254,20 @@ def _check_keyspaces(replica: Replica, keys: list[bytes]) -> int:
                 raise state_error(keyspace.info)
             copies = 1
     return copies
+
+
+def _check_unnamed_deletes(replica: Replica, command: Command) -> None:
+    """Raise `KeyspaceError` if a prefix or a lease to delete reaches into a keyspace that follows etcd."""
+    if command.delete_prefix is not None:
+        name = command.delete_prefix.prefix
+    elif command.revoke is not None and command.revoke.lease in replica.machine.expiry.names.by_lease:
+        name = replica.machine.expiry.names.by_lease[command.revoke.lease]
+    else:
+        return
+    for keyspace in replica.machine.keyspaces.by_name.values():
+        overlaps = name.startswith(keyspace.prefix) or keyspace.prefix.startswith(name)
+        if overlaps and keyspace.info.state == FOLLOWING:
+            raise state_error(keyspace.info)
 
 
 def _history_bytes(replica: Replica, request: KeyspaceRequest) -> int:

@@ -117,3 +117,23 @@ async def test_drop_deletes_the_key_of_a_prepared_transaction(
         await kv.put(PREFIX + b"late", "v")
     await cluster.until(lambda: not keyspaces.by_name)
     assert await kv.count(prefix=PREFIX) == 0
+
+
+@on_simulated_cluster()
+async def test_native_deletions_leave_a_following_keyspace_alone(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """These requests delete keys that they do not name."""
+    etcd = Caller(cluster)
+    await etcd.change(create={"following": True})
+    await etcd.change(importing=True, lease_grant={"ID": 7, "TTL": 60})
+    await etcd.change(copy={"keys": [{"key": b"a/1", "mod_revision": 2, "lease": 7}], "revision": 2})
+    copied = await kv.get(PREFIX + b"a/1")
+    assert copied is not None
+    for prefix in (b"etcd/", PREFIX, PREFIX + b"a/"):
+        with pytest.raises(KvError, match="still copying"):
+            await kv.delete_prefix(prefix)
+    with pytest.raises(KvError, match="still copying"):
+        await kv.revoke_lease(copied.lease)
+    assert await kv.delete_prefix(b"etcd/{other}") == 0
+    assert await kv.count(prefix=PREFIX) == 1
