@@ -28,6 +28,7 @@ def _status(code: StatusCode, text: str) -> EtcdStatus:
 
 NO_LEADER: Final = _status(StatusCode.UNAVAILABLE, "etcdserver: no leader")
 TIMED_OUT: Final = _status(StatusCode.UNAVAILABLE, "etcdserver: request timed out")
+PERMISSION_DENIED: Final = _status(StatusCode.PERMISSION_DENIED, "etcdserver: permission denied")
 
 BY_KIND: Final[Mapping[str, EtcdStatus]] = {
     "empty_key": _status(StatusCode.INVALID_ARGUMENT, "etcdserver: key is not provided"),
@@ -52,6 +53,7 @@ BY_KIND: Final[Mapping[str, EtcdStatus]] = {
         StatusCode.INVALID_ARGUMENT, "etcdserver: authentication failed, invalid user ID or password"
     ),
     "no_user": _status(StatusCode.INVALID_ARGUMENT, "etcdserver: user name is empty"),
+    "no_token": PERMISSION_DENIED,
     "bad_transferee": _status(StatusCode.FAILED_PRECONDITION, "etcdserver: bad leader transferee"),
     "not_leader": _status(StatusCode.FAILED_PRECONDITION, "etcdserver: not leader"),
     "election_no_leader": _status(StatusCode.UNKNOWN, "election: no leader"),
@@ -62,6 +64,7 @@ BY_KIND: Final[Mapping[str, EtcdStatus]] = {
     # etcd has no equivalent of the following errors, so their text is the node's own message.
     "following": _status(StatusCode.UNAVAILABLE, ""),
     "malformed": _status(StatusCode.INVALID_ARGUMENT, ""),
+    "resume": _status(StatusCode.UNAVAILABLE, ""),
     "too_much_work": _status(StatusCode.RESOURCE_EXHAUSTED, ""),
     "unsupported": _status(StatusCode.UNIMPLEMENTED, ""),
 }
@@ -79,7 +82,7 @@ BY_REASON: Final[Mapping[str, EtcdStatus]] = {
     "NO_SPACE": _status(StatusCode.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded"),
     "CORRUPT": _status(StatusCode.DATA_LOSS, "etcdserver: corrupt cluster"),
     "UNAUTHENTICATED": _status(StatusCode.UNAUTHENTICATED, "etcdserver: invalid auth token"),
-    "PERMISSION_DENIED": _status(StatusCode.PERMISSION_DENIED, "etcdserver: permission denied"),
+    "PERMISSION_DENIED": PERMISSION_DENIED,
 }
 """The status for the node's other errors."""
 

@@ -37,9 +37,10 @@ from kvnode.errors import (
     Overloaded,
     PermissionDenied,
     StaleShardMap,
+    Unavailable,
 )
 from kvnode.etcd import validation
-from kvnode.etcd.errors import etcd_status
+from kvnode.etcd.errors import NO_LEADER, etcd_status
 from kvnode.etcd.operations import RETRIED
 from kvnode.etcd.remote_watcher import RemoteWatcher
 from kvnode.etcd.session import Session
@@ -80,6 +81,12 @@ async def watch(session: Session, requests: AsyncIterator[bytes]) -> AsyncIterat
             for response in responses:
                 call.check_if_outdated()
                 yield response
+    except KvnodeError as error:
+        # Go's client cancels its watches on "no leader", but resumes them after any other UNAVAILABLE.
+        concerns_shard = error.reason != Unavailable.reason or "shard" in error.metadata
+        if etcd_status(error) == NO_LEADER and not (session.requires_leader and concerns_shard):
+            raise KeyspaceError(error.message, kind="resume") from None
+        raise
     finally:
         listener.cancel()
         stream.close()
@@ -188,7 +195,7 @@ class WatchStream:
         if status.info.state != ACTIVE:
             raise state_error(status.info)
         if self._watches and status.header.cluster_id != self._header.cluster_id:
-            raise NoLeader("the keyspace was dropped and created again, or restored")
+            raise KeyspaceError("the keyspace was dropped and created again, or restored", kind="missing")
         if status.header.cluster_id != self._header.cluster_id:
             self._header.cluster_id = status.header.cluster_id
             self._header.raft_term = self._reached = 0

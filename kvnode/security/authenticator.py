@@ -101,9 +101,14 @@ class Authenticator:
         if self.tls is None and "kvt_" not in authorization:
             return ANONYMOUS
         is_plaintext = b"ssl" not in connection.get("transport_security_type", ())
-        if is_plaintext and self._accept_as_anonymous(authorization, peer):
-            return ANONYMOUS
-        return self._verify_credential(connection, authorization, peer)
+        try:
+            if is_plaintext and self._accept_as_anonymous(authorization, peer):
+                return ANONYMOUS
+            return self._verify_credential(connection, authorization, peer)
+        except Unauthenticated as error:
+            if not authorization:  # etcd's clients would try to replace a token that they do not have.
+                error.metadata.setdefault("kind", "no_token")
+            raise
 
     def _verify_credential(
         self, connection: Mapping[str, Sequence[bytes]], authorization: str, peer: str

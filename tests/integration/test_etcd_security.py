@@ -118,6 +118,18 @@ def test_a_client_needs_a_valid_token(port: SecurePort, app: str) -> None:
         plain.call("Range", key=b"app/a")
 
 
+def test_a_rejected_certificate_is_not_reported_as_an_invalid_token(port: SecurePort) -> None:
+    """Clients answer an invalid token by logging in again, which they cannot do without a password."""
+    kvctl(port.cluster, "cert", "user", port.authority.directory, "stranger")
+    directory = port.authority.directory / "stranger"
+    files = [(directory / name).read_bytes() for name in ("ca.crt", "tls.key", "tls.crt")]
+    with (
+        EtcdClient(port.address, [], grpc.ssl_channel_credentials(*files)) as client,
+        pytest.raises(grpc.RpcError, match=DENIED),
+    ):
+        client.call("Range", key=b"app/a")
+
+
 def test_a_role_confines_a_user_to_its_prefixes(port: SecurePort, app: str, owner: str) -> None:
     put = {"request_put": {"key": b"config/a"}}
     for name, fields, expected in (
@@ -209,7 +221,7 @@ def test_a_revocation_ends_watches_renewals_and_lock_waits(port: SecurePort, own
             for stream in (watch, renewals):
                 with pytest.raises(grpc.RpcError):
                     stream.receive()
-            assert list(json.loads(events.read())) == ["error"]
+            assert "resume the watches" in json.loads(events.read())["error"]["message"]
             assert waiting.getresponse().status in (403, 503)
         harness.until(
             lambda: not holder.call("Range", key=b"left/lock/%x" % lease).count,

@@ -216,6 +216,18 @@ async def test_only_streams_that_require_a_leader_end_without_one(
     assert await patient.revisions(revision) == [revision]
 
 
+@pytest.mark.parametrize("requires_leader", [False, True])
+@on_simulated_cluster()
+async def test_stopping_node_lets_its_watches_resume_elsewhere(
+    cluster: SimulatedCluster, kv: AsyncClient, requires_leader: bool
+) -> None:
+    """Go's client resumes a stream that ends with UNAVAILABLE, unless the text is "no leader"."""
+    watch = await (await create(cluster, "n2")).watch(requires_leader)
+    await cluster.nodes["n2"].stop()
+    with pytest.raises(EtcdError, match="n2 is stopping"):
+        await watch.next()
+
+
 @on_simulated_cluster()
 async def test_stream_that_requires_a_leader_outlasts_an_election(
     cluster: SimulatedCluster, kv: AsyncClient
