@@ -244,7 +244,8 @@ class Server:
             for name, listen in node.config.etcd.listen.items()
         ]
         self.health = HealthService()
-        health_pb2_grpc.add_HealthServicer_to_server(self.health, listener.services)
+        for services in (listener.services, *(DecodingServer(port.server) for port in self.etcd_ports)):
+            health_pb2_grpc.add_HealthServicer_to_server(self.health, services)
         add_services(listener.interceptor, node, peer, authenticator, metrics)
         if faults is not None:
             fault_pb2_grpc.add_FaultServicer_to_server(faults, listener.services)

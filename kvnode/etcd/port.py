@@ -17,6 +17,7 @@ import kvwire
 from kvcommon.addresses import as_target
 from kvnode import limits
 from kvnode.api.auth.authorizer import UNAUTHENTICATED_SIZE_BYTES_MAX
+from kvnode.api.auth.policy import UNAUTHENTICATED_METHOD
 from kvnode.api.listener import EVICTION_GRACE
 from kvnode.codec.messages import KeyspaceDescribe, KeyspaceEndpoint, KeyspaceRequest
 from kvnode.errors import KvnodeError
@@ -137,7 +138,7 @@ class Port:
 
     def _check_headers(self, call: kvwire.ServerCall) -> bool:
         """Authenticate a call from its headers, so that anonymous clients cannot send large messages."""
-        if call.path == AUTHENTICATE:
+        if call.path in (AUTHENTICATE, UNAUTHENTICATED_METHOD):
             call.message_size_max = UNAUTHENTICATED_SIZE_BYTES_MAX
             return True
         link = call.protocol

@@ -107,7 +107,7 @@ async def _keep_alive(session: Session, requests: AsyncIterator[bytes]) -> Async
         while (renewal := await renewals.get()) is not None:
             outcome = await renewal
             if isinstance(outcome, KvnodeError):
-                raise outcome
+                raise session.stream_ending(outcome)
             yield outcome
             slots.release()
         await listener

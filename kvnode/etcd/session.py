@@ -27,8 +27,9 @@ from kvnode.codec.messages import (
     KeyspaceResponse,
     KeyspaceStatus,
 )
-from kvnode.errors import KvnodeError
+from kvnode.errors import KeyspaceError, KvnodeError, Overloaded, Unavailable
 from kvnode.etcd.calls import with_bearer_token
+from kvnode.etcd.errors import NO_LEADER, etcd_status
 from kvnode.routing.operation import Callback
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.tasks import BackgroundTasks
@@ -144,6 +145,18 @@ class Session:
     def requires_leader(self) -> bool:
         """True if the client wants its streams to end while the node knows no leader."""
         return any(tuple(item) == REQUIRE_LEADER for item in self.metadata)
+
+    def stream_ending(self, error: KvnodeError) -> KvnodeError:
+        """Return the error with which a stream of watches or renewals ends after `error`.
+
+        Go's client resumes a stream only after UNAVAILABLE, and gives up after the text "no leader". That
+        text is therefore kept for a client that has asked for it, at a node that is not stopping.
+        """
+        concerns_shard = error.reason != Unavailable.reason or "shard" in error.metadata
+        is_wanted = self.requires_leader and concerns_shard and self.backend.watches.proposer.serving
+        if isinstance(error, Overloaded) or (etcd_status(error) == NO_LEADER and not is_wanted):
+            return KeyspaceError(error.message, kind="resume")
+        return error
 
     def caller(self) -> Principal:
         """Authenticate the client. Raise `Unauthenticated` or `Unavailable`."""

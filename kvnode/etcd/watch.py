@@ -37,10 +37,9 @@ from kvnode.errors import (
     Overloaded,
     PermissionDenied,
     StaleShardMap,
-    Unavailable,
 )
 from kvnode.etcd import validation
-from kvnode.etcd.errors import NO_LEADER, etcd_status
+from kvnode.etcd.errors import etcd_status
 from kvnode.etcd.operations import RETRIED
 from kvnode.etcd.remote_watcher import RemoteWatcher
 from kvnode.etcd.session import Session
@@ -82,11 +81,7 @@ async def watch(session: Session, requests: AsyncIterator[bytes]) -> AsyncIterat
                 call.check_if_outdated()
                 yield response
     except KvnodeError as error:
-        # Go's client cancels its watches on "no leader", but resumes them after any other UNAVAILABLE.
-        concerns_shard = error.reason != Unavailable.reason or "shard" in error.metadata
-        if etcd_status(error) == NO_LEADER and not (session.requires_leader and concerns_shard):
-            raise KeyspaceError(error.message, kind="resume") from None
-        raise
+        raise session.stream_ending(error) from None
     finally:
         listener.cancel()
         stream.close()

@@ -14,10 +14,11 @@ from pathlib import Path
 
 import pytest
 
-from kvctl.playground.cluster import free_base_port
+from kvctl.playground.cluster import Playground, free_base_port
 from tests.support import harness
 from tests.support.cluster import create_cluster, start_cluster
 from tests.support.doc_commands import Block, anchors, blocks, difference, inline_commands
+from tests.support.etcd import etcd_program
 from tests.support.programs import program
 from tests.support.source_files import ROOT
 
@@ -94,6 +95,26 @@ def test_page_commands_produce_documented_output(page: Path, place: Path) -> Non
         if block.place not in OTHER_STORES:
             assert block.place == "playground"
             execute(block, place)
+
+
+def test_etcd_page_commands_produce_documented_output(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The page's first block starts a playground. Free ports replace the ones that the page shows."""
+    program("curl")
+    monkeypatch.setenv("PATH", f"{Path(etcd_program('etcdctl')).parent}:{os.environ['PATH']}")
+    page = (ROOT / "docs/etcd.md").read_text().replace("port 7401", f"port {free_base_port(NODES)}")
+    try:
+        exit_code, printed = run(blocks(page)[0].commands, tmp_path)
+        assert exit_code == 0, printed
+        address = Playground(tmp_path / "play").etcd_endpoints[0]
+        start, *others = blocks(page.replace("127.0.0.1:12401", address))
+        assert not difference(start.expected, printed), printed
+        for block in others:
+            execute(block, tmp_path)
+    finally:
+        if (tmp_path / "play/cluster.json").exists():
+            Playground(tmp_path / "play").down(purge=True, timeout_s=5)
 
 
 OTHER_STORES = {

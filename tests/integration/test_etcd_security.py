@@ -16,6 +16,7 @@ from typing import Any
 import grpc
 import pytest
 from google.protobuf import json_format
+from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from kvapi.v1 import access_pb2, access_pb2_grpc, keyspaces_pb2
 from kvctl.ca import CertificateAuthority
@@ -128,6 +129,15 @@ def test_a_rejected_certificate_is_not_reported_as_an_invalid_token(port: Secure
         pytest.raises(grpc.RpcError, match=DENIED),
     ):
         client.call("Range", key=b"app/a")
+
+
+def test_the_grpc_health_check_needs_no_credentials(port: SecurePort) -> None:
+    with grpc.secure_channel(port.address, port.trusted) as channel:
+        health = health_pb2_grpc.HealthStub(channel)
+        response = health.Check(health_pb2.HealthCheckRequest(), timeout=60)
+        assert response.status == health_pb2.HealthCheckResponse.SERVING
+        with pytest.raises(grpc.RpcError, match="user name is empty"):
+            next(health.Watch(health_pb2.HealthCheckRequest(), timeout=60))
 
 
 def test_a_role_confines_a_user_to_its_prefixes(port: SecurePort, app: str, owner: str) -> None:

@@ -12,7 +12,7 @@ from kvcommon.hashing import shard_of
 from kvcommon.keyspaces import prefix_of
 from kvnode.api.methods import KEYSPACE_METHODS
 from kvnode.errors import KvnodeError
-from kvnode.etcd.errors import etcd_status
+from kvnode.etcd.errors import grpc_ending
 from kvnode.etcd.services import METHODS
 from kvnode.etcd.session import REQUIRE_LEADER, Session
 from kvnode.security.audit import Audit
@@ -34,9 +34,9 @@ _T = TypeVar("_T")
 class EtcdError(Exception):
     """A failed call. The message is the text that an etcd client receives."""
 
-
-def _error_of(error: KvnodeError) -> EtcdError:
-    return EtcdError(etcd_status(error).text)
+    def __init__(self, error: KvnodeError) -> None:
+        self.code, text, _ = grpc_ending(error)
+        super().__init__(text)
 
 
 class Caller:
@@ -58,7 +58,7 @@ class Caller:
         try:
             return await self._group.create_task(work)
         except KvnodeError as error:
-            raise _error_of(error) from error
+            raise EtcdError(error) from error
 
     async def call(self, name: str, /, **fields: Any) -> Any:
         """Call a unary method. Raise `EtcdError`."""
@@ -133,7 +133,7 @@ class Stream:
         """Return the next response. Raise `EtcdError` if the stream has ended."""
         response = await asyncio.wait_for(self._responses.get(), within)
         if isinstance(response, KvnodeError):
-            raise _error_of(response) from response
+            raise EtcdError(response) from response
         return self._response_class.FromString(response)
 
     async def events(self, up_to: int) -> list[Any]:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
+import grpc
 import pytest
 
 from kvapi.v1 import cluster_pb2
@@ -226,6 +228,30 @@ async def test_stopping_node_lets_its_watches_resume_elsewhere(
     await cluster.nodes["n2"].stop()
     with pytest.raises(EtcdError, match="n2 is stopping"):
         await watch.next()
+
+
+@on_simulated_cluster(nodes=4)
+async def test_stream_that_does_not_require_a_leader_can_be_resumed_without_one(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    etcd = await create(cluster, name := without_replica(cluster))
+    cluster.cut_off(name)
+    for waiting in (etcd.watch, partial(etcd.stream("LeaseKeepAlive").renew, 7)):
+        with pytest.raises(EtcdError) as raised:
+            await waiting()
+        assert raised.value.code == grpc.StatusCode.UNAVAILABLE
+        assert str(raised.value) != NO_LEADER
+
+
+@on_simulated_cluster(nodes=1)
+async def test_overload_ends_a_watch_stream_with_an_error_after_which_clients_resume(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    etcd = await create(cluster)
+    monkeypatch.setattr("kvnode.etcd.watch.UNREAD_REPLIES_MAX", -1)
+    with pytest.raises(EtcdError) as raised:
+        await etcd.watch()
+    assert raised.value.code == grpc.StatusCode.UNAVAILABLE
 
 
 @on_simulated_cluster()
