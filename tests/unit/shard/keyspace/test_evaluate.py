@@ -97,6 +97,65 @@ def test_sort_with_a_limit_considers_all_keys() -> None:
     assert (contents(page), page.count, page.more) == ([(b"d", b"")], 4, True)
 
 
+@pytest.fixture
+def abc() -> KeyspaceMachine:
+    """The keys a, b and c, with the create revisions 2, 3 and 4, and the mod revisions 5, 3 and 4."""
+    m = KeyspaceMachine()
+    for key in (b"a", b"b", b"c", b"a"):
+        m.set(key)
+    return m
+
+
+@pytest.mark.parametrize(
+    ("fields", "keys", "more"),
+    [
+        ({"limit": 2}, b"ab", True),
+        ({"limit": 3}, b"abc", False),
+        ({"count_only": True}, b"", False),
+        ({"sort_target": "MOD", "limit": 2}, b"bc", True),
+        ({"sort_target": "MOD", "limit": 3}, b"bca", False),
+        ({"sort_target": "VERSION", "sort_order": "DESCEND"}, b"abc", False),
+        ({"min_mod_revision": 4}, b"ac", False),
+        ({"max_mod_revision": 4}, b"bc", False),
+        ({"min_create_revision": 3, "limit": 1}, b"b", True),
+        ({"max_create_revision": 3, "limit": 2}, b"ab", False),
+    ],
+)
+def test_options_of_a_range_select_its_keys_but_leave_its_count(
+    abc: KeyspaceMachine, fields: dict[str, Any], keys: bytes, more: bool
+) -> None:
+    page = abc.read(**ALL, **fields)
+    assert (b"".join(kv.key for kv in page.kvs), page.more, page.count) == (keys, more, 3)
+
+
+@pytest.mark.parametrize(
+    ("compare", "holds"),
+    [
+        ({**ALL, "target": "MOD", "result": "GREATER", "mod_revision": 2}, True),
+        ({**ALL, "target": "MOD", "result": "GREATER", "mod_revision": 3}, False),
+        ({**ALL, "target": "CREATE", "result": "LESS", "create_revision": 4}, False),
+        ({**ALL, "target": "VALUE", "value": b"v"}, True),
+        ({"key": b"missing", "target": "VERSION", "version": 0}, True),
+        ({"key": b"missing", "target": "VALUE", "result": "NOT_EQUAL", "value": b"v"}, False),
+    ],
+)
+def test_comparison_must_hold_for_every_key_of_its_range(
+    abc: KeyspaceMachine, compare: dict[str, Any], holds: bool
+) -> None:
+    assert abc.change(txn={"compare": [compare], "success": [put_op(b"z")]}).succeeded is holds
+
+
+def test_running_read_survives_a_compaction_until_it_loses_a_later_change(abc: KeyspaceMachine) -> None:
+    survivor, overtaken = (abc.begin_read(range=ALL).run() for _ in range(2))
+    abc.set(b"b", b"new")
+    abc.change(compact={"revision": abc.revision})
+    list(survivor)
+    abc.set(b"c", b"new")
+    abc.change(compact={"revision": abc.revision})
+    with pytest.raises(KeyspaceError, match="too old"):
+        list(overtaken)
+
+
 def test_operations_see_earlier_writes_but_comparisons_do_not() -> None:
     m = KeyspaceMachine()
     nested = {"compare": [{"key": b"a", "version": 0}], "success": [range_op(key=b"a")]}

@@ -209,3 +209,27 @@ def test_drop_deletes_keys_leases_and_history_in_batches() -> None:
     assert m.keys == 0
     assert not [key for key, _ in m.rows() if key[:1] in b"jukqz"]
     assert m.change(create={}).header.revision == 1
+
+
+def test_compaction_at_the_same_revision_is_refused() -> None:
+    m = KeyspaceMachine()
+    m.set(b"a")
+    m.change(compact={"revision": 2})
+    with pytest.raises(KeyspaceError, match="too old"):
+        m.change(compact={"revision": 2})
+
+
+def test_size_limit_spares_the_current_revision() -> None:
+    m = KeyspaceMachine(retention={"size_bytes_max": 1})
+    m.set(b"a")
+    m.set(b"b")
+    m.collect_history()
+    assert m.history() == [(3, b"b", b"v")]
+
+
+def test_overwrites_and_deletes_keep_the_totals_exact() -> None:
+    m = KeyspaceMachine()
+    for key in (b"a", b"b", b"a"):
+        m.set(key)
+    m.change(delete_range={"key": b"b"})
+    assert (m.keyspace.info.keys, m.keyspace.info.size_bytes) == (1, len(PREFIX + b"av"))
