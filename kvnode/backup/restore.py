@@ -29,7 +29,7 @@ from kvnode.protocol.raft.configuration import Configuration
 from kvnode.runtime.wal_replay import IDENTITY_RECORD, MAP_RECORD, Identity, clock_record
 from kvnode.shard.expiry import EXPIRING, LEASED
 from kvnode.shard.keyspace.history import FOLLOWING
-from kvnode.shard.keyspace.leases import etcd_id_of, lease_name
+from kvnode.shard.keyspace.leases import etcd_id_of, lease_name, suspend_lease
 from kvnode.shard.leases import lease_id
 from kvnode.shard.row_layout import DATA, HISTORY
 from kvnode.shard.state_machine import StateMachine
@@ -209,6 +209,8 @@ class _Loader:
         for lease in saved.leases:
             granted = self._replace_lease(lease.lease, shard, lease.ttl_ms)
             state.expiry.names.add(granted, lease_name(keyspace, lease.id), lease.ttl_ms)
+            if info.state == FOLLOWING:
+                suspend_lease(state.expiry, granted)
 
     def _replace_lease(self, old_lease: int, shard: Shard, ttl_ms: int) -> int:
         if (old_lease, shard) not in self._new_leases:

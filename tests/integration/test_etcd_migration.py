@@ -177,6 +177,7 @@ def test_revision_that_spans_several_requests_is_resumed_in_the_middle(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(follower, "BATCH_ITEMS_MAX", 3)
+    monkeypatch.setattr("kvctl.migration.source.READ_AHEAD_SIZE_BYTES", 1)
     succeeds(migrate("follow", "--once"))
     etcd.call("Txn", success=[{"request_put": {"key": b"%d" % number}} for number in range(10)])
     etcd.call("DeleteRange", key=b"1", range_end=b"9")
@@ -196,6 +197,7 @@ def test_interrupted_initial_copy_starts_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("kvctl.migration.source.PAGE_KEYS", 7)
+    assert "run kvctl etcd follow default first" in migrate("promote").err
     keyspace.change(create={"following": True})
     keyspace.change(copy={"keys": [{"key": b"deleted since", "mod_revision": 2, "create_revision": 2}]})
     etcd.call("Txn", success=[{"request_put": {"key": b"%d" % number}} for number in range(30)])
@@ -222,12 +224,17 @@ def test_promote_refuses_a_source_that_changes_or_differs(
     assert keyspace.status().info.state == KEYSPACE_STATE_FOLLOWING
 
 
-def test_follow_reports_that_etcd_has_compacted_missing_revisions(migrate: Run, etcd: EtcdClient) -> None:
+@pytest.mark.parametrize("compacted", [3, 4])
+def test_follow_reports_that_etcd_has_compacted_missing_revisions(
+    migrate: Run, etcd: EtcdClient, compacted: int
+) -> None:
+    """etcd would accept a watch from revision 3 after a compaction at 3, but omit the delete."""
+    etcd.call("Put", key=b"a")
     succeeds(migrate("follow", "--once"))
-    for _ in range(3):
-        etcd.call("Put", key=b"a")
-    etcd.call("Compact", revision=4)
-    refused = migrate("follow")
+    etcd.call("DeleteRange", key=b"a")
+    etcd.call("Put", key=b"b")
+    etcd.call("Compact", revision=compacted, physical=True)
+    refused = migrate("follow", "--once")
     assert (refused.code, "compacted" in refused.err) == (6, True)
 
 

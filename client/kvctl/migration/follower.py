@@ -15,7 +15,8 @@ from typing import TypeVar
 from kvapi.v1 import keyspaces_pb2 as pb
 from kvapi.v1.etcd_pb2 import EtcdEvent, EtcdKeyValue, EtcdRangeRequest
 from kvcommon.key_text import quote_key
-from kvctl.cli.errors import CliError, ExitCode
+from kvctl.cli.errors import CliError, ExitCode, not_found
+from kvctl.cli.format import count_text
 from kvctl.migration.source import Source
 from kvctl.remote.keyspaces import KeyspaceClient, kind_of
 
@@ -113,12 +114,15 @@ class Follower:
         return self._keyspace.status(), len(leases)
 
     def _following(self) -> pb.KeyspaceStatus:
-        status = self._keyspace.status()
+        status = self._keyspace.find()
         name = self._keyspace.name
+        if status is None:
+            raise not_found(f"keyspace {name} does not exist", f"run kvctl etcd follow {name} first")
         if status.info.state != pb.KEYSPACE_STATE_FOLLOWING:
             raise _refused(
                 f"keyspace {name} does not follow etcd: it was promoted, or not created by kvctl etcd follow",
-                f"to migrate into it, first delete it with all its keys: kvctl etcd drop {name}",
+                "if you have promoted it, the migration is complete; otherwise choose another name, or drop "
+                "the keyspace if nothing uses it",
             )
         return status
 
@@ -141,7 +145,7 @@ class Follower:
                 copied += len(batch)
                 self._show(f"Copying revision {revision} … {copied:,} of {total:,} keys")
         keyspace.change(copy={"revision": revision})
-        self._report(f"copied {copied:,} keys at revision {revision}")
+        self._report(f"copied {count_text(copied, 'key')} at revision {revision}")
 
     # Changes.
 

@@ -17,7 +17,8 @@ from kvctl.cli.errors import CliError, ExitCode, usage
 from kvctl.cli.options import parse_endpoints
 
 PAGE_KEYS = 500
-RESPONSES_QUEUED_MAX = 256
+READ_AHEAD_SIZE_BYTES = 4 << 20
+"""The size of changes after which the watch is not read until the copy has taken them."""
 IDLE_AFTER_S = 0.5
 OPTIONS = [
     ("grpc.max_receive_message_length", -1),  # etcd does not limit the size of a page or a revision.
@@ -63,7 +64,12 @@ class Source:
         if has_tls and any(url.startswith("http://") for url in parts):
             raise usage("--from has a URL with http://, but other arguments ask for TLS", "use https://")
         hosts = ",".join(url.removeprefix("http://").removeprefix("https://") for url in parts)
-        self._addresses = parse_endpoints(hosts, "--from")
+        try:
+            self._addresses = parse_endpoints(hosts, "--from")
+        except CliError as error:
+            raise usage(
+                error.message, "give etcd's client URLs, as in --from https://10.0.0.1:2379"
+            ) from None
         credentials = access.credentials() if has_tls else None
         self._channels = {address: etcd_channel(address, OPTIONS, credentials) for address in self._addresses}
         self._access = access
@@ -104,7 +110,10 @@ class Source:
 
     def changes(self, start_revision: int) -> Generator[list[pb.EtcdEvent], None, None]:
         """Yield all changes from a revision on, in whole revisions. While idle, yield empty lists."""
-        self.revision()  # This finds a member that responds, and renews the token.
+        # etcd accepts a watch from the compacted revision, but omits its deletes, so the revision before it
+        # must be readable. The call also finds a member that responds, and renews the token.
+        before = pb.EtcdRangeRequest(key=b"\0", count_only=True, revision=start_revision - 1)
+        self._call("KV/Range", before, pb.EtcdRangeResponse)
         watch = self._channels[self._addresses[0]].stream_stream(
             "/etcdserverpb.Watch/Watch",
             pb.EtcdWatchRequest.SerializeToString,
@@ -114,7 +123,7 @@ class Source:
         # With `hasleader`, a partitioned member ends the watch instead of falling silent.
         metadata = (*self._metadata(), ("hasleader", "true"))
         call = watch(iter([pb.EtcdWatchRequest(create_request=create)]), metadata=metadata)
-        received: queue.Queue[Any] = queue.Queue(RESPONSES_QUEUED_MAX)
+        received: queue.Queue[Any] = queue.Queue()
         reader = threading.Thread(target=_receive, args=(call, received), daemon=True)
         reader.start()
         try:
@@ -199,8 +208,13 @@ def _compacted_error() -> CliError:
 def _receive(call: Any, received: queue.Queue[Any]) -> None:
     """Queue the responses of a stream, followed by its error or None."""
     try:
+        size_bytes = 0
         for response in call:
             received.put(response)
+            size_bytes += response.ByteSize()
+            if size_bytes >= READ_AHEAD_SIZE_BYTES:
+                received.join()
+                size_bytes = 0
         received.put(None)
     except grpc.RpcError as error:
         received.put(error)
@@ -212,4 +226,7 @@ def _take(received: queue.Queue[Any], timeout_s: float = IDLE_AFTER_S) -> list[A
         first = received.get(timeout=timeout_s)
     except queue.Empty:
         return []
-    return [first, *(received.get() for _ in range(received.qsize()))]
+    items = [first, *(received.get() for _ in range(received.qsize()))]
+    for _ in items:
+        received.task_done()
+    return items

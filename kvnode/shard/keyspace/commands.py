@@ -30,7 +30,7 @@ from kvnode.shard.evaluate import Write, written_keys
 from kvnode.shard.expiry import REVOKED, Expiry
 from kvnode.shard.keyspace.evaluate import Evaluation
 from kvnode.shard.keyspace.history import ACTIVE, DROPPING, FOLLOWING, Keyspace, Keyspaces
-from kvnode.shard.keyspace.leases import find_lease, lease_name, leases_of, usable_lease
+from kvnode.shard.keyspace.leases import find_lease, lease_name, leases_of, suspend_lease, usable_lease
 from kvnode.shard.keyspace.requests import Footprint, bounds_of
 from kvnode.shard.keyspace.view import Item, live
 from kvnode.shard.leases import lease_id
@@ -171,8 +171,7 @@ class KeyspaceEntry:
         lease = lease or lease_id(machine.generation, self._index, request.shard, request.owner & OWNER_MAX)
         expiry.grant_named(lease, name, ttl_s * 1000)
         if request.importing:
-            # An expiry would add a revision that etcd does not have, so the TTL starts with the promotion.
-            expiry.leases.renew(lease, expiry.lease_time_ms + limits.KEYSPACE_LEASE_TTL_S_MAX * 1000)
+            suspend_lease(expiry, lease)
         return ttl_s
 
     def _revoke(self, keyspace: Keyspace, etcd_id: int, request: KeyspaceRequest) -> None:
@@ -274,10 +273,13 @@ class KeyspaceEntry:
         if (copy.keys and has_initial_copy) or ((copy.events or copy.promote) and not has_initial_copy):
             raise _diverged(keyspace, "the initial copy must come before all changes, and only once")
         last = changes[-1][0].mod_revision if changes else info.revision
-        if has_initial_copy and (copy.revision > last or last > max(copy.revision, info.revision) + 1):
+        whole = max(copy.revision, info.revision)
+        if has_initial_copy and (copy.revision > last or last > whole + 1):
             raise _diverged(
                 keyspace, f"the events end in revision {last}, but the request names {copy.revision}"
             )
+        if copy.promote and (last > whole or keyspace.change(whole + 1, 0) is not None):
+            raise _diverged(keyspace, f"revision {whole + 1} is incomplete, so etcd is still changing")
         written = copy.keys + [kv for kv, _, is_delete in changes if not is_delete]
         leases = {kv.lease: self._copied_lease(keyspace, kv.lease) for kv in written}
         for kv in copy.keys:

@@ -205,12 +205,13 @@ def test_backup_leaves_out_a_keyspace_that_is_being_dropped() -> None:
 
 def test_restored_migration_continues_and_skips_revisions_when_it_is_promoted() -> None:
     """The lost cluster may have promoted the keyspace after the backup."""
-    copied = pb.EtcdKeyValue(key=b"a", value=b"v", create_revision=5, mod_revision=9, version=3)
+    copied = pb.EtcdKeyValue(key=b"a", value=b"v", create_revision=5, mod_revision=9, version=3, lease=7)
     changed = pb.EtcdKeyValue(key=b"b", value=b"v", create_revision=41, mod_revision=41, version=1)
 
     async def before(cluster: SimulatedCluster, kv: AsyncClient) -> Any:
         etcd = Caller(cluster)
         await etcd.change(create=KeyspaceCreate(following=True))
+        await etcd.change(importing=True, lease_grant={"ID": 7, "TTL": 10})
         await etcd.change(copy=KeyspaceImport(keys=[copied], revision=40))
         return await take_backup(cluster)
 
@@ -218,6 +219,7 @@ def test_restored_migration_continues_and_skips_revisions_when_it_is_promoted() 
         etcd = Caller(cluster)
         with pytest.raises(EtcdError, match="still copying"):
             await etcd.list()
+        await asyncio.sleep(12)  # The lease's TTL starts only with the promotion.
         await etcd.change(copy=KeyspaceImport(events=[pb.EtcdEvent(kv=changed)], revision=41, promote=True))
         saved = pb.EtcdRangeResponse(header={"revision": 41}, kvs=[copied, changed])
         await check_new_generation(etcd, saved, 1_000_000)
