@@ -149,7 +149,7 @@ def open_store(
     Raises:
         CliError: `operation` or `node` is not a known name.
     """
-    from kvctl.traces.latency import OPERATIONS
+    from kvctl.traces.latency import ETCD_OPERATIONS, OPERATIONS
     from kvctl.traces.read import ReadStatus, read_files
     from kvctl.traces.store import TraceStore
 
@@ -163,7 +163,7 @@ def open_store(
             store.analyse()
         for text in notes(reading):
             note(text)
-        check_name("operation", operation.lower(), [*OPERATIONS, *store.names("operation")])
+        check_name("operation", operation.lower(), [*OPERATIONS, *ETCD_OPERATIONS, *store.names("operation")])
         check_name("node", node, [*reading.nodes, *reading.unreachable, *store.names("node")])
         yield store
 

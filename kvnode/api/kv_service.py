@@ -31,6 +31,7 @@ from kvnode.codec.messages import (
     TxnRequest,
 )
 from kvnode.errors import KvnodeError
+from kvnode.observability.recorder import LONG_POLL
 from kvnode.observability.rpc import RpcInstrumentation, trailers_of
 from kvnode.routing.operation import CoroutineOperation, Operation, Services, cancellation_error, unexpected
 from kvnode.routing.prefix_deletion import DeletePrefix, DeletePrefixPage
@@ -93,7 +94,8 @@ class KvService:
 
     def serve(self, method: Method, call: Call, request: Any, size_bytes: int, user: str) -> None:
         """Serve a parsed request that `admit` has accepted, and end `call` with its outcome."""
-        timeline = self.instrumentation.start(method.label, _consistency_of(request), call.headers, call.peer)
+        label = LONG_POLL if _is_long_poll(request) else method.label
+        timeline = self.instrumentation.start(label, _consistency_of(request), call.headers, call.peer)
         if call.hops:
             timeline.hops = call.hops
             timeline.set_attribute("kvnode.hops", call.hops)
@@ -196,6 +198,10 @@ class KvService:
             services.router.operation if isinstance(request, kv_pb2.OperationRequest) else self._leases.serve
         )
         return CoroutineOperation(services, context, partial(serve, request, context))
+
+
+def _is_long_poll(request: Any) -> bool:
+    return isinstance(request, KeyspaceRequest) and request.changes is not None and request.changes.wait
 
 
 def _consistency_of(request: Any) -> int:

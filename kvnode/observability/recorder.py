@@ -36,6 +36,8 @@ EXPECTED: Final = frozenset(
     {"OK", "INVALID_ARGUMENT", "COMPARE_FAILED", "LEASE_ENDED", "KEYSPACE_ERROR", "CANCELLED"}
 )
 """The outcomes that are not failures of the store, and so do not trigger tail sampling."""
+LONG_POLL: Final = "etcd_wait"
+"""The operation of requests that wait for a keyspace's next change. They never count as slow."""
 
 
 class Later(Protocol):
@@ -155,6 +157,8 @@ class Recorder:
         self.ended += 1
         series = self._series_of(timeline.operation, timeline.consistency)
         seconds = series.record(timeline, outcome, self._slow_s)
+        if timeline.operation == LONG_POLL:
+            seconds = 0.0
         failed = outcome not in EXPECTED
         if self._slow_log and (failed or seconds > self._slow_s):
             self._slow_log.log(timeline, outcome, failed)

@@ -91,7 +91,7 @@ class Spans:
                 "network.peer.address": address,
                 "network.peer.port": port,
             }
-        if timeline.operation.isalpha():
+        if timeline.operation.isidentifier():
             attributes |= {"db.system.name": "kvnode", "db.operation.name": timeline.operation.capitalize()}
         if timeline.consistency:
             attributes["kvnode.consistency"] = CONSISTENCIES.get(

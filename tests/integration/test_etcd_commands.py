@@ -14,6 +14,7 @@ from kvctl.playground.cluster import Playground, free_base_port
 from kvctl.remote.admin import Admin
 from kvctl.remote.keyspaces import KeyspaceClient
 from tests.support import harness
+from tests.support.cluster import start_cluster
 from tests.support.etcd import EtcdClient
 from tests.support.kvctl_runner import Run, run
 
@@ -157,3 +158,13 @@ def test_playground_serves_etcd_on_every_node_even_if_a_port_is_taken(run: Run, 
 def test_kvtesting_serves_etcd_on_request() -> None:
     with kvtesting.run_node(etcd=True) as cluster, EtcdClient(cluster.etcd_endpoints[0]) as etcd:
         assert etcd.call("Put", key=b"a").header.revision == 2
+
+
+def test_traces_and_success_rates_include_the_requests_of_etcd(run: Run) -> None:
+    with start_cluster(1, {"tracing.sample_ratio": 1}, shards=1, etcd=True) as cluster:
+        where = ("--endpoints", cluster.endpoints[0])
+        with EtcdClient(cluster.etcd_endpoints[0]) as etcd:
+            etcd.call("Put", key=b"a")
+        explain = ("trace", "explain", "--operation", "etcd_put", *where)
+        harness.until(lambda: "Etcd_put took" in run(*explain).out, what="the put's trace")
+        assert "etcd_put" in run("availability", *where).out

@@ -74,7 +74,7 @@ def node_success_rates(answers: Iterable[cluster_pb2.AvailabilityResponse]) -> t
     counts: Counter[tuple[str, str, str]] = Counter()
     for answer in answers:
         for entry in answer.outcomes:
-            if entry.operation.isalpha():
+            if entry.operation.isidentifier():
                 consistency = enum_name(kv_pb2.Consistency, entry.consistency).upper()
                 counts[entry.operation, consistency, entry.outcome] += entry.count
     return success_rates(counts)

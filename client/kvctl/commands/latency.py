@@ -55,11 +55,11 @@ def latency(
     """
 
     def select_rows(rows: Sequence[Row]) -> list[Row]:
-        from kvctl.traces.latency import OPERATIONS
+        from kvctl.traces.latency import ETCD_OPERATIONS, OPERATIONS
 
         found = [row for row in rows if _matches(row.operation, operation)]
         if not found:
-            check_name("operation", operation.lower(), [*OPERATIONS, "cluster"])
+            check_name("operation", operation.lower(), [*OPERATIONS, *ETCD_OPERATIONS, "cluster"])
         return [row for row in found if stages or row.stage in ("", "client")]
 
     if files and (watch or every):

@@ -34,6 +34,8 @@ OPERATIONS = (
     "leases",
 )
 """The client operations, as named in the nodes' metrics and spans."""
+ETCD_OPERATIONS = ("etcd_range", "etcd_put", "etcd_deleterange", "etcd_txn")
+"""The reads and writes of etcd's API. Its other methods are named in the same way."""
 STAGES = (
     "client",
     "client.discover",

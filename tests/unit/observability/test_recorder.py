@@ -11,7 +11,7 @@ import pytest
 from kvapi.v1 import kv_pb2
 from kvnode.codec.messages import AppendTiming
 from kvnode.config.settings import Tracing as Settings
-from kvnode.observability.recorder import SPANS_AFTER_S, SPANS_AT_ONCE, WINDOW
+from kvnode.observability.recorder import LONG_POLL, SPANS_AFTER_S, SPANS_AT_ONCE, WINDOW
 from kvnode.observability.rpc import Headers, RpcInstrumentation, headers_of, make_current, trailers_of
 from kvnode.observability.span_context import CURRENT_SPAN, SAMPLED, root
 from kvnode.observability.spans import Spans
@@ -89,6 +89,15 @@ def test_sampled_slow_and_failed_requests_are_traced() -> None:
     harness.request(0.01, "NO_LEADER", "UNAVAILABLE")
     harness.request(0.01, "COMPARE_FAILED", "FAILED_PRECONDITION")
     assert kept(harness) == ["sampled", "slow", "failed"]
+
+
+def test_long_poll_is_traced_only_if_it_fails() -> None:
+    harness = Harness(slow_ms=50)
+    for outcome in ("OK", "UNAVAILABLE"):
+        timeline = harness.recorder.begin(LONG_POLL, STRONG, None)
+        harness.now += 1.0
+        harness.recorder.end(timeline, outcome, outcome)
+    assert kept(harness) == ["failed"]
 
 
 def test_requests_slower_than_the_running_p99_are_traced() -> None:

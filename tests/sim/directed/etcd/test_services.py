@@ -10,6 +10,8 @@ from kvapi.v1 import etcd_pb2 as pb
 from kvclient import AsyncClient
 from kvnode import limits
 from kvnode.etcd.session import member_id
+from kvnode.observability.recorder import LONG_POLL
+from kvnode.types import STRONG
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.etcd.caller import ALL, Caller, EtcdError, create, keyspace_on
 from tests.support.keyspaces import put_op
@@ -164,3 +166,29 @@ async def test_errors_name_the_command_to_use(cluster: SimulatedCluster, kv: Asy
     ):
         with pytest.raises(EtcdError, match=command):
             await etcd.call(method)
+
+
+@on_simulated_cluster()
+async def test_waiting_for_a_change_counts_as_a_long_poll(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    (await create(cluster)).responses("Observe", name=b"election")
+    await asyncio.sleep(5)
+    outcomes = cluster.node("n1").core.telemetry.recorder.outcomes
+    assert outcomes["etcd_observe", STRONG, "OK"] == 1
+    assert outcomes[LONG_POLL, STRONG, "OK"] > 1
+
+
+@on_simulated_cluster()
+async def test_promotion_is_refused_while_a_revision_is_partly_copied(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """A running `follow` may copy a late change of etcd between the last check and the promotion."""
+    etcd = Caller(cluster)
+    first, second = ({"kv": {"key": key, "mod_revision": 6}} for key in (b"a", b"b"))
+    await etcd.change(create={"following": True})
+    await etcd.change(copy={"revision": 5})
+    await etcd.change(copy={"events": [first], "revision": 5})
+    with pytest.raises(EtcdError, match="revision 6 is incomplete"):
+        await etcd.change(copy={"promote": True})
+    await etcd.change(copy={"events": [second], "first_ordinal": 1, "revision": 6})
+    await etcd.change(copy={"promote": True})
+    assert (await etcd.list()).count == 2
