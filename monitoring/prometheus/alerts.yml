@@ -123,7 +123,7 @@ groups:
       - alert: KvnodeReadsSlow
         expr: >-
           histogram_quantile(0.99, sum by (le)
-          (rate(kvnode_request_duration_seconds_bucket{operation=~"get|etcd_range",consistency="strong"}[5m]))) > 0.1
+          (rate(kvnode_request_duration_seconds_bucket{operation="get",consistency="strong"}[5m]))) > 0.1
         for: 10m
         labels: { severity: warning }
         annotations:

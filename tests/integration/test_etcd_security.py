@@ -121,8 +121,8 @@ def test_a_client_needs_a_valid_token(port: SecurePort, app: str) -> None:
 
 def test_a_rejected_certificate_is_not_reported_as_an_invalid_token(port: SecurePort) -> None:
     """Clients answer an invalid token by logging in again, which they cannot do without a password."""
-    kvctl(port.cluster, "cert", "user", port.authority.directory, "stranger")
-    directory = port.authority.directory / "stranger"
+    kvctl(port.cluster, "cert", "user", port.authority.directory, "unknown")
+    directory = port.authority.directory / "unknown"
     files = [(directory / name).read_bytes() for name in ("ca.crt", "tls.key", "tls.crt")]
     with (
         EtcdClient(port.address, [], grpc.ssl_channel_credentials(*files)) as client,

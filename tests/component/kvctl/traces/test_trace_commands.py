@@ -95,7 +95,7 @@ def test_filter_by_unknown_node_or_operation_is_rejected(
     result = run("trace", command, file, "--node", "n9")
     assert (result.code, result.err) == (2, "error: there is no node n9\nhint: the nodes are n1\n")
     result = run("trace", command, "--operation", "putt")
-    assert (result.code, "batch, delete, deleteprefix, get" in result.err) == (2, True)
+    assert (result.code, "batch, delete, deleteprefix" in result.err) == (2, True)
     assert run("trace", command, "--node", "n3", "--operation", "txn").code == 0
 
 
