@@ -43,5 +43,5 @@ jobs:
           python-version: "3.13"
       - uses: mamba-org/setup-micromamba@v2
       - run: sudo env "PATH=$PATH" make tools
-      - run: sudo apt-get install --yes postgresql && sudo chown -R "$USER" build
+      - run: sudo apt-get install --yes postgresql golang-go golang-etcd-server-dev && sudo chown -R "$USER" build
       - run: make etcd-compat PYTHON=python
