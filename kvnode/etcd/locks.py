@@ -3,6 +3,7 @@
 Both use the keys of etcd's own recipes, so they interoperate with etcdctl and Go programs, which take the
 same locks without these services. Each candidate puts the key `NAME/LEASE`, with the lease in hexadecimal.
 The key with the lowest create revision holds the lock, and each candidate waits for the key before its own.
+A candidate keeps waiting while there is no leader, because it could not delete its key then.
 """
 
 from __future__ import annotations
@@ -76,7 +77,8 @@ async def resign(session: Session, request: etcd_pb2.EtcdProclaimRequest) -> etc
 
 async def leader(session: Session, request: etcd_pb2.EtcdLeaderRequest) -> etcd_pb2.EtcdLeaderResponse:
     """Return the leader's key and value."""
-    found = await _range(session, _candidates(request.name))
+    found = (await session.call(KeyspaceRequest(range=_candidates(request.name)))).range
+    assert found is not None
     if not found.kvs:
         raise KeyspaceError(f"election {quote_key(request.name)} has no candidate", kind="election_no_leader")
     return _leader_response(found.header, found.kvs[0])
@@ -174,7 +176,7 @@ async def _next_events(
     while True:
         assert after is not None
         asked.start_revision = after.revision + 1
-        response = (await session.call(KeyspaceRequest(changes=asked))).changes
+        response = (await session.read_patiently(KeyspaceRequest(changes=asked))).changes
         assert response is not None
         if response.events or response.compact_revision:
             return response
@@ -182,7 +184,7 @@ async def _next_events(
 
 
 async def _range(session: Session, request: EtcdRangeRequest) -> EtcdRangeResponse:
-    response = (await session.call(KeyspaceRequest(range=request))).range
+    response = (await session.read_patiently(KeyspaceRequest(range=request))).range
     assert response is not None
     return response
 

@@ -10,14 +10,10 @@ import asyncio
 from collections.abc import Callable
 
 from kvnode.codec.messages import EtcdResponseHeader, KeyspaceChanges, KeyspaceRequest
-from kvnode.errors import KeyspaceError, KvnodeError, Overloaded
-from kvnode.etcd.operations import RETRIED
+from kvnode.errors import KeyspaceError, KvnodeError
 from kvnode.etcd.session import Session
 from kvnode.etcd.watcher import Changes
-from kvnode.types import Seconds
 from kvnode.watch.event_batch import ENCODE_US, Budget
-
-RETRY_DELAY: Seconds = 0.2
 
 
 class RemoteWatcher:
@@ -75,15 +71,7 @@ class RemoteWatcher:
             self._wake()
 
     async def _next(self) -> Changes:
-        while True:
-            try:
-                response = (await self._session.call(KeyspaceRequest(changes=self._asked))).changes
-                break
-            except KvnodeError as error:
-                is_transient = error.reason in (*RETRIED, Overloaded.reason, "DEADLINE_EXCEEDED")
-                if not is_transient or (self._session.requires_leader and not isinstance(error, Overloaded)):
-                    raise
-            await asyncio.sleep(RETRY_DELAY)
+        response = (await self._session.read_patiently(KeyspaceRequest(changes=self._asked))).changes
         assert response is not None
         assert response.header is not None
         if response.header.cluster_id != self._header.cluster_id:

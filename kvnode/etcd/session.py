@@ -30,6 +30,7 @@ from kvnode.codec.messages import (
 from kvnode.errors import KeyspaceError, KvnodeError, Overloaded, Unavailable
 from kvnode.etcd.calls import with_bearer_token
 from kvnode.etcd.errors import NO_LEADER, etcd_status
+from kvnode.etcd.operations import RETRIED
 from kvnode.routing.operation import Callback
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.tasks import BackgroundTasks
@@ -41,6 +42,7 @@ from kvnode.watch.manager import WatchManager
 
 REQUIRE_LEADER: Final = ("hasleader", "true")
 """The metadata with which a client asks to be disconnected from a node that has no leader."""
+RETRY_DELAY: Seconds = 0.2
 
 
 def member_id(name: NodeName) -> int:
@@ -177,6 +179,21 @@ class Session:
     async def call(self, request: KeyspaceRequest) -> KeyspaceResponse:
         """Serve a request in the port's keyspace, and return its response. Raise its `KvnodeError`."""
         return KeyspaceResponse.decode(await self.send(self.backend.envelope + request.encode()))
+
+    async def read_patiently(self, request: KeyspaceRequest) -> KeyspaceResponse:
+        """Repeat a read through outages of any length, for a client that waits for changes.
+
+        The error is raised if the client requires a leader, its deadline has passed, or this node stops.
+        """
+        while True:
+            try:
+                return await self.call(request)
+            except KvnodeError as error:
+                is_outage = error.reason in (*RETRIED, "DEADLINE_EXCEEDED")
+                may_wait = isinstance(error, Overloaded) or (is_outage and not self.requires_leader)
+                if not may_wait or self.time_remaining() == 0 or not self.backend.watches.proposer.serving:
+                    raise
+            await asyncio.sleep(RETRY_DELAY)
 
     async def status(self, is_linearizable: bool = False) -> KeyspaceStatus:
         """Return the state of the keyspace."""

@@ -47,6 +47,27 @@ async def test_candidates_lead_in_order_and_observers_see_every_value(
 
 
 @on_simulated_cluster()
+async def test_waiters_and_observers_outlast_a_long_partition(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """A waiter that failed could not delete its key, and would later hold the lock without knowing it."""
+    etcd = await create(cluster)
+    for lease in (1, 2):
+        await etcd.call("LeaseGrant", ID=lease, TTL=600)
+    first = (await etcd.call("Campaign", name=b"e", value=b"a", lease=1)).leader
+    isolated = Caller(cluster, "n3")
+    second = asyncio.ensure_future(isolated.call("Campaign", name=b"e", value=b"b", lease=2))
+    observer = isolated.responses("Observe", name=b"e")
+    await asyncio.sleep(1)
+    cluster.cut_off("n3")
+    await asyncio.sleep(60)
+    await etcd.call("Resign", leader=first)
+    cluster.network.heal()
+    assert (await second).leader.lease == 2
+    assert [(await observer.next()).kv.value for _ in range(2)] == [b"a", b"b"]
+
+
+@on_simulated_cluster()
 async def test_waiter_whose_lease_has_ended_does_not_get_the_lock(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
