@@ -151,7 +151,7 @@ class Session:
     def stream_ending(self, error: KvnodeError) -> KvnodeError:
         """Return the error with which a stream of watches or renewals ends after `error`.
 
-        Go's client resumes a stream only after UNAVAILABLE, and gives up after the text "no leader". That
+        Go's client resumes a stream only after UNAVAILABLE, but never after the text "no leader". That
         text is therefore kept for a client that has asked for it, at a node that is not stopping.
         """
         concerns_shard = error.reason != Unavailable.reason or "shard" in error.metadata

@@ -17,6 +17,7 @@ import pytest
 
 from kvapi.v1.keyspaces_pb2 import KEYSPACE_STATE_FOLLOWING
 from kvctl.migration import follower
+from kvctl.migration.source import Source
 from kvctl.playground.cluster import Playground, free_base_port
 from kvctl.remote.admin import Admin
 from kvctl.remote.keyspaces import KeyspaceClient
@@ -222,6 +223,35 @@ def test_promote_refuses_a_source_that_changes_or_differs(
     refused = migrate("promote")
     assert (refused.code, "late" in refused.err, "differs" in refused.err) == (6, True, True)
     assert keyspace.status().info.state == KEYSPACE_STATE_FOLLOWING
+
+
+@pytest.mark.parametrize("change", ["end of the lease", "delete"])
+def test_promote_accepts_only_the_end_of_a_lease_during_its_comparison(
+    migrate: Run, etcd: EtcdClient, kvnode: EtcdClient, monkeypatch: pytest.MonkeyPatch, change: str
+) -> None:
+    """The comparison begins after `follow` has copied the change, as another process would."""
+    succeeds(migrate("follow", "--once"))
+    for lease in (7, 8):
+        etcd.call("LeaseGrant", ID=lease, TTL=600)
+        etcd.call("Put", key=b"%d" % lease, lease=lease)
+    pages = Source.pages
+
+    def pages_after_a_change(source: Source, revision: int) -> Any:
+        if change == "delete":
+            etcd.call("DeleteRange", key=b"7")
+        else:
+            etcd.call("LeaseRevoke", ID=7)
+        succeeds(migrate("follow", "--once"))
+        return pages(source, revision)
+
+    monkeypatch.setattr(Source, "pages", pages_after_a_change)
+    result = migrate("promote")
+    if change == "delete":
+        assert "etcd is still changing" in result.err
+    else:
+        succeeds(result)
+        assert kvnode.call("Range", **EVERYTHING).kvs == etcd.call("Range", **EVERYTHING).kvs
+        assert [lease.ID for lease in kvnode.call("LeaseLeases").leases] == [8]
 
 
 @pytest.mark.parametrize("compacted", [3, 4])

@@ -103,11 +103,15 @@ class Follower:
         revision = self._source.revision()
         self._catch_up(revision)
         self._check_unchanged(revision)
-        self._compare(revision)
-        leases = self._source.leases()
+        leased = self._compare(revision)
+        leases = set(self._source.leases())
         for number, lease in enumerate(leases):
             self._show(f"Granting leases … {len(leases) - number:,} to go")
             self._grant(lease)
+        if (current := self._source.revision()) != revision:
+            leases -= self._expired_leases(revision, current, leased)
+            self._catch_up(current)
+            revision = current
         self._revoke_ended(leases)
         self._check_unchanged(revision)
         self._keyspace.change(copy={"promote": True})
@@ -233,33 +237,60 @@ class Follower:
 
     def _check_unchanged(self, revision: int) -> None:
         if (current := self._source.revision()) != revision:
-            raise _refused(
-                f"etcd is still changing: it went from revision {revision} to {current}, so keyspace "
-                f"{self._keyspace.name} was not promoted",
-                "cut all applications off from etcd and try again; an expiring lease also changes etcd",
-            )
+            raise self._changing_error(revision, current)
 
-    def _compare(self, revision: int) -> None:
+    def _changing_error(self, revision: int, current: int) -> CliError:
+        return _refused(
+            f"etcd is still changing: it went from revision {revision} to {current}, so keyspace "
+            f"{self._keyspace.name} was not promoted",
+            "cut all applications off from etcd and try again; an expiring lease also changes etcd",
+        )
+
+    def _expired_leases(self, revision: int, current: int, leased: dict[bytes, int]) -> set[int]:
+        """Return the leases whose end has moved etcd on from `revision`. Refuse any other change.
+
+        Nothing renews the leases once the applications are cut off, so some may end during every comparison.
+        """
+        expired: set[int] = set()
+        with closing(self._source.changes(revision + 1)) as changes:
+            for events in changes:
+                for event in events:
+                    if event.type != EtcdEvent.DELETE or event.kv.key not in leased:
+                        raise self._changing_error(revision, current)
+                    expired.add(leased[event.kv.key])
+                if events and events[-1].kv.mod_revision >= current:
+                    break
+        if not expired.isdisjoint(self._source.leases()):
+            raise self._changing_error(revision, current)
+        return expired
+
+    def _compare(self, revision: int) -> dict[bytes, int]:
+        """Refuse unless all keys are equal at the revision. Return the lease of each key that has one."""
         theirs = (item for page in self._source.pages(revision) for item in page.kvs)
         name = self._keyspace.name
-        for number, (expected, copied) in enumerate(zip_longest(theirs, self._own_keys())):
+        leased: dict[bytes, int] = {}
+        for number, (expected, copied) in enumerate(zip_longest(theirs, self._own_keys(revision))):
             if expected != copied:
-                self._check_unchanged(revision)  # Another process may have copied a later revision.
                 key = min(item.key for item in (expected, copied) if item is not None)
                 raise _refused(
                     f"key {quote_key(key)} differs between etcd and keyspace {name} at revision {revision}",
                     f"check --from; if it is right, run kvctl etcd drop {name}, and follow etcd again",
                 )
+            if copied.lease:
+                leased[copied.key] = copied.lease
             if number % COMPARED_KEYS_MAX == 0:
                 self._show(f"Comparing revision {revision} … {number:,} keys are equal")
+        return leased
 
-    def _own_keys(self) -> Iterator[EtcdKeyValue]:
-        """Yield the keyspace's keys, in pages that adapt to the size of the values."""
-        request = EtcdRangeRequest(key=b"\0", range_end=b"\0", limit=8)
+    def _own_keys(self, revision: int) -> Iterator[EtcdKeyValue]:
+        """Yield the keyspace's keys at a revision, in pages that adapt to the size of the values."""
+        request = EtcdRangeRequest(key=b"\0", range_end=b"\0", limit=8, revision=revision)
         while True:
             try:
                 page = self._keyspace.change(importing=True, range=request).range
             except CliError as error:
+                if kind_of(error) == "compacted":  # Another process has copied a later revision.
+                    self._check_unchanged(revision)
                 # gRPC reports a message that is too large with the same status as an overload.
                 if error.reason != "OVERLOADED" or request.limit == 1:
                     raise

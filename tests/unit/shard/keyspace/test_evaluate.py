@@ -135,6 +135,7 @@ def test_options_of_a_range_select_its_keys_but_leave_its_count(
         ({**ALL, "target": "MOD", "result": "GREATER", "mod_revision": 3}, False),
         ({**ALL, "target": "CREATE", "result": "LESS", "create_revision": 4}, False),
         ({**ALL, "target": "VALUE", "value": b"v"}, True),
+        ({"key": b"a", "target": "VALUE", "result": "GREATER", "value": b"v"}, False),
         ({"key": b"missing", "target": "VERSION", "version": 0}, True),
         ({"key": b"missing", "target": "VALUE", "result": "NOT_EQUAL", "value": b"v"}, False),
     ],
@@ -143,6 +144,16 @@ def test_comparison_must_hold_for_every_key_of_its_range(
     abc: KeyspaceMachine, compare: dict[str, Any], holds: bool
 ) -> None:
     assert abc.change(txn={"compare": [compare], "success": [put_op(b"z")]}).succeeded is holds
+
+
+def test_read_after_an_overwrite_in_a_transaction_shows_the_stored_version(abc: KeyspaceMachine) -> None:
+    response = abc.change(txn={"success": [put_op(b"a"), range_op(key=b"a")]})
+    assert response.responses[1].response_range.kvs == abc.read(key=b"a").kvs
+
+
+def test_page_that_only_tombstones_follow_is_the_last(abc: KeyspaceMachine) -> None:
+    abc.change(delete_range={"key": b"c"})
+    assert not abc.read(**ALL, limit=2).more
 
 
 def test_running_read_survives_a_compaction_until_it_loses_a_later_change(abc: KeyspaceMachine) -> None:
