@@ -65,6 +65,9 @@ ALWAYS = (
 
 MEMBERS = ("node joins", "node leaves", "node is drained", "node is replaced", "replication factor changes")
 
+KEYSPACES = ("keyspaces", "keyspace-access", "keyspace-drops", "keyspace-restore", "keyspace-space")
+"""The scenarios that use etcd's API."""
+
 SCENARIOS: dict[str, Sequence[str]] = {
     "calm": (),
     "crashes": PROCESS,
@@ -94,6 +97,10 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "import": (*PROCESS, *NETWORK),
     "everything": (WRONG_DATE, "inbound calls blocked", *MEMBERS, *PROCESS, *NETWORK, *DISK, *CLOCK),
     "keyspaces": (*MEMBERS[:3], *PROCESS, *NETWORK, "disk full", "disk slow", "clock jumps"),
+    "keyspace-access": (*MEMBERS[:3], *PROCESS, *NETWORK),
+    "keyspace-drops": (*MEMBERS[:3], *PROCESS, *NETWORK),
+    "keyspace-restore": (*PROCESS, *NETWORK),
+    "keyspace-space": (*PROCESS, *NETWORK),
     "failover": (BUSY_LEADER_DIES,),
     "lost-acks": (LEADER_LOSES_ACKS,),
     "divergence": (LEADER_DIVERGES,),
@@ -106,7 +113,7 @@ EXTRA_CRASH_POINTS = {
     "access": ACCESS_POINTS,
     "deletes": PREFIX_POINTS,
     "restore": BACKUP_POINTS,
-    "keyspaces": KEYSPACE_POINTS,
+    **dict.fromkeys(KEYSPACES, KEYSPACE_POINTS),
     "everything": BACKUP_POINTS + ACCESS_POINTS,
 }
 """The extra crash points that only some scenarios reach."""

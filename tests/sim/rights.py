@@ -8,7 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
-from kvapi.v1 import access_pb2, kv_pb2
+from kvapi.v1 import access_pb2, etcd_pb2, kv_pb2
+from kvcommon.keyspaces import prefix_of
+
+from .keyspace.model import KEYSPACE, NO_END, parts
 
 if TYPE_CHECKING:
     from .machine import SimNode
@@ -44,6 +47,35 @@ def accesses(request: Any, response: Any = None) -> Iterator[tuple[str, bytes]]:
         yield from ((READ, compare.key) for compare in request.compare)
         for operation in (*request.then, *request.otherwise):
             yield from accesses(operation)
+    else:
+        yield from ((right, prefix_of(KEYSPACE) + key) for right, key in _etcd_accesses(request, response))
+
+
+def _etcd_accesses(request: Any, response: Any) -> Iterator[tuple[str, bytes]]:
+    """Yield the accesses of a call of etcd's API. The empty key stands for the whole keyspace."""
+    if isinstance(response, etcd_pb2.EtcdWatchResponse):
+        yield from ((READ, event.kv.key) for event in response.events)
+    for part in parts(request):
+        if isinstance(part, etcd_pb2.EtcdPutRequest):
+            yield WRITE, part.key
+        elif isinstance(part, etcd_pb2.EtcdDeleteRangeRequest):
+            yield from ((WRITE, key) for key in _ends_of(part))
+        elif isinstance(part, etcd_pb2.EtcdRangeRequest):
+            yield from ((READ, key) for key in _ends_of(part))
+        elif isinstance(part, etcd_pb2.EtcdTxnRequest):
+            yield from ((READ, key) for compare in part.compare for key in _ends_of(compare))
+        elif isinstance(part, etcd_pb2.EtcdCompactionRequest):
+            yield WRITE, b""
+        elif isinstance(part, etcd_pb2.EtcdHashRequest):
+            yield READ, b""
+
+
+def _ends_of(request: Any) -> list[bytes]:
+    """Return the first key of a range, and one just below its end."""
+    end = request.range_end
+    if not end:
+        return [request.key]
+    return [request.key, b"\xff" if end == NO_END else end[:-1] + bytes([end[-1] - 1, 0xFF])]
 
 
 def denial_reason(
@@ -75,7 +107,7 @@ def watch_call(sim: SimNode, metadata: Pairs, request: Any) -> Callable[[Any], N
     Expiry is checked against the node's wall clock at arrival, because a call in flight may outlive its token
     by 0.1 s.
     """
-    authorization = dict(metadata).get("authorization")
+    authorization = dict(metadata).get("authorization") or dict(metadata).get("token")
     if not isinstance(authorization, str) or sim.node is None:
         return None
     if isinstance(request, access_pb2.ChangeAccessRequest):

@@ -24,7 +24,7 @@ from tests.support.loggers import reset_loggers
 
 from .bounds import SMALL_FOR_KEYSPACES, small_bounds
 from .convergence import disagreement, require_progress
-from .faults import Faults
+from .faults import KEYSPACES, Faults
 from .history import (
     EventualState,
     EventualWrite,
@@ -53,8 +53,10 @@ from .workloads.bootstrap import BootstrapScenario
 from .workloads.counters import SumWorkload
 from .workloads.deletes import Deletes
 from .workloads.disk_filler import DiskFiller
+from .workloads.full_keyspace import FullKeyspaceScenario
 from .workloads.full_store import FullStoreScenario
 from .workloads.hot_key import check_hot_key
+from .workloads.keyspace_tenants import KeyspaceTenants
 from .workloads.keyspaces import KeyspaceWorkload
 from .workloads.locks import LockWorkload
 from .workloads.membership import unfinished_change
@@ -101,6 +103,7 @@ class Mix(NamedTuple):
 _MIGRATION = Mix(
     watchers=2, holders=2, backup_pause_s_mean=0.5, queues=True, is_light=True, think_time_factor=5.0
 )
+_KEYSPACE = Mix(keyspace=True, is_light=True, think_time_factor=10.0, fault_time_s_max=10.0)
 MIXES = {
     "transactions": Mix(transactions=True),
     "counters": Mix(sums=True),
@@ -113,7 +116,10 @@ MIXES = {
     "restore": _MIGRATION,
     "import": _MIGRATION,
     "everything": _MIGRATION._replace(transactions=True, sums=True, access=True, small_disks=True),
-    "keyspaces": Mix(keyspace=True, is_light=True, think_time_factor=10.0, fault_time_s_max=15.0),
+    "keyspaces": _KEYSPACE,
+    "keyspace-access": _KEYSPACE,
+    "keyspace-drops": _KEYSPACE,
+    "keyspace-restore": _KEYSPACE._replace(backup_pause_s_mean=0.5),
     "failover": Mix(fault_time_s_max=8.0),
     "lost-acks": Mix(is_light=True, fault_time_s_max=8.0),
     "divergence": Mix(is_light=True, think_time_factor=5.0, fault_time_s_max=8.0),
@@ -131,6 +137,8 @@ def migration_of(scenario: str, seed: int | str) -> str:
     """Return the migration of a run, or "" if its first cluster survives."""
     if scenario == "everything":
         return random.Random(f"{scenario}/{seed}/migration").choice(("import", "", "restore"))
+    if scenario == "keyspace-restore":
+        return "restore"
     return scenario if scenario in MIGRATIONS else ""
 
 
@@ -199,7 +207,9 @@ class Simulation:
         spares = (
             rng.choice((2, 3, 4))
             if scenario == "members"
-            else {"watches": 1, "keyspaces": 1, "everything": 2, "absence": 2}.get(scenario, 0)
+            else {"watches": 1, "everything": 2, "absence": 2}.get(
+                scenario, int(mix.keyspace and not migration)
+            )
         )
         self.world = World(
             loop,
@@ -264,16 +274,24 @@ class Simulation:
         )
         self.upgrades = UpgradeWorkload(self.world, self.faults.operators)
         self.fault_time = rng.uniform(5.0, mix.fault_time_s_max) + 10.0 * (scenario == "expiry")
-        if scenario in MIGRATIONS:
+        if scenario in (*MIGRATIONS, "keyspace-restore"):
             self.fault_time /= 2
         election_s = self.world.config.election.timeout_ms_max / 1000
         detection_s = self.world.config.failure_detection.timeout_ms_max / 1000
         # Only the keepalive aborts a snapshot on a dead connection.
         self.progress_bound = 10.0 + KEEPALIVE_S + 4 * election_s + detection_s
         self.progress_bound += self.world.config.transactions.push_after_ms / 1000
-        self._keyspace = KeyspaceWorkload(self.world, self.progress_bound) if mix.keyspace else None
-        if self._keyspace is not None:
-            self._background.append(self._keyspace)
+        self._keyspace = self._add_keyspace(legacy) if mix.keyspace else None
+
+    def _add_keyspace(self, legacy: Legacy | None) -> KeyspaceWorkload:
+        keyspace = KeyspaceWorkload(self.world, self.progress_bound, lambda: self.faults.running)
+        self._background.append(keyspace)
+        keyspace.clients.may_be_dropped = self.scenario == "keyspace-drops"
+        if self.scenario == "keyspace-access":
+            self._background.append(KeyspaceTenants(self.world, keyspace.clients))
+        if legacy is not None and legacy.keyspace is not None:
+            keyspace.inherit(legacy.keyspace, legacy.backup)
+        return keyspace
 
     async def run(self) -> None:
         """Run all phases."""
@@ -286,7 +304,7 @@ class Simulation:
         for name in world.initial_members:
             world.outside(self.rng.uniform(0.0, 0.2), world.nodes[name].start)
         await world.sleep(self.rng.uniform(0.0, 3.0))
-        if self._keyspace is not None:
+        if self._keyspace is not None and self._successor is None:
             await self._keyspace.create()
         self.workload.start()
         self.transactions.start()
@@ -389,7 +407,10 @@ class Simulation:
                             revisions=world.checker.revisions,
                             fencing_token=self.holders.fencing_token,
                             newest_in_queues=self.queues.newest,
+                            keyspace=self._keyspace and self._keyspace.as_lost(),
                         )
+        if self._keyspace is not None and not world.violations:
+            self._keyspace.check()
 
     async def _interrupt_membership_change(self) -> list[str]:
         """In the `members` scenario, interrupt a membership change as the only fault.
@@ -584,13 +605,12 @@ def simulate(
     started = time.perf_counter()
     migration = migration_of(scenario, seed)
     simulation = partial(Simulation, migration=migration)
-    phases = (
-        BootstrapScenario
-        if scenario == "bootstrap"
-        else FullStoreScenario
-        if scenario == "space"
-        else simulation
-    )
+    special: dict[str, Callable[..., Any]] = {
+        "bootstrap": BootstrapScenario,
+        "space": FullStoreScenario,
+        "keyspace-space": FullKeyspaceScenario,
+    }
+    phases = special.get(scenario, simulation)
     name = f"{SEED_PREFIXES.get(scenario, scenario)}/{seed}"
     first = _run_cluster(result, name, lambda loop, trace: phases(loop, trace, scenario, without), sink, tail)
     if migration and result.ok:
@@ -630,7 +650,7 @@ def _run_cluster(
             simulation.world.over = True
 
     fuzz = _fuzz(result.seed)
-    always = SMALL_FOR_KEYSPACES if result.scenario == "keyspaces" else ()
+    always = SMALL_FOR_KEYSPACES if result.scenario in KEYSPACES else ()
     bounds = small_bounds(random.Random(f"{name}/bounds"), always)
     try:
         # When all clients use one key, small limits would reject most of their requests.

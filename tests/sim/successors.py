@@ -25,6 +25,7 @@ from kvnode.shard.sequences import sequential_key
 from .backup_files import RESTORES, exported, restore_into, rows_of
 from .client import Client
 from .invariant_checker import Written
+from .keyspace.restores import LostKeyspace
 from .rights import REVOKED_RIGHTS
 from .sdk_client import SdkClient
 from .workloads.backups import CHAIN
@@ -53,6 +54,7 @@ class Legacy:
     """The last revision of each key."""
     fencing_token: int
     newest_in_queues: dict[bytes, bytes]
+    keyspace: LostKeyspace | None
 
 
 class Successor:

@@ -63,6 +63,10 @@ PURPOSES = {
         "etcd watch responses",
         "etcd progress notifications",
     ),
+    ("keyspace-access", "2"): ("rights taken away", "etcd requests denied", "etcd watch events of tenants"),
+    ("keyspace-drops", "2"): ("keyspaces created again", "etcd watches ended by a drop"),
+    ("keyspace-restore", "2"): ("keys restored into a keyspace",),
+    ("keyspace-space", "1"): ("writes rejected by a full store", "keyspace history collected"),
     ("addresses", "8"): ("inbound calls blocked", "addresses change"),
 }
 """The events and faults that some saved seeds must produce, since a workload that always fails checks

@@ -21,6 +21,7 @@ import contextlib
 import contextvars
 import math
 from collections.abc import Callable, Generator, Iterable
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, NamedTuple, NoReturn
 
@@ -29,6 +30,7 @@ import grpc.aio
 
 from kvapi.v1.kv_pb2 import WatchResponse
 from kvnode.errors import Overloaded
+from kvnode.etcd.services import METHODS
 from kvnode.grpc_status import DETAILS_KEY, to_status
 from kvnode.peer.transport import PeerUnreachable
 from tests.support.messages import parse_kv_request, parse_kv_response
@@ -52,8 +54,8 @@ Watch = Callable[[Any], Callable[[Any], None]]
 WatchRights = Callable[[Pairs, Any], Callable[[Any], None] | None]
 """Takes a call's metadata and its request, or None for a stream. Returns the response's check, if any."""
 INLINE_CALLS = "calls answered by inline handlers"
-ETCD_SERVICES = ("/etcdserverpb.", "/v3lockpb.")
-"""The calls with these path prefixes are checked by `workloads.keyspaces`, and not by the server's hooks."""
+ETCD_METHODS = {method.path: method for method in METHODS}
+"""The server checks only the permissions of these calls. `workloads.keyspaces` checks the rest."""
 AWAITED_EVERY = 4
 """Every fourth call of a channel bypasses the inline handlers, as all calls do on grpcio."""
 
@@ -320,14 +322,18 @@ class SimulatedServer:
         is_raw = handler.request_deserializer is None
         method = call.path.rsplit("/", 1)[1]
         request: Any = None
-        checks: tuple[Callable[[Any], None] | None, ...] = ()
-        if not call.path.startswith(ETCD_SERVICES):
+        checks: tuple[Callable[[Any], None] | None, ...]
+        parse_response: Callable[[bytes], Any] = partial(parse_kv_response, method)
+        if etcd_method := ETCD_METHODS.get(call.path):
+            checks = (self._watch_rights(call.metadata, etcd_method.request.FromString(data)),)
+            parse_response = etcd_method.response.FromString
+        else:
             request = parse_kv_request(method, data) if is_raw else handler.request_deserializer(data)
             checks = (self._watch and self._watch(request), self._watch_rights(call.metadata, request))
 
         def check(response: Any) -> None:
             for each in filter(None, checks):
-                each(parse_kv_response(method, response) if is_raw else response)
+                each(parse_response(response) if is_raw else response)
 
         peer = call.connection.peer
         if call.path in self._inline_handlers and call.number % AWAITED_EVERY:
@@ -364,7 +370,8 @@ class SimulatedServer:
             ):
                 data = (handler.response_serializer or bytes)(response)
                 if check_rights := self._watch_rights(call.metadata, None):
-                    check_rights(WatchResponse.FromString(data))
+                    etcd_method = ETCD_METHODS.get(call.path)
+                    check_rights((etcd_method.response if etcd_method else WatchResponse).FromString(data))
                 await responses.write(data)
         await responses.drain()
         call.answer(statuses[0] if statuses else context.status_of(b""))

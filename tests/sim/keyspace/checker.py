@@ -6,6 +6,7 @@ that revision, and the revisions must follow the order of real time.
 
 from __future__ import annotations
 
+import re
 import zlib
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
@@ -26,6 +27,7 @@ LINEARIZABLE = "a keyspace is linearizable"
 ONCE = "each revision is the effect of one request"
 LEASE_ENDS_AT_ONCE = "a lease's keys are deleted in one revision"
 ERRORS = "a keyspace's errors are justified"
+DROPPED = "a dropped keyspace serves no request"
 
 EXPIRING = b"t/"
 """The prefix of the keys that may have a native TTL."""
@@ -34,11 +36,17 @@ LONG_TTL_S = 1_000_000
 COMPACTED = "etcdserver: mvcc: required revision has been compacted"
 FUTURE = "etcdserver: mvcc: required revision is a future revision"
 NO_LEASE = "etcdserver: requested lease not found"
+MISSING = re.compile(r"keyspace (\w+ )?(does not exist|is being dropped|was dropped and created again)")
 _MODELLED = ("Range", "Put", "DeleteRange", "Txn")
 
 
 def check_keyspace(history: KeyspaceHistory, calls: Sequence[Call]) -> list[Violation]:
     """Return all violations. `calls` must be in the order of their invocation."""
+    calls = [
+        call
+        for call in calls
+        if not call.response or history.cluster_id in (0, call.response.header.cluster_id)
+    ]
     return [*_Checker(history, calls).check(), *check_watches(history, calls)]
 
 
@@ -91,6 +99,8 @@ class _Checker:
         )
         if _is_linearizable(call) and revision - has_written < self._seen_before(call):
             yield Violation(LINEARIZABLE, f"revision {self._seen_before(call)} was seen before {call}")
+        if _is_linearizable(call) and call.invoked > self._history.dropped_at:
+            yield Violation(DROPPED, f"the keyspace was dropped at {self._history.dropped_at}: {call}")
         if has_written and self._writers.setdefault(revision, call) is not call:
             yield Violation(ONCE, f"{self._writers[revision]} and {call}")
         if call.method == "LeaseRevoke":
@@ -131,10 +141,18 @@ class _Checker:
 
     def _is_justified(self, call: Call) -> bool:
         """Return False if the request cannot have deserved its definite error."""
+        history = self._history
+        may_be_earlier = history.created_at and (
+            call.invoked <= history.created_at or not _is_linearizable(call)
+        )
+        if may_be_earlier or history.dropped_at < (call.answered or 0):
+            return True  # The error may come from another keyspace of this name, or from the time between.
+        if MISSING.search(call.error):
+            return False
         requests = list(parts(call.request))
         revisions = [part.revision for part in requests if getattr(part, "revision", 0)]
         if call.error == COMPACTED:
-            compacted = self._history.compacted_at(call.answered or 0)
+            compacted = history.compacted_at(call.answered or 0)
             return any(revision < compacted + (call.method == "Compact") for revision in revisions)
         if call.error == FUTURE and _is_linearizable(call):
             return any(revision > self._seen_before(call) for revision in revisions)
@@ -144,7 +162,9 @@ class _Checker:
         return True
 
     def _may_be_missing(self, lease: int, call: Call) -> bool:
-        grant = self._grants[lease]
+        grant = self._grants.get(lease)
+        if grant is None:  # Another keyspace of this name has granted it.
+            return True
         is_granted = grant.response is not None and (grant.answered or 0) < call.invoked
         revoke = self._revokes.get(lease)
         is_revoked = revoke is not None and revoke.invoked < (call.answered or 0)
@@ -194,7 +214,8 @@ class _Checker:
     def _is_expiry(self, events: Sequence[pb.EtcdEvent]) -> bool:
         leases = [event.prev_kv.lease for event in _of_leases(events)]
         return all(event.type == event.DELETE for event in events) and all(
-            lease in self._revokes or (lease and self._grants[lease].request.TTL != LONG_TTL_S)
+            lease in self._revokes
+            or (lease in self._grants and self._grants[lease].request.TTL != LONG_TTL_S)
             for lease in leases
         )
 

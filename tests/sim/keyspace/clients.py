@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -19,9 +20,11 @@ from kvnode.etcd.services import METHODS
 from tests.sim.history import Outcome
 
 from .calls import EVENTUAL, STRONG, WATCH, CallLog
-from .checker import COMPACTED, EXPIRING, FUTURE, LONG_TTL_S, NO_LEASE
+from .checker import COMPACTED, EXPIRING, FUTURE, LONG_TTL_S, MISSING, NO_LEASE
 from .model import NO_END
 from .watches import ALL_WATCHES
+
+Metadata = Sequence[tuple[str, Any]]
 
 KEYS = (*(b"%b/%d" % (group, number) for group in (b"a", b"b") for number in range(6)), EXPIRING + b"0")
 LOCK = b"lock"
@@ -36,6 +39,7 @@ REFUSALS = (
 )
 """The texts of the expected errors after which a request has had no effect, besides RESOURCE_EXHAUSTED."""
 INTERRUPTIONS = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED)
+DENIALS = ("etcdserver: permission denied", "etcdserver: invalid auth token")
 _METHODS = {method.path.rpartition("/")[2]: method for method in METHODS}
 _STREAM_ERRORS = (grpc.aio.AioRpcError, asyncio.InvalidStateError, TimeoutError)
 
@@ -55,35 +59,50 @@ class Clients:
         self.leases: list[int] = []
         self.compactable: Callable[[], int] = lambda: self.revision
         """Returns the highest revision to which clients may compact."""
+        self.may_be_dropped = False
+        self.writes_natively = True
+        self.numbers = itertools.count(1)
         self._on_unexpected = on_unexpected
-        self._numbers = 0
+        self._cluster_ids: list[int] = []
 
     def unique(self) -> int:
         """Return a new number for a value, a lease or a stream."""
-        self._numbers += 1
-        return self._numbers
+        return next(self.numbers)
 
-    async def call(self, client: str, channel: Any, method: str, request: Any, timeout: float) -> Any:
+    def on_header(self, header: pb.EtcdResponseHeader) -> None:
+        """Follow the keyspace's revision, and start again if it is a new keyspace."""
+        if header.cluster_id not in self._cluster_ids:
+            if self._cluster_ids:
+                self.revision = 1
+                del self.leases[:-1]  # Requests with the remaining one must fail.
+            self._cluster_ids.append(header.cluster_id)
+        if header.cluster_id == self._cluster_ids[-1]:
+            self.revision = max(self.revision, header.revision)
+
+    async def call(
+        self, client: str, channel: Any, method: str, request: Any, timeout: float, token: Metadata = ()
+    ) -> Any:
         """Send one request and record it. Return the response, or None after an error."""
         call = self.log.begin(client, method, request)
         described = _METHODS[method]
         try:
             if described.request_streaming:
-                response = await self._exchange(channel, method, request, timeout)
+                response = await self._exchange(open_stream(channel, method, token), request, timeout)
             else:
                 send = channel.unary_unary(described.path)
                 response = described.response.FromString(
-                    await send(request.SerializeToString(), timeout=timeout)
+                    await send(request.SerializeToString(), timeout=timeout, metadata=token)
                 )
         except _STREAM_ERRORS as error:
-            self.log.end(call, self.outcome_of(error), error=getattr(error, "details", str)() or "")
+            text = getattr(error, "details", str)() or ""
+            outcome = Outcome.FAILED if token and text in DENIALS else self.outcome_of(error)
+            self.log.end(call, outcome, error=text)
             return None
-        self.revision = max(self.revision, response.header.revision)
+        self.on_header(response.header)
         self.log.end(call, Outcome.OK, response)
         return response
 
-    async def _exchange(self, channel: Any, method: str, request: Any, timeout: float) -> Any:
-        stream = open_stream(channel, method)
+    async def _exchange(self, stream: Any, request: Any, timeout: float) -> Any:
         try:
             async with asyncio.timeout(timeout):
                 await stream.write(request)
@@ -97,12 +116,14 @@ class Clients:
             return Outcome.UNKNOWN
         if error.details() in REFUSALS or error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED:
             return Outcome.FAILED
+        if self.may_be_dropped and MISSING.search(error.details() or ""):
+            return Outcome.FAILED
         if error.code() not in INTERRUPTIONS:
             self._on_unexpected(f"{error.code().name}: {error.details()}")
         return Outcome.UNKNOWN
 
 
-def open_stream(channel: Any, method: str, metadata: Sequence[tuple[str, str]] = ()) -> Any:
+def open_stream(channel: Any, method: str, metadata: Metadata = ()) -> Any:
     """Start a call of a bidirectional method."""
     described = _METHODS[method]
     return channel.stream_stream(
@@ -151,8 +172,9 @@ class Requester:
             self._list_in_pages: 6,
             self._compact: 1.5,
             self._use_lease: 10,
-            self._lock: 3,
-            self._write_natively: 18,
+            self._end_lease_with_keys: 3,
+            self._contend: 2,
+            self._write_natively: 18 * self._clients.writes_natively,
         }
         await self._rng.choices(list(weights), list(weights.values()))[0]()
 
@@ -160,6 +182,11 @@ class Requester:
         """Read all keys, and return their revision, or 0 after an error."""
         response = await self._call("Range", pb.EtcdRangeRequest(key=b"\0", range_end=NO_END))
         return 0 if response is None else int(response.header.revision)
+
+    async def delete_natively(self, key: bytes) -> None:
+        """Delete a key through the SDK, which also works while there is no keyspace."""
+        equivalent = pb.EtcdTxnRequest(success=[{"request_delete_range": {"key": key}}])
+        await self._record(STRONG, equivalent, self._kv.delete(self._clients.prefix + key, timeout=1.0))
 
     async def _call(self, method: str, request: Any) -> Any:
         timeout = self._rng.choice(TIMEOUTS_S)
@@ -272,6 +299,20 @@ class Requester:
         else:
             await self._call("LeaseTimeToLive", pb.EtcdLeaseTimeToLiveRequest(ID=lease, keys=True))
 
+    async def _end_lease_with_keys(self) -> None:
+        """Attach more keys to a lease than one entry deletes of a native lease, and usually revoke it."""
+        if lease := await self._grant(2):
+            puts = [
+                pb.EtcdRequestOp(request_put={"key": key, "value": self._value(), "lease": lease})
+                for key in self._rng.sample(KEYS, 4)
+            ]
+            if await self._call("Txn", pb.EtcdTxnRequest(success=puts)) and self._maybe(0.7):
+                await self._call("LeaseRevoke", pb.EtcdLeaseRequest(ID=lease))
+
+    async def _contend(self) -> None:
+        """Queue for the lock several times, so that some candidates give up ahead of others."""
+        await asyncio.gather(*(self._lock() for _ in range(self._rng.choice((1, 4)))))
+
     async def _lock(self) -> None:
         lease = await self._grant(2)
         if lease and (held := await self._call("Lock", pb.EtcdLockRequest(name=LOCK, lease=lease))):
@@ -302,8 +343,11 @@ class Requester:
             write = kv.delete(prefix + keys[0], **options)
         else:
             write = kv.put(prefix + keys[0], puts[0].value, ttl=1.0 if kind == "ttl" else None, **options)
+        await self._record(EVENTUAL if is_eventual else STRONG, equivalent, write)
+
+    async def _record(self, method: str, equivalent: pb.EtcdTxnRequest, write: Awaitable[Any]) -> None:
         log = self._clients.log
-        call = log.begin(self._name, EVENTUAL if is_eventual else STRONG, equivalent)
+        call = log.begin(self._name, method, equivalent)
         try:
             await write
         except kvclient.KvError as error:
@@ -407,7 +451,7 @@ class Watcher:
 
     def _on_response(self, response: pb.EtcdWatchResponse, created: list[int]) -> None:
         revision = response.header.revision
-        self._clients.revision = max(self._clients.revision, revision)
+        self._clients.on_header(response.header)
         if response.canceled:
             self.watches.pop(response.watch_id, None)
         elif not response.fragment:

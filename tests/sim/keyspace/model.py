@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import operator
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -13,6 +14,8 @@ from tests.sim.history import Violation
 
 State = Mapping[bytes, pb.EtcdKeyValue]
 NO_END = b"\0"
+KEYSPACE = "tested"
+"""The name of the simulator's keyspace."""
 NO_GAPS = "a keyspace's revisions have no gaps"
 REPLAYS = "a keyspace's history replays to its keys"
 
@@ -69,9 +72,15 @@ def _apply(state: dict[bytes, pb.EtcdKeyValue], event: pb.EtcdEvent) -> None:
 
 
 class KeyspaceHistory:
-    """The events of each revision, and the keys after it."""
+    """The events of each revision, and the keys after it. A drop or a restore begins another history."""
 
-    def __init__(self) -> None:
+    def __init__(self, cluster_id: int = 0, created_at: int = 0) -> None:
+        """`cluster_id` is that of the history's responses, or 0 if all responses belong to it."""
+        self.cluster_id = cluster_id
+        self.created_at = created_at
+        """The tick at which the keyspace was created again, or 0 if it is the first of its name."""
+        self.dropped_at: float = math.inf
+        self.first_revision = 1
         self.revision = 1
         self.events: dict[int, Sequence[pb.EtcdEvent]] = {}
         self.states: dict[int, State] = {1: {}}

@@ -85,7 +85,8 @@ class _Stream:
         elif response.canceled:
             watch = self._watches.pop(response.watch_id)
             is_compacted = watch.complete + 1 < response.compact_revision <= self._history.compacted_at(tick)
-            if response.watch_id not in self._cancelled and not is_compacted:
+            is_dropped = bool(response.cancel_reason) and self._history.dropped_at <= tick
+            if response.watch_id not in self._cancelled and not is_compacted and not is_dropped:
                 yield CANCELLED, f"the watch {show(watch.request)} is complete up to {watch.complete}"
         else:
             watch = self._watches[response.watch_id]
@@ -98,6 +99,8 @@ class _Stream:
 
     def _advance(self, watch: _Watch, revision: int, events: list[pb.EtcdEvent]) -> Iterator[tuple[str, str]]:
         known = self._history.events
+        if watch.complete < min(revision, self._history.first_revision - 1):
+            yield IN_ORDER, f"the watch {show(watch.request)} has skipped the changes that a restore has lost"
         expected = [
             _as_requested(watch.request, event)
             for each in range(watch.complete + 1, revision + 1)

@@ -1,4 +1,7 @@
-"""Mutants of keyspaces: their revisions and history, etcd's requests, leases, locks and watches."""
+"""Mutants of keyspaces: their revisions and history, etcd's requests, leases, locks and watches.
+
+The later ones concern permissions, drops, restores and full disks, which have their own scenarios.
+"""
 
 from __future__ import annotations
 
@@ -6,20 +9,25 @@ from .mutant import Change, Mutant
 
 HISTORY = "kvnode.shard.keyspace.history"
 VIEW = "kvnode.shard.keyspace.view"
+COMMANDS = "kvnode.shard.keyspace.commands"
+POLICY = "kvnode.api.auth.policy"
+RESTORE = "kvnode.backup.restore"
 OPERATIONS = "kvnode.etcd.operations"
 WATCH = "kvnode.etcd.watch"
 WATCHER = "kvnode.etcd.watcher"
 
 
-def _mutant(name: str, description: str, module: str, old: str, new: str) -> Mutant:
-    return Mutant(name, description, ("keyspaces",), (Change(module, old, new),))
+def _mutant(
+    name: str, description: str, module: str, old: str, new: str, scenario: str = "keyspaces"
+) -> Mutant:
+    return Mutant(name, description, (scenario,), (Change(module, old, new),))
 
 
 MUTANTS = (
     _mutant(
         "empty-write-takes-a-revision",
         "A request that changes no key raises the keyspace's revision.",
-        "kvnode.shard.keyspace.commands",
+        COMMANDS,
         "        written: dict[bytes, None] = {}\n",
         "        written: dict[bytes, None] = {}\n        keyspace.info.revision += not evaluation.writes\n",
     ),
@@ -122,5 +130,124 @@ MUTANTS = (
         WATCH,
         "        revision = self._complete(watch)\n",
         "        revision = max(self._complete(watch), self._reached)\n",
+    ),
+    _mutant(
+        "etcd-put-needs-only-read",
+        "An etcd put is authorized against the prefixes that the user may read.",
+        POLICY,
+        "for key in footprint.puts:\n        _write(",
+        "for key in footprint.puts:\n        _read(",
+        "keyspace-access",
+    ),
+    _mutant(
+        "etcd-range-authorized-by-its-start",
+        "Only the first key of a range is authorized.",
+        POLICY,
+        'if not covers(prefixes, start, end):\n                raise denied(caller, f"{action}',
+        "if not any(start.startswith(own) or own.startswith(start) for own in prefixes):\n"
+        '                raise denied(caller, f"{action}',
+        "keyspace-access",
+    ),
+    _mutant(
+        "etcd-watch-not-authorized",
+        "Any user may watch any key of a keyspace.",
+        WATCH,
+        "authorizer.authorize(caller, request)",
+        "pass",
+        "keyspace-access",
+    ),
+    Mutant(
+        "etcd-watch-outlives-its-token",
+        "A running etcd watch continues after its user has lost the permission.",
+        ("keyspace-access",),
+        (Change(WATCH, "with call:", "if call:"), Change(WATCH, "call.check_if_outdated()", "pass")),
+    ),
+    _mutant(
+        "etcd-leases-have-no-owner",
+        "A user with a part of a keyspace may revoke another user's lease, and so delete its keys.",
+        POLICY,
+        "request.own_leases_only = not prefix.startswith(permissions.write)",
+        "request.own_leases_only = False",
+        "keyspace-access",
+    ),
+    _mutant(
+        "interrupted-etcd-write-called-denied",
+        "An etcd write is reported as denied if its user loses permission while it is in the log.",
+        "kvnode.api.methods",
+        "return is_logged(request) or request.lease_keep_alive is not None",
+        "return False",
+        "keyspace-access",
+    ),
+    _mutant(
+        "drop-keeps-history",
+        "A drop leaves the stored changes behind, where the next keyspace of that name finds them.",
+        COMMANDS,
+        "if keyspace.info.state != DROPPING or keyspace.has_expendable(self._now, True):",
+        "if keyspace.info.state != DROPPING:",
+        "keyspace-drops",
+    ),
+    _mutant(
+        "drop-keeps-leases",
+        "A drop leaves the keyspace's leases behind.",
+        COMMANDS,
+        " and self._drop_leases(keyspace, count_max):",
+        ":",
+        "keyspace-drops",
+    ),
+    _mutant(
+        "dropped-keyspace-serves-reads",
+        "A keyspace serves reads while it is being dropped.",
+        OPERATIONS,
+        "FOLLOWING if request.importing else ACTIVE",
+        "FOLLOWING if request.importing else 0",
+        "keyspace-drops",
+    ),
+    _mutant(
+        "cluster-id-survives-a-drop",
+        "A keyspace that is created again has the old cluster id, although its revisions start again.",
+        HISTORY,
+        "(self.prefix, self.info.created, generation)",
+        "(self.prefix, 0, generation)",
+        "keyspace-drops",
+    ),
+    _mutant(
+        "restored-keyspace-continues-at-the-backup",
+        "A restored keyspace issues the revisions again that the lost cluster issued after the backup.",
+        RESTORE,
+        "self._first_unused(info.revision) + 1",
+        "info.revision + 1",
+        "keyspace-restore",
+    ),
+    _mutant(
+        "restored-keyspace-not-compacted",
+        "A restore skips revisions without marking them as compacted, so caches keep the lost writes.",
+        HISTORY,
+        "info.revision = info.compacted = revision",
+        "info.revision = revision",
+        "keyspace-restore",
+    ),
+    _mutant(
+        "restored-keys-lose-their-revisions",
+        "A restore gives each key a new create revision, which reorders the candidates of a lock.",
+        RESTORE,
+        "in_keyspace[1] or new.keyspace_revision",
+        "new.keyspace_revision",
+        "keyspace-restore",
+    ),
+    _mutant(
+        "full-disk-keeps-history",
+        "A full shard keeps its history, so deleting keys frees no space.",
+        "kvnode.runtime.shard_gc",
+        "not self._space.majority_has_room(replica)",
+        "False",
+        "keyspace-space",
+    ),
+    _mutant(
+        "full-store-rejects-etcd-deletes",
+        "An etcd delete counts as a write that adds data.",
+        "kvnode.shard.growth",
+        "for item in operations) else Growth.FREES",
+        "for item in operations) else Growth.ADDS",
+        "keyspace-space",
     ),
 )

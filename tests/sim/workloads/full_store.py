@@ -25,6 +25,9 @@ REJECTIONS = 20
 class FullStoreScenario:
     """One run of the `space` scenario."""
 
+    value_size_kib = (1, 6)
+    """The smallest and the largest size of a value."""
+
     def __init__(
         self, loop: SimulatedLoop, trace: Trace, scenario: str, without: Collection[str] = ()
     ) -> None:
@@ -53,6 +56,7 @@ class FullStoreScenario:
         self._limit_disks()
         for sim in world.nodes.values():
             world.outside(0.0, sim.start)
+        await self._prepare()
         faults = self.loop.create_task(self.faults.run(), name="faults")
         writers = asyncio.gather(*(self._fill(writer) for writer in range(WRITERS)))
         await world.sleep_until_violation(self.rng.uniform(3.0, 10.0))
@@ -63,11 +67,18 @@ class FullStoreScenario:
         await writers
         await asyncio.gather(*(self._empty(self._keys[writer::WRITERS]) for writer in range(WRITERS)))
         await require_progress(world, "after the store was emptied", list(world.nodes), self._bound)
+        await self._finish()
         until = self.loop.now + self._bound
         while not world.violations and (different := disagreement(world)):
             if self.loop.now > until:
                 world.violate("agreement after the store was emptied", different)
             await world.sleep(0.1)
+
+    async def _prepare(self) -> None:
+        """Let a subclass set up its workload before the faults begin."""
+
+    async def _finish(self) -> None:
+        """Let a subclass stop its workload before the replicas are compared."""
 
     def _limit_disks(self) -> None:
         for name, capacity_bytes in self._capacities.items():
@@ -86,7 +97,9 @@ class FullStoreScenario:
         while rejections < REJECTIONS and not self.world.violations:
             key = b"fill/%d/%d" % (writer, len(self._keys))
             self._keys.append(key)
-            request = kv_pb2.PutRequest(key=key, value=key.ljust(self.rng.randint(1, 6) * KIB))
+            request = kv_pb2.PutRequest(
+                key=key, value=key.ljust(self.rng.randint(*self.value_size_kib) * KIB)
+            )
             if writer < self._eventual_writers:
                 request.consistency = kv_pb2.CONSISTENCY_EVENTUAL
             error = await self._send(request)

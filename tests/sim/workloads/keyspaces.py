@@ -1,4 +1,4 @@
-"""Workload for etcd's API, and checks of the keyspace's replicas (invariants 32 and 33).
+"""Workload for etcd's API (invariants 32 and 33).
 
 The history against which the clients are checked is read from the replicas, after each entry that they apply.
 """
@@ -6,56 +6,61 @@ The history against which the clients are checked is read from the replicas, aft
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
 import grpc.aio
 
-from kvapi.v1 import etcd_pb2 as pb
 from kvapi.v1.keyspaces_pb2 import KeyspaceCreate, KeyspaceRequest, KeyspaceRetention
-from kvcommon.hashing import shard_of
-from kvcommon.keyspaces import prefix_of
 from kvnode.etcd.port import add_methods
 from kvnode.security.authenticator import Authenticator
 from kvnode.server import build_etcd_backend
-from kvnode.shard.keyspace.history import Keyspace
 from kvnode.shard.replica import Replica
-from kvnode.shard.version import Version
-from kvnode.types import Entry, Index, Term
+from tests.sim.history import Outcome
 from tests.sim.keyspace.calls import WATCH, Call, CallLog
-from tests.sim.keyspace.checker import check_keyspace
-from tests.sim.keyspace.clients import Clients, Requester, Watcher
-from tests.sim.keyspace.model import NO_GAPS, REPLAYS, KeyspaceHistory, show
+from tests.sim.keyspace.checker import AGREES, check_keyspace
+from tests.sim.keyspace.clients import DENIALS, KEYS, Clients, Requester, Watcher
+from tests.sim.keyspace.model import KEYSPACE
+from tests.sim.keyspace.replicas import Replicas
+from tests.sim.keyspace.restores import LostKeyspace, Restore
 from tests.sim.machine import SimNode
 from tests.sim.sdk_client import SdkClient
 from tests.sim.wire import SimulatedChannel
 from tests.sim.world import World
 
-KEYSPACE = "tested"
-EQUAL = "a keyspace is equal on all replicas"
 REQUESTERS = 6
 WATCHERS = 3
+PAUSE_S_MEAN = 0.05
+SLICE_S = 0.004
+RESPONSE_LOSS_PROBABILITY = 0.03
+"""The probability that the leader's relay streams break between a write and its response."""
 
 
 class KeyspaceWorkload:
     """Runs etcd's clients and native writers on one keyspace, which every node serves."""
 
-    def __init__(self, world: World, catch_up_s_max: float) -> None:
+    def __init__(self, world: World, catch_up_s_max: float, has_faults: Callable[[], bool]) -> None:
         """Install the hooks. Call this before the nodes start."""
         self._world = world
-        self._rng = world.loop.random("keyspace")
+        self._rng = rng = world.loop.random("keyspace")
         self._catch_up_s_max = catch_up_s_max
+        self._has_faults = has_faults
         self._is_running = True
-        self._history = KeyspaceHistory()
-        self._infos: dict[Index, bytes] = {}
+        self._watch_round_s = rng.choice((0.001, 0.02, 0.05))
+        self.retention = KeyspaceRetention(
+            age_ms=rng.choice((1, 1000)),
+            revisions=rng.choice((3, 30, 10_000)),
+            size_bytes_max=rng.choice((0, 0, 4096)),
+        )
         endpoint = world.network.endpoint("etcd clients")
         channels = [SimulatedChannel(world.network, endpoint, name, name) for name in world.nodes]
-        self._clients = Clients(
+        self.clients = Clients(
             KEYSPACE, channels, CallLog(), partial(world.violate, "etcd's clients know each error")
         )
+        self._replicas = Replicas(world, self.clients.log, self._maybe_lose_response)
         world.on_serving = self._serve
-        world.checker.on_replica = self._watch_replica
         world.checker.txn_invariants.values_are_unique = False  # `ignore_value` writes a value again.
 
     def _serve(self, sim: SimNode, authenticator: Authenticator) -> None:
@@ -66,38 +71,103 @@ class KeyspaceWorkload:
         start = tasks.start
         # A lock request that is cancelled by the end of the run would start a task that nothing ends.
         tasks.start = lambda work, name: work.close() if self._world.over else start(work, name)
-        # Computation takes no virtual time, so without a delay no write would come between two slices.
-        delayed = SimpleNamespace(call_soon=partial(self._world.loop.call_later, 0.004))
+        # Computation takes no virtual time. Without delays, no write would come between two slices of a read,
+        # and no compaction would overtake a watch.
+        later = self._world.loop.call_later
         kv: Any = sim.node.kv
-        kv._keyspaces.__self__._large_reads._loop = delayed
+        kv._keyspaces.__self__._large_reads._loop = SimpleNamespace(call_soon=partial(later, SLICE_S))
+        watches: Any = backend.watches
+        watches._serve_streams = partial(
+            later, self._watch_round_s, watches.driver.run, watches._serve_streams
+        )
+
+    def _maybe_lose_response(self, replica: Replica) -> None:
+        """Make the nodes that have forwarded a write retry it, although it was executed."""
+        if self._has_faults() and self._rng.random() < RESPONSE_LOSS_PROBABILITY:
+            for stream in self._world.network.relays_to(replica.me.node):
+                self._world.faults["relay stream broken after a write"] += 1
+                stream.abort()
+
+    # ---- Restores ----
+
+    def as_lost(self) -> LostKeyspace:
+        """Return what the workload of the next cluster needs."""
+        return LostKeyspace(self._replicas.history, self.clients.log.calls, self.clients.numbers)
+
+    def inherit(self, lost: LostKeyspace, backup: bytes) -> None:
+        """Continue with the revision and the leases that the clients of a lost cluster know."""
+        clients = self.clients
+        self._replicas.restore = Restore(lost.history, backup)
+        clients.numbers = lost.numbers
+        clients.revision = lost.history.revision
+        clients.leases += self._replicas.restore.leases
+        for call in lost.calls:
+            if call.method in ("LeaseGrant", "LeaseRevoke"):  # The backup may or may not have their effect.
+                clients.log.end(clients.log.begin("lost", call.method, call.request), Outcome.UNKNOWN)
+
+    # ---- Creating and dropping ----
+
+    async def create(self) -> None:
+        """Create the keyspace. Faults would often delay that until most of the run is over."""
+        while not await self._try_to_create():
+            await self._world.sleep(0.1)
+
+    async def _try_to_create(self, cleaner: Requester | None = None) -> bool:
+        """Return True if the keyspace exists. `cleaner` deletes native keys that prevent the creation."""
+        error = await self._change(create=KeyspaceCreate(retention=self.retention))
+        if cleaner is not None and "has its prefix" in error:
+            self.clients.writes_natively = False
+            await asyncio.gather(*map(cleaner.delete_natively, KEYS))
+        return not error or "already exists" in error
+
+    async def _change(self, **change: Any) -> str:
+        """Send an administrative request to a node's own port. Return its error, or "" if it succeeds."""
+        send = self._rng.choice(self.clients.channels).unary_unary("/kvapi.v1.Keyspaces/ChangeKeyspace")
+        try:
+            await send(KeyspaceRequest(keyspace=KEYSPACE, **change).SerializeToString(), timeout=2)
+        except grpc.aio.AioRpcError as error:
+            return error.details() or error.code().name
+        return ""
+
+    async def _drop_repeatedly(self) -> None:
+        """Drop the keyspace while the faults last, and create it again."""
+        sdk = self._sdk_client("dropper")
+        cleaner = Requester(self.clients, sdk.name, sdk.rng, sdk.kv)
+        is_last_round = False
+        while not is_last_round:
+            await self._world.sleep(self._rng.uniform(0.3, 2.0))
+            # A drop with an unknown outcome may take effect late, so the last round only creates.
+            is_last_round = not self._has_faults()
+            if not is_last_round:
+                await self._change(drop={})
+            while not await self._try_to_create(cleaner):
+                await self._world.sleep(0.05)
+            self.clients.writes_natively = True
+        await sdk.kv.close()
 
     # ---- Clients ----
 
     def start(self) -> None:
         """Start the clients."""
-        self._task = self._world.loop.create_task(self._run(), name="keyspace")
+        create_task = self._world.loop.create_task
+        self._task = create_task(self._run(), name="keyspace")
+        self._drops = (
+            create_task(self._drop_repeatedly(), name="drops") if self.clients.may_be_dropped else None
+        )
 
     async def stop(self) -> None:
         """Stop the clients, and require that every watch catches up."""
+        if self._drops is not None:
+            await self._finish(self._drops, "the dropped keyspace could not be created again")
         self._is_running = False
-        await asyncio.wait([self._task], timeout=self._catch_up_s_max + 30.0)
-        if self._task.done():
-            self._task.result()
-        else:
-            self._world.violate(
-                "progress", "the keyspace's last read failed, or its watches did not catch up"
-            )
+        await self._finish(self._task, "the keyspace's last read failed, or its watches did not catch up")
 
-    async def create(self) -> None:
-        """Create the keyspace. Faults would often delay that until most of the run is over."""
-        rng = self._rng
-        retention = KeyspaceRetention(
-            age_ms=rng.choice((1, 1000)),
-            revisions=rng.choice((3, 30, 10_000)),
-            size_bytes_max=rng.choice((0, 0, 4096)),
-        )
-        while not await _create_keyspace(rng.choice(self._clients.channels), retention):
-            await self._world.sleep(0.1)
+    async def _finish(self, task: asyncio.Task[None], problem: str) -> None:
+        await asyncio.wait([task], timeout=0 if self._world.violations else self._catch_up_s_max + 30.0)
+        if task.done():
+            task.result()
+        elif not self._world.violations:
+            self._world.violate("progress", problem)
 
     async def _run(self) -> None:
         await asyncio.gather(
@@ -105,12 +175,16 @@ class KeyspaceWorkload:
             *(self._watch(f"ew{number + 1}") for number in range(WATCHERS)),
         )
 
-    async def _request(self, name: str) -> None:
+    def _sdk_client(self, name: str) -> SdkClient:
         sdk = SdkClient(self._world, name, self._world.loop.random(f"client {name}"))
         sdk.enter()
-        requester = Requester(self._clients, name, sdk.rng, sdk.kv)
+        return sdk
+
+    async def _request(self, name: str) -> None:
+        sdk = self._sdk_client(name)
+        requester = Requester(self.clients, name, sdk.rng, sdk.kv)
         while self._is_running:
-            await self._world.sleep(sdk.rng.expovariate(1 / 0.1))
+            await self._world.sleep(sdk.rng.expovariate(1 / PAUSE_S_MEAN))
             await requester.step()
         while not await requester.read_all():
             await self._world.sleep(0.1)
@@ -118,113 +192,37 @@ class KeyspaceWorkload:
 
     async def _watch(self, name: str) -> None:
         rng = self._world.loop.random(f"client {name}")
-        watcher = Watcher(self._clients, name, rng, rng.randint(1, 3))
+        watcher = Watcher(self.clients, name, rng, rng.randint(1, 3))
         while self._is_running:
             await watcher.follow(rng.choice((0.5, 2.0, 6.0)))
-        await watcher.catch_up(self._history.revision)
+        await watcher.catch_up(self._replicas.history.revision)
 
     def check(self) -> None:
-        """Check all calls against the history."""
-        calls = self._clients.log.calls
-        self._world.counts.update(filter(None, map(_event_of, calls)))
-        for violation in check_keyspace(self._history, calls)[:5]:
-            self._world.violate(violation.rule, violation.message)
-
-    # ---- Replicas ----
-
-    def _watch_replica(self, replica: Replica) -> None:
-        if replica.shard != shard_of(prefix_of(KEYSPACE), self._world.config.cluster.shards):
-            return
-        machine = replica.machine
-        apply = machine.apply
-        installed = replica.on_snapshot_installed
-
-        def apply_and_check(entry: Entry) -> Any:
-            keyspace = machine.keyspaces.by_name.get(KEYSPACE)
-            revision, size_bytes = (
-                (keyspace.info.revision, keyspace.info.history_size_bytes) if keyspace else (1, 0)
-            )
-            result = apply(entry)
-            has_collected = keyspace is not None and keyspace.info.history_size_bytes < size_bytes
-            self._world.counts["keyspace history collected"] += has_collected
-            self._check_replica(replica, 0 if has_collected else revision + 1)
-            return result
-
-        def on_snapshot_installed(index: Index, term: Term) -> None:
-            installed(index, term)
-            self._check_replica(replica, 0)
-
-        machine.apply = apply_and_check  # type: ignore[method-assign]
-        replica.on_snapshot_installed = on_snapshot_installed  # type: ignore[method-assign]
-        self._check_replica(replica, 0)
-
-    def _check_replica(self, replica: Replica, first_revision: int) -> None:
-        """Check the replica's keys and its history from `first_revision` on, and record new revisions."""
+        """Check all calls against the histories."""
         world = self._world
-        history = self._history
-        machine = replica.machine
-        keyspace = machine.keyspaces.by_name.get(KEYSPACE)
-        if keyspace is None or world.violations:
-            return
-        info = keyspace.info
-        where = f"{replica.me.node} at entry {machine.applied}"
-        if self._infos.setdefault(machine.applied, info.encode()) != info.encode():
-            world.violate(EQUAL, f"{where} has {info}")
-        if info.compacted > (history.compactions[-1][1] if history.compactions else 0):
-            history.compactions.append((self._clients.log.tick, info.compacted))
-        for revision in range(max(first_revision, info.compacted, 2), info.revision + 1):
-            events = _stored_events(keyspace, revision)
-            if revision > history.revision:
-                world.counts["keyspace revisions"] += 1
-                for violation in history.append(revision, events):
-                    world.violate(violation.rule, f"{where}: {violation.message}")
-            elif events != history.events[revision]:
-                rule = EQUAL if events else NO_GAPS
-                world.violate(rule, f"{where}, revision {revision}: {show(*events) or 'no events'}")
-        rows = machine.scan(keyspace.prefix, keyspace.end)
-        keys = [_key_value(keyspace, key, version) for key, version in rows if version.value is not None]
-        if {kv.key: kv for kv in keys} != history.states.get(info.revision) or info.keys != len(keys):
-            world.violate(REPLAYS, f"{where}, revision {info.revision}, {info.keys} keys: {show(*keys)}")
-
-
-async def _create_keyspace(channel: Any, retention: KeyspaceRetention) -> bool:
-    """Try once to create the keyspace through a node's own port. Return True if it exists."""
-    request = KeyspaceRequest(keyspace=KEYSPACE, create=KeyspaceCreate(retention=retention))
-    try:
-        await channel.unary_unary("/kvapi.v1.Keyspaces/ChangeKeyspace")(
-            request.SerializeToString(), timeout=2
-        )
-    except grpc.aio.AioRpcError as error:
-        return "already exists" in (error.details() or "")
-    return True
-
-
-def _key_value(keyspace: Keyspace, key: bytes, version: Version) -> pb.EtcdKeyValue:
-    return pb.EtcdKeyValue.FromString(keyspace.key_value(key, version).encode())
-
-
-def _stored_events(keyspace: Keyspace, revision: int) -> list[pb.EtcdEvent]:
-    events: list[pb.EtcdEvent] = []
-    while (change := keyspace.change(revision, len(events))) is not None:
-        new = change.new()
-        old = change.old()
-        events.append(
-            pb.EtcdEvent(
-                type=pb.EtcdEvent.DELETE if new.value is None else pb.EtcdEvent.PUT,
-                kv=_key_value(keyspace, change.key, new),
-                prev_kv=None if old is None else _key_value(keyspace, change.key, old),
-            )
-        )
-    return events
+        calls = self.clients.log.calls
+        world.counts.update(filter(None, map(_event_of, calls)))
+        histories = {history.cluster_id: history for history in self._replicas.histories.values()}
+        for call in calls:
+            if call.response and call.response.header.cluster_id not in histories:
+                world.violate(AGREES, f"no keyspace had this cluster id: {call}")
+                return
+        for history in histories.values():
+            for violation in check_keyspace(history, calls)[:5]:
+                world.violate(violation.rule, violation.message)
 
 
 def _event_of(call: Call) -> str:
     """Return the name under which the summary counts a call, or "" if it does not."""
     response = call.response
+    if call.error in DENIALS:
+        return "etcd requests denied"
     if call.method != WATCH:
         return f"keyspace {call.method}: {call.outcome}"
     if response is None or response.created:
         return ""
+    if response.canceled and response.cancel_reason:
+        return "etcd watches ended by a drop"
     if response.canceled:
         return "etcd watches compacted" if response.compact_revision else ""
     return "etcd watch responses" if response.events else "etcd progress notifications"

@@ -26,15 +26,6 @@ OWN = ALL + b"own/"
 SHARED = ALL + b"shared/"
 """The user may read these keys, but not write them."""
 FOREIGN = ALL + b"foreign/"
-CHANGES: tuple[dict[str, Any], ...] = (
-    {"set_role": {"name": USER, "write": [OWN]}},
-    {"set_role": {"name": USER, "read": [OWN, SHARED]}},
-    {"set_user": {"name": USER}},
-    {"delete_user": USER},
-    {"revoke_token": ""},
-    {},
-)
-"""The ways in which the user loses a permission. With the empty change, the token expires instead."""
 CALLERS = 4
 REQUESTS_MAX = 25
 """The maximum number of requests that one client sends with one token."""
@@ -45,8 +36,19 @@ NOTHING_WRITTEN = "a forbidden or refused write has no effect"
 class Tenants:
     """A workload that runs in rounds, each with a new token."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, root: bytes = b"") -> None:
+        """`root` is the native prefix of all the workload's keys."""
         self._world = world
+        self._root = root
+        self._changes: tuple[dict[str, Any], ...] = (
+            {"set_role": {"name": USER, "write": [root + OWN]}},
+            {"set_role": {"name": USER, "read": [root + OWN, root + SHARED]}},
+            {"set_user": {"name": USER}},
+            {"delete_user": USER},
+            {"revoke_token": ""},
+            {},
+        )
+        """The ways in which the user loses a permission. With the empty change, the token expires instead."""
         self._rng = world.loop.random("tenants")
         self._admin = Admin(world, first_token=1 << 24)
         self._numbers = itertools.count()
@@ -69,7 +71,7 @@ class Tenants:
         """Stop, then run each change twice on the healed cluster, since few rounds succeed under faults."""
         self._is_running = False
         await self._task
-        for change in 2 * CHANGES:
+        for change in 2 * self._changes:
             await self._try_round(change)
 
     def _any_node(self) -> str:
@@ -78,7 +80,7 @@ class Tenants:
     async def _run(self) -> None:
         while self._is_running:
             await self._world.sleep(self._rng.uniform(0.0, 0.5) * self._world.think_time_factor)
-            await self._try_round(self._rng.choice(CHANGES))
+            await self._try_round(self._rng.choice(self._changes))
 
     async def _try_round(self, change: dict[str, Any]) -> None:
         self._admin.node = self._any_node()
@@ -87,7 +89,9 @@ class Tenants:
 
     async def _round(self, change: dict[str, Any]) -> None:
         world = self._world
-        token = await self._admin.add_user(USER, 1e6 if change else 0.05, read=[SHARED], write=[OWN])
+        token = await self._admin.add_user(
+            USER, 1e6 if change else 0.05, read=[self._root + SHARED], write=[self._root + OWN]
+        )
         if "revoke_token" in change:
             change = {"revoke_token": token.id}
         self._is_calling = True
@@ -99,13 +103,16 @@ class Tenants:
                 await self._admin.change(**change)
                 world.counts["rights taken away"] += 1
             for prefix in (SHARED, OWN):
-                request = kv_pb2.PutRequest(key=prefix + b"0", value=self._value(b"admin"))
-                self._session = (await self._stubs[self._any_node()].Put(request, timeout=2)).served.session
+                await self._put_as_admin(prefix + b"0", self._value(b"admin"))
             await world.sleep(0.03)
         finally:
             self._is_calling = False
             await asyncio.gather(*callers)
             watcher.cancel()
+
+    async def _put_as_admin(self, key: bytes, value: bytes) -> None:
+        request = kv_pb2.PutRequest(key=key, value=value)
+        self._session = (await self._stubs[self._any_node()].Put(request, timeout=2)).served.session
 
     async def _watch(self, token: Token) -> None:
         stream = self._stubs[self._any_node()].Watch(metadata=token.metadata)
@@ -123,14 +130,17 @@ class Tenants:
             await self._world.sleep(self._rng.expovariate(1 / 0.003))
             if not self._is_calling:
                 return
-            method, request, operations = self._request()
-            try:
-                await getattr(self._stubs[self._any_node()], method)(
-                    request, metadata=token.metadata, timeout=0.5
-                )
-            except grpc.RpcError as error:
-                if error.code() in REFUSALS:
-                    self._on_refused([op.put.value for op in operations if op.HasField("put")])
+            await self._call(token)
+
+    async def _call(self, token: Token) -> None:
+        method, request, operations = self._request()
+        try:
+            await getattr(self._stubs[self._any_node()], method)(
+                request, metadata=token.metadata, timeout=0.5
+            )
+        except grpc.RpcError as error:
+            if error.code() in REFUSALS:
+                self._on_refused([op.put.value for op in operations if op.HasField("put")])
 
     def _request(self) -> tuple[str, Any, list[kv_pb2.BatchOperation]]:
         """Return a method, its request, and the operations in that request."""
@@ -164,7 +174,10 @@ class Tenants:
         key = self._key()
         if self._rng.random() < 0.5:
             return get(key)
-        return put(key, self._value(b"allowed" if key.startswith(OWN) else b"forbidden"))
+        return put(key, self._value_for(key))
+
+    def _value_for(self, key: bytes) -> bytes:
+        return self._value(b"allowed" if key.startswith(OWN) else b"forbidden")
 
     def _key(self) -> bytes:
         return self._rng.choice((OWN, OWN, OWN, OWN, SHARED, SHARED, FOREIGN)) + b"%d" % self._rng.randrange(
@@ -181,7 +194,7 @@ class Tenants:
             self._world.violate(NOTHING_WRITTEN, f"{written} took effect but was reported as rejected")
 
     def _on_written(self, written: Written, cause: int) -> None:
-        if written.key.startswith(ALL):
+        if written.key.startswith(self._root + ALL):
             self._written.add(written.value)
             if written.value in self._refused or written.value.startswith(b"forbidden"):
                 self._world.violate(NOTHING_WRITTEN, str(written))

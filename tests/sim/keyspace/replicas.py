@@ -1,0 +1,173 @@
+"""Reads a keyspace's history from its replicas after each entry, and checks them (invariant 32)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from kvapi.v1 import etcd_pb2 as pb
+from kvcommon.hashing import shard_of
+from kvcommon.keyspaces import prefix_of
+from kvnode.shard.keyspace.history import DROPPING, Keyspace
+from kvnode.shard.replica import Replica
+from kvnode.shard.row_layout import CHANGE
+from kvnode.shard.state_machine import StateMachine
+from kvnode.shard.version import Version
+from kvnode.types import Entry, Index, Term
+from tests.sim.history import Violation
+from tests.sim.world import World
+
+from .calls import CallLog
+from .model import KEYSPACE, NO_GAPS, REPLAYS, KeyspaceHistory, show
+from .restores import Restore
+
+EQUAL = "a keyspace is equal on all replicas"
+NEW_CLUSTER_ID = "a new or restored keyspace has a new cluster id"
+NOTHING_LEFT = "a dropped keyspace leaves nothing behind"
+
+
+class Replicas:
+    """Observes every replica of the keyspace's shard."""
+
+    def __init__(self, world: World, log: CallLog, on_revision: Callable[[Replica], None]) -> None:
+        """Install the hooks. `on_revision` is called when the first replica has applied a new revision."""
+        self._world = world
+        self._log = log
+        self._on_revision = on_revision
+        self._infos: dict[Index, bytes] = {}
+        self.histories: dict[int, KeyspaceHistory] = {}
+        """The history of each keyspace that has had the name, by the time of its creation."""
+        self.restore: Restore | None = None
+        world.checker.on_replica = self._watch
+
+    @property
+    def history(self) -> KeyspaceHistory:
+        """The history of the newest keyspace."""
+        return next(reversed(self.histories.values()))
+
+    def _watch(self, replica: Replica) -> None:
+        if replica.shard != shard_of(prefix_of(KEYSPACE), self._world.config.cluster.shards):
+            return
+        machine = replica.machine
+        apply = machine.apply
+        installed = replica.on_snapshot_installed
+
+        def apply_and_check(entry: Entry) -> Any:
+            keyspace = machine.keyspaces.by_name.get(KEYSPACE)
+            revision, size_bytes = (
+                (keyspace.info.revision, keyspace.info.history_size_bytes) if keyspace else (1, 0)
+            )
+            result = apply(entry)
+            has_collected = keyspace is not None and keyspace.info.history_size_bytes < size_bytes
+            self._world.counts["keyspace history collected"] += has_collected
+            if keyspace is not None and KEYSPACE not in machine.keyspaces.by_name:
+                self._check_removed(replica, keyspace)
+            self._check(replica, 0 if has_collected else revision + 1)
+            return result
+
+        def on_snapshot_installed(index: Index, term: Term) -> None:
+            installed(index, term)
+            self._check(replica, 0)
+
+        machine.apply = apply_and_check  # type: ignore[method-assign]
+        replica.on_snapshot_installed = on_snapshot_installed  # type: ignore[method-assign]
+        self._check(replica, 0)
+
+    def _report(self, replica: Replica, violations: Iterable[Violation]) -> None:
+        for rule, message in ((found.rule, found.message) for found in violations):
+            self._world.violate(rule, f"{replica.me.node} at entry {replica.machine.applied}: {message}")
+
+    def _check(self, replica: Replica, first_revision: int) -> None:
+        """Check the replica's keys and its history from `first_revision` on, and record new revisions."""
+        machine = replica.machine
+        keyspace = machine.keyspaces.by_name.get(KEYSPACE)
+        if keyspace is None or self._world.violations:
+            return
+        info = keyspace.info
+        if self._infos.setdefault(machine.applied, info.encode()) != info.encode():
+            self._report(replica, [Violation(EQUAL, str(info))])
+        if info.created not in self.histories:
+            self._report(replica, self._begin_history(machine, keyspace))
+        history = self.histories[info.created]
+        if info.state == DROPPING:
+            history.dropped_at = min(history.dropped_at, self._log.tick)
+        elif not self._world.violations:
+            known = history.revision
+            self._report(replica, self._follow(history, machine, keyspace, first_revision))
+            if history.revision > known:
+                self._world.counts["keyspace revisions"] += history.revision - known
+                self._on_revision(replica)
+
+    def _begin_history(self, machine: StateMachine, keyspace: Keyspace) -> Iterable[Violation]:
+        info = keyspace.info
+        earlier = [self.restore.lost] if self.restore else list(self.histories.values())
+        history = KeyspaceHistory(
+            keyspace.cluster_id(machine.generation), self._log.tick * bool(self.histories)
+        )
+        self._world.counts["keyspaces created again"] += bool(self.histories)
+        self.histories[info.created] = history
+        if any(other.cluster_id == history.cluster_id for other in earlier):
+            yield Violation(NEW_CLUSTER_ID, f"{history.cluster_id} was used before")
+        if self.restore is not None:
+            keys = _keys(machine, keyspace)
+            yield from self.restore.check(info.revision, info.compacted, keys)
+            history.skip_to(info.revision, keys)
+            history.first_revision = info.revision
+            self._world.counts["keys restored into a keyspace"] += len(keys)
+
+    def _follow(
+        self, history: KeyspaceHistory, machine: StateMachine, keyspace: Keyspace, first_revision: int
+    ) -> Iterable[Violation]:
+        info = keyspace.info
+        if info.compacted > (history.compactions[-1][1] if history.compactions else 0):
+            history.compactions.append((self._log.tick, info.compacted))
+        for revision in range(
+            max(first_revision, info.compacted, history.first_revision + 1), info.revision + 1
+        ):
+            events = _stored_events(keyspace, revision)
+            if revision > history.revision:
+                yield from history.append(revision, events)
+            elif events != history.events[revision]:
+                yield Violation(
+                    EQUAL if events else NO_GAPS, f"revision {revision}: {show(*events) or 'no events'}"
+                )
+        keys = _keys(machine, keyspace)
+        if {kv.key: kv for kv in keys} != history.states.get(info.revision) or info.keys != len(keys):
+            yield Violation(REPLAYS, f"revision {info.revision}, {info.keys} keys: {show(*keys)}")
+
+    def _check_removed(self, replica: Replica, keyspace: Keyspace) -> None:
+        """Check the shard at the end of a drop. A key without a revision was written after the drop began."""
+        machine = replica.machine
+        left = [
+            *(key for key, _ in machine.table.scan(CHANGE, CHANGE + b"\xff")),
+            *(name for name in machine.expiry.names.by_name if name.startswith(keyspace.prefix)),
+            *(kv.key for kv in _keys(machine, keyspace) if kv.mod_revision),
+        ]
+        if left:
+            self._report(
+                replica, [Violation(NOTHING_LEFT, f"{len(left)} changes, leases or keys: {left[:5]}")]
+            )
+
+
+def _key_value(keyspace: Keyspace, key: bytes, version: Version) -> pb.EtcdKeyValue:
+    return pb.EtcdKeyValue.FromString(keyspace.key_value(key, version).encode())
+
+
+def _keys(machine: StateMachine, keyspace: Keyspace) -> list[pb.EtcdKeyValue]:
+    rows = machine.scan(keyspace.prefix, keyspace.end)
+    return [_key_value(keyspace, key, version) for key, version in rows if version.value is not None]
+
+
+def _stored_events(keyspace: Keyspace, revision: int) -> list[pb.EtcdEvent]:
+    events: list[pb.EtcdEvent] = []
+    while (change := keyspace.change(revision, len(events))) is not None:
+        new = change.new()
+        old = change.old()
+        events.append(
+            pb.EtcdEvent(
+                type=pb.EtcdEvent.DELETE if new.value is None else pb.EtcdEvent.PUT,
+                kv=_key_value(keyspace, change.key, new),
+                prev_kv=None if old is None else _key_value(keyspace, change.key, old),
+            )
+        )
+    return events
