@@ -8,24 +8,21 @@ from pathlib import Path
 from tests.nemesis import check
 from tests.nemesis.checker import WORKLOADS
 from tests.nemesis.faults import IsolateLeader, Kill, Pause, Restart
-from tests.nemesis.keyspace import Keyspace
 from tests.nemesis.run import PROGRESS_OPS, Plan, run
 from tests.nemesis.summary import faults, outcomes, summary
 
 SECONDS = 6.0
 KINDS = (Kill.kind, Pause.kind, Restart.kind, IsolateLeader.kind)
-NATIVE = [name for name in WORKLOADS if name != Keyspace.name]
-"""The keyspace's watches would take CPU time that the other workloads need on a busy machine."""
 
 
 async def test_short_nemesis_run_passes_and_checker_detects_falsified_read(tmp_path: Path) -> None:
     """Faults are injected and every workload makes progress. The history fails once one read is altered."""
-    plan = Plan(SECONDS, "smoke", tmp_path, faults=KINDS, workloads=NATIVE)
+    plan = Plan(SECONDS, "smoke", tmp_path, faults=KINDS)
     history, failures = await run(plan)
     assert not failures, "\n".join([*map(str, failures), summary(history)])
     assert sum(faults(history).values()) >= 3, summary(history)
     done = outcomes(history.ops)
-    assert {name for name, counts in done.items() if counts["ok"] >= PROGRESS_OPS} == set(NATIVE), summary(
+    assert {name for name, counts in done.items() if counts["ok"] >= PROGRESS_OPS} == set(WORKLOADS), summary(
         history
     )
     assert check.main([str(plan.history_path)]) == 0

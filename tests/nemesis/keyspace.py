@@ -19,7 +19,7 @@ from kvapi.v1 import etcd_pb2 as pb
 from kvctl.playground.cluster import Playground
 from kvctl.playground.files import KEYSPACE
 from tests.sim.history import Outcome, Violation
-from tests.sim.keyspace.calls import WATCH, Call, CallLog
+from tests.sim.keyspace.calls import EVENTUAL, STRONG, WATCH, Call, CallLog
 from tests.sim.keyspace.checker import check_keyspace
 from tests.sim.keyspace.clients import Clients, Requester, Watcher
 from tests.sim.keyspace.model import NO_END, KeyspaceHistory
@@ -133,6 +133,11 @@ class Keyspace(Workload):
                     await self._follow_reference(1.0)
         except TimeoutError:
             self.recorder.finding(f"{self.name}: the watches did not reach revision {self._clients.revision}")
+
+    @classmethod
+    def is_progress(cls, op: Op) -> bool:
+        """Count only etcd's calls. A watch request is recorded as soon as it is sent, even to a dead node."""
+        return super().is_progress(op) and op.op not in (WATCH, STRONG, EVENTUAL)
 
     @classmethod
     def check(cls, history: History) -> list[Failure]:

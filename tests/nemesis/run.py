@@ -27,7 +27,6 @@ from kvcommon.auth_channel import authenticated
 from kvcommon.hashing import shard_of
 from kvcommon.transport import async_channel
 from kvctl.playground.cluster import Playground
-from tests.sim.history import Outcome
 from tests.support import harness, secured
 from tests.support.cluster import create_cluster
 
@@ -232,16 +231,13 @@ class _Run:
                 f"shard {shard} accepted no strong write for {PROGRESS_S_MAX:.0f} s after healing: {last}"
             )
 
-        async def await_workload_progress(workload: str) -> None:
+        async def await_workload_progress(workload: Workload) -> None:
             while time.monotonic() - began < PROGRESS_S_MAX:
-                if (
-                    sum(op.workload == workload and op.outcome is Outcome.OK for op in ops[before:])
-                    >= PROGRESS_OPS
-                ):
+                if sum(map(workload.is_progress, ops[before:])) >= PROGRESS_OPS:
                     return
                 await asyncio.sleep(0.05)
             self.recorder.finding(
-                f"workload {workload} made too little progress in {PROGRESS_S_MAX:.0f} s after healing"
+                f"workload {workload.name} made too little progress in {PROGRESS_S_MAX:.0f} s after healing"
             )
 
         await asyncio.gather(*map(write_to_shard, range(self.plan.shards)))
@@ -249,7 +245,7 @@ class _Run:
         self.recorder.fault(
             "heal", -1, "note", [], f"every shard accepts strong writes {seconds:.1f} s after healing"
         )
-        await asyncio.gather(*map(await_workload_progress, self.plan.workloads))
+        await asyncio.gather(*map(await_workload_progress, self.workloads))
 
     async def _await_agreement(self) -> None:
         """Wait until all replicas have the same state and no eventual write is pending."""

@@ -139,6 +139,11 @@ class Workload:
         """Return this workload's violations in the history."""
         raise NotImplementedError
 
+    @classmethod
+    def is_progress(cls, op: Op) -> bool:
+        """Return True if the operation shows that the cluster serves this workload."""
+        return op.workload == cls.name and op.outcome is Outcome.OK
+
     # ---- clients ----
 
     async def run(self, client: Client, stop: asyncio.Event) -> None:
