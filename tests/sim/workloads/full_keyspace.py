@@ -16,6 +16,8 @@ from .full_store import FullStoreScenario
 from .keyspaces import KeyspaceWorkload
 
 NO_SPACE = "etcdserver: mvcc: database space exceeded"
+RETRY_S = 0.2
+"""The writers must outlast the deletion of the history, or the keys alone would never fill the store."""
 PREFIX = b"z/"
 """The keyspace's other clients delete no keys with this prefix."""
 
@@ -30,6 +32,7 @@ class FullKeyspaceScenario(FullStoreScenario):
     ) -> None:
         super().__init__(loop, trace, scenario, without)
         self._keyspace = KeyspaceWorkload(self.world, self._bound, lambda: self.faults.running)
+        self._keyspace.pause_s_mean = 0.3
         # Only the lack of space deletes history.
         self._keyspace.retention.Clear()
         self._keyspace.clients.compactable = lambda: 1
@@ -68,5 +71,5 @@ class FullKeyspaceScenario(FullStoreScenario):
         number = len(clients.log.calls)
         if await clients.call("filler", self.rng.choice(clients.channels), method, request, 2.0):
             return ""
-        await self.world.sleep(0.05)
+        await self.world.sleep(RETRY_S)
         return clients.log.calls[number].error or "no response"

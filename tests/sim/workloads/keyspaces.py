@@ -32,7 +32,6 @@ from tests.sim.world import World
 
 REQUESTERS = 6
 WATCHERS = 3
-PAUSE_S_MEAN = 0.05
 SLICE_S = 0.004
 RESPONSE_LOSS_PROBABILITY = 0.03
 """The probability that the leader's relay streams break between a write and its response."""
@@ -49,6 +48,7 @@ class KeyspaceWorkload:
         self._has_faults = has_faults
         self._is_running = True
         self._watch_round_s = rng.choice((0.001, 0.02, 0.05))
+        self.pause_s_mean = 0.05
         self.retention = KeyspaceRetention(
             age_ms=rng.choice((1, 1000)),
             revisions=rng.choice((3, 30, 10_000)),
@@ -184,7 +184,7 @@ class KeyspaceWorkload:
         sdk = self._sdk_client(name)
         requester = Requester(self.clients, name, sdk.rng, sdk.kv)
         while self._is_running:
-            await self._world.sleep(sdk.rng.expovariate(1 / PAUSE_S_MEAN))
+            await self._world.sleep(sdk.rng.expovariate(1 / self.pause_s_mean))
             await requester.step()
         while not await requester.read_all():
             await self._world.sleep(0.1)
