@@ -36,6 +36,8 @@ from kvnode.watch.manager import WatchManager
 
 CHANGES_WAIT: Seconds = 1.0
 """The longest time that a request for changes waits or searches before it reports how far it has come."""
+CHANGES_WAIT_MIN: Seconds = 0.05
+"""A request waits for half of the time until its deadline. Without a minimum, a lock's waiter would spin."""
 
 
 @dataclass(frozen=True)
@@ -157,7 +159,7 @@ class Handlers:
     ) -> None:
         assert response.header is not None
         loop = self.watches.loop
-        until = min(loop.time() + CHANGES_WAIT, (loop.time() + context.deadline) / 2)
+        until = loop.time() + min(CHANGES_WAIT, max(CHANGES_WAIT_MIN, (context.deadline - loop.time()) / 2))
         while True:
             is_woken.clear()
             batch = watcher.read(Budget()) if watcher.is_readable else None

@@ -50,9 +50,12 @@ class Caller:
         authenticator = Authenticator(node.config.security, Audit(node.loop, node.loop.time), node.loop.time)
         authenticator.has_current_rules = True
         self._backend = build_etcd_backend(node, authenticator, keyspace, f"{node_name}:2379")
+        self.timeout: float | None = None
+        """The deadline that the node is given for each call, in seconds. The caller does not enforce it."""
 
     def _session(self, name: str, metadata: Any = ()) -> Session:
-        return Session(self._backend, name.lower(), {}, metadata, "ipv4:127.0.0.1:1")
+        deadline = self.timeout and self._group.run(self._backend.loop.time) + self.timeout
+        return Session(self._backend, name.lower(), {}, metadata, "ipv4:127.0.0.1:1", deadline)
 
     async def _on_node(self, work: Coroutine[Any, Any, _T]) -> _T:
         try:

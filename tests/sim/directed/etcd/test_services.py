@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 import pytest
 
 from kvapi.v1 import etcd_pb2 as pb
 from kvclient import AsyncClient
 from kvnode import limits
+from kvnode.etcd.handlers import Handlers
 from kvnode.etcd.session import member_id
 from kvnode.observability.recorder import LONG_POLL
 from kvnode.types import STRONG
@@ -79,6 +81,27 @@ async def test_waiter_whose_lease_has_ended_does_not_get_the_lock(
     await etcd.call("Unlock", key=held.key)
     with pytest.raises(EtcdError, match="session is expired"):
         await waiter
+
+
+@on_simulated_cluster(nodes=1)
+async def test_waiter_does_not_spin_just_before_its_deadline(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    etcd = await create(cluster)
+    await etcd.call("Lock", name=b"m")
+    changes = Handlers.changes
+    requests: list[object] = []
+
+    async def count(*arguments: Any) -> bytes:
+        requests.append(arguments)
+        assert len(requests) < 100  # Virtual time would never reach the deadline.
+        return await changes(*arguments)
+
+    monkeypatch.setattr(Handlers, "changes", count)
+    etcd.timeout = 1.0
+    with pytest.raises((TimeoutError, EtcdError)):
+        await asyncio.wait_for(etcd.call("Lock", name=b"m"), etcd.timeout)
+    assert 0 < len(requests) < 10
 
 
 @pytest.mark.parametrize("limit", [0, 70])
