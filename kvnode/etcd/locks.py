@@ -8,7 +8,10 @@ A candidate keeps waiting while there is no leader, because it could not delete 
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable
+from contextlib import suppress
+from dataclasses import replace
 from typing import Final
 
 from kvapi.v1 import etcd_pb2
@@ -30,10 +33,10 @@ from kvnode.codec.messages import (
     KeyspaceChanges,
     KeyspaceRequest,
 )
-from kvnode.errors import KeyspaceError
-from kvnode.etcd.session import Session, library_header
+from kvnode.errors import KeyspaceError, KvnodeError, Unavailable
+from kvnode.etcd.session import Backend, Session, library_header
 from kvnode.shard.keyspace.commands import DELETE_EVENT
-from kvnode.shard.keyspace.evaluate import COMPARE_CREATE, COMPARE_VALUE, DESCEND, SORT_CREATE
+from kvnode.shard.keyspace.evaluate import COMPARE_CREATE, COMPARE_MOD, DESCEND, SORT_CREATE
 
 DEFAULT_TTL_S: Final = 60
 """The TTL of the lease that is granted for a request without one. Nothing renews that lease."""
@@ -41,7 +44,7 @@ DEFAULT_TTL_S: Final = 60
 
 async def lock(session: Session, request: etcd_pb2.EtcdLockRequest) -> etcd_pb2.EtcdLockResponse:
     """Wait for a lock. A client that stops waiting loses its place."""
-    header, own = await _acquire(session, request.name, request.lease, None)
+    header, own = await _acquire(session, request.name, request.lease, b"")
     return etcd_pb2.EtcdLockResponse(header=library_header(header), key=own.key)
 
 
@@ -104,7 +107,7 @@ async def observe(
 
 
 async def _acquire(
-    session: Session, name: bytes, lease: int, value: bytes | None
+    session: Session, name: bytes, lease: int, value: bytes
 ) -> tuple[EtcdResponseHeader | None, EtcdKeyValue]:
     """Enter the queue of a lock or an election, and return the own key once it is the first."""
     if not lease:
@@ -114,12 +117,15 @@ async def _acquire(
         assert granted is not None
         lease = granted.ID
     key = b"%b/%x" % (name, lease)
+    backend = session.backend
+    # The write outlasts a cancelled call, because only its result tells whether the call must delete the key.
+    entering = backend.tasks.start(
+        _enter(replace(session, deadline=None), key, lease, value), "enter a queue"
+    )
+    if entering is None:
+        raise Unavailable(f"{backend.me} is stopping; use another node")
     try:
-        created = await _enter(session, key, lease, value)
-    except BaseException:
-        session.clean_up(KeyspaceRequest(delete_range=EtcdDeleteRangeRequest(key=key)))
-        raise
-    try:
+        created = await asyncio.shield(entering)
         earlier = _candidates(name)
         earlier.sort_order = DESCEND
         earlier.max_create_revision = created - 1  # It is never 0, because the first revision of a key is 2.
@@ -127,9 +133,7 @@ async def _acquire(
             await _next_events(session, found.header, KeyspaceChanges(key=found.kvs[0].key, no_put=True))
         own = await _range(session, EtcdRangeRequest(key=key))
     except BaseException:
-        # The client may have lost the permission with which it wrote the key, which would block the lock.
-        leave = EtcdTxnRequest(compare=[_created_at(key, created)], success=[_delete(key)])
-        session.clean_up(KeyspaceRequest(txn=leave), as_node=True)
+        backend.tasks.start(_leave(backend, key, entering), "leave a queue")
         raise
     if not own.kvs or own.kvs[0].create_revision != created:
         raise KeyspaceError(
@@ -138,14 +142,22 @@ async def _acquire(
     return own.header, own.kvs[0]
 
 
-async def _enter(session: Session, key: bytes, lease: int, value: bytes | None) -> int:
-    """Put the candidate's key unless it exists with that value, and return its create revision."""
-    put = EtcdRequestOp(request_put=EtcdPutRequest(key=key, value=value or b"", lease=lease))
-    get = EtcdRequestOp(request_range=EtcdRangeRequest(key=key))
-    txn = EtcdTxnRequest(compare=[_created_at(key, 0)], success=[put, get], failure=[get])
-    if value is not None:
-        has_value = EtcdCompare(key=key, target=COMPARE_VALUE, value=value)
-        txn.failure = [EtcdRequestOp(request_txn=EtcdTxnRequest(compare=[has_value], failure=[put])), get]
+async def _leave(backend: Backend, key: bytes, entering: Awaitable[int]) -> None:
+    """Delete the key of a call that has failed or was cancelled, unless a second call has written it.
+
+    The delete may be delayed until a retry with the same lease holds the lock, which it must not release.
+    It is not authorized, because the client may have lost the permission with which it wrote the key.
+    """
+    with suppress(KvnodeError):
+        is_written_once = EtcdCompare(key=key, target=COMPARE_MOD, mod_revision=await entering)
+        txn = EtcdTxnRequest(compare=[is_written_once], success=[_delete(key)])
+        await backend.call_as_node(KeyspaceRequest(txn=txn))
+
+
+async def _enter(session: Session, key: bytes, lease: int, value: bytes) -> int:
+    """Put the candidate's key, and return its create revision. An existing key keeps its place."""
+    put = EtcdRequestOp(request_put=EtcdPutRequest(key=key, value=value, lease=lease))
+    txn = EtcdTxnRequest(success=[put, EtcdRequestOp(request_range=EtcdRangeRequest(key=key))])
     try:
         entered = (await _txn(session, txn)).responses[-1].response_range
     except KeyspaceError as error:

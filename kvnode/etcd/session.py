@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
@@ -200,16 +199,3 @@ class Session:
         response = await self.call(KeyspaceRequest(describe=KeyspaceDescribe(linearizable=is_linearizable)))
         assert response.status is not None
         return response.status
-
-    def clean_up(self, request: KeyspaceRequest, *, as_node: bool = False) -> None:
-        """Make a request in the background, regardless of the call's deadline, and ignore its outcome.
-
-        With `as_node`, the request is not authorized, so it may only undo a write of this call.
-        """
-        call = self.backend.call_as_node if as_node else replace(self, deadline=None).call
-
-        async def call_quietly() -> None:
-            with suppress(KvnodeError):
-                await call(request)
-
-        self.backend.tasks.start(call_quietly(), "clean up a call")

@@ -69,6 +69,50 @@ async def test_waiters_and_observers_outlast_a_long_partition(
     assert [(await observer.next()).kv.value for _ in range(2)] == [b"a", b"b"]
 
 
+async def isolate(cluster: SimulatedCluster, name: str) -> None:
+    """Partition a node until it knows no leader, so that its writes wait instead of being lost."""
+    cluster.cut_off(name)
+    await cluster.until(lambda: not cluster.node(name).replicas[0].raft.leader)
+
+
+@pytest.mark.parametrize("has_entered", [True, False])
+@on_simulated_cluster()
+async def test_abandoned_call_does_not_release_the_lock_that_its_retry_holds(
+    cluster: SimulatedCluster, kv: AsyncClient, has_entered: bool
+) -> None:
+    """The partition delays the first call's writes until the client has the lock from another node."""
+    etcd = await create(cluster)
+    await etcd.call("LeaseGrant", ID=2, TTL=600)
+    held = await etcd.call("Lock", name=b"m")
+    if not has_entered:
+        await isolate(cluster, "n3")
+    abandoned = asyncio.ensure_future(Caller(cluster, "n3").call("Lock", name=b"m", lease=2))
+    await asyncio.sleep(0.5)
+    if has_entered:
+        await isolate(cluster, "n3")
+    abandoned.cancel()
+    await etcd.call("Unlock", key=held.key)
+    retried = await etcd.call("Lock", name=b"m", lease=2)
+    cluster.network.heal()
+    await asyncio.sleep(10)
+    assert [item.key for item in (await etcd.list()).kvs] == [retried.key]
+
+
+@on_simulated_cluster()
+async def test_call_that_is_abandoned_before_its_key_is_written_leaves_no_key(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    etcd = await create(cluster)
+    await etcd.call("LeaseGrant", ID=2, TTL=600)
+    await isolate(cluster, "n3")
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(Caller(cluster, "n3").call("Lock", name=b"m", lease=2), 0.5)
+    cluster.network.heal()
+    await asyncio.sleep(10)
+    listed = await etcd.list()
+    assert (listed.count, listed.header.revision) == (0, 3)
+
+
 @on_simulated_cluster()
 async def test_waiter_whose_lease_has_ended_does_not_get_the_lock(
     cluster: SimulatedCluster, kv: AsyncClient
