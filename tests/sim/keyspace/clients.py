@@ -310,7 +310,7 @@ class Requester:
                 await self._call("LeaseRevoke", pb.EtcdLeaseRequest(ID=lease))
 
     async def _contend(self) -> None:
-        """Queue for the lock several times, so that some candidates give up ahead of others."""
+        """Queue for the lock several times, so that some candidates time out ahead of others."""
         await asyncio.gather(*(self._lock() for _ in range(self._rng.choice((1, 4)))))
 
     async def _lock(self) -> None:

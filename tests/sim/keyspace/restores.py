@@ -20,7 +20,7 @@ KEYS_KEPT = "a restored keyspace has the keys of one revision"
 
 
 class LostKeyspace(NamedTuple):
-    """What the clients and the replicas of a lost cluster have recorded."""
+    """The history and the calls of a keyspace in a lost cluster."""
 
     history: KeyspaceHistory
     calls: Sequence[Call]
