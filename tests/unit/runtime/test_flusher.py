@@ -43,6 +43,8 @@ def flusher_of(store: FullStore, clock: Any, node_rows: Callable[[], Any] = list
     node: Any = SimpleNamespace(rows=node_rows)
     disk: Any = SimpleNamespace(release_ballast=lambda: None)
     log = SimpleNamespace(active_segment=1, size_bytes=0)
+    space = SimpleNamespace()
+    space.on_flush_failed = lambda: setattr(space, "has_flush_failed", True)
     worker = InlineWorker()
     rest: Any = (
         log,
@@ -56,7 +58,7 @@ def flusher_of(store: FullStore, clock: Any, node_rows: Callable[[], Any] = list
         node,
         1,
         Pacer(float, int, 1),
-        SimpleNamespace(),
+        space,
     )
     return Flusher(driver, {0: replica}, {0: table}, *rest), driver
 
