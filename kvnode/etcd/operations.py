@@ -153,15 +153,18 @@ class NodeWrites:
             self._acknowledged += 1
             del self._ended[self._acknowledged]
 
-    def on_forwarded(self, keyspace: str, response: bytes, now: Seconds) -> None:
+    def on_forwarded(self, request: KeyspaceRequest, response: bytes, now: Seconds) -> None:
         """Record the revision of a serialized `KeyspaceResponse`, whose result starts with its header."""
         reader = Reader(response, UNLIMITED)
         reader.uint64()
         reader.enter()
         reader.uint64()
         revision = EtcdResponseHeader.read(reader, reader.enter()).revision
-        known, at = self._forwarded.get(keyspace, (0, now))
-        self._forwarded[keyspace] = (
+        if request.compact is not None:
+            # A compaction has no revision, so only the next revision proves that a replica has applied it.
+            revision += 1
+        known, at = self._forwarded.get(request.keyspace, (0, now))
+        self._forwarded[request.keyspace] = (
             max(revision, known) if now < at + OWN_WRITES_VISIBLE_FOR else revision,
             now,
         )
@@ -216,7 +219,7 @@ class KeyspaceWrite(StrongWrite):
     def on_forwarded(self, response: bytes) -> None:
         """Respond with the leader's response."""
         if self._own_id is not None:
-            self._writes.on_forwarded(self._write.keyspace, response, self.services.driver.time())
+            self._writes.on_forwarded(self._write, response, self.services.driver.time())
         self.finish(response)
 
     def fail(self, error: KvnodeError) -> None:

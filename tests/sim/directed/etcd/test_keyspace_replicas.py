@@ -99,6 +99,18 @@ async def test_watch_is_cancelled_if_a_snapshot_skips_compacted_revisions(
     assert (response.canceled, response.compact_revision, len(response.events)) == (True, revisions[-2], 0)
 
 
+@on_simulated_cluster()
+async def test_follower_shows_a_compaction_that_it_has_acknowledged(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    etcd = await create(cluster, "n2")
+    revisions = [await etcd.put(b"k") for _ in range(3)]
+    await asyncio.sleep(2)
+    await etcd.call("Compact", revision=revisions[-1])
+    with pytest.raises(EtcdError, match="has been compacted"):
+        await etcd.list(revision=revisions[0], serializable=True)
+
+
 @on_simulated_cluster(nodes=4)
 async def test_node_without_a_replica_serves_every_service(
     cluster: SimulatedCluster, kv: AsyncClient
