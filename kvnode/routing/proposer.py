@@ -26,7 +26,7 @@ from kvnode.shard.keyspace.requests import operations_of
 from kvnode.shard.prefix_deletion import PrefixPage
 from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
-from kvnode.storage.long_keys import LONG_KEY_SIZE_BYTES_MIN
+from kvnode.storage.long_keys import LONG_KEY_FACTOR, LONG_KEY_SIZE_BYTES_MIN
 from kvnode.types import Change, Hlc, Index, NodeName, Shard
 
 ADDS: Final = Growth.ADDS
@@ -163,8 +163,11 @@ class Proposer:
         size = self._proposal_bytes.total + len(data)
         limits.admit(size, limits.PROPOSED_SIZE_BYTES_MAX, "bytes of writes are waiting", node=self._me)
         growth = growth_of(command, lambda key: self._frees(replica, key))
-        size_bytes = len(data) + _kept_bytes(replica, command)
-        self._check_space(replica, growth, size_bytes * copies)
+        size_bytes = (len(data) + _kept_bytes(replica, command)) * copies
+        if len(data) >= LONG_KEY_SIZE_BYTES_MIN and (link_bytes := _link_bytes_of(command)):
+            self._space.admit_long_keys(len(data))
+            size_bytes += link_bytes
+        self._check_space(replica, growth, size_bytes)
         timeline.enter(WAL_QUEUE)
         index = replica.raft.log.last_index + 1
         replica.propose([(waiter, data)])
@@ -219,7 +222,7 @@ class Proposer:
             )
         if change is not None:
             size_bytes = len(key) + (len(change) if isinstance(change, bytes) else 0)
-            self._check_space(replica, ADDS, size_bytes * copies)
+            self._check_space(replica, ADDS, size_bytes * copies + _link_bytes(len(key)))
         else:
             is_first = self._frees(replica, key) and not replica.pending_writes.held_at_key(key)
             self._check_space(replica, Growth.FREES if is_first else Growth.RESIDUE, len(key))
@@ -239,6 +242,20 @@ def _native_writes(command: Command) -> list[bytes]:
         return [command.delete.key]
     part = part_of(command)
     return [] if part is None else written_keys(part.then + part.otherwise)
+
+
+def _link_bytes(key_size_bytes: int) -> int:
+    """Return the space that a key may take beyond its own size. Only a long key has links."""
+    return (LONG_KEY_FACTOR - 1) * key_size_bytes if key_size_bytes >= LONG_KEY_SIZE_BYTES_MIN else 0
+
+
+def _link_bytes_of(command: Command) -> int:
+    """Return the space for the links of all keys that a command names for writing."""
+    if command.keyspace is None:
+        return sum(_link_bytes(len(key)) for key in _native_writes(command))
+    prefix_size_bytes = len(prefix_of(command.keyspace.keyspace))
+    puts = [operation.request_put for operation in operations_of(command.keyspace)]
+    return sum(_link_bytes(prefix_size_bytes + len(put.key)) for put in puts if put is not None)
 
 
 def _check_keyspaces(replica: Replica, keys: list[bytes]) -> int:

@@ -49,6 +49,8 @@ STUCK_TIME: Final[Seconds] = 5.0
 """The time for which tombstones are kept for a follower that is stuck."""
 FLUSH_SIZE_BYTES_MIN: Final = 16 * 1024
 """The minimum size for which a flush is started early."""
+AMPLE_SEGMENTS: Final = 16
+"""A WAL with room for this many segments keeps enough of it while the store grows by one burst of writes."""
 STILL_WORKS: Final = (
     "Writes that add data are rejected until there is room; reads, deletes and expiry still work"
 )
@@ -452,10 +454,13 @@ class Space:
                     "it only accepts deletes of existing keys"
                 )
         if self.is_flush_behind():
-            raise Overloaded(
-                f"{self._me} is short of space, and must flush before it accepts more writes; try again",
-                kind="flush",
-            )
+            raise self._flush_error()
+
+    def _flush_error(self) -> Overloaded:
+        return Overloaded(
+            f"{self._me} is short of space, and must flush before it accepts more writes; try again",
+            kind="flush",
+        )
 
     def on_admitted(self, size_bytes: int) -> None:
         """Record that the node has accepted writes that add `size_bytes`."""
@@ -465,6 +470,21 @@ class Space:
         self._burst_room_bytes -= size_bytes
         if self._burst_room_bytes < 0:
             self.is_restricted = True
+
+    def admit_long_keys(self, size_bytes: int) -> None:
+        """Raise `Overloaded` if a write of `size_bytes` with long keys may find no room in the WAL.
+
+        Long keys make the store's file grow so fast that the WAL can lose its allowance while they are in
+        flight. A node that is short of space therefore relies only on the segments that it already has.
+        """
+        log = self._log
+        in_flight_bytes = self._proposal_bytes.total
+        if in_flight_bytes + size_bytes <= log.preallocated_room_bytes:
+            return
+        # Waiting is useless if no write is in flight and no flush can free a segment.
+        may_get_room = in_flight_bytes > 0 or log.needs_truncation
+        if may_get_room and log.room_bytes < AMPLE_SEGMENTS * self.storage.segment_size_bytes:
+            raise self._flush_error()
 
     def admit_long_tombstone(self, replica: Replica, key_size_bytes: int) -> None:
         """Raise `Overloaded` if the delete of a long key must wait for garbage collection.

@@ -119,6 +119,13 @@ class Wal:
         closed_bytes = sum(segment.size_bytes for segment in segments[:-1])
         return count * self._segment_size_bytes - closed_bytes - active_bytes
 
+    @property
+    def preallocated_room_bytes(self) -> int:
+        """The size of the largest batch of entries that fits without more space from the disk."""
+        active = self._active
+        active_bytes = 0 if active is None else active.size_bytes - active.used_bytes
+        return max(active_bytes, self._spare_size_bytes) - self._reserve_size_bytes
+
     def _may_reserve(self) -> bool:
         allowance_bytes = self.allowance_bytes
         segments = list(self._segments.values())
