@@ -39,6 +39,8 @@ REFUSALS = (
 )
 """The texts of the expected errors after which a request has had no effect, besides RESOURCE_EXHAUSTED."""
 INTERRUPTIONS = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED)
+LATE_WRITE = "Internal error from Core"
+"""grpc.aio 1.86 reports this instead of the status if a stream ends during a write."""
 DENIALS = ("etcdserver: permission denied", "etcdserver: invalid auth token")
 _METHODS = {method.path.rpartition("/")[2]: method for method in METHODS}
 _STREAM_ERRORS = (grpc.aio.AioRpcError, asyncio.InvalidStateError, TimeoutError)
@@ -118,7 +120,7 @@ class Clients:
             return Outcome.FAILED
         if self.may_be_dropped and MISSING.search(error.details() or ""):
             return Outcome.FAILED
-        if error.code() not in INTERRUPTIONS:
+        if error.code() not in INTERRUPTIONS and error.details() != LATE_WRITE:
             self._on_unexpected(f"{error.code().name}: {error.details()}")
         return Outcome.UNKNOWN
 
