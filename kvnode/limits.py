@@ -312,6 +312,8 @@ KEYSPACE_WRITE_READ_BYTES_MAX = 64 * 1024 * 1024
 
 A keyspace's lease also deletes at most this many keys in one revision.
 """
+KEYSPACE_WRITE_TOMBSTONES_MAX = 200_000
+"""The tombstones that such a write may skip. That takes about as long as deleting the maximum of keys."""
 KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX = 3 * 1024 * 1024
 """The keys and values in the response to such a write, which is stored for retries."""
 KEYSPACE_RESPONSES_SIZE_BYTES_MAX = 512 * 1024 * 1024

@@ -76,7 +76,7 @@ class Gateway:
         method = ROUTES.get(request.path)
         allowed = ("GET", "HEAD") if method is None else ("POST",)
         if method is None and request.path not in PUBLIC_PATHS:
-            await connection.respond(404, PLAIN_TEXT, b"404 page not found\n")
+            await connection.respond(404, PLAIN_TEXT, b"Not Found\n")
         elif request.method not in allowed:
             headers = (*PLAIN_TEXT, ("Allow", ", ".join(allowed)))
             await connection.respond(405, headers, b"Method Not Allowed\n")

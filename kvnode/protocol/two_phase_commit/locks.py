@@ -115,6 +115,16 @@ class LockTable:
         """Yield the holder of each exclusive lock in the interval. A transaction may appear several times."""
         return (txn for key, txn in self._writers.items() if interval.holds(key))
 
+    def read_keys_within(self, interval: Interval) -> list[bytes]:
+        """Return one key of each shared lock that overlaps the interval. The key need not exist."""
+        keys = [key for key in self._readers if interval.holds(key)]
+        for intervals in self._ranges.values():
+            for locked in intervals:
+                first = max(locked.start, interval.start)
+                if locked.holds(first) and interval.holds(first):
+                    keys.append(first)
+        return keys
+
     def holders(self, key: bytes) -> Iterator[Txn]:
         """Yield every transaction whose locks conflict with a write of the key."""
         writer = self._writers.get(key)

@@ -81,6 +81,8 @@ def locks_of(machine: Machine, request: KeyspaceRequest) -> Locks:
         found = [key for key, _ in islice(machine.scan(interval.start, interval.end), left)]
         left -= len(found)
         writes.extend(found)
+        if not left:  # The scan has stopped early, but the delete may still reach the remaining keys.
+            writes.extend(machine.transactions.locks.read_keys_within(interval))
     keyspace = machine.keyspaces.by_name.get(request.keyspace)
     if keyspace is not None and request.lease_revoke is not None:
         lease = machine.expiry.names.by_name.get(lease_name(keyspace, request.lease_revoke.ID), 0)

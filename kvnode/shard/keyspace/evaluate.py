@@ -65,6 +65,8 @@ SORT_MOD: Final = 3
 SORT_VALUE: Final = 4
 """The values of `EtcdRangeRequest.SortTarget`."""
 DESCEND: Final = 2
+HASH_SEED: Final = 1
+"""The hash of an empty keyspace. It is not 0, which clients take for a missing field."""
 COUNTS_CACHED_MAX: Final = 256
 ITEM_OVERHEAD_BYTES: Final = 32
 """The size that a returned key counts for in addition to its key and value."""
@@ -93,6 +95,8 @@ class Evaluation:
         """The size of the keys and values in the response."""
         self._overlay: Overlay = {}
         self._cost = 0
+        self._rows_read = 0
+        self._tombstones = 0
         self._read_bytes = 0
         self._cost_at_yield = 0
         self._selected: list[tuple[EtcdRequestOp, EtcdResponseOp]] = []
@@ -193,7 +197,7 @@ class Evaluation:
             new.keyspace_create_revision = old.keyspace_create_revision
             if put.ignore_value:
                 value = old.value or b""
-                self._add_work(0, len(value))
+                self._add_work(0, 0, len(value))
             if put.ignore_lease:
                 lease = old.keyspace_lease
                 lifetime = (old.expires, old.lease)
@@ -271,7 +275,7 @@ class Evaluation:
         while total is None and not view.is_done:
             before = view.cost
             response.count += view.count()
-            self._add_work(view.cost - before, 0)
+            self._cost += view.cost - before
             if self._is_slice_over():
                 yield None
         if total is not None:
@@ -285,6 +289,7 @@ class Evaluation:
     def _hash(self, revision: int, response: EtcdHashResponse) -> Slices:
         response.hash_revision = revision if revision > 0 else self.revision
         response.compact_revision = self._keyspace.info.compacted
+        response.hash = HASH_SEED
         view = self._view(b"", NO_END, revision)
         while not view.is_done:
             for key, version in self._read(view, UNLIMITED):
@@ -302,22 +307,34 @@ class Evaluation:
 
     def _read(self, view: View, count_max: int) -> list[Item]:
         cost = view.cost
+        rows = view.rows
+        tombstones = view.tombstones
         size_bytes = view.size_bytes
         items = view.read(count_max)
-        self._add_work(view.cost - cost, view.size_bytes - size_bytes)
+        self._cost += view.cost - cost
+        self._add_work(view.rows - rows, view.tombstones - tombstones, view.size_bytes - size_bytes)
         return items
 
-    def _add_work(self, cost: int, size_bytes: int) -> None:
-        self._cost += cost
+    def _add_work(self, rows: int, tombstones: int, size_bytes: int) -> None:
+        if not self._is_applying:
+            return
+        self._rows_read += rows
+        self._tombstones += tombstones
         self._read_bytes += size_bytes
-        if self._is_applying and (
-            self._cost > limits.KEYSPACE_WRITE_ROWS_MAX
+        if (
+            self._rows_read > limits.KEYSPACE_WRITE_ROWS_MAX
             or self._read_bytes > limits.KEYSPACE_WRITE_READ_BYTES_MAX
         ):
             raise KeyspaceError(
-                f"a request that writes may read or delete at most {limits.KEYSPACE_WRITE_ROWS_MAX} keys or "
-                f"{limits.KEYSPACE_WRITE_READ_BYTES_MAX >> 20} MiB, counting recently deleted keys; "
+                f"a request that writes may read or delete at most {limits.KEYSPACE_WRITE_ROWS_MAX} keys "
+                f"(fewer if they are long) or {limits.KEYSPACE_WRITE_READ_BYTES_MAX >> 20} MiB; "
                 "nothing was written. Split the range, or delete it with: kvctl del --prefix",
+                kind="too_much_work",
+            )
+        if self._tombstones > limits.KEYSPACE_WRITE_TOMBSTONES_MAX:
+            raise KeyspaceError(
+                "the request's ranges contain too many recently deleted keys; nothing was written. "
+                "Split the ranges, or try again when those keys have been garbage-collected",
                 kind="too_much_work",
             )
 

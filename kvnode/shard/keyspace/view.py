@@ -56,6 +56,10 @@ class View:
         self.end = end
         self.cost = 0
         """The work so far, in small rows. Without calls of `count`, it is the same on all replicas."""
+        self.rows = 0
+        """The keys and the changes that `read` has examined. A long key counts as several rows."""
+        self.tombstones = 0
+        """The tombstones that `read` has skipped, counted in the same way."""
         self.size_bytes = 0
         """The size of the values that were read."""
         self._seen = revision
@@ -123,8 +127,13 @@ class View:
 
     def _add_cost(self, key: bytes, version: Version | None) -> None:
         size = 0 if version is None or version.value is None else len(version.value)
+        rows = limits.scan_cost(key)
+        if version is not None and version.value is None:
+            self.tombstones += rows
+        else:
+            self.rows += rows
         self.size_bytes += size
-        self.cost += limits.scan_cost(key) + (size >> 12)
+        self.cost += rows + (size >> 12)
 
     def _replaced_before(self, until: bytes) -> list[bytes]:
         keys = self._replaced_keys
@@ -147,7 +156,9 @@ class View:
                 self._ordinal = 0
                 continue
             self._ordinal += 1
-            self.cost += 1 + (change.size_bytes >> 14)
+            rows = 1 + (change.size_bytes >> 14)
+            self.rows += rows
+            self.cost += rows
             key = change.key
             if self.next <= key < self.end and key not in self._replaced:
                 self._replaced[key] = change.old()

@@ -16,6 +16,7 @@ from itertools import accumulate
 from typing import Any
 
 from kvapi.v1 import etcd_pb2 as pb
+from kvnode.shard.keyspace.evaluate import HASH_SEED
 from tests.sim.history import Outcome, Violation
 
 from .calls import EVENTUAL, STRONG, WATCH, Call
@@ -132,7 +133,9 @@ class _Checker:
             queue = sorted((kv.create_revision, kv.key) for kv in keys if kv.key.startswith(request.name))
             return bool(queue) and queue[0][1] == response.key == lock_key(request)
         if call.method == "HashKV":
-            return bool(response.hash == zlib.crc32(b"".join(kv.SerializeToString() for kv in keys)))
+            return bool(
+                response.hash == zlib.crc32(b"".join(kv.SerializeToString() for kv in keys), HASH_SEED)
+            )
         if call.method == "LeaseTimeToLive" and response.TTL >= 0:
             return sorted(response.keys) == [kv.key for kv in keys if kv.lease == request.ID]
         if call.method in ("LeaseTimeToLive", "LeaseKeepAlive") and response.TTL <= 0:

@@ -196,6 +196,35 @@ def test_refused_transaction_writes_nothing(last: Any, kind: str, monkeypatch: p
     assert (m.revision, m.read(**ALL).count) == (2, 6)
 
 
+def test_write_may_delete_the_maximum_number_of_large_values(monkeypatch: pytest.MonkeyPatch) -> None:
+    m = KeyspaceMachine()
+    m.change(txn={"success": [put_op(b"k%d" % number, bytes(10_000)) for number in range(5)]})
+    monkeypatch.setattr(limits, "KEYSPACE_WRITE_ROWS_MAX", 5)
+    assert m.change(delete_range=ALL).deleted == 5
+
+
+def test_deleted_keys_have_their_own_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Go's mutex reads its whole prefix in the transaction that enters the queue."""
+    m = KeyspaceMachine()
+    m.change(txn={"success": [put_op(b"lock/%d" % number) for number in range(6)]})
+    m.change(delete_range=ALL)
+    enter = {"success": [put_op(b"lock/9"), range_op(key=b"lock/", range_end=b"lock0")]}
+    monkeypatch.setattr(limits, "KEYSPACE_WRITE_ROWS_MAX", 5)
+    monkeypatch.setattr(limits, "KEYSPACE_WRITE_TOMBSTONES_MAX", 5)
+    with pytest.raises(KeyspaceError, match=r"recently deleted keys.*try again"):
+        m.change(txn=enter)
+    monkeypatch.setattr(limits, "KEYSPACE_WRITE_TOMBSTONES_MAX", 6)
+    assert m.change(txn=enter).responses[1].response_range.count == 1
+
+
+def test_hash_of_an_empty_keyspace_is_not_zero() -> None:
+    """JSON omits a field that is 0, and the client etcd3-py 0.1.6 expects one."""
+    evaluation = KeyspaceMachine().begin_read(hash={})
+    for _ in evaluation.run():
+        pass
+    assert response_of(evaluation).hash
+
+
 def test_decoder_limits_the_nesting_of_transactions() -> None:
     txn = etcd_pb2.EtcdTxnRequest()
     innermost = txn

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 from kvapi.v1 import replication_pb2
@@ -10,8 +12,8 @@ from kvnode.errors import KeyspaceError, PermissionDenied
 from kvnode.shard.row_layout import Position
 from kvnode.shard.row_validation import checked
 from kvnode.shard.transaction_table import Locked
-from tests.support.keyspaces import ALL, NAME, PREFIX, KeyspaceMachine, put_op
-from tests.support.state_machine import NOW, Command, Machine, eventual, get, part, put, txn
+from tests.support.keyspaces import ALL, NAME, PREFIX, KeyspaceMachine, delete_op, put_op
+from tests.support.state_machine import NOW, Command, Machine, eventual, get, part, put, ranged, txn
 
 MINUTE = 60_000 << 16
 
@@ -75,6 +77,24 @@ def test_write_waits_for_a_transaction_that_has_read_its_key(request_fields: dic
     m.prepare(txn(1), part(get(PREFIX + b"a")))
     assert m.change(**request_fields) == Locked((txn(1),))
     assert m.revision == 2
+
+
+@pytest.mark.parametrize("read", [get(PREFIX + b"b"), ranged(PREFIX + b"b"), ranged(PREFIX)])
+def test_delete_waits_for_a_reader_behind_many_other_keys(read: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    m = KeyspaceMachine()
+    m.change(txn={"success": [put_op(key) for key in (b"a1", b"a2", b"a3", b"b")]})
+    m.prepare(txn(1), part(read))
+    monkeypatch.setattr(limits, "KEYSPACE_WRITE_ROWS_MAX", 2)
+    other_branch = [delete_op(key=b"a", range_end=b"b")]
+    for request in (
+        {
+            "compare": [{"key": b"a1", "version": 9}],
+            "success": other_branch,
+            "failure": [delete_op(key=b"b")],
+        },
+        {"success": [delete_op(key=b"b")], "failure": other_branch},
+    ):
+        assert m.change(txn=request) == Locked((txn(1),))
 
 
 def test_keyspace_is_not_created_over_existing_keys() -> None:
