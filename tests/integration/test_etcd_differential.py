@@ -9,7 +9,8 @@ from __future__ import annotations
 import os
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
 from typing import Any
 
 import grpc
@@ -18,12 +19,14 @@ import pytest
 from kvapi.v1 import etcd_pb2
 from kvctl.playground.cluster import Playground
 from tests.integration.etcd_requests import Fields, Requests
+from tests.support import harness
 from tests.support.cluster import STABLE_LEADERS, start_cluster
-from tests.support.etcd import EtcdClient, EtcdStream, start_etcd
+from tests.support.etcd import TIMEOUT_S, EtcdClient, EtcdStream, start_etcd
 
 pytestmark = pytest.mark.any_transport
 
-SEEDS = [int(seed) for seed in os.environ.get("ETCD_SEEDS", "1 2 3").split()]
+SEEDS = [int(seed) for seed in os.environ.get("ETCD_SEEDS", "1 18831503 706703523").split()]
+"""The second seed changes a key twice in one revision. The third compacts just after it creates a watch."""
 ROUNDS = 8
 REQUESTS_PER_ROUND = 80
 EVERYTHING = {"key": b"\0", "range_end": b"\0"}
@@ -48,6 +51,13 @@ def outcome(client: EtcdClient, method: str, fields: Fields) -> Any:
         return comparable(client.call(method, **fields))
     except grpc.RpcError as error:
         return error.code(), error.details()
+
+
+def has_no_lagging_watches(address: str) -> bool:
+    """Return True if etcd has caught up with all watches, including those that have no events to show it."""
+    with closing(HTTPConnection(address, timeout=TIMEOUT_S)) as connection:
+        connection.request("GET", "/metrics")
+        return b"\netcd_debugging_mvcc_slow_watcher_total 0\n" in connection.getresponse().read()
 
 
 class Watches:
@@ -130,6 +140,7 @@ class Comparison:
                 method, fields = requests.unary()
                 if method == "Compact":  # It would cancel the watches that happen to lag.
                     self._compare_events(node, ours, theirs)
+                    harness.until(lambda: has_no_lagging_watches(self._etcd.address), what="etcd's watches")
                 self.call(method, fields)
             self._compare_events(node, ours, theirs)
             self.events += sum(map(len, ours.events.values()))
@@ -152,6 +163,10 @@ class Comparison:
         theirs.receive_as_much_as(ours)
         assert ours.compacted == theirs.compacted
         for watch in {*ours.events, *theirs.events}:
+            for our, their in zip(ours.events[watch], theirs.events[watch], strict=True):
+                # Difference: if a revision changes a key twice, etcd's prev_kv is from before both changes.
+                if our.prev_kv.mod_revision == our.kv.mod_revision:
+                    their.prev_kv.CopyFrom(our.prev_kv)
             assert ours.events[watch] == theirs.events[watch], f"watch {watch}"
 
 

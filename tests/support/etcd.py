@@ -148,6 +148,7 @@ class EtcdClient:
             # A shared subchannel would inherit the reconnection backoff of an earlier client.
             ("grpc.use_local_subchannel_pool", 1),
         ]
+        self.address = address
         self._metadata = tuple(metadata)
         if credentials is None:
             self._channel = grpc.insecure_channel(address, options)
