@@ -310,7 +310,7 @@ KEYSPACE_WRITE_ROWS_MAX = 20_000
 KEYSPACE_WRITE_READ_BYTES_MAX = 64 * 1024 * 1024
 """The rows and bytes that one write to a keyspace may read or delete, which bound the time to apply it.
 
-A keyspace's lease also deletes at most this many keys in one revision.
+A keyspace's lease also continues in another revision when it has deleted this much.
 """
 KEYSPACE_WRITE_TOMBSTONES_MAX = 200_000
 """The tombstones that such a write may skip. That takes about as long as deleting the maximum of keys."""

@@ -327,8 +327,7 @@ def _verify_rows(replica: Replica, command: Command) -> None:
     elif command.delete_prefix is not None:
         PrefixPage(machine, command.delete_prefix)
     elif command.keyspace is not None:
-        for key in keyspace_commands.locks_of(machine, command.keyspace).writes:
-            machine.version(key)
+        keyspace_commands.verify_rows(machine, command.keyspace)
     elif (part := part_of(command)) is not None:
         for operation in part.then + part.otherwise:
             if operation.put is not None and operation.put.sequential:

@@ -18,6 +18,7 @@ from kvnode.errors import LeaseEnded
 from kvnode.protocol.lease_clock import expiry
 from kvnode.shard.leases import LeaseNames, Leases
 from kvnode.shard.placement import Table
+from kvnode.shard.row_layout import DATA
 from kvnode.shard.version import Version
 
 LEASE_TIME_ROW: Final = b"a"
@@ -215,12 +216,18 @@ class Expiry:
             self.leases.forget(lease)
 
     def _drain_at_once(self, lease: int, due: Due, is_locked: Callable[[bytes], bool]) -> None:
-        """Delete all keys of a keyspace's lease or none, because etcd's clients expect one revision."""
+        """Delete as many keys as one write may, or none, because etcd's clients expect one revision."""
         count_max = limits.KEYSPACE_WRITE_ROWS_MAX
         keys = list(islice(self.keys_of(lease), count_max + 1))
         if any(is_locked(key) for key in keys):
             return
-        due.extend([(key, self.leases.ending[lease]) for key in keys[:count_max]])
-        if len(keys) <= count_max:
-            self.leases.forget(lease)
-            self.names.remove(lease)
+        rows = 0
+        size_bytes = 0
+        for key in keys:
+            if rows >= count_max or size_bytes >= limits.KEYSPACE_WRITE_READ_BYTES_MAX:
+                return
+            due.append((key, self.leases.ending[lease]))
+            rows += limits.scan_cost(key)
+            size_bytes += len(self._table.get(DATA + key) or b"")
+        self.leases.forget(lease)
+        self.names.remove(lease)

@@ -46,10 +46,7 @@ class KeyspaceMachine(Machine):
 
     def begin_read(self, **fields: Any) -> Evaluation:
         """Return the evaluation of a read, which has not run yet."""
-        request = KeyspaceRequest.decode(
-            keyspaces_pb2.KeyspaceRequest(keyspace=NAME, **fields).SerializeToString()
-        )
-        return Evaluation(self.core, self.core.expiry, self.keyspace, request, False)
+        return Evaluation(self.core, self.core.expiry, self.keyspace, request_of(**fields), False)
 
     def read(self, **fields: Any) -> Any:
         """Return the response to an etcd range."""
@@ -83,6 +80,11 @@ class KeyspaceMachine(Machine):
         self.store.commit({0: list(self.table.freeze().items())})
         self.table.thaw(True)
         self.core.reload()
+
+
+def request_of(**fields: Any) -> KeyspaceRequest:
+    """Return a request to the keyspace `NAME` as the server decodes it."""
+    return KeyspaceRequest.decode(keyspaces_pb2.KeyspaceRequest(keyspace=NAME, **fields).SerializeToString())
 
 
 def response_of(evaluation: Evaluation) -> Any:

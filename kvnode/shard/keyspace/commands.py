@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import islice
 from typing import Final, Protocol
 
@@ -24,8 +25,8 @@ from kvnode.codec.messages import (
     KeyspaceResponse,
     KeyspaceRetention,
 )
-from kvnode.errors import KeyspaceError, Overloaded
-from kvnode.protocol.two_phase_commit.locks import Locks
+from kvnode.errors import KeyspaceError, Overloaded, PermissionDenied
+from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.shard.evaluate import Write, written_keys
 from kvnode.shard.expiry import REVOKED, Expiry
 from kvnode.shard.keyspace.evaluate import Evaluation
@@ -75,22 +76,45 @@ def locks_of(machine: Machine, request: KeyspaceRequest) -> Locks:
     """Return the locks that must be free for a write, whichever branches it takes."""
     footprint = Footprint(request)
     writes = footprint.puts
-    left = limits.KEYSPACE_WRITE_ROWS_MAX
     # A range lock does not conflict with readers, so the keys that a delete finds are listed too.
-    for interval in footprint.deletes:
-        found = [key for key, _ in islice(machine.scan(interval.start, interval.end), left)]
-        left -= len(found)
-        writes.extend(found)
-        if not left:  # The scan has stopped early, but the delete may still reach the remaining keys.
-            writes.extend(machine.transactions.locks.read_keys_within(interval))
+    writes.extend(_deleted_keys(machine, footprint.deletes))
     keyspace = machine.keyspaces.by_name.get(request.keyspace)
     if keyspace is not None and request.lease_revoke is not None:
         lease = machine.expiry.names.by_name.get(lease_name(keyspace, request.lease_revoke.ID), 0)
-        writes.extend(islice(machine.expiry.keys_of(lease), left))
+        writes.extend(islice(machine.expiry.keys_of(lease), limits.KEYSPACE_WRITE_ROWS_MAX))
     if request.copy is not None:
         copied = request.copy.keys + [event.kv for event in request.copy.events if event.kv is not None]
         writes.extend([footprint.prefix + kv.key for kv in copied])
-    return Locks(tuple(writes), (), tuple(footprint.reads + footprint.deletes))
+    return Locks(tuple(dict.fromkeys(writes)), (), tuple(footprint.reads + footprint.deletes))
+
+
+def _deleted_keys(machine: Machine, deletes: list[Interval]) -> list[bytes]:
+    """Return the keys in the intervals. Beyond the work of one write, return only those with a reader."""
+    keys: list[bytes] = []
+    size_bytes = 0
+    for interval in deletes:
+        for key, version in machine.scan(interval.start, interval.end):
+            if (
+                len(keys) == limits.KEYSPACE_WRITE_ROWS_MAX
+                or size_bytes >= limits.KEYSPACE_WRITE_READ_BYTES_MAX
+            ):
+                start = min([each.start for each in deletes])
+                end = max([each.end or start for each in deletes])  # Every range of a keyspace has an end.
+                return keys + machine.transactions.locks.read_keys_within(Interval(start, end))
+            keys.append(key)
+            size_bytes += len(version.value or b"")
+    return keys
+
+
+def verify_rows(machine: Machine, request: KeyspaceRequest) -> None:
+    """Read the rows that applying a write would read now. Raise `CorruptRow` if one of them is corrupt."""
+    for key in locks_of(machine, request).writes:
+        machine.version(key)
+    keyspace = machine.keyspaces.by_name.get(request.keyspace)
+    if keyspace is not None and (request.txn is not None or request.delete_range is not None):
+        with suppress(KeyspaceError, PermissionDenied):  # The log entry decides whether it is refused.
+            for _ in Evaluation(machine, machine.expiry, keyspace, request, True).run():
+                pass
 
 
 class KeyspaceEntry:

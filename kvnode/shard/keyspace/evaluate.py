@@ -13,6 +13,7 @@ after each slice of work. A read lets other work run there. Applying an entry ca
 from __future__ import annotations
 
 import zlib
+from bisect import bisect_left, insort
 from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final
@@ -94,6 +95,7 @@ class Evaluation:
         self.size_bytes = 0
         """The size of the keys and values in the response."""
         self._overlay: Overlay = {}
+        self._overlay_keys: list[bytes] = []
         self._cost = 0
         self._rows_read = 0
         self._tombstones = 0
@@ -206,7 +208,7 @@ class Evaluation:
         new.value = value
         new.keyspace_lease = lease
         new.expires, new.lease = lifetime
-        self._overlay[key] = new
+        self._set_overlay(key, new)
         self.writes.append(Write(key, value, stored, lifetime))
 
     def _delete(self, delete: EtcdDeleteRangeRequest, response: EtcdDeleteRangeResponse) -> Slices:
@@ -216,10 +218,15 @@ class Evaluation:
                 response.deleted += 1
                 if delete.prev_kv:
                     response.prev_kvs.append(self._returned(key, old, False))
-                self._overlay[key] = None
+                self._set_overlay(key, None)
                 self.writes.append(Write(key, None, old, (0, 0)))
             if self._is_slice_over():
                 yield None
+
+    def _set_overlay(self, key: bytes, version: Version | None) -> None:
+        if key not in self._overlay:
+            insort(self._overlay_keys, key)
+        self._overlay[key] = version
 
     # ---- reads ---------------------------------------------------------------------------------------------
 
@@ -301,7 +308,9 @@ class Evaluation:
         start, end = bounds_of(self._keyspace.prefix, key, range_end)
         if revision > 0:
             return View(self._rows, self._keyspace, revision, start, end, {})
-        return View(self._rows, self._keyspace, self.revision, start, end, self._overlay)
+        keys = self._overlay_keys
+        overlay = {own: self._overlay[own] for own in keys[bisect_left(keys, start) : bisect_left(keys, end)]}
+        return View(self._rows, self._keyspace, self.revision, start, end, overlay)
 
     # ---- limits --------------------------------------------------------------------------------------------
 
@@ -328,7 +337,8 @@ class Evaluation:
             raise KeyspaceError(
                 f"a request that writes may read or delete at most {limits.KEYSPACE_WRITE_ROWS_MAX} keys "
                 f"(fewer if they are long) or {limits.KEYSPACE_WRITE_READ_BYTES_MAX >> 20} MiB; "
-                "nothing was written. Split the range, or delete it with: kvctl del --prefix",
+                "nothing was written. Read past revisions in a separate request, split the range, or "
+                "delete it with: kvctl del --prefix",
                 kind="too_much_work",
             )
         if self._tombstones > limits.KEYSPACE_WRITE_TOMBSTONES_MAX:

@@ -47,7 +47,7 @@ class View:
     def __init__(
         self, rows: Rows, keyspace: Keyspace, revision: int, start: bytes, end: bytes, overlay: Overlay
     ) -> None:
-        """Create a view. `overlay` has the writes of the same transaction that the view must show."""
+        """Create a view. It takes over `overlay`, which has the transaction's writes within the range."""
         self._rows = rows
         self._keyspace = keyspace
         self._revision = revision
@@ -64,7 +64,7 @@ class View:
         """The size of the values that were read."""
         self._seen = revision
         self._ordinal = 0
-        self._replaced: Overlay = {key: version for key, version in overlay.items() if start <= key < end}
+        self._replaced: Overlay = overlay
         self._replaced_keys = sorted(self._replaced)
 
     @property

@@ -8,11 +8,21 @@ import pytest
 
 from kvapi.v1 import replication_pb2
 from kvnode import limits
-from kvnode.errors import KeyspaceError, PermissionDenied
-from kvnode.shard.row_layout import Position
+from kvnode.errors import CorruptRow, KeyspaceError, PermissionDenied
+from kvnode.shard.keyspace.commands import locks_of, verify_rows
+from kvnode.shard.row_layout import DATA, Position
 from kvnode.shard.row_validation import checked
 from kvnode.shard.transaction_table import Locked
-from tests.support.keyspaces import ALL, NAME, PREFIX, KeyspaceMachine, delete_op, put_op
+from tests.support.keyspaces import (
+    ALL,
+    NAME,
+    PREFIX,
+    KeyspaceMachine,
+    delete_op,
+    put_op,
+    range_op,
+    request_of,
+)
 from tests.support.state_machine import NOW, Command, Machine, eventual, get, part, put, ranged, txn
 
 MINUTE = 60_000 << 16
@@ -192,6 +202,51 @@ def test_all_keys_of_a_lease_expire_in_one_revision() -> None:
     m.resolve(txn(1))
     m.expire(2_002)
     assert m.history(count + 2) == [(count + 2, b"%04d" % number, None) for number in range(count)]
+
+
+def test_lease_with_large_values_ends_in_several_revisions(monkeypatch: pytest.MonkeyPatch) -> None:
+    m = KeyspaceMachine()
+    m.change(lease_grant={"ID": 7, "TTL": 60})
+    m.change(txn={"success": [put_op(b"%d" % number, bytes(1_000), lease=7) for number in range(5)]})
+    monkeypatch.setattr(limits, "KEYSPACE_WRITE_READ_BYTES_MAX", 3_000)
+    m.change(lease_revoke={"ID": 7})
+    assert m.read(**ALL).count == 2
+    m.expire(1)
+    assert m.read(**ALL).count == 0
+    m.change(lease_grant={"ID": 7, "TTL": 60})
+
+
+@pytest.mark.parametrize("limit", ["KEYSPACE_WRITE_ROWS_MAX", "KEYSPACE_WRITE_READ_BYTES_MAX"])
+def test_many_deletes_list_each_lock_once(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    m = KeyspaceMachine()
+    m.change(txn={"success": [put_op(key) for key in (b"a", b"b", b"c")]})
+    m.prepare(txn(1), part(get(PREFIX + b"z")))
+    monkeypatch.setattr(limits, limit, 2)
+    locks = locks_of(m.core, request_of(txn={"success": [delete_op(**ALL)] * 10}))
+    assert locks.writes == (PREFIX + b"a", PREFIX + b"b", PREFIX + b"z")
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"delete_range": ALL},
+        {"txn": {"compare": [{"key": b"z"}], "success": [put_op(b"y")], "failure": [put_op(b"y")]}},
+        {"txn": {"success": [put_op(b"y"), range_op(**ALL)]}},
+    ],
+    ids=["delete", "compare", "range"],
+)
+def test_corrupt_row_is_found_before_the_proposal(fields: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    m = KeyspaceMachine()
+    m.change(txn={"success": [put_op(key) for key in (b"a", b"b", b"c")]})
+    m.change(delete_range=ALL)
+    m.set(b"z")
+    monkeypatch.setattr(limits, "KEYSPACE_WRITE_ROWS_MAX", 2)
+    verify_rows(m.core, request_of(**fields))
+    assert m.revision == 4
+    m.restart()
+    m.store.corrupt(0, DATA + PREFIX + b"z")
+    with pytest.raises(CorruptRow):
+        verify_rows(m.core, request_of(**fields))
 
 
 def test_lease_id_can_be_granted_again_after_its_end() -> None:
