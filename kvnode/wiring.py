@@ -283,6 +283,7 @@ def build_peers(
         transport,
         core.detector,
         config.failure_detection.heartbeat_interval_ms / 1000,
+        config.heartbeat_timeout_s,
         storage.status.progress,
         storage.status.state,
         liveness.tick,

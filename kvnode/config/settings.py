@@ -57,6 +57,7 @@ os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "__all__")
 
 
 TRANSPORT_DEFAULT: Literal["kvwire", "grpcio"] = "kvwire"
+HEARTBEAT_TIMEOUT_MS_MIN = 1000
 WILDCARD_HOSTS = ("0.0.0.0", "[::]")
 
 PRESETS: Mapping[str, Tree] = {
@@ -265,7 +266,8 @@ class FailureDetection(Section):
     """A peer that has been silent for less than this is never suspected, however regular its heartbeats were.
 
     It must be at least three heartbeat intervals, and should exceed the garbage collection and scheduling
-    pauses of a busy process.
+    pauses of a busy process. The connection to a silent peer is replaced two heartbeat intervals before this
+    time or `election.timeout_ms_min` has passed, but not within the first second.
     """
     timeout_ms_max: Milliseconds = 3000
     """A peer that has been silent for longer than this has failed, however irregular its heartbeats were.
@@ -587,6 +589,17 @@ class Config(Section):
     def peer_addresses(self) -> dict[str, str]:
         """The "host:port" of every other node in `cluster.members` and `cluster.seeds`, by name."""
         return {name: address for name, address in self.cluster.addresses.items() if name != self.node.name}
+
+    @property
+    def heartbeat_timeout_s(self) -> float:
+        """The time after which an unanswered heartbeat causes its connection to be replaced.
+
+        Replacing a connection fails the calls on it, so the transport waits for almost as long as the
+        settings tolerate silence. Two intervals remain for a heartbeat on the new connection.
+        """
+        detection = self.failure_detection
+        silence_ms = min(detection.timeout_ms_min, self.election.timeout_ms_min)
+        return max(HEARTBEAT_TIMEOUT_MS_MIN, silence_ms - 2 * detection.heartbeat_interval_ms) / 1000
 
     def etcd_address(self, keyspace: str) -> str:
         """Return the "host:port" at which clients reach the port of a keyspace in `etcd.listen`."""

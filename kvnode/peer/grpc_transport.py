@@ -40,11 +40,8 @@ CLOSE_GRACE: Seconds = 10.0
 RECONNECT_WAIT_MAX: Seconds = 5.0
 """The maximum time that a connection takes new calls while its replacement with new credentials connects."""
 
-CHANNEL_OPTIONS: Sequence[tuple[str, Any]] = (
+_FIXED_OPTIONS: Sequence[tuple[str, Any]] = (
     ("grpc.initial_reconnect_backoff_ms", 100),
-    # This option is the timeout of a connection attempt. With TLS, an attempt takes three round trips and
-    # CPU time on both sides. If that could exceed the timeout, busy or distant nodes would never connect.
-    ("grpc.min_reconnect_backoff_ms", 2_000),
     # Reconnect quickly, because no other node can be restarted until a returning peer has caught up. An
     # attempt to connect to a dead peer costs almost nothing.
     ("grpc.max_reconnect_backoff_ms", 300),
@@ -53,10 +50,25 @@ CHANNEL_OPTIONS: Sequence[tuple[str, Any]] = (
     ("grpc.max_send_message_length", limits.PEER_MESSAGE_SIZE_BYTES_MAX),
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.keepalive_time_ms", 10_000),
-    ("grpc.keepalive_timeout_ms", 5_000),
-    ("grpc.http2.ping_timeout_ms", 5_000),
     ("grpc.http2.max_pings_without_data", 0),
 )
+
+
+def channel_options(heartbeat_timeout: Seconds) -> Sequence[tuple[str, Any]]:
+    """Return the options of a channel to a peer.
+
+    The failure detector suspects a peer at once if a connection attempt or a keepalive ping fails. Both
+    therefore wait longer than a heartbeat does.
+    """
+    timeout_ms = round(2_000 * heartbeat_timeout)
+    return (
+        *_FIXED_OPTIONS,
+        # This option is the timeout of a connection attempt. With TLS, an attempt takes three round trips and
+        # CPU time on both sides. If that could exceed the timeout, busy or distant nodes would never connect.
+        ("grpc.min_reconnect_backoff_ms", timeout_ms),
+        ("grpc.keepalive_timeout_ms", max(5_000, timeout_ms)),
+        ("grpc.http2.ping_timeout_ms", max(5_000, timeout_ms)),
+    )
 
 
 class _Duplex:
@@ -395,8 +407,10 @@ class GrpcTransport:
         peers: Mapping[NodeName, str],
         carrier: str,
         loop: asyncio.AbstractEventLoop,
+        heartbeat_timeout: Seconds,
         credentials: Credentials = NO_CREDENTIALS,
     ) -> None:
+        self._options = channel_options(heartbeat_timeout)
         self._credentials = credentials
         self._peers: dict[NodeName, _Peer] = {}
         self._carrier = carrier
@@ -415,7 +429,7 @@ class GrpcTransport:
                 )
 
     def _open_channel(self, name: NodeName, address: str) -> grpc.aio.Channel:
-        return async_channel(self._carrier, address, CHANNEL_OPTIONS, self._credentials, node_of(name))
+        return async_channel(self._carrier, address, self._options, self._credentials, node_of(name))
 
     def use(self, credentials: Credentials) -> None:
         """Use `credentials` for future calls, and reconnect if they have changed."""

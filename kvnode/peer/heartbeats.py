@@ -39,8 +39,6 @@ from kvnode.types import NodeName, Seconds, Shard
 
 logger = structlog.get_logger(__name__)
 
-HEARTBEAT_TIMEOUT: Final[Seconds] = 1.0
-"""The time after which a heartbeat's connection is replaced. It is below the check-quorum timeout."""
 HEDGE_DELAY: Final[Seconds] = 0.003
 """The interval at which unconfirmed rounds are extended to all peers. It bounds the cost of a slow peer."""
 ROUND_TRIP_RISE: Final = 0.125
@@ -60,7 +58,7 @@ INCARNATION_MODULUS: Final = 1 << 20
 class _Schedule:
     """The heartbeat in flight to one peer, and the heartbeats that are due next."""
 
-    def __init__(self, peer: NodeName) -> None:
+    def __init__(self, peer: NodeName, timeout: Seconds) -> None:
         self.peer = peer
         self.timer: asyncio.TimerHandle | None = None
         """The timer for the next full heartbeat."""
@@ -76,7 +74,7 @@ class _Schedule:
         """The node state that the last heartbeat reported, or None if it was brief."""
         self.is_reached = False
         """True if the peer responded to the last heartbeat. Otherwise it gets only one per interval."""
-        self.round_trip: Seconds = HEARTBEAT_TIMEOUT
+        self.round_trip: Seconds = timeout
         self.echo = 0
         """The stamp of the peer's last response, which the next heartbeat echoes."""
 
@@ -106,6 +104,7 @@ class Heartbeats:
         transport: Transport,
         detector: FailureDetector,
         interval: Seconds,
+        timeout: Seconds,
         progress: Callable[[], failure_detection_pb2.Progress],
         own_state: Callable[[], message_pb2.NodeState],
         on_liveness_change: Callable[[], None],
@@ -121,6 +120,8 @@ class Heartbeats:
         self._transport = transport
         self._detector = detector
         self._interval = interval
+        self._timeout = timeout
+        """The time after which an unanswered heartbeat's connection is replaced."""
         self._progress = progress
         self._own_state = own_state
         self._on_liveness_change = on_liveness_change
@@ -136,7 +137,7 @@ class Heartbeats:
         self._on_space_report = on_space_report
         self._round = 0
         self._round_wanted = False
-        self._schedules = {peer: _Schedule(peer) for peer in peers}
+        self._schedules = {peer: _Schedule(peer, self._timeout) for peer in peers}
         self._is_hedge_scheduled = False
         self._disconnected: dict[NodeName, None] = {}
         """The peers that have refused or closed a connection since their last response."""
@@ -175,7 +176,7 @@ class Heartbeats:
             ):
                 records.pop(peer, None)
         for peer in [peer for peer in members if peer not in self._schedules]:
-            self._schedules[peer] = _Schedule(peer)
+            self._schedules[peer] = _Schedule(peer, self._timeout)
             self._on_due(self._schedules[peer])
 
     def is_introduced_to(self, voters: Configuration) -> bool:
@@ -350,7 +351,7 @@ class Heartbeats:
         schedule.timed_from = self._precise_clock()
         schedule.sent_state = request.state if is_full else None
         callback = partial(self._driver.run, self._on_outcome, schedule)
-        self._transport.post(peer, request, HEARTBEAT_TIMEOUT, callback)
+        self._transport.post(peer, request, self._timeout, callback)
 
     def _add_node_status(self, peer: NodeName, request: HeartbeatRequest) -> None:
         """Add the fields that only a full heartbeat has."""

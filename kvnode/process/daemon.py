@@ -352,7 +352,9 @@ class Process:
         self._tracing = tracing = Tracing(config.tracing, config.node.name, config.node.advertise)
         self._disk = RealDisk(directory, config.storage.quota_bytes, config.storage.ballast_size_bytes)
         credentials = self._certificates.for_peers
-        self._transport = GrpcTransport(config.peer_addresses, config.node.transport, loop, credentials)
+        self._transport = GrpcTransport(
+            config.peer_addresses, config.node.transport, loop, config.heartbeat_timeout_s, credentials
+        )
         return Environment(
             loop=loop,
             disk=self._disk,

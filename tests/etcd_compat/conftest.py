@@ -13,5 +13,5 @@ from tests.support.cluster import start_cluster
 @pytest.fixture
 def served() -> Iterator[Playground]:
     """Run three nodes that serve an empty keyspace, with room for a fourth."""
-    with start_cluster(shards=1, nodes_max=4, etcd=True) as cluster:
+    with start_cluster(shards=1, etcd=True) as cluster:
         yield cluster

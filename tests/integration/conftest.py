@@ -2,27 +2,13 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from kvctl.playground import daemons
 from tests.support.cluster import client, cluster, node, shared_cluster, sync_client
 
 __all__ = ["client", "cluster", "node", "shared_cluster", "sync_client"]
-
-
-@pytest.fixture(scope="session", autouse=True)
-def _ports_of_this_worker() -> Iterator[None]:
-    """Give each pytest worker its own port range, because the port of a stopped node looks free to others."""
-    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-    workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
-    size = len(daemons.PORTS) // workers
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(daemons, "PORTS", daemons.PORTS[worker % workers * size :][:size])
-        yield
 
 
 @pytest.fixture(scope="session")

@@ -20,7 +20,7 @@ from kvapi.v1 import failure_detection_pb2, failure_detection_pb2_grpc
 from kvclient._backend.channels import OPTIONS
 from kvcommon.transport import TRANSPORTS, async_channel
 from kvctl.playground.cluster import free_base_port
-from kvnode.peer.grpc_transport import CHANNEL_OPTIONS
+from kvnode.peer.grpc_transport import channel_options
 
 NAME = "moving.kvnode.test"
 
@@ -50,7 +50,7 @@ async def main(hosts: Path) -> None:
     port = free_base_port(1)
     channels = {
         f"{caller} on {transport}": async_channel(transport, f"{NAME}:{port}", options)
-        for caller, options in (("peer", CHANNEL_OPTIONS), ("client", OPTIONS))
+        for caller, options in (("peer", channel_options(1.0)), ("client", OPTIONS))
         for transport in TRANSPORTS
     }
     for host in ("127.0.0.2", "127.0.0.3"):

@@ -32,17 +32,13 @@ PAGES = pytest.mark.parametrize(
 PLAYGROUNDS = {"demo": 8, "again": 4}
 """The shard count of each playground, by directory name."""
 NODES = 3
-NODES_MAX = 6
 TIMEOUT_S = 120.0
 
 
 @pytest.fixture
 def place(tmp_path: Path) -> Iterator[Path]:
     """Provide the working directory for a page's commands, with playgrounds preconfigured on free ports."""
-    clusters = [
-        create_cluster(tmp_path / name, NODES, shards, None, nodes_max=NODES_MAX)
-        for name, shards in PLAYGROUNDS.items()
-    ]
+    clusters = [create_cluster(tmp_path / name, NODES, shards, None) for name, shards in PLAYGROUNDS.items()]
     try:
         yield tmp_path
     finally:

@@ -20,7 +20,7 @@ from kvctl.playground.cluster import Playground
 from kvctl.remote.faults import DISABLED, FaultClient, clock_fault, disk_fault, drop_all, link_fault
 from tests.integration.peers import RelayStream, peer_header
 from tests.support import harness
-from tests.support.cluster import start_cluster
+from tests.support.cluster import STABLE_LEADERS, start_cluster
 
 KEY = b"game{day}"
 
@@ -280,3 +280,18 @@ async def test_fault_service_is_disabled_by_default() -> None:
             await asyncio.to_thread(client.active, address)
         assert failed.value.reason == DISABLED
         assert "FAULT INJECTION" not in cluster.node("n1").log_path.read_text()
+
+
+async def test_pause_below_the_configured_timeouts_fails_no_call_between_nodes() -> None:
+    """The follower keeps its connections to the paused leader, so a read that waits for it succeeds."""
+    settings = {name: 5 * milliseconds for name, milliseconds in STABLE_LEADERS.items()}
+    with start_cluster(settings=settings, shards=1) as cluster:
+        leader = harness.leader_name(cluster, KEY)
+        follower = next(name for name in cluster.names if name != leader)
+        await _put_at(cluster, follower, b"before")
+        cluster.pause(leader)
+        reading = asyncio.create_task(_get_at(cluster, follower))
+        await asyncio.sleep(2.5)  # With the default settings, the connection is replaced after 1 s.
+        cluster.resume(leader)
+        assert await reading == b"before"
+        assert harness.leader_name(cluster, KEY) == leader

@@ -50,7 +50,7 @@ async def watch_through_each_node(cluster: Playground) -> None:
 
 async def test_cluster_grows_and_shrinks_under_load_without_errors() -> None:
     """Every operation is acknowledged and applied exactly once, and all replicas converge."""
-    with start_cluster(nodes=1, shards=4, nodes_max=max(SIZES)) as cluster:
+    with start_cluster(nodes=1, shards=4) as cluster:
         async with harness.connect(cluster) as client:
             async with downtime.Load(client, cluster.shards, CALLERS, pause_s=0.03) as load:
                 await load.progress()

@@ -50,7 +50,9 @@ async def victim(cluster: Playground) -> AsyncIterator[subprocess.Popen[bytes]]:
         async with harness.connect_node(node.address) as stubs:
 
             async def leads() -> bool:
-                answer = await stubs.cluster.Status(cluster_pb2.StatusRequest(), timeout=1)
+                answer = await stubs.cluster.Status(
+                    cluster_pb2.StatusRequest(), timeout=harness.REQUEST_TIMEOUT_S
+                )
                 return any(shard.role == kv_pb2.ROLE_LEADER for shard in answer.shards)
 
             await harness.until_async(leads, what=f"{VICTIM} leading a shard again")

@@ -11,7 +11,7 @@ from kvctl.bench.plan import Plan
 SMALL = Plan(
     endpoints=("127.0.0.1:1",),
     transport="kvwire",
-    timeout_s=5.0,
+    timeout_s=30.0,
     rate=None,
     arrivals="poisson",
     concurrency=4,

@@ -18,6 +18,7 @@ import pytest
 
 import kvclient
 from kvctl.playground.cluster import Playground, free_base_port
+from kvctl.playground.files import NODES_MAX
 from kvctl.remote.faults import FaultClient
 from tests.support import harness
 
@@ -28,11 +29,9 @@ STABLE_LEADERS = {
     "failure_detection.timeout_ms_min": 3_000,
     "failure_detection.timeout_ms_max": 4_000,
 }
-"""Settings under which leaders move only when a test moves them, even if a process stalls for a second.
+"""Settings under which leaders move only when a test moves them, even if a process stalls for two seconds.
 
-A test needs them if it calls nodes without the SDK's retries, or depends on which node leads. The transport
-still reports a peer that is silent for about two seconds as refusing connections, whatever these settings
-say.
+A test needs them if it calls nodes without the SDK's retries, or depends on which node leads.
 """
 SHARED_SETTINGS = {
     **STABLE_LEADERS,
@@ -50,7 +49,6 @@ def create_cluster(
     shards: int,
     settings: Mapping[str, Any] | None,
     transport: str | None = harness.NODE_TRANSPORT,
-    nodes_max: int = 0,
     *,
     base_port: int | None = None,
     command: Sequence[str] | None = None,
@@ -58,10 +56,10 @@ def create_cluster(
 ) -> Playground:
     """Write the configuration of a cluster into `directory`, without starting it.
 
-    The nodes listen on consecutive ports from `base_port`. By default that is a free range with room for
-    `nodes_max` nodes. `command` replaces the command line that starts a node.
+    The nodes listen on consecutive ports from `base_port`. By default, they are reserved ports with room for
+    more nodes. `command` replaces the command line that starts a node.
     """
-    port = base_port or free_base_port(max(nodes, nodes_max))
+    port = base_port or free_base_port(NODES_MAX)
     return Playground.create(
         directory,
         nodes,
@@ -82,7 +80,6 @@ def start_cluster(
     shards: int = 8,
     transport: str | None = harness.NODE_TRANSPORT,
     prepare: Callable[[Playground], None] = lambda playground: None,
-    nodes_max: int = 0,
     command: Sequence[str] | None = None,
     etcd: bool = False,
 ) -> Iterator[Playground]:
@@ -93,7 +90,7 @@ def start_cluster(
     """
     root = directory or Path(tempfile.mkdtemp(prefix="kvnode-test-"))
     playground = create_cluster(
-        root / "cluster", nodes, shards, settings, transport, nodes_max, command=command, etcd=etcd
+        root / "cluster", nodes, shards, settings, transport, command=command, etcd=etcd
     )
     try:
         prepare(playground)

@@ -25,7 +25,7 @@ DEAD = "127.0.0.9"
 ALIVE = "127.0.0.1"
 """Linux routes all of 127.0.0.0/8 to the loopback interface."""
 NEXT_ADDRESS_S_MAX = 0.25
-OPTIONS = {"clients": channels.OPTIONS, "nodes": grpc_transport.CHANNEL_OPTIONS}
+OPTIONS = {"clients": channels.OPTIONS, "nodes": grpc_transport.channel_options(1.0)}
 
 
 async def echo(request: bytes, context: Context) -> bytes:

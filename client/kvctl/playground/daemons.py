@@ -5,6 +5,7 @@ This module only knows whether a process exists. `kvctl.remote.probe` checks whe
 
 from __future__ import annotations
 
+import atexit
 import os
 import random
 import signal
@@ -20,6 +21,7 @@ from pathlib import Path
 from kvctl.playground import process
 from kvctl.playground.files import (
     HOST,
+    NODES_MAX,
     ClusterRecord,
     PlaygroundError,
     PlaygroundFiles,
@@ -35,8 +37,11 @@ DAEMON = (sys.executable, "-m", "kvnode", "run", "--config", "{config}")
 
 CHECK = (sys.executable, "-m", "kvnode", "config", "check", "--settings-only", "--config", "{config}")
 CHECK_TIMEOUT_S = 30.0
-PORTS = range(17_000, 32_000)
-"""The ports from which `free_base_port` chooses."""
+PORTS = range(17_000, 32_000, NODES_MAX + 1)
+"""The first ports of the blocks from which `reserved_base_port` chooses, below the ephemeral range."""
+_reservations = ExitStack()
+"""The reservations that last until this process exits."""
+atexit.register(_reservations.close)
 
 
 def environment() -> dict[str, str]:
@@ -205,32 +210,26 @@ def _check_port_free(name: str, address: str) -> None:
         )
 
 
-def _reserve(port: int, reservations: ExitStack) -> bool:
-    """Bind the UDP port with this number, which excludes other reservations but leaves the TCP port free."""
-    try:
-        reservations.enter_context(socket.socket(type=socket.SOCK_DGRAM)).bind((HOST, port))
-    except OSError:
-        return False
-    return True
-
-
 def free_base_port(nodes: int) -> int:
-    """Return the first of `nodes` consecutive ports that are currently free, below the ephemeral range."""
-    with reserved_base_port(nodes) as base:
-        return base
+    """Return a `reserved_base_port` whose reservation lasts until this process exits."""
+    return _reservations.enter_context(reserved_base_port(nodes))
 
 
 @contextmanager
 def reserved_base_port(nodes: int) -> Iterator[int]:
-    """Yield a `free_base_port`, and keep other processes from choosing its ports until the block ends.
+    """Yield the first of `nodes` free, consecutive ports, which no other caller gets until the block ends.
 
     A port looks free while its node is starting or stopped, so parallel test runs could otherwise share one.
+    A reservation covers `NODES_MAX` ports, and is a UDP socket on the port that follows them.
     """
     rng = random.SystemRandom()  # Test runners may give the global generator the same seed in all processes.
-    for _ in range(200):
-        base = rng.randrange(PORTS.start, PORTS.stop - nodes)
-        with ExitStack() as reservations:
-            if all(_reserve(port, reservations) and _bindable(port) for port in range(base, base + nodes)):
+    for base in rng.sample(PORTS, len(PORTS)):
+        with socket.socket(type=socket.SOCK_DGRAM) as reservation:
+            try:
+                reservation.bind((HOST, base + NODES_MAX))
+            except OSError:
+                continue
+            if all(_bindable(port) for port in range(base, base + nodes)):
                 yield base
                 return
     raise PlaygroundError(f"could not find {nodes} consecutive free ports on {HOST}")

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from kvctl.playground.cluster import free_base_port
 from kvnode import __version__
 from kvnode.doctor.finding import Severity
 from kvnode.doctor.ports import (
@@ -54,9 +55,7 @@ def target_at(listen: str, path: Path, pid: int = 0, **settings: str) -> Target:
 
 def free_address() -> str:
     """Return an address on which no process listens."""
-    with socket.socket() as sock:
-        sock.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{sock.getsockname()[1]}"
+    return f"127.0.0.1:{free_base_port(1)}"
 
 
 def test_free_port_passes_and_stays_free(tmp_path: Path) -> None:

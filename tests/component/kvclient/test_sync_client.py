@@ -194,7 +194,7 @@ def test_sync_client_timeout_in_the_queue_does_not_affect_other_threads() -> Non
     """Two writes queue for a stalled node. One times out with a definite error, and the other succeeds."""
     with (
         running_cluster(nodes=1) as (single, do),
-        kvclient.connect_sync(f"kv://{single.endpoints}?max_inflight=2") as kv,
+        kvclient.connect_sync(f"{single.uri}&max_inflight=2") as kv,
     ):
         node = single.nodes["n1"]
         event = asyncio.Event()

@@ -738,9 +738,7 @@ def test_sync_client_operations_that_share_batches_have_their_own_call_stages() 
     traced = Trace()
     with (
         running_cluster(nodes=1) as (cluster, _),
-        kvclient.connect_sync(
-            f"kv://{cluster.endpoints}?max_inflight=2", tracer_provider=traced.provider
-        ) as kv,
+        kvclient.connect_sync(f"{cluster.uri}&max_inflight=2", tracer_provider=traced.provider) as kv,
     ):
 
         def work(number: int) -> None:

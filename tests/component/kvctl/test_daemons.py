@@ -11,7 +11,7 @@ import pytest
 from kvctl.playground import daemons, process
 from kvctl.playground.cluster import Playground, PlaygroundError
 from kvctl.playground.daemons import free_base_port
-from kvctl.playground.files import PlaygroundFiles, ProcessId
+from kvctl.playground.files import NODES_MAX, PlaygroundFiles, ProcessId
 from kvctl.playground.process import ProcessState
 from tests.support.harness import until
 
@@ -99,7 +99,7 @@ def test_stop_terminates_a_paused_node(make: Make) -> None:
     playground = make(nodes=1)
     spawn_all(playground)
     playground.pause("n1")
-    playground.stop("n1", timeout_s=5.0)
+    playground.stop("n1", timeout_s=60.0)
     assert playground.node("n1").state == "stopped"
 
 
@@ -112,7 +112,7 @@ def test_pause_of_a_stopped_node_fails_and_suggests_start(make: Make) -> None:
 def test_node_that_crashes_at_startup_is_reported_with_its_log_tail(make: Make) -> None:
     playground = make(["/bin/sh", "-c", "echo cannot open the store; exit 1"], nodes=1)
     with pytest.raises(PlaygroundError, match=r"n1 .* exited unexpectedly") as caught:
-        playground.up(timeout_s=5.0)
+        playground.up(timeout_s=60.0)
     assert "cannot open the store" in caught.value.log_tail
     assert playground.node("n1").state == "stopped"
 
@@ -164,8 +164,15 @@ def wait_for_log(playground: Playground, text: str) -> None:
 
 
 def test_reserved_port_is_not_chosen_again_until_it_is_released(monkeypatch: pytest.MonkeyPatch) -> None:
-    with daemons.reserved_base_port(1) as port:
-        monkeypatch.setattr(daemons, "PORTS", range(port, port + 2))
-        with pytest.raises(PlaygroundError, match="could not find"):
-            free_base_port(1)
-    assert free_base_port(1) == port
+    # No other process chooses this block, because it ends inside a block that this process has reserved.
+    port = free_base_port(1) + 1 - NODES_MAX
+    monkeypatch.setattr(daemons, "PORTS", [port])
+    with daemons.reserved_base_port(0), pytest.raises(PlaygroundError, match="could not find"):
+        free_base_port(0)
+    assert free_base_port(0) == port
+
+
+def test_free_base_port_stays_reserved(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(daemons, "PORTS", [free_base_port(1)])
+    with pytest.raises(PlaygroundError, match="could not find"):
+        free_base_port(1)

@@ -92,7 +92,9 @@ class PeerServer:
 
     def connect(self) -> GrpcTransport:
         """Return a new transport that knows this peer as n2."""
-        return GrpcTransport({"n2": f"127.0.0.1:{self._port}"}, self._client, asyncio.get_running_loop())
+        return GrpcTransport(
+            {"n2": f"127.0.0.1:{self._port}"}, self._client, asyncio.get_running_loop(), 30.0
+        )
 
 
 @asynccontextmanager

@@ -43,7 +43,9 @@ class Link(Caller):
             for service, handlers in self.service.inline_handlers().items():
                 self.server.add_inline_handlers(service, handlers)
         self.port = self.server.add_insecure_port("127.0.0.1:0")
-        self.transport = GrpcTransport({"b": f"127.0.0.1:{self.port}"}, client, asyncio.get_running_loop())
+        self.transport = GrpcTransport(
+            {"b": f"127.0.0.1:{self.port}"}, client, asyncio.get_running_loop(), 30.0
+        )
         super().__init__(self.transport)
 
     async def start(self, *requests: bytes) -> None:

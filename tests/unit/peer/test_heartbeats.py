@@ -84,6 +84,7 @@ class Peers(PostsByCall):
             transport,
             self.detector,
             interval,
+            1.0,
             failure_detection_pb2.Progress,
             lambda: self.state,
             self._on_news,

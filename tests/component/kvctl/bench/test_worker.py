@@ -23,6 +23,7 @@ from kvctl.bench.worker import Go, Stop, Worker, _Flushes, flush_times
 from tests.sim.loop import SimulatedLoop, run
 from tests.support.bench_plans import plan
 from tests.support.fake_cluster import NO_SPACE, OVERLOADED, FakeCluster
+from tests.support.fake_network import on_fake_network
 
 PR_GET_TIMERSLACK = 30
 
@@ -116,6 +117,7 @@ async def test_worker_runs_every_kind_of_operation_without_errors(levels: dict[s
     assert not errors
 
 
+@on_fake_network
 async def test_worker_counts_rejected_operations_as_errors_and_continues() -> None:
     async with FakeCluster(nodes=1) as cluster:
         cluster.nodes["n1"].refusals.extend([(lambda kind, key: kind == "get", OVERLOADED)] * 1_000)
