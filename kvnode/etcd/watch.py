@@ -208,7 +208,9 @@ class WatchStream:
         current = (await self._status(request.start_revision == 0)).revision
         if self._is_closed:
             return
-        if request.range_end not in (b"", NO_END) and request.range_end <= (request.key or b"\0"):
+        if request.start_revision < 0:
+            self._refuse("etcdserver: mvcc: required revision has been compacted")
+        elif request.range_end not in (b"", NO_END) and request.range_end <= (request.key or b"\0"):
             self._refuse("mvcc: watcher range is empty")
         elif request.watch_id and request.watch_id in self._watches:
             self._refuse("mvcc: duplicate watch ID provided on the WatchStream")

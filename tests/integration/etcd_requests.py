@@ -1,6 +1,6 @@
 """Generates random valid and invalid requests of etcd's API.
 
-The generator avoids the requests for which kvnode differs from etcd 3.5.1 on purpose. docs/etcd.md lists
+The generator avoids the requests for which kvnode differs from etcd on purpose. docs/etcd.md lists
 these differences, and a comment marks each of them here.
 """
 
@@ -25,7 +25,7 @@ class Requests:
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
-        # Difference: among more than six keys, etcd sorts those with equal fields in no particular order.
+        # Difference: among many keys, etcd sorts those with equal fields in no particular order.
         self._keys = self.random.sample(KEYS, 6)
         self.revision = 1
         self.compacted = 0
@@ -51,12 +51,11 @@ class Requests:
 
     def watch(self) -> Fields:
         """Return the fields of a request that creates a watch."""
-        start = max(0, self._revision()) if self.chance(0.6) else 0
-        # Difference: etcd loses the deletions and the previous values of the compacted revision itself.
-        start += 0 < start == self.compacted
+        start = self._revision() if self.chance(0.6) else 0
         return self._bounds() | {
             "start_revision": start,
-            "prev_kv": self.chance(0.5),
+            # Difference: etcd loses the previous values of the compacted revision itself.
+            "prev_kv": self.chance(0.5) and not 0 < start == self.compacted,
             "filters": [kind for kind in (0, 1) if self.chance(0.2)],
             "watch_id": self.random.choice((0, 0, 0, 1, 7)),
             "fragment": self.chance(0.2),

@@ -132,10 +132,15 @@ OTHER_STORES = {
 
 
 @pytest.mark.parametrize("store", OTHER_STORES)
-def test_migration_recipe_imports_keys_from_other_store(store: str, tmp_path: Path) -> None:
+def test_migration_recipe_imports_keys_from_other_store(
+    store: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The test is skipped if the other store is not installed."""
     (block,) = (block for block in blocks((ROOT / "docs/backup.md").read_text()) if block.place == store)
-    program(OTHER_STORES[store][0].split()[0])
+    if store == "etcd":
+        monkeypatch.setenv("PATH", f"{Path(etcd_program('etcd')).parent}:{os.environ['PATH']}")
+    else:
+        program("redis-server")
     with start_cluster(1) as cluster, harness.connect_sync(cluster) as kv:
         port = free_base_port(1)
         start, find, fill = (text.format(port=port, place=tmp_path) for text in OTHER_STORES[store])

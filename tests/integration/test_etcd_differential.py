@@ -1,4 +1,4 @@
-"""Sends the same random requests to kvnode and to etcd 3.5.1, and compares answers, errors and watch events.
+"""Sends the same random requests to kvnode and to etcd, and compares answers, errors and watch events.
 
 `make etcd-differential` runs new seeds. To repeat one, set the variable ETCD_SEEDS to it. Each deliberate
 difference is marked with "Difference", here or in `etcd_requests.py`.
@@ -97,7 +97,7 @@ class Watches:
             pass
 
     def receive_as_much_as(self, other: Watches) -> None:
-        """Receive from etcd. Difference: etcd 3.5.1 answers progress requests ahead of the events."""
+        """Receive from etcd. Difference: etcd ignores a progress request while a watch lags."""
         while len(self.compacted) < len(other.compacted) or any(
             len(self.events[watch]) < len(events) for watch, events in other.events.items()
         ):

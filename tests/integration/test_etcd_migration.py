@@ -258,7 +258,7 @@ def test_promote_accepts_only_the_end_of_a_lease_during_its_comparison(
 def test_follow_reports_that_etcd_has_compacted_missing_revisions(
     migrate: Run, etcd: EtcdClient, compacted: int
 ) -> None:
-    """etcd 3.5.1 accepts a watch from revision 3 after a compaction at 3, but omits the delete."""
+    """etcd accepts a watch from revision 3 after a compaction at 3, but old versions omit the delete."""
     etcd.call("Put", key=b"a")
     succeeds(migrate("follow", "--once"))
     etcd.call("DeleteRange", key=b"a")

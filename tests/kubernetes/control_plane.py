@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from tests.support import harness
+from tests.support.etcd import etcd_program
 from tests.support.source_files import ROOT
 from tests.systemd.sandbox.network import OWN_ADDRESS, Network
 
@@ -143,7 +144,8 @@ def start_control_plane(directory: Path) -> Iterator[ControlPlane]:
         plane = ControlPlane(directory, stack.enter_context(Network()))
 
         def start(name: str, *arguments: str) -> None:
-            command = ["setpriv", "--pdeathsig", "KILL", *plane.enter_network, tool(name), *arguments]
+            path = etcd_program(name) if name == "etcd" else tool(name)
+            command = ["setpriv", "--pdeathsig", "KILL", *plane.enter_network, path, *arguments]
             with (directory / f"{name}.log").open("wb") as log:
                 process = subprocess.Popen(
                     command,
