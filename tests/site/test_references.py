@@ -24,7 +24,7 @@ from kvnode.process.command import build_parser, split_settings
 from kvnode.process.reload import RELOADABLE
 from tests.site.outline import outline_of
 from tests.support.kvctl_runner import PROGRAM
-from tools.metrics_table import query_name
+from tools.doc_tables import query_name
 
 
 def sections_of(site: Path, *names: str) -> dict[str, str]:

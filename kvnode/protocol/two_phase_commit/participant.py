@@ -1,6 +1,6 @@
 """The transition tables for a transaction's state in a participant shard and in the anchor shard.
 
-A transition that is not in a table violates an invariant. `tools/state_tables.py` generates the diagrams in
+A transition that is not in a table violates an invariant. `tools/doc_tables.py` generates the diagrams in
 the docs from these tables. See Gray 1978, and Gray and Lamport 2006, section 3.
 """
 

@@ -14,7 +14,7 @@ import pytest
 import yaml
 
 from kvnode.metrics.definitions import FAMILIES
-from tools import dashboard, metrics_table
+from tools import dashboard, doc_tables
 
 ROOT = Path(__file__).resolve().parents[3]
 ALERTS = ROOT / "monitoring/prometheus/alerts.yml"
@@ -150,13 +150,13 @@ def test_dashboard_is_valid_for_grafana() -> None:
 
 
 def test_docs_list_exactly_the_defined_metrics() -> None:
-    """If this test fails, run `python tools/metrics_table.py`."""
-    text = metrics_table.PAGE.read_text()
-    assert metrics_table.update_page(text) == text
-    known = names_of_samples() | {metrics_table.query_name(family) for family in FAMILIES}
+    """If this test fails, run `python tools/doc_tables.py`."""
+    text = doc_tables.METRICS_PAGE.read_text()
+    assert doc_tables.update_page(text) == text
+    known = names_of_samples() | {doc_tables.query_name(family) for family in FAMILIES}
     named = set(NAME.findall(text))
     assert named <= known
-    assert {metrics_table.query_name(family) for family in FAMILIES} <= named
+    assert {doc_tables.query_name(family) for family in FAMILIES} <= named
     assert BUILTIN_METRICS - {"up"} <= named
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from tools.state_tables import BLOCK, PAGE, TABLES, update_page
+from tools.doc_tables import BLOCK, STATES_PAGE, TABLES, update_page
 
 
 def test_state_diagrams_in_docs_match_transition_tables() -> None:
     """Every table must have a diagram, and every diagram must be up to date."""
-    text = PAGE.read_text(encoding="utf-8")
-    assert update_page(text) == text, "run python tools/state_tables.py"
+    text = STATES_PAGE.read_text(encoding="utf-8")
+    assert update_page(text) == text, "run python tools/doc_tables.py"
     assert [found[2] for found in BLOCK.finditer(text)] == list(TABLES)
