@@ -1,9 +1,9 @@
 """Measure backup, restore and disk replacement with a million keys, and their effect on write latency.
 
-Values have 100 bytes. If etcd is installed, its snapshot commands are timed for comparison.
+Values have 100 bytes. If etcd is available, its snapshot commands are timed for comparison.
 
 Example:
-    python benchmarks/backup.py [--keys 1000000] [--rate 16] [--rounds 5]
+    python -m benchmarks backup --keys 1000000 --rate 16 --rounds 5
 """
 
 from __future__ import annotations
@@ -13,24 +13,24 @@ import asyncio
 import random
 import shutil
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 
 import grpc
 import uvloop
-from measure import end_cleanly, kvctl, machine, p99_ms, steady_puts, tail_within, verdict
-from systems import SETTLED_S, Etcd, etcd_program
 
 import kvclient
+from benchmarks.measure import kvctl, machine, p99_ms, steady_puts, tail_within, verdict
+from benchmarks.systems import SETTLED_S, Etcd, Kvnode, etcd_program
 from kvapi.v1 import backup_pb2, backup_pb2_grpc, cluster_pb2, cluster_pb2_grpc, kv_pb2
 from kvcommon.backup_format import encode_backup
 from kvcommon.transport import async_channel
-from kvctl.playground.cluster import Playground, free_base_port
+from kvctl.playground.cluster import Playground
 
+DEFAULTS = {"rounds": 5}
 COMMIT_PAUSES = 200
 QUIET_S = 65
 """The length of a baseline measurement.
@@ -55,14 +55,6 @@ def chunks(keys: int, size: int) -> Iterator[backup_pb2.BackupChunk]:
         yield backup_pb2.BackupChunk(
             keys=names, values=[random.randbytes(100) for _ in names], ttls_ms=[0] * len(names), **ones
         )
-
-
-def restored(file: Path, directory: Path) -> Playground:
-    """Create a playground, restore the backup into n1, and return the playground without starting it."""
-    playground = Playground.create(directory, 3, free_base_port(3))
-    command = [sys.executable, "-m", "kvnode", "restore", file, "--config", playground.node("n1").config_path]
-    subprocess.run(command, stdout=subprocess.DEVNULL, check=True)
-    return playground
 
 
 async def commit_pauses(address: str) -> list[float]:
@@ -143,7 +135,7 @@ async def replaced_disk(playground: Playground, keys: int) -> dict[str, bool]:
 def with_etcd(program: str, keys: int, work_dir: Path) -> None:
     """Load the same keys into etcd, and time saving and restoring a snapshot."""
     with (
-        closing(Etcd(program)) as etcd,
+        Etcd(program) as etcd,
         grpc.insecure_channel(address := etcd.leaders([b""])[b""]) as channel,
     ):
         for chunk in chunks(keys, 128):
@@ -156,26 +148,23 @@ def with_etcd(program: str, keys: int, work_dir: Path) -> None:
             channel.unary_unary("/etcdserverpb.KV/Txn")(
                 b"".join(bytes([18, len(put) + 2, 18, len(put)]) + put for put in puts)
             )
-        etcdctl = [Path(program).with_name("etcdctl"), "--endpoints", address, "snapshot"]
-        for step in (
-            ["save", work_dir / "etcd.db"],
-            ["restore", work_dir / "etcd.db", "--data-dir", work_dir / "etcd"],
+        for name, step, options in (
+            ("etcdctl", "save", ["--endpoints", address]),
+            ("etcdutl", "restore", ["--data-dir", work_dir / "etcd"]),
         ):
-            with timed(f"etcd {etcd.version}, snapshot {step[0]}"):
-                subprocess.run([*etcdctl, *step], capture_output=True, check=True)
+            command = [Path(program).with_name(name), "snapshot", step, work_dir / "etcd.db", *options]
+            with timed(f"etcd {etcd.version}, snapshot {step}"):
+                subprocess.run(command, capture_output=True, check=True)
     print(f"etcd snapshot size: {(work_dir / 'etcd.db').stat().st_size / 2**20:.0f} MiB")
 
 
-def main() -> int:
-    """Run the benchmark."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--keys", type=int, default=1_000_000)
     parser.add_argument("--rate", type=float, default=16, help="backup rate in MiB/s while clients write")
-    parser.add_argument("--rounds", type=int, default=5, help="number of backups while clients write")
-    options = parser.parse_args()
-    end_cleanly()
+
+
+def main(options: argparse.Namespace) -> int:
+    """Run the benchmark."""
     print(machine())
     with tempfile.TemporaryDirectory() as directory:
         work_dir = Path(directory)
@@ -183,7 +172,10 @@ def main() -> int:
         file.write_bytes(
             b"".join(encode_backup(backup_pb2.BackupHeader(cut=[1]), chunks(options.keys, 2_000)))
         )
-        with restored(file, work_dir / "first") as playground:
+        with Kvnode(options.python, start=False) as kvnode:
+            kvnode.restore(file)
+            playground = kvnode.playground
+            playground.up()
             with timed("start of the restored cluster until it is fully replicated"):
                 kvctl(playground, "health", "--wait", 300)
             time.sleep(SETTLED_S)
@@ -194,14 +186,11 @@ def main() -> int:
                 backup_under_load(playground, file, options.rate, options.keys, options.rounds)
             )
             claims |= uvloop.run(replaced_disk(playground, options.keys))
-        with timed("kvctl backup verify"):
-            kvctl(playground, "backup", "verify", file)
-        with timed("kvnode restore"):
-            restored(file, work_dir / "second")
+        with Kvnode(options.python, start=False) as kvnode:
+            with timed("kvctl backup verify"):
+                kvctl(kvnode.playground, "backup", "verify", file)
+            with timed("kvnode restore"):
+                kvnode.restore(file)
         if program := etcd_program():
             with_etcd(program, options.keys, work_dir)
     return verdict(claims)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

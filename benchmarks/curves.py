@@ -3,8 +3,8 @@
 All nodes and the load generator share one machine, so trust the shape of a curve rather than its height.
 
 Example:
-    make curves                                  # all curves; loading ten million keys takes longest
-    python benchmarks/curves.py --only callers   # or values, shards, nodes, keys
+    python -m benchmarks curves                  # all curves; loading ten million keys takes longest
+    python -m benchmarks curves --only callers   # or values, shards, nodes, keys
 """
 
 from __future__ import annotations
@@ -13,14 +13,13 @@ import argparse
 import statistics
 import sys
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from measure import disk_mib, end_cleanly, machine, memory_mib
-from systems import GET_EVENTUAL, GET_STRONG, PUT_EVENTUAL, PUT_STRONG, Kvnode
-
 import kvclient
+from benchmarks.measure import disk_mib, machine, memory_mib
+from benchmarks.systems import GET_EVENTUAL, GET_STRONG, PUT_EVENTUAL, PUT_STRONG, Kvnode
 
 OPERATIONS = (PUT_STRONG, GET_STRONG, PUT_EVENTUAL, GET_EVENTUAL)
 ROUNDS = 3
@@ -56,35 +55,33 @@ def rates(kvnode: Kvnode, connections: int = 8, in_flight: int = 16, value: int 
     }
 
 
-def callers() -> None:
+def callers(python: Sequence[str]) -> None:
     """Plot throughput for 1 to 1,024 callers."""
-    with_nodes(lambda kvnode: draw("callers", ((str(c * f), rates(kvnode, c, f)) for c, f in LEVELS)))
+    with Kvnode(python) as kvnode:
+        draw("callers", ((str(c * f), rates(kvnode, c, f)) for c, f in LEVELS))
 
 
 LEVELS = ((1, 1), (2, 2), (4, 4), (4, 16), (8, 32), (8, 128))
 
 
-def values() -> None:
+def values(python: Sequence[str]) -> None:
     """Plot throughput for values of 16 bytes to 64 KiB."""
     sizes = (16, 256, 1_024, 4_096, 16_384, 65_536)
-    with_nodes(
-        lambda kvnode: draw(
-            "value size in bytes, 128 callers", ((str(size), rates(kvnode, value=size)) for size in sizes)
-        )
-    )
+    with Kvnode(python) as kvnode:
+        draw("value size in bytes, 128 callers", ((str(size), rates(kvnode, value=size)) for size in sizes))
 
 
-def shards() -> None:
+def shards(python: Sequence[str]) -> None:
     """Plot throughput for 1 to 128 shards."""
-    draw("shards, 128 callers", ((str(count), measured(3, count)) for count in (1, 3, 8, 32, 128)))
+    draw("shards, 128 callers", ((str(count), measured(python, 3, count)) for count in (1, 3, 8, 32, 128)))
 
 
-def nodes() -> None:
+def nodes(python: Sequence[str]) -> None:
     """Plot throughput for one, three and five nodes on the same machine."""
-    draw("nodes, 128 callers", ((str(count), measured(count, 8)) for count in (1, 3, 5)))
+    draw("nodes, 128 callers", ((str(count), measured(python, count, 8)) for count in (1, 3, 5)))
 
 
-def keys() -> None:
+def keys(python: Sequence[str]) -> None:
     """Plot the load rate, memory, disk usage and restart time for up to ten million keys."""
 
     def fill(client: kvclient.Client, first: int) -> int:
@@ -122,42 +119,27 @@ def keys() -> None:
                     },
                 )
 
-    with_nodes(lambda kvnode: draw("13-byte keys with 100-byte values", grow(kvnode)))
+    with Kvnode(python) as kvnode:
+        draw("13-byte keys with 100-byte values", grow(kvnode))
 
 
-def with_nodes(use: Callable[[Kvnode], None], count: int = 3, shard_count: int = 8) -> None:
-    """Start a cluster, call `use` with it, and delete it."""
-    kvnode = Kvnode(count, shard_count)
-    try:
-        use(kvnode)
-    finally:
-        kvnode.close()
-
-
-def measured(count: int, shard_count: int) -> dict[str, float]:
+def measured(python: Sequence[str], count: int, shard_count: int) -> dict[str, float]:
     """Return the throughput of a new cluster with the given numbers of nodes and shards."""
-    found: dict[str, float] = {}
-    with_nodes(lambda kvnode: found.update(rates(kvnode)), count, shard_count)
-    return found
+    with Kvnode(python, count, shard_count) as kvnode:
+        return rates(kvnode)
 
 
 CURVES = {"callers": callers, "values": values, "shards": shards, "nodes": nodes, "keys": keys}
 
 
-def main() -> int:
-    """Draw the selected curves and return the exit code."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--only", choices=CURVES)
-    options = parser.parse_args()
-    end_cleanly()
+
+
+def main(options: argparse.Namespace) -> int:
+    """Draw the selected curves and return the exit code."""
     print(machine())
     for name, curve in CURVES.items():
         if options.only in (None, name):
-            curve()
+            curve(options.python)
     return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -7,7 +7,7 @@ time that it costs with Valkey.
 Example:
     make frameworks-venv wheel-venv
     micromamba create --yes --prefix build/valkey --channel conda-forge valkey-server
-    .venv-frameworks/bin/python benchmarks/django_cache.py --python .venv-wheel/bin/python
+    .venv-frameworks/bin/python -m benchmarks django-cache --python .venv-wheel/bin/python
 """
 
 from __future__ import annotations
@@ -15,23 +15,22 @@ from __future__ import annotations
 import argparse
 import itertools
 import shutil
-import socket
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from django.conf import settings
-from django.core.cache import caches
-from measure import end_cleanly, machine, p99_ms, verdict
-from systems import Kvnode
+from benchmarks.measure import machine, p99_ms, verdict
+from benchmarks.systems import Kvnode
+from kvctl.playground.daemons import reserved_base_port
 
+DEFAULTS = {"rounds": 7, "seconds": 1.0, "nodes": 3}
 KEYS = [f"page:{number}" for number in range(1_000)]
 VALUE = {"title": "x" * 200, "views": 7}
 OPERATIONS: dict[str, Callable[[Any, str], object]] = {
@@ -55,9 +54,7 @@ class Round(NamedTuple):
 @contextmanager
 def valkey(program: str) -> Iterator[str]:
     """Run a Valkey server that syncs every write, and yield its URL."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
-    with tempfile.TemporaryDirectory(prefix="kvnode-bench-") as directory:
+    with reserved_base_port(1) as port, tempfile.TemporaryDirectory(prefix="kvnode-bench-") as directory:
         options = {
             "bind": "127.0.0.1",
             "port": port,
@@ -88,7 +85,7 @@ def measure(cache: Any, operation: Callable[[Any, str], object], seconds: float)
     return Round(statistics.median(latencies) * 1e6, p99_ms(latencies) * 1e3, cpu_s / len(latencies) * 1e6)
 
 
-def compare(rounds: int, seconds: float) -> dict[tuple[str, str], list[Round]]:
+def compare(caches: Any, rounds: int, seconds: float) -> dict[tuple[str, str], list[Round]]:
     """Return the rounds of each operation and system."""
     for system in SYSTEMS:
         caches[system].set_many(dict.fromkeys(KEYS, VALUE), 3_600)
@@ -119,24 +116,23 @@ def report(results: dict[tuple[str, str], list[Round]]) -> int:
     return verdict({f"at most {GET_CPU_RATIO_MAX} times": statistics.median(ratios) <= GET_CPU_RATIO_MAX})
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=7)
-    parser.add_argument("--seconds", type=float, default=1.0, help="the duration of each measurement")
-    parser.add_argument("--nodes", type=int, default=3, help="the number of kvnode nodes")
-    parser.add_argument("--python", default=sys.executable, help="the interpreter of the nodes")
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--valkey", help="the program valkey-server; default: in build/valkey or on the PATH")
-    arguments = parser.parse_args()
+
+
+def main(options: argparse.Namespace) -> int:
+    # Only .venv-frameworks has Django, and --help must work without it.
+    from django.conf import settings
+    from django.core.cache import caches
+
     program = (
-        arguments.valkey
+        options.valkey
         or shutil.which("valkey-server", path=VALKEY_DIRECTORY)
         or shutil.which("valkey-server")
     )
     if program is None:
-        parser.error("valkey-server was not found; --help shows how to install it")
-    end_cleanly()
-    python = (str(Path(arguments.python).absolute()), "-P")
-    with valkey(program) as valkey_url, closing(Kvnode(arguments.nodes, python=python)) as cluster:
+        sys.exit("valkey-server was not found; --help shows how to install it")
+    with valkey(program) as valkey_url, Kvnode(options.python, options.nodes) as cluster:
         kvnode_url = f"kv://{','.join(cluster.addresses)}"
         settings.configure(
             CACHES={
@@ -144,11 +140,7 @@ def main() -> int:
                 "Valkey": {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": valkey_url},
             }
         )
-        results = compare(arguments.rounds, arguments.seconds)
+        results = compare(caches, options.rounds, options.seconds)
     server = subprocess.check_output([program, "--version"], text=True).partition(" sha=")[0]
     print(f"{machine()}; Django {version('django')}, redis-py {version('redis')}, {server}\n")
     return report(results)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

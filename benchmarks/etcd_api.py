@@ -5,24 +5,23 @@ throughput ratios is below 1, or if a workload is below 0.6. With `--disk`, the 
 million times instead, and shows how the disk use of both systems grows.
 
 Example:
-    make wheel-venv
-    ETCD=/usr/bin/etcd .venv/bin/python benchmarks/etcd_api.py --python .venv-wheel/bin/python
+    make bench ARGS="etcd-api"
 """
 
 from __future__ import annotations
 
 import argparse
-import os
 import statistics
 import sys
 from contextlib import closing
 from dataclasses import replace
 
-from comparison import Clusters, measure_workload
-from measure import end_cleanly, machine, verdict
-from systems import PUT_STRONG, Etcd, KvnodeKeyspace, System, etcd_program
-from workloads import VALUE, WORKLOADS
+from benchmarks.measure import machine, verdict
+from benchmarks.rounds import Clusters, measure_workload
+from benchmarks.systems import PUT_STRONG, Etcd, KvnodeKeyspace, System, etcd_program
+from benchmarks.workloads import VALUE, WORKLOADS
 
+DEFAULTS = {"rounds": 3, "seconds": 2.0}
 MEAN_RATIO_MIN = 1.0
 RATIO_MIN = 0.6
 OVERWRITES = 1_000_000
@@ -33,6 +32,8 @@ GROWTH_MAX = 1.1
 def compare_throughput(clusters: Clusters, only: str, rounds: int, seconds: float) -> int:
     """Print a row for each workload, and return the exit code."""
     workloads = [workload for workload in WORKLOADS if workload.group == "core" and only in workload.name]
+    if not workloads:
+        sys.exit(f"no core workload of benchmarks/workloads.py has {only!r} in its name")
     for name in ("keyspace", "etcd"):
         clusters.get(name)
     print("| Workload | Ratio | Requests/s, kvnode | Requests/s, etcd | Failed, kvnode | Failed, etcd |")
@@ -73,31 +74,20 @@ def disk_use_mib(system: System) -> list[float]:
     return sizes
 
 
-def main() -> int:
-    """Run the benchmark and return the exit code."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument(
-        "--python", type=os.path.abspath, default=sys.executable, help="the interpreter that runs the nodes"
-    )
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--only", default="", help="run only the workloads whose name contains this text")
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=2.0)
     parser.add_argument("--disk", action="store_true", help="measure the disk use instead of the throughput")
-    arguments = parser.parse_args()
-    etcd = etcd_program() or sys.exit("etcd was not found; install it, or set ETCD to its path")
-    end_cleanly()
+
+
+def main(options: argparse.Namespace) -> int:
+    """Run the benchmark and return the exit code."""
+    etcd = etcd_program() or sys.exit("This benchmark needs etcd.")
     print(machine())
-    if not arguments.disk:
-        with closing(Clusters([arguments.python], etcd)) as clusters:
-            return compare_throughput(clusters, arguments.only, arguments.rounds, arguments.seconds)
-    with closing(KvnodeKeyspace([arguments.python])) as keyspace:
+    if not options.disk:
+        with closing(Clusters(options.python, etcd)) as clusters:
+            return compare_throughput(clusters, options.only, options.rounds, options.seconds)
+    with KvnodeKeyspace(options.python) as keyspace:
         sizes = disk_use_mib(keyspace)
-    with closing(Etcd(etcd)) as other:
+    with Etcd(etcd) as other:
         disk_use_mib(other)
     return verdict({"kvnode's disk use has levelled off": sizes[-1] < GROWTH_MAX * sizes[-2]})
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -6,7 +6,7 @@ acknowledged. The node restarts and catches up before the next kill. The median 
 no acknowledged write may be lost.
 
 Example:
-    python benchmarks/failover.py [--kills 20]
+    python -m benchmarks failover --kills 20
 """
 
 from __future__ import annotations
@@ -15,12 +15,11 @@ import argparse
 import asyncio
 import itertools
 import statistics
-import sys
 import time
 
-from measure import cluster, machine, summary, verdict
-
 import kvclient
+from benchmarks.measure import machine, summary, verdict
+from benchmarks.systems import Kvnode
 from kvctl.demo.checks import Checks
 from kvctl.playground.cluster import Playground
 
@@ -126,17 +125,12 @@ async def run(playground: Playground, kills: int, writers: int) -> int:
     )
 
 
-def main() -> int:
-    """Run the benchmark."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--kills", type=int, default=20)
     parser.add_argument("--writers", type=int, default=16)
-    options = parser.parse_args()
-    with cluster() as playground:
-        return asyncio.run(run(playground, options.kills, options.writers))
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+def main(options: argparse.Namespace) -> int:
+    """Run the benchmark."""
+    with Kvnode(options.python) as kvnode:
+        return asyncio.run(run(kvnode.playground, options.kills, options.writers))

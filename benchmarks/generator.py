@@ -1,24 +1,23 @@
 """Measure the CPU time that `kvctl bench` itself spends per operation, using a stub client.
 
 The first line of the output is a baseline without the load generator. At low rates, most of the time goes
-into waking up.
+into waking up. Everything runs in this process, so `--python` has no effect.
 
 Example:
-    python benchmarks/generator.py
+    python -m benchmarks generator
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import itertools
 import math
 import random
-import sys
 import time
 from typing import Any
 
-from measure import machine
-
+from benchmarks.measure import machine
 from kvctl.bench.operations import Operations
 from kvctl.bench.plan import Plan
 from kvctl.bench.precise_loop import precise_loop
@@ -124,7 +123,7 @@ async def open_loop(rate: int, operations: int) -> tuple[float, str]:
     return spent, f"wakes {late[len(late) // 2] * 1e6:.0f} µs late (p50)" if late else "never idle"
 
 
-def main() -> int:
+def main(options: argparse.Namespace) -> int:
     """Run the benchmark."""
     loop = precise_loop()
     print(machine())
@@ -136,7 +135,3 @@ def main() -> int:
         print(f"open loop, {rate:9,}/s         {spent:6.1f} µs, {late}")
     loop.close()
     return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,31 +1,31 @@
 """Measure the CPU usage of three idle nodes, which must stay under 10 % of one core in total.
 
 Example:
-    python benchmarks/idle.py [--seconds 20]
+    python -m benchmarks idle --seconds 20
 """
 
 from __future__ import annotations
 
 import argparse
-import sys
 import time
 
-from measure import cluster, machine, memory_mib, usage, verdict
+from benchmarks.measure import machine, memory_mib, usage, verdict
+from benchmarks.systems import Kvnode
 
+DEFAULTS = {"seconds": 20.0}
 CORES_MAX = 0.10
 SETTLE_S = 8.0
 """The time for elections, the first flush, and leadership transfers to the preferred nodes to complete."""
 
 
-def main() -> int:
-    """Run the benchmark."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--seconds", type=float, default=20.0)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--shards", type=int, default=8)
-    options = parser.parse_args()
-    with cluster(shards=options.shards) as playground:
+
+
+def main(options: argparse.Namespace) -> int:
+    """Run the benchmark."""
+    with Kvnode(options.python, shards=options.shards) as kvnode:
+        playground = kvnode.playground
         time.sleep(SETTLE_S)
         before = usage(playground)
         time.sleep(options.seconds)
@@ -40,7 +40,3 @@ def main() -> int:
             f"{node_memory['private']} MiB private"
         )
     return verdict({f"three idle nodes use {total:.1%} of a core, under {CORES_MAX:.0%}": total < CORES_MAX})
-
-
-if __name__ == "__main__":
-    sys.exit(main())

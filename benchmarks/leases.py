@@ -3,7 +3,7 @@
 Lock handover is compared with etcd and redis-py if they are installed.
 
 Example:
-    python benchmarks/leases.py [--only hand-over waiters lateness mass leases] [--leases 100000]
+    python -m benchmarks leases --only hand-over waiters lateness mass leases --leases 100000
 """
 
 from __future__ import annotations
@@ -18,18 +18,17 @@ import statistics
 import subprocess
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, closing
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from typing import Any
 
 import uvloop
-from measure import end_cleanly, machine
-from systems import PUT_STRONG, Etcd, Kvnode, etcd_program, fields_of
-from watch import field
 
 import kvclient
+from benchmarks.measure import machine
+from benchmarks.systems import PUT_STRONG, Etcd, Kvnode, etcd_program, field, fields_of
 from kvapi.v1 import cluster_pb2_grpc, observability_pb2
 from kvcommon.transport import async_channel
-from kvctl.playground.cluster import free_base_port
+from kvctl.playground.daemons import reserved_base_port
 
 Locker = Callable[[int], AbstractAsyncContextManager[Any]]
 """Returns the lock for contender 0 or 1."""
@@ -64,7 +63,7 @@ async def metric(system: Kvnode, name: str) -> list[float]:
 
 async def etcd_locker(stack: AsyncExitStack, program: str) -> Locker:
     """Start etcd and return a locker that uses its leader's lock service, with one lease per contender."""
-    etcd = stack.enter_context(closing(Etcd(program)))
+    etcd = stack.enter_context(Etcd(program))
     channel = await stack.enter_async_context(async_channel("kvwire", etcd.leaders([b""])[b""]))
     for contender in (0, 1):
         await channel.unary_unary("/etcdserverpb.Lease/LeaseGrant")(bytes([8, 127, 16, contender + 1]))
@@ -82,7 +81,7 @@ async def redis_locker(stack: AsyncExitStack) -> Locker:
     """Start Redis without persistence and return a locker, whose waiters poll ten times per second."""
     import redis.asyncio
 
-    port = free_base_port(1)
+    port = stack.enter_context(reserved_base_port(1))
     command = ("redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", "")
     server = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE)
     stack.push_async_callback(server.wait)
@@ -224,21 +223,24 @@ async def leases(system: Kvnode, kv: kvclient.AsyncClient, count: int) -> None:
         print(f"31 s after a rolling restart, {lost} leases are lost and {alive:,.0f} are alive")
 
 
-async def main() -> None:
-    """Run the selected measurements."""
-    parts = {part.__name__.replace("_", "-"): part for part in (hand_over, waiters, lateness, mass, leases)}
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", nargs="+", choices=parts, default=list(parts))
+PARTS = {part.__name__.replace("_", "-"): part for part in (hand_over, waiters, lateness, mass, leases)}
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--only", nargs="+", choices=PARTS, default=list(PARTS))
     parser.add_argument("--leases", type=int, default=100_000)
-    arguments = parser.parse_args()
-    end_cleanly()
+
+
+def main(options: argparse.Namespace) -> int:
+    """Run the selected measurements."""
+
+    async def measure(system: Kvnode) -> None:
+        async with kvclient.connect(system.playground.uri) as kv:
+            for name in options.only:
+                await asyncio.wait_for(PARTS[name](system, kv, options.leases), 600)
+
     print(machine())
     gc.freeze()
-    with closing(Kvnode()) as system:
-        async with kvclient.connect(system.playground.uri) as kv:
-            for name in arguments.only:
-                await asyncio.wait_for(parts[name](system, kv, arguments.leases), 600)
-
-
-if __name__ == "__main__":
-    uvloop.run(main())
+    with Kvnode(options.python) as system:
+        uvloop.run(measure(system))
+    return 0

@@ -1,19 +1,14 @@
-"""Wrappers for two load generators written in C: our grpcload, built on first use, and nghttp2's h2load.
-
-grpcload counts only calls with grpc-status 0, but does not support streams. h2load supports them, but checks
-only the HTTP status.
-"""
+"""Builds and runs grpcload, a load generator in C that counts the unary calls with grpc-status 0."""
 
 from __future__ import annotations
 
 import json
-import re
 import shutil
 import subprocess
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 
 class Failed(Exception):
@@ -49,17 +44,6 @@ def build_grpcload() -> Path:
     return BINARY
 
 
-def find_h2load() -> str:
-    """Return the path of h2load, or exit with a hint on how to install it."""
-    found = shutil.which("h2load")
-    if found is None:
-        raise SystemExit(
-            "The tls and watch scenarios need h2load. "
-            "On Debian, run apt-get install nghttp2-client, or skip them with --only."
-        )
-    return found
-
-
 def grpcload(target: str, path: str, connections: int, in_flight: int, seconds: float) -> dict[str, Any]:
     """Run a closed loop of unary calls and return grpcload's report. Raise `Failed` if a call fails."""
     with tempfile.NamedTemporaryFile("w", suffix=".keys") as keys:
@@ -92,31 +76,6 @@ def replay(options: Sequence[Any], seconds: float, seed: int) -> dict[str, Any]:
     if not found["good"]:
         raise Failed(f"no call succeeded within {seconds} s: {output}")
     return found
-
-
-class RequestCount(NamedTuple):
-    """The number and rate of successful requests."""
-
-    total: int
-    per_second: float
-
-
-def h2load(
-    url: str, connections: int, in_flight: int, *, seconds: float | None = None, calls: int = 0
-) -> RequestCount:
-    """Send requests for `seconds`, or else `calls` requests. Raise `Failed` if a request fails."""
-    with tempfile.NamedTemporaryFile(suffix=".body") as body:
-        body.write(b"\0\0\0\0\x14" + b"k" * 20)  # one message of 20 bytes, not compressed
-        body.flush()
-        command: Sequence[Any] = [find_h2load(), "-c", connections, "-m", in_flight, "-d", body.name]
-        amount = ["-D", f"{round(seconds * 1000)}ms"] if seconds else ["-n", calls]
-        headers = ["-H", "content-type: application/grpc", "-H", "te: trailers"]
-        output = _run([*command, *amount, *headers, url], seconds or 30)
-    rate = re.search(r"finished in .*?, ([\d.]+) req/s", output)
-    counted = re.search(r"(\d+) succeeded, (\d+) failed, (\d+) errored, (\d+) timeout", output)
-    if rate is None or counted is None or counted[1] == "0" or any(int(counted[i]) for i in (2, 3, 4)):
-        raise Failed(f"h2load {url}:\n{output}")
-    return RequestCount(int(counted[1]), float(rate[1]))
 
 
 def _run(command: Sequence[Any], seconds: float) -> str:

@@ -1,4 +1,4 @@
-"""Helpers shared by the benchmarks: temporary clusters, resource usage of nodes, and result formatting."""
+"""Helpers shared by the benchmarks: resource usage of nodes, a steady load, and result formatting."""
 
 from __future__ import annotations
 
@@ -9,44 +9,24 @@ import os
 import platform
 import random
 import shutil
-import signal
 import statistics
 import subprocess
 import sys
-import tempfile
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from kvclient import AsyncClient
-from kvctl.playground.cluster import Playground, free_base_port
+from kvctl.playground.cluster import Playground
 
 CLOCK_TICKS = os.sysconf("SC_CLK_TCK")
 
 
-@contextmanager
-def cluster(
-    nodes: int = 3, shards: int = 8, settings: Mapping[str, Any] | None = None
-) -> Iterator[Playground]:
-    """Run a cluster on the loopback interface in a temporary directory, and delete it afterwards."""
-    end_cleanly()
-    directory = Path(tempfile.mkdtemp(prefix="kvnode-bench-"))
-    playground = Playground.create(
-        directory / "cluster", nodes, free_base_port(nodes), shards=shards, settings=settings
-    )
-    try:
-        playground.up()
-        yield playground
-    finally:
-        playground.down()
-        shutil.rmtree(directory)
-
-
-def end_cleanly() -> None:
-    """Make SIGTERM raise KeyboardInterrupt, so that the benchmark stops its nodes before it exits."""
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+def interpreter(python: str) -> list[str]:
+    """Return the command that starts an interpreter from any directory."""
+    # With -I, a checkout on PYTHONPATH cannot shadow the kvnode that is installed for the interpreter.
+    return [os.path.abspath(shutil.which(python) or python), "-I"]
 
 
 class Usage(NamedTuple):

@@ -5,10 +5,11 @@ it again. In both, 16 callers write to all shards through the SDK. No write may 
 node must stop within 5 s.
 
 `flush` commits 20,000 rows to LMDB in a thread. 99 % of the event loop's iterations must take less than 10
-ms, and none may take 100 ms. All bounds assume an otherwise idle machine.
+ms, and none may take 100 ms. All bounds assume an otherwise idle machine. `flush` runs in this process, so
+`--python` does not affect it.
 
 Example:
-    python benchmarks/pauses.py [restart] [resize] [flush]
+    python -m benchmarks pauses --only restart resize
 """
 
 from __future__ import annotations
@@ -17,15 +18,14 @@ import argparse
 import asyncio
 import itertools
 import random
-import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from measure import cluster, kvctl, machine, summary, verdict
-
 import kvclient
+from benchmarks.measure import kvctl, machine, summary, verdict
+from benchmarks.systems import Kvnode
 from kvctl.playground.cluster import Playground
 from kvnode.runtime.pacer import Pacer
 from kvnode.storage.store import LmdbStore
@@ -62,7 +62,7 @@ async def write_during(name: str, playground: Playground, work: Callable[[], Non
     }
 
 
-async def restart() -> dict[str, bool]:
+async def restart(python: Sequence[str]) -> dict[str, bool]:
     """Restart each node without waiting for the previous one to catch up."""
     stops: list[float] = []
 
@@ -71,13 +71,14 @@ async def restart() -> dict[str, bool]:
             stops.append(playground.stop(name))
             playground.start(name)
 
-    with cluster() as playground:
+    with Kvnode(python) as kvnode:
+        playground = kvnode.playground
         claims = await write_during("restart", playground, work)
     print(summary("restart: stop", stops, "s"))
     return claims | {f"restart: each node stops within {STOP_S_MAX} s": max(stops) < STOP_S_MAX}
 
 
-async def resize() -> dict[str, bool]:
+async def resize(python: Sequence[str]) -> dict[str, bool]:
     """Add four nodes to a cluster of one, and remove them again."""
 
     def work() -> None:
@@ -87,11 +88,12 @@ async def resize() -> dict[str, bool]:
         for name in reversed(playground.names[1:]):
             kvctl(playground, "cluster", "remove", name)
 
-    with cluster(nodes=1) as playground:
+    with Kvnode(python, nodes=1) as kvnode:
+        playground = kvnode.playground
         return await write_during("resize", playground, work)
 
 
-async def flush() -> dict[str, bool]:
+async def flush(_: Sequence[str]) -> dict[str, bool]:
     """Commit rows on a thread, as an urgent flush does, and time each iteration of the event loop."""
     rng = random.Random(1)
     rows = {rng.randbytes(20): rng.randbytes(150) for _ in range(20_000)}
@@ -113,22 +115,17 @@ async def flush() -> dict[str, bool]:
     }
 
 
-def main() -> int:
+PARTS = {part.__name__: part for part in (restart, resize, flush)}
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--only", nargs="+", choices=PARTS, default=list(PARTS))
+
+
+def main(options: argparse.Namespace) -> int:
     """Run the measurements that the command line names, or all of them."""
-    known = {measurement.__name__: measurement for measurement in (restart, resize, flush)}
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("names", nargs="*", metavar="|".join(known))
-    names = parser.parse_args().names or list(known)
-    if unknown := set(names) - set(known):
-        parser.error(f"unknown measurement {unknown.pop()!r}; choose from {', '.join(known)}")
     print(machine())
     claims: dict[str, bool] = {}
-    for name in names:
-        claims |= asyncio.run(known[name]())
+    for name in options.only:
+        claims |= asyncio.run(PARTS[name](options.python))
     return verdict(claims)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,14 +1,10 @@
 """Draw the charts and refresh the marked sections of docs/performance.md from the results of `make bench`.
 
-`make bench` does this after a complete run. The output depends only on the results file.
-
-Example:
-    python benchmarks/publish.py [benchmarks/results.json] [--docs docs]
+`compare` does this after a complete run, and with `--redraw`. The output depends only on the results file.
 """
 
 from __future__ import annotations
 
-import argparse
 import json
 from collections.abc import Sequence
 from pathlib import Path
@@ -17,7 +13,8 @@ import matplotlib
 import matplotlib.figure
 from matplotlib.axes import Axes
 from matplotlib.ticker import FuncFormatter, LogLocator, NullLocator
-from results import (
+
+from benchmarks.results import (
     LATENCY_CHART,
     RESULTS,
     THROUGHPUT_CHART,
@@ -145,30 +142,15 @@ def draw_latency(chart: matplotlib.figure.Figure, rows: Sequence[Row]) -> None:
     chart.legend(handles[:2], labels[:2], loc="outside upper right", ncols=2)
 
 
-def publish(results_path: Path, docs: Path = DOCS) -> None:
-    """Write the charts below `docs`, and refresh its performance.md."""
+def publish(results_path: Path) -> None:
+    """Write the charts and refresh docs/performance.md."""
     results = json.loads(results_path.read_text(encoding="utf-8"))
-    page = docs / "performance.md"
+    page = DOCS / "performance.md"
     text = refresh(page.read_text(encoding="utf-8"), sections(results))
     with matplotlib.rc_context(STYLE):
         for name, draw in ((THROUGHPUT_CHART, draw_throughput), (LATENCY_CHART, draw_latency)):
             chart = matplotlib.figure.Figure(layout="constrained")
             draw(chart, against_etcd(results["rows"]))
-            (docs / name).parent.mkdir(exist_ok=True)
-            chart.savefig(docs / name, transparent=True, metadata={"Date": None})
+            (DOCS / name).parent.mkdir(exist_ok=True)
+            chart.savefig(DOCS / name, transparent=True, metadata={"Date": None})
     page.write_text(text, encoding="utf-8")
-
-
-def main() -> None:
-    """Publish a results file."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("results", nargs="?", type=Path, default=RESULTS)
-    parser.add_argument("--docs", type=Path, default=DOCS, help="the directory that holds performance.md")
-    options = parser.parse_args()
-    publish(options.results, options.docs)
-
-
-if __name__ == "__main__":
-    main()

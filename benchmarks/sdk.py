@@ -4,7 +4,7 @@ Values have 64 bytes, and the two clients alternate. The stub serializes protobu
 would. It uses kvnode's PutRequest, whose key and value have the same field numbers as etcd's.
 
 Example:
-    python benchmarks/sdk.py [--rounds 5] [--seconds 1]
+    python -m benchmarks sdk --rounds 5 --seconds 1
 """
 
 from __future__ import annotations
@@ -13,20 +13,21 @@ import argparse
 import asyncio
 import random
 import statistics
+import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from typing import Any
 
 import grpc
 from google.protobuf.empty_pb2 import Empty
-from measure import end_cleanly, machine
-from systems import GET_STRONG, KEYS, PUT_STRONG, Etcd, Kvnode, etcd_program
 
 import kvclient
+from benchmarks.measure import machine
+from benchmarks.systems import GET_STRONG, KEYS, PUT_STRONG, Etcd, Kvnode, etcd_program
 from kvapi.v1.kv_pb2 import PutRequest
 
+DEFAULTS = {"rounds": 5, "seconds": 1.0}
 VALUE = bytes(64)
 Operation = Callable[[bytes], Any]
 
@@ -111,24 +112,12 @@ async def measure(uri: str, etcd: str, rounds: int, seconds: float) -> None:
             await compare(threads, operations(blocking, blocking_channel), callers, rounds, seconds)
 
 
-def main() -> None:
+def main(options: argparse.Namespace) -> int:
     """Run the benchmark."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=1.0, help="duration of each measurement")
-    options = parser.parse_args()
-    end_cleanly()
     print(machine())
-    with (
-        closing(Etcd(etcd_program() or parser.error("etcd is not on PATH"))) as etcd,
-        closing(Kvnode()) as kvnode,
-    ):
+    program = etcd_program() or sys.exit("This benchmark needs etcd.")
+    with Etcd(program) as etcd, Kvnode(options.python) as kvnode:
         asyncio.run(
             measure(kvnode.playground.uri, etcd.leaders(KEYS)[KEYS[0]], options.rounds, options.seconds)
         )
-
-
-if __name__ == "__main__":
-    main()
+    return 0

@@ -5,7 +5,7 @@ to each key's leader, as a user with write access to one prefix. They share the 
 nodes' CPU time per operation is reported too.
 
 Example:
-    python benchmarks/security.py [--rounds 21]
+    python -m benchmarks security --rounds 21
 """
 
 from __future__ import annotations
@@ -15,8 +15,6 @@ import asyncio
 import gc
 import os
 import resource
-import sys
-import tempfile
 import time
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
@@ -28,28 +26,17 @@ from statistics import median
 from typing import Any
 
 import uvloop
-from measure import (
-    cluster,
-    end_cleanly,
-    kvctl,
-    machine,
-    p99_ms,
-    steady_puts,
-    summary,
-    tail_within,
-    usage,
-    verdict,
-)
-from systems import KEYS, SETTLED_S
 
 import kvclient
+from benchmarks.measure import machine, p99_ms, steady_puts, summary, tail_within, usage, verdict
+from benchmarks.systems import KEYS, SETTLED_S, Kvnode
 from kvapi.v1 import kv_pb2
 from kvclient._backend.channels import OPTIONS
 from kvcommon.credentials import NO_CREDENTIALS, Credentials
 from kvcommon.transport import async_channel
-from kvctl.ca import CertificateAuthority
-from kvctl.playground.cluster import Playground, free_base_port
+from kvctl.playground.cluster import Playground
 
+DEFAULTS = {"rounds": 21}
 CALLERS = 32
 BURST_S = 0.7
 STORM = 2_000
@@ -179,32 +166,11 @@ async def storms(secure: Playground, user: Credentials) -> dict[str, bool]:
     return claims
 
 
-def main() -> int:
+def main(options: argparse.Namespace) -> int:
     """Run the benchmark."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--rounds", type=int, default=21)
-    rounds = parser.parse_args().rounds
-    end_cleanly()
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     print(machine())
-    with tempfile.TemporaryDirectory() as directory, cluster() as plain:
-        ca = CertificateAuthority.create(Path(directory, "certificates"))
-        secure = Playground.create(
-            Path(directory, "cluster"), 3, free_base_port(3), settings={"security.credentials": "tls"}
-        )
-        for node in secure.nodes:
-            node.config_path.with_name("tls").symlink_to(ca.issue("node", node.name))
-        os.environ["KVCLIENT_CREDENTIALS"] = str(ca.directory / "admin")
-        with secure:
-            kvctl(secure, "role", "set", "bench", "--write", "bench/")
-            kvctl(secure, "user", "set", "bench", "bench")
-            time.sleep(SETTLED_S)
-            return verdict(
-                uvloop.run(measure(plain, secure, Credentials.read(ca.issue("user", "bench")), rounds))
-            )
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    with Kvnode(options.python) as plain, Kvnode(options.python, tls_prefix="bench/") as secure:
+        time.sleep(SETTLED_S)
+        user = Credentials.read(secure.credentials)
+        return verdict(uvloop.run(measure(plain.playground, secure.playground, user, options.rounds)))

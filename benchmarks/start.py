@@ -4,7 +4,7 @@ The time runs from the call of `run_node` to the response of the put. Each round
 the time includes importing the SDK, as it does in the first test of a pytest run.
 
 Example:
-    python benchmarks/start.py [--rounds 10] [--nodes 3]
+    python -m benchmarks start --rounds 10 --nodes 3
 """
 
 from __future__ import annotations
@@ -13,11 +13,12 @@ import argparse
 import json
 import statistics
 import subprocess
-import sys
 import tempfile
+from collections.abc import Sequence
 
-from measure import machine, summary, verdict
+from benchmarks.measure import machine, summary, verdict
 
+DEFAULTS = {"rounds": 10, "nodes": 1}
 START_S_MAX = 1.0
 DISK_MB_MAX = 20
 ROUND = """
@@ -38,24 +39,20 @@ print(json.dumps([start_s, disk_bytes / 1e6]))
 """
 
 
-def run_round(nodes: int) -> tuple[float, float]:
+def run_round(python: Sequence[str], nodes: int) -> tuple[float, float]:
     """Return the seconds until the first put succeeded, and the disk use in MB."""
     with tempfile.TemporaryDirectory() as directory:
-        output = subprocess.check_output([sys.executable, "-c", ROUND, str(nodes), directory], cwd=directory)
+        output = subprocess.check_output([*python, "-c", ROUND, str(nodes), directory], cwd=directory)
     start_s, disk_mb = json.loads(output)
     return start_s, disk_mb
 
 
-def main() -> int:
+def main(options: argparse.Namespace) -> int:
     """Run the benchmark."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    run_round(options.python, options.nodes)  # The first round writes the bytecode caches.
+    starts_s, disks_mb = zip(
+        *(run_round(options.python, options.nodes) for _ in range(options.rounds)), strict=True
     )
-    parser.add_argument("--rounds", type=int, default=10)
-    parser.add_argument("--nodes", type=int, default=1)
-    options = parser.parse_args()
-    run_round(options.nodes)  # The first round writes the bytecode caches.
-    starts_s, disks_mb = zip(*(run_round(options.nodes) for _ in range(options.rounds)), strict=True)
     print(machine())
     print(summary("time to the first put", starts_s, "s"))
     print(summary("disk use", disks_mb, "MB"))
@@ -67,7 +64,3 @@ def main() -> int:
             f"one node uses under {DISK_MB_MAX} MB of disk": max(disks_mb) < DISK_MB_MAX,
         }
     )
-
-
-if __name__ == "__main__":
-    sys.exit(main())

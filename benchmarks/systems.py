@@ -1,4 +1,4 @@
-"""Local kvnode and etcd clusters behind a common interface, for the benchmarks that compare them.
+"""Local kvnode and etcd clusters behind a common interface, which all benchmarks use.
 
 Both use gRPC with the key in field 1 and the value in field 2, so one load generator can drive both without
 an SDK. Each request goes to the leader for its key.
@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -16,21 +15,24 @@ import tempfile
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack
 from functools import cache
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Self
 
 import grpc
-from loaders import WARM_UP_S, build_grpcload
-from measure import kvctl
 
+from benchmarks.loaders import WARM_UP_S, build_grpcload
+from benchmarks.measure import kvctl
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc
 from kvcommon.credentials import ANY_NODE, DIRECTORY_VARIABLE, Credentials
 from kvcommon.hashing import shard_of
 from kvcommon.keyspaces import prefix_of
 from kvctl.ca import CertificateAuthority
-from kvctl.playground.cluster import Playground, free_base_port
+from kvctl.playground.cluster import Playground
+from kvctl.playground.daemons import reserved_base_port
 from kvctl.playground.files import KEYSPACE
+from tools.etcd import EtcdUnavailable, etcd_directory, etcd_version
 
 KEYS = [b"bench/%03d/key-%06d" % (number % 100, number) for number in range(1_000)]
 PUT_STRONG = "strong put"
@@ -42,7 +44,7 @@ SETTLED_S = 8.0
 
 
 class System(ABC):
-    """A cluster under test on the loopback interface."""
+    """A cluster under test on the loopback interface. Leaving its `with` block closes it."""
 
     name = ""
     has_etcd_api = False
@@ -52,6 +54,24 @@ class System(ABC):
     """The hex-encoded bytes to append to the requests of each operation."""
     credentials: Path | None = None
     """The directory with the client's certificate, or None if the cluster does not use TLS."""
+
+    def __init__(self, ports: int) -> None:
+        self._cleanup = ExitStack()
+        self._port = self._cleanup.enter_context(reserved_base_port(ports))
+        self.directory = Path(
+            self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="kvnode-bench-"))
+        )
+        """The directory that contains the data of all nodes."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Stop all nodes, delete their data and release their ports."""
+        self._cleanup.close()
 
     @abstractmethod
     def leaders(self, keys: Iterable[bytes]) -> dict[bytes, str]:
@@ -65,10 +85,6 @@ class System(ABC):
     def restart(self) -> None:
         """Restart the node that was killed."""
 
-    @abstractmethod
-    def close(self) -> None:
-        """Stop all nodes and delete their data."""
-
     @property
     @abstractmethod
     def addresses(self) -> list[str]:
@@ -78,11 +94,6 @@ class System(ABC):
     @abstractmethod
     def pids(self) -> list[int]:
         """The process ids of all nodes."""
-
-    @property
-    @abstractmethod
-    def directory(self) -> Path:
-        """The directory that contains the data of all nodes."""
 
     def channel(self, address: str) -> grpc.Channel:
         """Open a channel to a node."""
@@ -143,14 +154,15 @@ class Kvnode(System):
     """A kvnode cluster.
 
     Args:
+        python: The command that starts the nodes' interpreter.
         nodes: The number of nodes.
         shards: The number of shards.
-        python: The command that starts the nodes' interpreter. The default runs this checkout's code, which
-            is compiled if `make compiled` was run.
+        settings: The settings that differ from the defaults.
         transport: The value of `node.transport`, or None for the default.
         tls_prefix: If this is set, the cluster uses mutual TLS, and the client is a user whose role may read
             and write only this prefix.
         etcd: Whether the nodes have ports for etcd's API.
+        start: Whether to start the nodes, and wait until the preferred nodes lead.
     """
 
     name = "kvnode"
@@ -169,26 +181,32 @@ class Kvnode(System):
 
     def __init__(
         self,
+        python: Sequence[str],
         nodes: int = 3,
         shards: int = 8,
         *,
-        python: Sequence[str] = (sys.executable,),
+        settings: Mapping[str, Any] | None = None,
         transport: str | None = None,
         tls_prefix: str = "",
         etcd: bool = False,
+        start: bool = True,
     ) -> None:
-        self._directory = Path(tempfile.mkdtemp(prefix="kvnode-bench-"))
+        super().__init__(ports=nodes)
+        self._python = python
         self._killed = ""
         self.playground = Playground.create(
-            self._directory / "cluster",
+            self.directory / "cluster",
             nodes,
-            free_base_port(nodes),
+            self._port,
             shards=shards,
             transport=transport,
-            settings={"security.credentials": "tls"} if tls_prefix else None,
+            settings={**(settings or {}), "security.credentials": "tls"} if tls_prefix else settings,
             command=[*python, "-m", "kvnode", "run", "--config", "{config}"],
             etcd=etcd,
         )
+        self._cleanup.callback(self.playground.down)
+        if not start:
+            return
         try:
             if tls_prefix:
                 self._start_with_tls(tls_prefix)
@@ -200,7 +218,7 @@ class Kvnode(System):
             raise
 
     def _start_with_tls(self, prefix: str) -> None:
-        authority = CertificateAuthority.create(self._directory / "certificates")
+        authority = CertificateAuthority.create(self.directory / "certificates")
         for node in self.playground.nodes:
             node.config_path.with_name("tls").symlink_to(authority.issue("node", node.name))
         # The playground and kvctl take the administrator's credentials from the environment.
@@ -257,13 +275,11 @@ class Kvnode(System):
         self.playground.wait_serving()
         self._killed = ""
 
-    def close(self) -> None:
-        self.playground.down()
-        shutil.rmtree(self._directory)
-
-    @property
-    def directory(self) -> Path:
-        return self._directory
+    def restore(self, backup: Path) -> None:
+        """Restore a backup into the first node of a cluster that has not been started."""
+        config = self.playground.nodes[0].config_path
+        command = [*self._python, "-m", "kvnode", "restore", backup, "--config", config]
+        subprocess.run(command, stdout=subprocess.DEVNULL, check=True)
 
 
 class KvnodeKeyspace(Kvnode):
@@ -307,15 +323,16 @@ class Etcd(System):
     """The eventual get is a serializable range, which a node serves from its local state."""
 
     def __init__(self, program: str) -> None:
+        super().__init__(ports=6)
         self._program = program
-        self._directory = Path(tempfile.mkdtemp(prefix="etcd-bench-"))
-        self._port = free_base_port(6)
-        self._processes = [self._start(number) for number in range(3)]
-        self.version = subprocess.run(
-            [program, "--version"], stdout=subprocess.PIPE, text=True
-        ).stdout.split()[2]
+        self.version = etcd_version(program)
         self._killed = -1
-        self._leader()
+        try:
+            self._processes = [self._start(number) for number in range(3)]
+            self._leader()
+        except BaseException:
+            self.close()
+            raise
 
     def _start(self, number: int) -> subprocess.Popen[bytes]:
         client, peer = (f"http://{self._address(number + more)}" for more in (0, 3))
@@ -325,7 +342,7 @@ class Etcd(System):
             "--name",
             f"n{number}",
             "--data-dir",
-            f"{self._directory}/n{number}",
+            f"{self.directory}/n{number}",
             "--log-level",
             "error",
         ]
@@ -338,11 +355,10 @@ class Etcd(System):
             peers,
         ]
         command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
-        return subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-
-    @property
-    def directory(self) -> Path:
-        return self._directory
+        process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        self._cleanup.callback(process.wait)
+        self._cleanup.callback(process.kill)
+        return process
 
     def _address(self, number: int) -> str:
         return f"127.0.0.1:{self._port + number}"
@@ -384,17 +400,14 @@ class Etcd(System):
         self._processes[self._killed] = self._start(self._killed)
         time.sleep(2)
 
-    def close(self) -> None:
-        for process in self._processes:
-            process.terminate()
-        for process in self._processes:
-            process.wait()
-        shutil.rmtree(self._directory)
-
 
 def etcd_program() -> str | None:
-    """Return the path of etcd from the ETCD variable or from PATH, or None if it is not installed."""
-    return shutil.which(os.environ.get("ETCD") or "etcd")
+    """Return the path of etcd. If it is unavailable, print the reason and return None."""
+    try:
+        return str(etcd_directory() / "etcd")
+    except EtcdUnavailable as error:
+        print(f"etcd is not measured: {error}", file=sys.stderr)
+        return None
 
 
 def field(number: int, value: int | bytes) -> bytes:

@@ -4,7 +4,7 @@ Each kind of operation is measured separately. The client shares the machine wit
 results are better for comparing changes than for predicting performance on separate machines.
 
 Example:
-    python benchmarks/throughput.py [--callers 64] [--seconds 8] [--value 100] [--processes 1]
+    python -m benchmarks throughput --callers 64 --seconds 8 --value 100 --processes 1
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ import argparse
 import asyncio
 import os
 import random
-import sys
 import time
 from collections.abc import Awaitable, Callable
 from multiprocessing import get_context
 
-from measure import cluster, machine, usage
-
 import kvclient
+from benchmarks.measure import machine, usage
+from benchmarks.systems import Kvnode
 from kvctl.formats.hdr import Histogram
 
+DEFAULTS = {"callers": 64, "seconds": 8.0}
 KEYS = 10_000
 WARM_UP_S = 1.0
 
@@ -44,14 +44,14 @@ OPERATIONS: dict[str, Operation] = {
 }
 
 
-def _histogram() -> Histogram:
+def new_histogram() -> Histogram:
     return Histogram(1, 60_000_000, 3)
 
 
-async def _loop(
+async def closed_loop(
     uri: str, kind: str, callers: int, seconds: float, value_size_bytes: int
 ) -> tuple[str, int, int]:
-    histogram = _histogram()
+    histogram = new_histogram()
     failed = 0
     operation = OPERATIONS[kind]
     value = os.urandom(value_size_bytes)
@@ -75,21 +75,19 @@ async def _loop(
 
 
 def _process(arguments: tuple[str, str, int, float, int]) -> tuple[str, int, int]:
-    return asyncio.run(_loop(*arguments))
+    return asyncio.run(closed_loop(*arguments))
 
 
-def main() -> int:
-    """Run the benchmark."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--callers", type=int, default=64, help="callers per process")
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--processes", type=int, default=1)
-    parser.add_argument("--seconds", type=float, default=8.0)
     parser.add_argument("--value", type=int, default=100, help="value size in bytes")
     parser.add_argument("--only", default="", help="measure only this operation, such as 'put strong'")
-    options = parser.parse_args()
-    with cluster() as playground, get_context("spawn").Pool(options.processes) as pool:
+
+
+def main(options: argparse.Namespace) -> int:
+    """Run the benchmark."""
+    with Kvnode(options.python) as kvnode, get_context("spawn").Pool(options.processes) as pool:
+        playground = kvnode.playground
         print(
             f"{machine()}; {options.processes} x {options.callers} callers, values of {options.value} bytes"
         )
@@ -102,7 +100,7 @@ def main() -> int:
             before = usage(playground)
             results = pool.map(_process, [arguments] * options.processes)
             cores = usage(playground).cores_since(before)
-            merged = _histogram()
+            merged = new_histogram()
             failed = 0
             for encoded, _, failures in results:
                 merged.decode_and_add(encoded.encode())
@@ -117,7 +115,3 @@ def main() -> int:
                 flush=True,
             )
     return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -6,7 +6,7 @@ locks. With contention, all callers share four keys per shard, so almost every t
 `--alone` uses a single caller, which shows the latency of a transaction relative to a put.
 
 Example:
-    python benchmarks/transactions.py [--callers 32] [--seconds 4] [--alone]
+    python -m benchmarks transactions --callers 32 --seconds 4
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ import argparse
 import asyncio
 import itertools
 import random
-import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping
 
-from measure import cluster, machine
-
 import kvclient
+from benchmarks.measure import machine
+from benchmarks.systems import Kvnode
 from kvcommon.hashing import shard_of
 from kvctl.formats.hdr import Histogram
 
+DEFAULTS = {"callers": 32, "seconds": 4.0}
 SHARDS = 8
 OWN_KEYS = 16
 """The number of keys per shard that each caller cycles through."""
@@ -141,17 +141,14 @@ async def _run(uri: str, options: argparse.Namespace) -> None:
             )
 
 
-def main() -> int:
-    """Run the benchmark."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--callers", type=int, default=32)
-    parser.add_argument("--seconds", type=float, default=4.0)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--alone", action="store_true", help="use a single caller")
     parser.add_argument("--only", default="", help="measure only operations whose name contains this text")
-    options = parser.parse_args()
-    with cluster(shards=SHARDS) as playground:
+
+
+def main(options: argparse.Namespace) -> int:
+    """Run the benchmark."""
+    with Kvnode(options.python, shards=SHARDS) as kvnode:
         callers = 1 if options.alone else options.callers
         print(f"{machine()}; {callers} caller{'s' * (callers > 1)}, values of 100 bytes")
         print(
@@ -159,9 +156,5 @@ def main() -> int:
             + " ".join(f"{head:>8}" for head in ("ops/s", "p50 ms", "p95", "p99", "max"))
             + "  failed"
         )
-        asyncio.run(_run(playground.uri, options))
+        asyncio.run(_run(kvnode.playground.uri, options))
     return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

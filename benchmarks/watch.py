@@ -1,11 +1,11 @@
-"""Measure the latency and cost of watches, compared with etcd if it is on PATH or ETCD is set.
+"""Measure the latency and cost of watches, compared with etcd if it is available.
 
 The same gRPC client drives both systems from this process, which shares the cores with the nodes. Each watch
 is opened on the leader for its key and receives its own responses. The gain from the SDK's `combine` option
 is measured separately.
 
 Example:
-    python benchmarks/watch.py [--only latency one-key many-keys unread writers]
+    python -m benchmarks watch --only latency one-key many-keys unread writers
 """
 
 from __future__ import annotations
@@ -21,19 +21,14 @@ from pathlib import Path
 from typing import Any
 
 import uvloop
-from measure import end_cleanly, machine
-from systems import KEYS, PUT_STRONG, Etcd, Kvnode, System, etcd_program
 
+from benchmarks.measure import machine
+from benchmarks.systems import KEYS, PUT_STRONG, Etcd, Kvnode, System, etcd_program, field
 from kvapi.v1 import kv_pb2
 from kvcommon.transport import async_channel
 
 WATCHES_PER_STREAM = 100
 ROUNDS = 3
-
-
-def field(number: int, data: bytes) -> bytes:
-    """Encode a length-delimited protobuf field of less than 128 bytes."""
-    return bytes([number << 3 | 2, len(data)]) + data
 
 
 class Watchers:
@@ -200,25 +195,22 @@ def resident_mib(pid: int) -> int:
     return int(Path(f"/proc/{pid}/status").read_text().split("RssAnon:")[1].split()[0]) // 1024
 
 
-def main() -> None:
+PARTS = {part.__name__.replace("_", "-"): part for part in (latency, one_key, many_keys, writers, unread)}
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--only", nargs="+", choices=PARTS, default=list(PARTS))
+
+
+def main(options: argparse.Namespace) -> int:
     """Run the selected measurements."""
-    parts = {part.__name__.replace("_", "-"): part for part in (latency, one_key, many_keys, writers, unread)}
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", nargs="+", choices=parts, default=list(parts))
-    only = parser.parse_args().only
-    end_cleanly()
     print(machine())
     gc.freeze()
     with ExitStack() as stack:
-        systems: list[System] = [Kvnode()]
-        stack.callback(systems[0].close)
+        systems: list[System] = [stack.enter_context(Kvnode(options.python))]
         if program := etcd_program():
-            systems.append(etcd := Etcd(program))
-            stack.callback(etcd.close)
+            systems.append(etcd := stack.enter_context(Etcd(program)))
             print(f"etcd {etcd.version}")
-        for name in only:
-            uvloop.run(asyncio.wait_for(parts[name](systems), 600))
-
-
-if __name__ == "__main__":
-    main()
+        for name in options.only:
+            uvloop.run(asyncio.wait_for(PARTS[name](systems), 600))
+    return 0

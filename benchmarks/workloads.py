@@ -11,9 +11,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from loaders import Failed
-from systems import System, field, fields_of
-
+from benchmarks.loaders import Failed
+from benchmarks.systems import System, field, fields_of
 from kvapi.v1 import kv_pb2
 
 KEYS = 100_000

@@ -3,7 +3,6 @@
 The harness measures fairness by counting, on the virtual clock. No loop iteration may make more than
 `WORK_PER_ITERATION_MAX` function calls, and each call of the well-behaved client must complete within
 `ITERATIONS_PER_CALL_MAX` iterations. Together these limits bound how long that client waits.
-`benchmarks/wire_attacks.py` measures the resulting latencies.
 
 Example:
     async with harness.under_attack():

@@ -1,7 +1,4 @@
-"""Tests that thousands of calls leak neither objects nor memory, however the calls end.
-
-`benchmarks/wire.py --million` measures the resident memory after a million calls.
-"""
+"""Tests that thousands of calls leak neither objects nor memory, however the calls end."""
 
 from __future__ import annotations
 

@@ -9,10 +9,10 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from loaders import Failed, replay
-from measure import process_cpu_s, process_memory_mib
-from systems import Etcd, Kvnode, KvnodeKeyspace, System
-from workloads import KEYS, PREFIX, Requests, Workload, fill
+from benchmarks.loaders import Failed, replay
+from benchmarks.measure import process_cpu_s, process_memory_mib
+from benchmarks.systems import Etcd, Kvnode, KvnodeKeyspace, System
+from benchmarks.workloads import KEYS, PREFIX, Requests, Workload, fill
 
 CALLERS_PER_CONNECTION = 128
 PAUSE_AFTER_FILL_S = 2.0

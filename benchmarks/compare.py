@@ -1,16 +1,14 @@
 """Compare kvnode with etcd, write results.json, and update the charts and tables of docs/performance.md.
 
 The same gRPC load generator (`grpcload.c`) drives both systems in alternating rounds. Trust the ratios rather
-than the absolute numbers, because everything shares one machine whose speed varies. etcd is looked up on PATH
-unless ETCD is set. Without etcd, only kvnode is measured. A run without etcd, with `--only` or with `--json`
-changes neither results.json nor the documentation.
+than the absolute numbers, because everything shares one machine whose speed varies. If `tools/etcd.py`
+cannot provide etcd, only kvnode is measured. A run without etcd, with `--only` or with `--json` changes
+neither results.json nor the documentation.
 
 Example:
-    make bench ARGS="--rounds 5 --seconds 2"     # more precise than the default
-    make bench ARGS="--only 'get*' --only put"   # some of the workloads in workloads.py
+    make bench ARGS="compare --rounds 5 --seconds 2"     # more precise than the default
+    make bench ARGS="compare --only 'get*' --only put"   # some of the workloads in workloads.py
     ETCD=/path/to/etcd make bench
-    python benchmarks/bench.py --overload        # up to five times the peak throughput
-    python benchmarks/bench.py --failover 20     # kill -9 the leader 20 times in each system
 """
 
 from __future__ import annotations
@@ -31,13 +29,16 @@ from pathlib import Path
 from typing import Any
 
 import grpc
-from comparison import Clusters, measure_workload
-from loaders import Failed, build_grpcload
-from measure import end_cleanly, machine, memory_mib
-from results import RESULTS, progress_line, sections
-from systems import PUT_STRONG, Etcd, Kvnode, System, etcd_program
-from workloads import WORKLOADS, Workload
 
+from benchmarks.loaders import Failed, build_grpcload
+from benchmarks.measure import machine, memory_mib
+from benchmarks.results import RESULTS, progress_line, sections
+from benchmarks.rounds import Clusters, measure_workload
+from benchmarks.systems import PUT_STRONG, Etcd, Kvnode, System, etcd_program
+from benchmarks.workloads import WORKLOADS, Workload
+from tools.etcd import etcd_version
+
+DEFAULTS = {"rounds": 3, "seconds": 1.2}
 VALUE_SIZE_BYTES = 64
 OVERLOAD_S = 60
 SERVER_PROBE = """
@@ -59,7 +60,7 @@ def describe_run(python: Sequence[str], etcd: str | None) -> dict[str, Any]:
         "day": time.strftime("%Y-%m-%d"),
         "commit": subprocess.run(git, stdout=subprocess.PIPE, text=True).stdout.strip() or "unknown",
         "kvnode": output(*python, "-c", SERVER_PROBE),
-        "etcd": output(os.path.abspath(etcd), "--version").split()[2] if etcd else None,
+        "etcd": etcd_version(etcd) if etcd else None,
         "cores": os.cpu_count(),
         "load_average": round(os.getloadavg()[0], 2),
     }
@@ -71,7 +72,7 @@ def compare(options: argparse.Namespace, python: Sequence[str], workloads: Seque
     should_publish = etcd is not None and not options.only and not options.json
     if should_publish:
         # Import matplotlib now, so that its absence does not surface after minutes of measuring.
-        from publish import publish
+        from benchmarks.publish import publish
     path = RESULTS if should_publish else options.json
     build_grpcload()
     rows: list[dict[str, Any]] = []
@@ -167,41 +168,43 @@ def failover(system: System, kills: int) -> list[float]:
     return outages
 
 
-def main() -> int:
-    """Run the benchmark."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=1.2, help="duration of each measurement")
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--only", action="append", metavar="PATTERN", help="a workload's name or a glob; can be repeated"
     )
-    parser.add_argument("--python", help="the interpreter whose installed kvnode is measured")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the results to this file instead")
-    parser.add_argument("--overload", action="store_true")
-    parser.add_argument("--failover", type=int, metavar="KILLS", default=0)
-    options = parser.parse_args()
-    end_cleanly()
-    # With -I, a checkout on PYTHONPATH cannot shadow the kvnode that is installed for the interpreter.
-    python = [os.path.abspath(options.python), "-I"] if options.python else [sys.executable]
+    parser.add_argument(
+        "--overload", action="store_true", help="offer up to five times the peak load instead"
+    )
+    parser.add_argument(
+        "--failover", type=int, metavar="KILLS", default=0, help="kill each system's leader instead"
+    )
+    parser.add_argument(
+        "--redraw", action="store_true", help="only update the documentation from results.json"
+    )
+
+
+def main(options: argparse.Namespace) -> int:
+    """Run the benchmark."""
+    if options.redraw:
+        from benchmarks.publish import publish
+
+        publish(RESULTS)
+        return 0
+    python = options.python
     if not options.overload and not options.failover:
         patterns = options.only or ["*"]
         workloads = [one for one in WORKLOADS if any(fnmatchcase(one.name, glob) for glob in patterns)]
         if not workloads:
-            parser.error(f"--only matches none of: {'; '.join(one.name for one in WORKLOADS)}")
+            sys.exit(f"--only matches none of: {'; '.join(one.name for one in WORKLOADS)}")
         return compare(options, python, workloads)
     print(f"{machine()}; kvnode is {describe_run(python, None)['kvnode']}", flush=True)
-    with closing(Kvnode(python=python)) as kvnode:
+    with Kvnode(python) as kvnode:
         if options.overload:
             overload(kvnode, options.seconds * 8)
             return 0
         failover(kvnode, options.failover)
     if program := etcd_program():
-        with closing(Etcd(program)) as etcd:
+        with Etcd(program) as etcd:
             failover(etcd, options.failover)
     return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())
