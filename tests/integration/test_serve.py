@@ -6,6 +6,7 @@ import asyncio
 import json
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,13 @@ from tests.support import harness
 from tests.support.cluster import start_cluster
 
 pytestmark = pytest.mark.smoke
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(shared_cluster: Playground) -> Iterator[Playground]:
+    """Check after the module's tests that all replicas have the same state hash at the same index."""
+    yield shared_cluster
+    harness.await_agreement(shared_cluster)
 
 
 async def test_strong_operations_on_one_key_see_each_other(client: kvclient.AsyncClient) -> None:
@@ -410,8 +418,3 @@ async def test_requested_leadership_transfer_loses_no_write(
     assert (await client.put("handed{over}", "1")).served.node == to
     await harness.verify(client, writers.ledger, "transfer")
     assert not writers.ledger.unknown
-
-
-async def test_replicas_converge_after_preceding_tests(cluster: Playground) -> None:
-    """All replicas of every shard have the same state hash at the same index."""
-    await asyncio.to_thread(harness.await_agreement, cluster)
