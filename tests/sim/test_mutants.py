@@ -9,16 +9,19 @@ import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
 from tests.sim.faults import SCENARIOS
+from tests.sim.mutants import directed, turn, verdict
 from tests.sim.mutants import seeds as mutants_seeds
-from tests.sim.mutants import verdict
 from tests.sim.mutants.catalog import MUTANTS, find
-from tests.sim.mutants.mutant import Change, ImportHook, Mutant, path_of
-from tests.sim.mutants.runner import UNCHANGED, MutantRun, MutantRunner, RunSeed, worker_process
+from tests.sim.mutants.mutant import ROOT, Change, ImportHook, Mutant, path_of
+from tests.sim.mutants.runner import UNCHANGED, MutantRun, MutantRunner, RunSeed, Workers, worker_process
 from tests.support.source_files import PRODUCT, python_files
+
+pytestmark = pytest.mark.interpreted
 
 CANARIES = ("requests-not-remembered", "reads-pass-locks", "log-not-synced")
 INVARIANT_CANARIES = [
@@ -179,3 +182,74 @@ def test_seed_that_fails_without_the_mutant_is_not_a_kill() -> None:
     assert survivor.killed_by is None
     assert survivor.tried == 9
     assert [note.split(":")[0] for note in survivor.notes] == ["mixed 2", "calm 3", "mixed 4"]
+
+
+def _workers_that_kill_at(number: str, tried: list[str]) -> Workers:
+    """Return workers that record their seeds. One seed kills every mutant whose name starts with "weak"."""
+
+    @asynccontextmanager
+    async def workers(name: str) -> AsyncIterator[RunSeed]:
+        async def run_seed(seed: mutants_seeds.Seed) -> list[verdict.Violation]:
+            tried.append(seed.number)
+            return [("rule", "")] if name.startswith("weak") and seed.number == number else []
+
+        yield run_seed
+
+    return workers
+
+
+def test_resumed_run_repeats_no_seed(tmp_path: Path) -> None:
+    tried: list[str] = []
+    workers = _workers_that_kill_at("1", tried)
+    mutants = [Mutant(name, "", ("calm",), ()) for name in ("weak", "strong")]
+    first = MutantRunner(mutants, {}, seeds=3, first=1, workers=workers)
+    asyncio.run(first.run(1, until=lambda: first.runs[1].tried > 0))
+    first.save(tmp_path / "progress")
+    tried.clear()
+    second = MutantRunner(mutants, {}, seeds=3, first=1, workers=workers)
+    second.resume(tmp_path / "progress")
+    asyncio.run(second.run(1))
+    assert tried == ["2", "3"]
+    assert second.runs[0] == first.runs[0]
+
+
+def test_consecutive_turns_cover_every_mutant() -> None:
+    assert {mutant for n in range(turn.TURNS) for mutant in turn.mutants_of(1000 + n)} == set(MUTANTS)
+
+
+@pytest.mark.parametrize(
+    ("survivors", "killing_seed", "passes", "last_seed"),
+    [
+        (turn.SURVIVORS_MAX, "1", True, 1),
+        (0, "3", True, 3),
+        (turn.SURVIVORS_MAX + 1, "1", False, turn.SEEDS_MAX),
+    ],
+)
+def test_turn_tries_further_seeds_only_while_too_many_mutants_survive(
+    survivors: int, killing_seed: str, passes: bool, last_seed: int
+) -> None:
+    tried: list[str] = []
+    mutants = [Mutant(f"strong-{n}" if n < survivors else f"weak-{n}", "", ("calm",), ()) for n in range(15)]
+    assert turn.passes(mutants, 1, _workers_that_kill_at(killing_seed, tried)) is passes
+    assert tried.count("1") == len(mutants)
+    assert tried[-1] == str(last_seed)
+
+
+def test_directed_tests_exist() -> None:
+    """A renamed test must fail the commit that renames it, and not a later turn."""
+    for name, test in directed.load().items():
+        find(name)
+        file, function = test.partition("[")[0].split("::")
+        assert f"def {function}(" in (ROOT / file).read_text(), f"update {name} in {directed.FILE}"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("test_of", "passes"), [("vote-twice-in-a-term", True), ("old-term-committed", False)]
+)
+def test_turn_fails_if_a_directed_test_passes_with_its_mutant(
+    monkeypatch: pytest.MonkeyPatch, test_of: str, passes: bool
+) -> None:
+    tests = {"vote-twice-in-a-term": directed.load()[test_of]}
+    monkeypatch.setattr(directed, "load", lambda: tests)
+    assert turn.passes([find("vote-twice-in-a-term")], 1) is passes

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import math
 import sys
+import time
 from collections.abc import Sequence
+from pathlib import Path
 
-from . import seeds
+from . import directed, seeds, turn
 from .catalog import MUTANTS, find
-from .mutant import ROOT
+from .mutant import Mutant
 from .runner import MutantRun, MutantRunner
 
 KILL_RATE_MIN = 0.95
@@ -32,40 +35,61 @@ def table(runs: Sequence[MutantRun]) -> str:
 
 
 def main() -> int:
-    """Run the mutants, save the seeds that killed them, and return 1 if too many survived."""
+    """Run the mutants, and return 1 if too many survived or a directed test did not kill its mutant."""
     parser = argparse.ArgumentParser(prog="python -m tests.sim.mutants", description=__doc__)
     parser.add_argument("--only", nargs="+", metavar="NAME", help="run only these mutants")
     parser.add_argument("--seeds", type=int, default=1000, help="maximum number of seeds per mutant")
     parser.add_argument("--first", type=int, default=1, help="number of the first seed")
     parser.add_argument("--jobs", type=int, default=2, help="number of parallel worker processes")
     parser.add_argument("--fresh", action="store_true", help="do not try the saved seeds first")
+    parser.add_argument("--minutes", type=float, default=math.inf, help="start no round after this time")
+    parser.add_argument(
+        "--progress", type=Path, metavar="FILE", help="save the progress here, and resume from it"
+    )
+    parser.add_argument("--turn", type=int, metavar="N", help="run only CI's turn N, and change no file")
     arguments = parser.parse_args()
+    if arguments.turn is not None:
+        return not turn.passes(turn.mutants_of(arguments.turn), arguments.jobs)
     try:
         mutants = [find(name) for name in arguments.only] if arguments.only else MUTANTS
     except KeyError as error:
         parser.error(error.args[0])
-    saved = seeds.load()
-    runner = MutantRunner(
-        mutants, {} if arguments.fresh else saved, seeds=arguments.seeds, first=arguments.first
-    )
-    try:
-        asyncio.run(runner.run(arguments.jobs))
-    except KeyboardInterrupt:
-        print("interrupted", file=sys.stderr)
+    ends_at = time.monotonic() + 60 * arguments.minutes
+    tests = directed.load()
+    kills = {m.name: directed.kills(m.name, tests[m.name]) for m in mutants if m.name in tests}
+    runner = _run_seeds(mutants, arguments, ends_at)
     for run in runner.runs:
         for note in run.notes[:3]:
             print(f"{run.mutant.name}: {note}", file=sys.stderr)
     print(table(runner.runs))
-    kills = {run.mutant.name: run.killed_by for run in runner.runs if run.killed_by is not None}
-    changed = {name: seed for name, seed in kills.items() if saved.get(name) != seed}
-    if changed:
-        seeds.save(
-            {name: seed for name, seed in {**saved, **changed}.items() if name in {m.name for m in MUTANTS}}
-        )
-        print(f"{seeds.FILE.relative_to(ROOT)}: saved {len(changed)} new seeds")
-    kill_rate = len(kills) / len(runner.runs)
-    print(f"{len(kills)} of {len(runner.runs)} mutants killed ({100 * kill_rate:.1f} %)")
-    return kill_rate < KILL_RATE_MIN
+    killed = len(mutants) - len(runner.survivors)
+    print(f"{killed} of {len(mutants)} mutants killed by seeds ({100 * killed / len(mutants):.1f} %)")
+    print(f"{sum(kills.values())} of {len(kills)} directed tests killed their mutants")
+    if alive := [run.mutant.name for run in runner.survivors if not kills.get(run.mutant.name)]:
+        print(f"killed by neither: {' '.join(alive)}; try more seeds, or see docs/mutants.md")
+    return killed / len(mutants) < KILL_RATE_MIN or not all(kills.values())
+
+
+def _run_seeds(mutants: Sequence[Mutant], arguments: argparse.Namespace, ends_at: float) -> MutantRunner:
+    """Run seeds until the monotonic time `ends_at`, and save the kills after every round."""
+    saved = seeds.load()
+    runner = MutantRunner(
+        mutants, {} if arguments.fresh else saved, seeds=arguments.seeds, first=arguments.first
+    )
+    if arguments.progress and arguments.progress.exists():
+        runner.resume(arguments.progress)
+
+    def save() -> None:
+        latest = saved | {run.mutant.name: run.killed_by for run in runner.runs if run.killed_by}
+        seeds.save({mutant.name: latest[mutant.name] for mutant in MUTANTS if mutant.name in latest})
+        if arguments.progress:
+            runner.save(arguments.progress)
+
+    try:
+        asyncio.run(runner.run(arguments.jobs, until=lambda: time.monotonic() >= ends_at, on_round=save))
+    except KeyboardInterrupt:
+        print("interrupted", file=sys.stderr)
+    return runner
 
 
 if __name__ == "__main__":

@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from . import verdict
 from .mutant import ROOT, Mutant
@@ -67,27 +68,56 @@ class MutantRunner:
         *,
         seeds: int,
         first: int,
+        checks_unchanged: bool = True,
         workers: Workers | None = None,
     ) -> None:
         """Prepare to try up to `seeds` seeds per mutant, numbered from `first`.
 
+        Without `checks_unchanged`, a failing seed is not repeated on the unchanged product.
         Tests pass `workers` to replace the worker processes.
         """
         self.runs = [MutantRun(mutant, saved.get(mutant.name)) for mutant in mutants]
         self._seeds = seeds
         self._first = first
         self._start_worker = workers or worker_process
-        self._waiting = deque(self.runs)
+        self._checks_unchanged = checks_unchanged
+        self._waiting: deque[MutantRun] = deque()
         self._running = 0
         self._started = time.perf_counter()
         self._passes_unchanged: dict[Seed, bool] = {}
 
-    async def run(self, jobs: int) -> None:
-        """Run `jobs` workers in parallel until each mutant is killed or has used all its seeds."""
-        await asyncio.gather(*(self._job() for _ in range(jobs)))
+    @property
+    def survivors(self) -> list[MutantRun]:
+        """The runs whose mutants have not been killed so far."""
+        return [run for run in self.runs if run.killed_by is None]
 
-    async def _job(self) -> None:
-        while self._waiting or self._running:
+    async def run(
+        self,
+        jobs: int,
+        until: Callable[[], bool] = lambda: False,
+        on_round: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Run `jobs` workers until each mutant is killed or has used all its seeds, or `until()` is true."""
+        unfinished = [run for run in self.survivors if run.tried < self._seeds]
+        self._waiting.extend(sorted(unfinished, key=lambda run: run.tried))
+        await asyncio.gather(*(self._job(until, on_round) for _ in range(jobs)))
+
+    def save(self, file: Path) -> None:
+        """Write the progress to a file for `resume`."""
+        progress = {run.mutant.name: (run.tried, run.seconds, run.rule, run.killed_by) for run in self.runs}
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(json.dumps(progress))
+
+    def resume(self, file: Path) -> None:
+        """Continue from the progress that `save` has written."""
+        progress = json.loads(file.read_text())
+        for run in self.runs:
+            if run.mutant.name in progress:
+                run.tried, run.seconds, run.rule, seed = progress[run.mutant.name]
+                run.killed_by = Seed(*seed) if seed else None
+
+    async def _job(self, until: Callable[[], bool], on_round: Callable[[], None]) -> None:
+        while (self._waiting or self._running) and not until():
             if not self._waiting:
                 await asyncio.sleep(0.1)
                 continue
@@ -100,6 +130,7 @@ class MutantRunner:
             if run.killed_by is None and run.tried < self._seeds:
                 self._waiting.append(run)
             self._print_progress(run)
+            on_round()
 
     async def _run_round(self, run: MutantRun) -> None:
         started = time.perf_counter()
@@ -114,7 +145,7 @@ class MutantRunner:
                 if reason := verdict.invalid_reason(violations):
                     run.notes.append(f"{seed.scenario} {seed.number}: {reason[:600]}")
                 rule = verdict.killing_rule(violations)
-                if rule and await self._passes_without(seed):
+                if rule and (not self._checks_unchanged or await self._passes_without(seed)):
                     run.killed_by = seed
                     run.rule = rule
                     break

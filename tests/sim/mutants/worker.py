@@ -7,6 +7,7 @@ the product only after the mutant's hook is installed.
 
 from __future__ import annotations
 
+import gc
 import json
 import sys
 
@@ -24,6 +25,9 @@ def main(name: str) -> None:
 
     if hook is not None:
         hook.check()
+    # Collect garbage as rarely as tests/conftest.py does, to save CPU time.
+    gc.freeze()
+    gc.set_threshold(100_000, 20, 50)
     for line in sys.stdin:
         scenario, seed = line.split()
         result = simulate(seed, scenario, tail=0)

@@ -67,6 +67,15 @@ def test_table_frozen_rows_stay_readable_until_they_are_in_the_store() -> None:
     assert store.get(1, b"a") == b"1"
 
 
+def test_table_frozen_rows_hide_the_store() -> None:
+    table, _ = table_over(a=b"store", b=b"store")
+    table.put(b"a", b"frozen")
+    table.delete(b"b")
+    table.freeze()
+    assert (table.get(b"a"), table.get(b"b")) == (b"frozen", None)
+    assert list(table.scan(b"", None)) == [(b"a", b"frozen")]
+
+
 def test_table_thawed_without_a_flush_keeps_the_frozen_rows_under_the_newer() -> None:
     """A failed flush loses nothing, and the next flush includes its rows."""
     table, _ = table_over(c=b"store")

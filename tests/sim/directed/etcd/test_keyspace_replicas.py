@@ -366,3 +366,16 @@ async def test_scrubber_repairs_history_that_is_never_read(
     await corrupt_history(cluster, "n2")
     await cluster.until(lambda: cluster.node("n2").peers.scrubber.repaired, within=FIRST_SCRUB_AFTER + 20)
     assert history_rows(cluster, "n2") == history_rows(cluster, "n1")
+
+
+@on_simulated_cluster(nodes=1)
+async def test_restart_keeps_the_revision_of_the_last_flush(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    etcd = await create(cluster)
+    await flush(cluster, "n1")
+    revision = await etcd.put(b"k")
+    await flush(cluster, "n1")
+    cluster.nodes["n1"].kill()
+    cluster.nodes["n1"].start()
+    assert await Caller(cluster).put(b"other") == revision + 1
