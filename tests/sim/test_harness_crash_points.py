@@ -9,7 +9,10 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import kv_pb2
+from kvapi.v1.backup_pb2 import BeginBackupRequest
+from kvclient import AsyncClient
 from kvnode.codec.messages import AppendRequest, LogEntry, RelayCall, ShardAppend
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.loop import SimulatedLoop, run
 from tests.sim.named_crash_points import (
     CRASH_POINTS,
@@ -19,6 +22,7 @@ from tests.sim.named_crash_points import (
     name_of_relayed,
     unlisted,
 )
+from tests.sim.workloads.backups import backup_stub, read_backup
 
 
 def _sim(up: bool = True) -> Any:
@@ -117,3 +121,13 @@ def test_group_timer_is_never_early_by_its_own_clock() -> None:
             assert group.offset_s + group.rate * true >= when
 
     run(main, seed=2)
+
+
+@on_simulated_cluster()
+async def test_messages_of_a_backup_are_listed_crash_points(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    stub = backup_stub(cluster, "n2")
+    await read_backup(stub, await stub.BeginBackup(BeginBackupRequest()))
+    assert any(point.startswith("PauseCommits") for point in cluster.crash_points.reached)
+    assert unlisted(cluster.crash_points.reached) == []

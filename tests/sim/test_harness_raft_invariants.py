@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
@@ -9,12 +10,14 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import election_pb2, kv_pb2, message_pb2, two_phase_commit_pb2
+from kvclient import AsyncClient
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.protocol.raft.log import RaftLog
 from kvnode.protocol.raft.role import Role
 from kvnode.shard.superseded import operation_id
 from kvnode.storage.records import EntryRecord, HardStateRecord
 from kvnode.types import Origin
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.durable import DurableNode, DurableShard
 from tests.sim.history import Violation
 from tests.sim.raft_invariants import RaftInvariants
@@ -274,3 +277,36 @@ def test_vote_for_a_shorter_log_is_detected(
     invariants: Any = RaftInvariants(world)  # type: ignore[arg-type]
     invariants.check_vote(world.nodes["n1"], request, response, at_arrival)
     assert (not world.rules) is passes
+
+
+@pytest.mark.parametrize(("sequenced", "passes"), [(7, True), (6, False)])
+def test_sequenced_write_that_waits_for_a_lock_is_not_lost_with_its_replica(
+    sequenced: int, passes: bool
+) -> None:
+    """The checker has no timestamp for such a write, although it is in the committed log."""
+    world = FakeWorld()
+    world.checker = SimpleNamespace(stamps={}, operation_id=operation_id)
+    origin = Origin("n1", 1)
+    replica = SimpleNamespace(machine=SimpleNamespace(sequenced={origin: sequenced}))
+    sim = world.nodes["n1"]
+    sim.node = SimpleNamespace(core=SimpleNamespace(replica_set=SimpleNamespace(stored={0: replica})))
+    sim.durable.model.eventual = {origin: {7: None}}
+    RaftInvariants(world).check_replica_removed(sim, 0)  # type: ignore[arg-type]
+    assert (world.rules == []) == passes
+
+
+@pytest.mark.interpreted
+@on_simulated_cluster()
+async def test_disk_that_is_lost_after_its_acknowledgement_counts_for_the_commit(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    raft = cluster.node("n1").replicas[0].raft
+    cluster.cut_off("n3")
+    worker: Any = cluster.node("n1").env.log_worker
+    worker.hang()
+    put = asyncio.create_task(kv.put("k", "v"))
+    await cluster.until(lambda: raft.progress["n2"].match > raft.commit)
+    cluster.nodes["n2"].lose_disk()
+    worker.recover()
+    await put
+    assert not cluster.violations

@@ -323,3 +323,21 @@ def test_one_way_stream_is_not_supported() -> None:
             open_stream()
 
     simulated(main)
+
+
+def test_channel_that_is_reset_while_it_connects_tries_again() -> None:
+    async def main(world: World) -> None:
+        # After a failed attempt, only the channel's own timer starts another one.
+        world.network.cut("c1", "n1")
+        assert (await outcome(world.stub, b"any"))[0] is Code.UNAVAILABLE
+        world.network.heal()
+        world.network.cut("n1", "c1")
+        while not world.server.connections:
+            await asyncio.sleep(0.01)
+        (connection,) = world.server.connections
+        connection.reset()
+        world.network.heal()
+        await asyncio.sleep(5)
+        assert await outcome(world.stub, b"any") == b"value"
+
+    simulated(main)

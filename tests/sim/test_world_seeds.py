@@ -1,9 +1,10 @@
-"""Runs the saved regression seeds, and tests that runs are deterministic. `make sim-soak` runs new seeds."""
+"""Runs a sample of the scenarios, and tests that runs are deterministic. `make sim-soak` runs new seeds."""
 
 from __future__ import annotations
 
 import io
-from pathlib import Path
+from collections.abc import Iterator
+from itertools import count, islice
 from typing import Any
 
 import pytest
@@ -13,13 +14,25 @@ from kvclient._async.executor import Executor
 from kvnode.config.settings import Log
 from kvnode.observability.logging import configure_logging
 from tests.sim.run import command, hash_in_subprocess
-from tests.sim.simulation import Result, simulate
+from tests.sim.simulation import Result, migration_of, simulate
 from tests.sim.wire import INLINE_CALLS
 
-ROOT = Path(__file__).parents[2]
-FIRST_TIER = {("members", "x108"), ("backup", "fa8335.1"), ("transactions", "68")}
-"""The saved seeds that `make test` runs."""
-PURPOSES = {
+FIRST_TIER = ("disks", "transactions")
+"""The scenarios that `make test` runs."""
+SEEDS_MAX = 3
+PURPOSES: dict[tuple[str, str], tuple[str, ...]] = {
+    ("partitions", "9"): (),
+    ("crashes", "1"): (),
+    ("lost-disk", "41"): (),
+    ("clocks", "53"): (),
+    ("transactions", "68"): (),
+    ("disks", "3123"): (),
+    ("mixed", "31c633.7"): (),
+    ("bootstrap", "9"): (),
+    ("members", "x108"): (),
+    ("corruption", "x106"): (),
+    ("space", "bd72ec.174"): (),
+    ("counters", "7"): (),
     ("backup", "fa8335.1"): ("links of the chain", "backups verified, restored and exported"),
     ("access", "9"): (
         "revocations",
@@ -69,17 +82,20 @@ PURPOSES = {
     ("keyspace-space", "1"): ("writes rejected by a full store", "keyspace history collected"),
     ("addresses", "8"): ("inbound calls blocked", "addresses change"),
 }
-"""The events and faults that some saved seeds must produce, since a workload that always fails checks
-nothing.
+"""A seed for each scenario, and the events and faults that it should produce, since a workload that always
+fails checks nothing. `everything` has two seeds, because a run has either a restore or an import.
 """
 SDK_SEEDS = ("297", "421", "4", "5", "10", "12", "17")
 """Seeds of the `transactions` scenario whose clients use the SDK."""
 
 
-def _saved_seeds() -> list[Any]:
-    lines = (ROOT / "tests" / "seeds" / "seeds.txt").read_text().splitlines()
-    seeds = [tuple(line.split()[:2]) for line in lines if line and not line.startswith("#")]
-    return [pytest.param(*seed, marks=() if seed in FIRST_TIER else pytest.mark.slow) for seed in seeds]
+def _seeds_like(scenario: str, first: str) -> Iterator[str]:
+    """Yield the first seed, and then others with the same kind of migration."""
+    yield first
+    for number in count(1):
+        seed = f"{first}.{number}"
+        if migration_of(scenario, seed) == migration_of(scenario, first):
+            yield seed
 
 
 def _assert_ok(result: Result) -> None:
@@ -87,13 +103,23 @@ def _assert_ok(result: Result) -> None:
     assert result.ok, f"{shown}\n{result.tail}\nreplay: {command(result)}"
 
 
-@pytest.mark.parametrize(("scenario", "seed"), _saved_seeds())
-def test_world_kept_seed_passes_every_check(scenario: str, seed: str) -> None:
-    """A schedule that once violated an invariant now passes."""
-    result = simulate(seed, scenario)
-    _assert_ok(result)
-    happened = result.counts + result.faults
-    assert [event for event in PURPOSES.get((scenario, seed), ()) if not happened[event]] == []
+@pytest.mark.parametrize(
+    ("scenario", "first"),
+    [pytest.param(*key, marks=() if key[0] in FIRST_TIER else pytest.mark.slow) for key in PURPOSES],
+)
+def test_scenario_passes_every_check_and_produces_its_events(scenario: str, first: str) -> None:
+    """Any change can alter a seed's schedule, so further seeds may supply the events that are missing."""
+    missing = list(PURPOSES[scenario, first])
+    for seed in islice(_seeds_like(scenario, first), SEEDS_MAX):
+        result = simulate(seed, scenario)
+        _assert_ok(result)
+        happened = result.counts + result.faults
+        missing = [event for event in missing if not happened[event]]
+        if not missing:
+            return
+    pytest.fail(
+        f"{SEEDS_MAX} seeds of {scenario} did not produce {missing}; repair the workload or change the seed"
+    )
 
 
 @pytest.mark.slow

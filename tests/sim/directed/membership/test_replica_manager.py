@@ -181,3 +181,26 @@ async def test_removed_replica_is_garbage_collected(cluster: SimulatedCluster, k
     await asyncio.sleep(15)
     gc.collect()
     assert alive() is None
+
+
+@on_simulated_cluster()
+async def test_eventual_write_reports_the_acks_that_its_readded_replica_received(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The replica that accepted the write is gone, and never learns of the third copy."""
+    node = cluster.node("n3")
+    replica_manager = node.membership.replica_manager
+    cluster.cut_off("n2")
+    put = kv_pb2.PutRequest(key=b"k", value=b"v", consistency=kv_pb2.CONSISTENCY_EVENTUAL, acks=3)
+    waiting = asyncio.ensure_future(dispatch(node.kv, put, RequestContext(cluster.loop.now + 60)))
+    await cluster.until(lambda: node.replicas[0].machine.keys)
+    cluster.cut_off("n3")
+    replica_manager.remove_replica(0)
+    await cluster.until(lambda: 0 in node.replicas or replica_manager.add_replica(0, ("n1", "n2", "n3")))
+    node.core.replica_set.maybe_serve(node.replicas[0])
+    node.replicas[0].pending_writes.on_sequenced(node.me, 1)
+    assert not waiting.done()
+    cluster.network.heal()
+    # The acknowledgements of a later write cover the first one too.
+    await dispatch(node.kv, put, RequestContext(cluster.loop.now + 60))
+    assert (await waiting).acks == 3

@@ -116,3 +116,23 @@ async def test_stuck_follower_counts_for_a_majority_soon_after_it_gets_more_spac
     cluster.nodes["n2"].kill("the test")
     await asyncio.sleep(3)
     await kv.put(keys_of(0, 1)[0], VALUE)
+
+
+@on_simulated_cluster(shards=2)
+async def test_stalled_entries_of_more_than_half_a_segment_do_not_block_wal_truncation(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    (stalled,), (busy,) = keys_of(0, 1), keys_of(1, 1)
+    node = cluster.node("n1")
+    raft = node.replicas[0].raft
+    value = bytes(cluster.config.storage.segment_size_bytes * 6 // 10)
+    raft.commits_paused = True
+    put = asyncio.create_task(kv.put(stalled, value, timeout=120))
+    for _ in range(12):
+        await kv.put(busy, value)
+        await node.storage.flusher.flush()
+    assert raft.commit < raft.log.last_index
+    assert node.storage.flusher._log.size_bytes < 10 * len(value)
+    raft.commits_paused = False
+    await kv.put(keys_of(0, 2)[1], "")
+    await put
