@@ -1,4 +1,4 @@
-# The rules that `make proto-check` applies. See https://buf.build/docs/lint/rules.
+# The rules that `make check` applies. See https://buf.build/docs/lint/rules.
 version: v2
 lint:
   use:

@@ -334,7 +334,7 @@ def main(arguments: list[str]) -> int:
         print(__doc__, file=sys.stderr)
         return 2
     if TARGET.read_text() != source():
-        print(f"codec: {TARGET.relative_to(ROOT)} is out of date; run `make proto`", file=sys.stderr)
+        print(f"codec: {TARGET.relative_to(ROOT)} is out of date; run `make generate`", file=sys.stderr)
         return 1
     print(f"codec: {TARGET.relative_to(ROOT)} is up to date")
     return 0

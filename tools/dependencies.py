@@ -1,9 +1,11 @@
 """Resolves the project's dependencies with uv, from the package indexes that pip is configured to use.
 
-    python tools/dependencies.py lock       # add and remove pins in constraints.txt, and keep the others
-    python tools/dependencies.py upgrade    # move every pin to the newest allowed version
-    python tools/dependencies.py lowest     # install the lowest allowed versions into .venv-lowest
-    python tools/dependencies.py frameworks # install the adapters' frameworks into .venv-frameworks
+    python tools/dependencies.py lock         # add and remove pins in constraints.txt, and keep the others
+    python tools/dependencies.py upgrade      # move every pin to the newest allowed version
+    python tools/dependencies.py development  # install the project and its tools into this environment
+    python tools/dependencies.py extra NAME   # add an extra to this environment
+    python tools/dependencies.py lowest       # install the lowest allowed versions into .venv-lowest
+    python tools/dependencies.py frameworks   # install the adapters' frameworks into .venv-frameworks
 
 The lock file is constraints.txt instead of uv.lock, because pip can read it and it names no package index.
 """
@@ -87,9 +89,16 @@ def install_frameworks() -> None:
     They have their own environment, because their pytest plugins would slow down all other tests.
     """
     uv("venv", "--allow-existing", f"--python={sys.executable}", FRAMEWORKS_VENV)
-    install = ("pip", "install", f"--python={FRAMEWORKS_VENV}", f"--constraint={wheels.CONSTRAINTS}")
-    uv(*install, *wheels.requirements(FRAMEWORKS), *wheels.build_requirements())
-    uv(*install, "--no-build-isolation", "--no-deps", f"--editable={wheels.ROOT}")
+    install(FRAMEWORKS_VENV, FRAMEWORKS, wheels.ROOT)
+
+
+def install(venv: Path, distribution: str, *projects: Path) -> None:
+    """Install the locked requirements of "name[extra,...]", and the `projects` in editable mode."""
+    command = ("pip", "install", f"--python={venv}", f"--constraint={wheels.CONSTRAINTS}")
+    uv(*command, *wheels.requirements(distribution), *wheels.build_requirements())
+    # A dependency without a wheel needs its own build requirements, so only our projects skip the isolation.
+    for project in projects:
+        uv(*command, "--no-build-isolation", "--no-deps", f"--editable={project}")
 
 
 def compile_pins(requirements: list[str], output: Path, *options: str) -> None:
@@ -125,6 +134,10 @@ if __name__ == "__main__":
             lock()
         case ["upgrade"]:
             lock("--upgrade")
+        case ["development"]:
+            install(Path(sys.prefix), "kvnode[dev]", wheels.ROOT / "client", wheels.ROOT)
+        case ["extra", name]:
+            install(Path(sys.prefix), f"kvnode[{name}]")
         case ["lowest"]:
             install_lowest(LOWEST_VENV, wheels.requirements("kvnode", "kvnode-client[cli]"), TEST_TOOLS)
         case ["frameworks"]:

@@ -82,7 +82,7 @@ def check_generated() -> int:
         name for name in committed.keys() | fresh.keys() if committed.get(name) != fresh.get(name)
     )
     for name in different:
-        print(f"proto: client/{name} is out of date; run `make proto`", file=sys.stderr)
+        print(f"proto: client/{name} is out of date; run `make generate`", file=sys.stderr)
     if not different:
         print(f"proto: {len(committed)} generated files are up to date")
     return 1 if different else 0

@@ -18,13 +18,12 @@ jobs:
       fail-fast: false
       matrix:
         target:
-          - sim-soak MINUTES=60
+          - sim MINUTES=60
           - nemesis MINUTES=20
           - fuzz SECONDS=1200
           - fuzz-wire SECONDS=600
           - properties
           - mutants
-          - etcd-differential SEEDS=200
           - newest
     steps:
       - uses: actions/checkout@v5
@@ -33,15 +32,23 @@ jobs:
           python-version: "3.13"
       - run: make ${{ matrix.target }} PYTHON=python
 
-  etcd-compat:
+  debian:
+    name: make ${{ matrix.target }}
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    timeout-minutes: 120
+    container:
+      image: buildpack-deps:bookworm
+      options: --privileged --init
+    strategy:
+      fail-fast: false
+      matrix:
+        target:
+          - test-all
+          - etcd-compat
+          - etcd-differential SEEDS=200
     steps:
       - uses: actions/checkout@v5
-      - uses: actions/setup-python@v6
-        with:
-          python-version: "3.13"
       - uses: mamba-org/setup-micromamba@v2
-      - run: sudo env "PATH=$PATH" make tools
-      - run: sudo apt-get install --yes postgresql golang-go golang-etcd-server-dev && sudo chown -R "$USER" build
-      - run: make etcd-compat PYTHON=python
+      - run: make tools
+      - run: apt-get install --yes postgresql golang-go golang-etcd-server-dev
+      - run: make ${{ matrix.target }}

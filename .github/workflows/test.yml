@@ -1,4 +1,4 @@
-# Tests every commit. Every step is a make target, so it also runs locally.
+# Tests every commit. Every step also runs locally.
 name: test
 
 on:
@@ -11,7 +11,7 @@ permissions:
   contents: read
 
 jobs:
-  first-tier:
+  fast:
     runs-on: ubuntu-latest
     timeout-minutes: 20
     strategy:
@@ -20,26 +20,30 @@ jobs:
         python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
     steps:
       - uses: actions/checkout@v5
-        with:
-          fetch-depth: 0 # The protos are compared with their previous version.
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
       - run: make test PYTHON=python
       - run: make demo
 
-  both-tiers:
+  all-groups:
     runs-on: ubuntu-latest
     timeout-minutes: 90
-    # Some tests of either tier need root, namespaces or Debian's packages.
+    # Some tests need root, namespaces or Debian's packages.
     container:
       image: buildpack-deps:bookworm
       options: --privileged --init
     env:
-      NO_SKIPS: "1"
+      CI_BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
     steps:
       - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # The history decides which groups run completely, and has the previous protos.
       - uses: mamba-org/setup-micromamba@v2
-      - run: make tools
-      - run: make test
-      - run: make test-slow
+      - run: git config --global --add safe.directory "$PWD"
+      - run: .ci/run ${{ github.ref_type == 'tag' && '--all' || '' }}
+      - uses: actions/upload-artifact@v4
+        if: always()
+        with:
+          name: test-results
+          path: build/test-results

@@ -29,11 +29,13 @@ SHELL = "podman run --rm --network none --entrypoint sh"
 # ---- the image ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.smoke
 def test_image_tags_name_the_current_version() -> None:
     for file in (PAGE, ROOT / "Containerfile", ROOT / "deploy/compose/compose.yaml"):
         assert set(re.findall(r"\bkvnode:(\d+\.[\w.]*\w)", file.read_text())) == {__version__}, file
 
 
+@pytest.mark.smoke
 def test_build_installs_the_wheel_that_fits(host: Engine, build_log: str) -> None:
     assert f"installing the compiled wheel dist/kvnode-{__version__}-cp311-" in build_log
     check = "/opt/kvnode/bin/python -c 'import kvnode; print(kvnode.is_compiled())'"
@@ -76,6 +78,7 @@ def test_image_has_no_build_tools_or_secrets(host: Engine) -> None:
 # ---- a single node -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.smoke
 def test_page_runs_a_single_node(host: Engine, tmp_path: Path) -> None:
     program("grpcurl")
     follow("single", host, tmp_path)

@@ -1,4 +1,4 @@
-"""Runs etcdctl and CoreDNS on a keyspace. These tests are short enough for `make test-slow`."""
+"""Runs etcdctl and CoreDNS on a keyspace. These tests are short enough for every commit."""
 
 from __future__ import annotations
 

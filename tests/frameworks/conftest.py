@@ -1,4 +1,4 @@
-"""Keeps these tests out of environments without the frameworks. `make frameworks` runs them."""
+"""Keeps these tests out of environments without the frameworks. `make test ONLY=frameworks` runs them."""
 
 from __future__ import annotations
 

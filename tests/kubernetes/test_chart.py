@@ -77,6 +77,7 @@ def render(values: Object, kind: str) -> list[Any]:
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
+@pytest.mark.smoke
 def test_variant_passes_lint_strict_validation_and_pod_security(
     workstation: Workstation, variant: str
 ) -> None:
@@ -95,6 +96,7 @@ def test_validation_rejects_a_broken_chart(workstation: Workstation, edit: str, 
     assert message in workstation.fail(f"helm template orders deploy/helm/kvnode | sed '{edit}' | {APPLY}")
 
 
+@pytest.mark.smoke
 def test_values_of_config_become_valid_settings() -> None:
     config_map = next(
         item for item in render(VARIANTS["everything"], "ConfigMap") if "wait.sh" in item["data"]
@@ -204,12 +206,14 @@ def paths_in(values: Object, documented: set[str], prefix: str = "") -> set[str]
     return paths
 
 
+@pytest.mark.smoke
 def test_table_in_the_guide_has_exactly_the_values_of_the_chart() -> None:
     table = (ROOT / "docs/kubernetes.md").read_text().partition("## Values")[2]
     documented = set(re.findall(r"`([\w.]+)`", " ".join(re.findall(r"^\|([^|]*)", table, re.MULTILINE))))
     assert paths_in(VALUES, documented) == documented
 
 
+@pytest.mark.smoke
 def test_chart_has_the_version_of_the_product() -> None:
     chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
     assert chart["version"] == chart["appVersion"] == __version__

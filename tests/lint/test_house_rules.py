@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import re
 from importlib import import_module
+from pathlib import Path
 
 from kvctl.app import COMMANDS
 from kvctl.cli.options import app
@@ -148,9 +149,15 @@ def test_versions_of_both_packages_agree() -> None:
     assert client_version == __version__
 
 
-def test_makefile_help_lists_every_target() -> None:
-    makefile = (ROOT / "Makefile").read_text()
-    declared = re.search(r"^\.PHONY: (.*)$", makefile, re.MULTILINE)
-    assert declared is not None
-    documented = re.findall(r"^([a-z-]+):.*## \S", makefile, re.MULTILINE)
-    assert sorted(documented) == sorted(declared[1].split())
+def test_documents_name_every_make_target_and_no_others() -> None:
+    """`make help` shows only the most common targets, so CONTRIBUTING.md or tests/README.md has the rest."""
+    (declared,) = re.findall(r"^\.PHONY: (.*)$", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    targets = set(declared.split())
+
+    def named_in(file: Path) -> set[str]:
+        return set(
+            re.findall(r"(?:`|: )make ([a-z][a-z-]*)(?=[`\"\n]| [A-Z])", file.read_text(errors="replace"))
+        )
+
+    assert targets - named_in(ROOT / "CONTRIBUTING.md") - named_in(ROOT / "tests/README.md") == set()
+    assert [(file.name, name) for file in text_files() for name in named_in(file) - targets] == []

@@ -1,7 +1,6 @@
 """Provides the wheels, an environment with the compiled one, and the unpacked Debian package to tests.
 
-    python -m tests.packaging.stage wheels    # Only compile the wheel.
-    python -m tests.packaging.stage venv      # Also install it into .venv-wheel.
+    python -m tests.packaging.stage    # Compile the wheel, and install it into .venv-wheel.
 
 The results are cached in `build/` by a hash of their inputs, and tests must not modify them. The programs of
 the unpacked package run only where its /opt is mounted at /opt. Elsewhere, use `python_of(stage) -m kvnode`.
@@ -63,4 +62,4 @@ def python_of(stage: Path) -> Path:
 
 
 if __name__ == "__main__":
-    {"wheels": compiled_wheel, "venv": make_venv}[sys.argv[1]]()
+    make_venv()

@@ -36,7 +36,7 @@ COMPONENT_TESTS = ("bulk", "client", "docs", "increment", "results", "transport"
 @pytest.fixture(scope="module")
 def venv(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a new environment with the lowest dependencies of the SDK, all installed from wheels."""
-    pytest.importorskip("uv", reason="uv is not installed: make setup-slow")
+    pytest.importorskip("uv", reason="uv is not installed: make setup")
     directory = tmp_path_factory.mktemp("lowest") / "venv"
     tracing = f"opentelemetry-sdk>={BOUNDS['opentelemetry-api']}"
     requirements = [*wheels.requirements("kvnode-client"), tracing]

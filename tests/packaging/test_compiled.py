@@ -21,7 +21,7 @@ from tools.compiled import PACKAGES, can_compile
 @pytest.fixture(autouse=True)
 def _on_compiled_wheels() -> None:
     if Path(sys.prefix) != VENV:
-        pytest.skip("the wheels are not installed in this environment: run make packaging")
+        pytest.skip("the wheels are not installed in this environment: run make test ONLY=packaging")
     if not can_compile():
         pytest.skip("there is no C compiler, or no Python.h: on Debian, apt-get install gcc python3-dev")
 

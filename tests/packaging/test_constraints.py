@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.metadata
 import re
 
+import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
@@ -32,6 +33,7 @@ def _needed(*names: str) -> dict[str, str]:
     return {name: version for name, version in found.items() if name not in wheels.PROJECTS}
 
 
+@pytest.mark.smoke
 def test_every_installed_dependency_matches_its_pinned_version() -> None:
     """This includes the transitive and the development dependencies."""
     pinned = dict(re.findall(r"^([\w-]+)==(\S+)", wheels.CONSTRAINTS.read_text(), re.MULTILINE))
@@ -40,6 +42,7 @@ def test_every_installed_dependency_matches_its_pinned_version() -> None:
     assert {name: pinned.get(name) for name in installed} == installed
 
 
+@pytest.mark.smoke
 def test_constraints_contain_only_versions_and_markers() -> None:
     """The file must not contain index URLs, platform-specific hashes or paths."""
     lines = [line for line in wheels.CONSTRAINTS.read_text().splitlines() if not line.startswith("#")]

@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from kvctl.playground.cluster import Playground
 from tests.packaging.stage import python_of
 from tests.support import harness
@@ -41,6 +43,7 @@ def test_environment_has_no_installer(stage: Path) -> None:
     assert not list(stage.glob("opt/kvnode/lib/*/site-packages/pip"))
 
 
+@pytest.mark.smoke
 def test_packaged_node_is_compiled_and_packaged_kvctl_sees_it(stage: Path, node: Playground) -> None:
     kvctl = [python_of(stage), "-I", "-B", "-m", "kvctl", "--endpoints", node.endpoints[0]]
     wheels.run(*kvctl, "put", "greeting", "hello")

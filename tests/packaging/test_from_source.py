@@ -35,6 +35,7 @@ def clone(tmp_path: Path) -> Path:
     return tmp_path / "clone"
 
 
+@pytest.mark.smoke
 def test_documents_and_messages_name_only_tested_install_commands() -> None:
     """kvnode is not on PyPI, so `pip install kvnode-client` would fail or install an unrelated package."""
     pages = [ROOT / "README.md", ROOT / "client/README.md", *(ROOT / "docs").rglob("*.md")]

@@ -44,6 +44,7 @@ BOTH = pytest.mark.parametrize("name", PACKAGES)
 
 
 @BOTH
+@pytest.mark.smoke
 def test_wheel_contains_exactly_its_packages(name: str) -> None:
     """Data files such as stubs and style sheets are included. Tests and other packages are not."""
     inside = set(zipfile.ZipFile(_wheel(name)).namelist())
@@ -109,6 +110,7 @@ def test_wheel_does_not_pin_requirements(name: str) -> None:
         (PACKAGES["kvnode"], ("kvnode",)),
     ],
 )
+@pytest.mark.smoke
 def test_imports_of_each_package_are_declared_as_requirements(
     packages: tuple[str, ...], distributions: tuple[str, ...]
 ) -> None:
@@ -124,7 +126,7 @@ def test_imports_of_each_package_are_declared_as_requirements(
         if file == ROOT / "client/kvtesting/plugin.py":
             continue  # Only pytest imports this module.
         if file.match("contrib/[a-z]*.py"):
-            continue  # An adapter's framework is an extra, and `make frameworks` imports it with that extra.
+            continue  # An adapter's framework is an extra, with which tests/frameworks imports it.
         for module, _ in imports(parse(file)):
             found = _providers(module, providers)
             if found and not found & declared:

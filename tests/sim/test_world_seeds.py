@@ -1,4 +1,4 @@
-"""Runs a sample of the scenarios, and tests that runs are deterministic. `make sim-soak` runs new seeds."""
+"""Runs a sample of the scenarios, and tests that runs are deterministic. `make sim` runs new seeds."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from tests.support.source_files import ROOT
 @pytest.fixture(scope="session")
 def site() -> Path:
     """Build the site as `make docs` does, and return its directory."""
-    pytest.importorskip("zensical", reason="Zensical is not installed: make docs-test")
+    pytest.importorskip("zensical", reason="Zensical is not installed: make test ONLY=site")
     program("npm")
     subprocess.run([sys.executable, "-m", "tools.docs_site", "build"], cwd=ROOT, check=True)
     return ROOT / "build" / "site"

@@ -6,6 +6,8 @@ import asyncio
 import re
 import socket
 
+import pytest
+
 import kvclient
 from tests.support import downtime
 from tests.systemd.deployment import Deployment
@@ -32,6 +34,7 @@ async def _missing(client: kvclient.AsyncClient, keys: list[str]) -> list[str]:
     ]
 
 
+@pytest.mark.smoke
 def test_systemctl_start_returns_only_once_the_node_is_serving(host: Deployment) -> None:
     # Bootstrap the cluster first: a node that waits for the other initial members reports readiness earlier.
     host.start_all()
@@ -56,6 +59,7 @@ def test_status_line_shows_led_shards_term_and_lag(host: Deployment) -> None:
         )  # type: ignore[misc]
 
 
+@pytest.mark.smoke
 def test_acknowledged_writes_survive_sigkill_of_all_nodes(host: Deployment) -> None:
     """systemd restarts the nodes without operator action."""
     host.start_all()

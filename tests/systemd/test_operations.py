@@ -126,11 +126,13 @@ def test_inline_commands_also_appear_in_an_executed_block() -> None:
         assert command in executed, f"{PAGE}:{line}: {command} appears in the text but in no block"
 
 
+@pytest.mark.smoke
 def test_table_of_reloadable_settings_matches_the_code() -> None:
     table = PAGE.read_text().partition("### Reload\n")[2].partition("\n\nFor instance")[0]
     assert re.findall(r"^\| `([a-z_.]+)`", table, re.MULTILINE) == list(RELOADABLE)
 
 
+@pytest.mark.smoke
 def test_alerts_that_link_to_the_page_link_to_a_section_that_names_them() -> None:
     text = PAGE.read_text()
     rules = [

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 import stat
 
+import pytest
+
 from kvnode.config.settings import Config
 from kvnode.process.daemon import STOP_MAX
 from tests.support.source_files import ROOT
@@ -15,6 +17,7 @@ EXAMPLES = ROOT / "systemd" / "examples"
 UNITS = ("kvnode@n1.service", "kvnode.target")
 
 
+@pytest.mark.smoke
 def test_units_pass_systemd_analyze_verify_without_output(host: Deployment) -> None:
     """The output must be checked, because an unknown setting does not change the exit code."""
     done = host.machine.run(
@@ -102,6 +105,7 @@ def test_restart_limits_end_every_crash_loop_in_the_failed_state() -> None:
     )
 
 
+@pytest.mark.smoke
 def test_stop_timeout_exceeds_the_nodes_own_shutdown_deadline() -> None:
     """A node that cannot shut down then exits and logs the reason before systemd kills it."""
     assert _settings()["TimeoutStopSec"] > STOP_MAX + 3

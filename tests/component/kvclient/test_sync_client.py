@@ -272,6 +272,7 @@ def interrupted_at(line: int, operate: Callable[[], Any]) -> bool:
     return left <= 0
 
 
+@pytest.mark.slow
 def test_sync_client_stays_usable_after_an_interruption_at_any_line(running: Running) -> None:
     """A time limit or Ctrl-C can raise between any two lines, which must not leave a slot taken."""
     cluster, _ = running

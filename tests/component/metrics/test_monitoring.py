@@ -182,6 +182,7 @@ def promtool() -> str:
     ["check rules alerts.yml", "test rules alerts.test.yml", "check config prometheus.yml"],
     ids=lambda each: each[:10],
 )
+@pytest.mark.slow
 def test_promtool_accepts_rules_and_config(promtool: str, command: str) -> None:
     done = subprocess.run([promtool, *command.split()], cwd=ALERTS.parent, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr

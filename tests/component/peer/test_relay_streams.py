@@ -166,6 +166,7 @@ async def test_stopping_peer_answers_running_calls_and_ends_the_stream(pair: tup
         assert link.peer.started == [b"running"]
 
 
+@pytest.mark.slow
 async def test_call_in_flight_survives_new_credentials(pair: tuple[str, str]) -> None:
     async with linked(pair) as link:
         await link.start(b"old")

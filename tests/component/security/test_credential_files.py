@@ -172,7 +172,9 @@ def write_rsa_pss(directory: Path) -> None:
     subprocess.run(command.split(), cwd=directory, check=True, capture_output=True)
 
 
-@pytest.mark.parametrize("key_type", ["Ed25519", "ECDSA P-521", "RSA-PSS"])
+@pytest.mark.parametrize(
+    "key_type", ["Ed25519", "ECDSA P-521", pytest.param("RSA-PSS", marks=pytest.mark.slow)]
+)
 def test_key_that_grpcio_lacks_is_rejected_only_where_grpcio_is_chosen(key_type: str, tmp_path: Path) -> None:
     """A node with kvwire accepts the key, and the doctor warns about clients that use grpcio."""
     if key_type == "RSA-PSS":

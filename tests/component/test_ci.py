@@ -1,0 +1,128 @@
+"""Tests that the test runner hides no failure, and that it chooses the groups that a commit needs."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+from fnmatch import fnmatch
+from pathlib import Path
+
+import pytest
+
+from tests.support import harness
+from tests.support.source_files import ROOT
+from tools.ci.__main__ import GROUPS, omissions
+from tools.ci.group import Group, changed_files, for_commit, with_needs
+from tools.ci.results import Results
+from tools.ci.runner import Runner
+
+OPTIONAL = [Group(name, "lane", "complete", smoke="smoke", own_files=[f"{name}/*"]) for name in "abc"]
+
+
+def report(cases: str) -> str:
+    """Return a command that writes JUnit XML with the given test cases."""
+    return f"echo '<testsuites><testsuite>{cases}</testsuite></testsuites>' > $JUNIT"
+
+
+async def summary_of(directory: Path, *groups: Group, timeout_s: float = 60) -> str:
+    results = Results(directory)
+    await Runner(directory, results, timeout_s).run(groups)
+    return results.summary(groups, [])
+
+
+async def test_failure_stops_only_the_groups_that_need_the_failed_one(tmp_path: Path) -> None:
+    failing = report('<testcase/><testcase classname="m" name="t"><failure message="why"/></testcase>')
+    summary = await summary_of(
+        tmp_path,
+        Group("first", "one", f"{failing}; exit 1"),
+        Group("later", "one", "true"),
+        Group("dependent", "two", "true", needs=["first"]),
+    )
+    assert summary.splitlines()[-3:] == [
+        "FAILED in first: m::t: why",
+        "FAILED in dependent: dependent::command: it needs first, which failed",
+        "2 passed, 2 failed, 0 skipped",
+    ]
+
+
+@pytest.mark.parametrize("command", [f"{report('<testcase/>')}; exit 3", "echo '<test' > $JUNIT; kill -9 $$"])
+async def test_command_that_fails_without_a_failed_test_is_a_failure(tmp_path: Path, command: str) -> None:
+    assert (await summary_of(tmp_path, Group("group", "lane", command))).endswith(" 1 failed, 0 skipped")
+
+
+async def test_group_that_hangs_is_stopped(tmp_path: Path) -> None:
+    assert "did not end" in await summary_of(tmp_path, Group("group", "lane", "sleep 600"), timeout_s=0.2)
+
+
+async def test_lanes_run_side_by_side(tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "pipe")
+    summary = await summary_of(tmp_path, Group("r", "one", "cat pipe"), Group("w", "two", "echo > pipe"))
+    assert summary.endswith("2 passed, 0 failed, 0 skipped")
+
+
+async def test_interrupted_group_cleans_up_and_does_not_keep_its_earlier_result(tmp_path: Path) -> None:
+    await summary_of(tmp_path, Group("group", "lane", "true"))
+    script = "trap 'touch cleaned; exit' INT; touch began; for _ in {1..600}; do sleep 0.1; done"
+    group = Group("group", "lane", f'env --default-signal=INT bash -c "{script}"')
+    running = asyncio.create_task(summary_of(tmp_path, group))
+    await harness.eventually((tmp_path / "began").exists, "the start of the command")
+    running.cancel()
+    await asyncio.wait([running])
+    assert (tmp_path / "cleaned").exists()
+    assert Results(tmp_path).outcomes(group) == {"failed": 1}
+
+
+@pytest.mark.parametrize(
+    ("changed", "turn", "complete"),
+    [([], 3, "a"), ([], 4, "b"), (["other"], 5, "c"), (["c/deep/file"], 0, "ac"), (None, 0, "abc")],
+)
+def test_optional_group_runs_completely_after_a_change_or_in_its_turn(
+    changed: list[str] | None, turn: int, complete: str
+) -> None:
+    chosen = for_commit(OPTIONAL, changed, turn)
+    assert "".join(group.name for group in chosen if group.command == "complete") == complete
+
+
+def test_summary_names_the_groups_that_ran_only_their_smoke_tests() -> None:
+    first, *others = [group.name for group in GROUPS if group.smoke]
+    note = omissions(for_commit(GROUPS, [], 0))[0]
+    assert f": {', '.join(others)}." in note
+    assert first in omissions(with_needs(GROUPS, ["style"]))[0]
+
+
+def test_changes_include_all_recent_commits_and_the_working_tree(tmp_path: Path) -> None:
+    def commit(name: str, **variables: str) -> None:
+        script = f"touch {name}; git add .; git -c user.name=test -c user.email=test@invalid commit -m {name}"
+        environment = {"PATH": os.environ["PATH"], **variables}
+        subprocess.run(f"git init -q; {script}", shell=True, cwd=tmp_path, env=environment, check=True)
+
+    commit("oldest", GIT_COMMITTER_DATE="2020-01-01T00:00:00Z")
+    assert changed_files(tmp_path, None) is None
+    commit("old", GIT_COMMITTER_DATE="2020-01-02T00:00:00Z")
+    assert changed_files(tmp_path, None) == ["old"]
+    commit("new")
+    commit("newest")
+    (tmp_path / "untracked").touch()
+    assert changed_files(tmp_path, None) == ["new", "newest", "untracked"]
+    assert changed_files(tmp_path, "HEAD~") == ["newest", "untracked"]
+    assert changed_files(tmp_path, "0" * 40) is None
+
+
+def test_groups_need_only_earlier_groups() -> None:
+    """Otherwise a group could hold a lane while it waits for a group behind it."""
+    names = [group.name for group in GROUPS]
+    assert len(set(names)) == len(names)
+    assert [group.name for i, group in enumerate(GROUPS) if not set(group.needs) <= set(names[:i])] == []
+
+
+def test_own_files_of_each_group_exist() -> None:
+    assert [name for group in GROUPS for name in group.own_files if not any(ROOT.glob(name))] == []
+
+
+def test_every_test_file_belongs_to_a_group() -> None:
+    """`make etcd-compat` runs the only directory that the groups do not cover."""
+    paths = {word for group in GROUPS for word in group.command.split() if word.startswith("tests/")}
+    files = [str(file.relative_to(ROOT)) for file in ROOT.glob("tests/**/test_*.py")]
+    uncovered = [file for file in files if not any(fnmatch(f"{file}/", f"{path}/*") for path in paths)]
+    assert {Path(file).parent.name for file in uncovered} == {"etcd_compat"}

@@ -1,0 +1,223 @@
+"""Lists the groups of tests. tests/README.md describes them.
+
+The commands are run by bash, which expands their braces.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+
+from tools.ci.group import Group, turn_of
+from tools.wheels import ROOT
+
+# Tests with real nodes wait for much of their time, so they run beside the tests that only compute.
+COMPUTING = "computing"
+CLUSTERS = "clusters"
+DEPLOYMENT = "deployment"
+
+PYTEST = 'python -m pytest -q --junitxml="$JUNIT"'
+WHEEL_PYTEST = f"{PYTEST} -o pythonpath="
+BY_TEST = "--dist worksteal -n"
+BY_FILE = "--dist loadfile -n"
+"""Tests that start clusters share them within a file."""
+IN_BACKGROUND = "nice -n 5"
+"""Work that has no real timeouts yields the processor to the tests that have some."""
+
+
+def _activate(*environments: str) -> dict[str, str]:
+    """Return the variables that select virtual environments. Programs such as grpcurl come from .venv."""
+    directories = [str(ROOT / name / "bin") for name in (*environments, ".venv")]
+    return {"PATH": os.pathsep.join([*directories, os.environ["PATH"]])}
+
+
+SOURCES = _activate()
+# With PYTHONSAFEPATH, `python -m kvnode` does not find the sources in the working directory.
+WHEEL = _activate(".venv-wheel") | {"PYTHONSAFEPATH": "1"}
+
+
+def _all_of(*commands: str) -> str:
+    """Return a command that runs each of `commands`, and fails if one of them has failed."""
+    return "".join(f"{command} || status=$?; " for command in commands) + "exit ${status-0}"
+
+
+def _deployment(name: str, *own_files: str, needs: Sequence[str] = ("wheel",)) -> Group:
+    """Return the optional group of the directory tests/NAME."""
+    command = f"{WHEEL_PYTEST} tests/{name}"
+    return Group(
+        name, DEPLOYMENT, command, needs, WHEEL, f"{command} -m smoke", (f"tests/{name}/*", *own_files)
+    )
+
+
+FAST = (
+    Group(
+        "unit",
+        COMPUTING,
+        f"{PYTEST} {BY_TEST} 2 -m 'not slow' tests/unit tests/golden tests/component",
+        variables=SOURCES,
+    ),
+    Group(
+        "style",
+        CLUSTERS,
+        _all_of(
+            "ruff check .",
+            "ruff format --check .",
+            "PYTHONPATH=client lint-imports --no-cache",
+            "pydoclint --quiet client/kvclient client/kvcommon client/kvtesting/cluster.py",
+            "python tools/codec.py check",
+        ),
+        variables=SOURCES,
+    ),
+    Group("smoke", CLUSTERS, f"{PYTEST} -m smoke tests/integration", variables=SOURCES),
+    Group("types", DEPLOYMENT, f"{IN_BACKGROUND} mypy", variables=SOURCES),
+    Group("conventions", DEPLOYMENT, f"{IN_BACKGROUND} {PYTEST} tests/lint", variables=SOURCES),
+)
+"""The groups of `make test`. They need no compiler, and no programs but those in .venv."""
+
+GRPCIO_SMOKE = (
+    "tests/integration/test_"
+    "{bad_input,changing_credentials,forking_servers,serve,shutdown,size_limits,watch}.py"
+)
+LOWEST_SMOKE = (
+    "tests/integration/test_serve.py"
+    " tests/integration/test_trace_commands.py::test_stages_account_for_duration_of_all_operations"
+)
+LOWEST = (
+    f"{LOWEST_SMOKE}"
+    " tests/integration/test_transactions.py::test_cross_shard_txn_takes_branch_selected_by_comparisons"
+    " tests/unit/{api,codec,config/test_settings.py,kvcommon/test_hashing.py,security/test_certificates.py}"
+    " tests/unit/kvctl/{bench/test_{results,runner},traces/test_{store,waterfall}}.py"
+    " tests/unit/observability/test_{logging,recorder,tracing}.py"
+    " tests/unit/storage/test_{memtable,records,snapshot,store}.py"
+    " tests/component/kvclient/test_{client,failures,package,tracing,transport}.py"
+    " tests/component/kvctl/{test_{process,stats,usage_errors},bench/test_worker}.py"
+    " tests/component/{metrics/test_server,peer/test_grpc_transport}.py"
+    " tests/sim/directed/{api,metrics/test_metrics.py}"
+)
+"""These tests exercise every direct dependency."""
+PINS = ("constraints.txt", "pyproject.toml", "client/pyproject.toml")
+
+REMAINING = (
+    Group("wheel", COMPUTING, "make wheel-venv"),
+    Group(
+        "environments",
+        DEPLOYMENT,
+        "make .venv/.extra-{docs,test-slow}"
+        " && python tools/dependencies.py lowest && python tools/dependencies.py frameworks",
+        variables=SOURCES,
+    ),
+    Group("protos", DEPLOYMENT, "python tools/proto.py check", variables=SOURCES),
+    Group(
+        "workflows",
+        DEPLOYMENT,
+        "PATH=$PATH:build/tools/bin actionlint -shellcheck= -pyflakes= .github/workflows/*.yml",
+    ),
+    Group("wire", CLUSTERS, f"{PYTEST} tests/wire", variables=SOURCES),
+    Group(
+        "integration",
+        CLUSTERS,
+        f"{WHEEL_PYTEST} {BY_FILE} 3 tests/integration tests/etcd_compat/test_tools.py",
+        ("wheel", "environments"),
+        WHEEL,
+    ),
+    Group(
+        "grpcio",
+        CLUSTERS,
+        f"{WHEEL_PYTEST} {BY_FILE} 3 -m 'not any_transport' tests/integration",
+        ("wheel",),
+        WHEEL | {"KVNODE_TRANSPORT": "grpcio"},
+        smoke=f"{WHEEL_PYTEST} {BY_FILE} 3 {GRPCIO_SMOKE}",
+        own_files=(
+            "constraints.txt",
+            "client/kvcommon/transport.py",
+            "kvnode/api/listener.py",
+            "kvnode/peer/grpc_transport.py",
+        ),
+    ),
+    Group(
+        "unit-slow",
+        COMPUTING,
+        f"{PYTEST} -m slow tests/unit tests/golden tests/component",
+        variables=SOURCES,
+    ),
+    # mypyc gives some Python code another meaning, so the tests of compiled packages run on both builds.
+    Group(
+        "unit-compiled",
+        COMPUTING,
+        f"{WHEEL_PYTEST} -m 'not slow and not interpreted'"
+        " --ignore=tests/unit/{benchmarks,config,doctor,kvctl}"
+        " tests/unit tests/golden tests/component/{kvwire,storage} tests/sim/directed",
+        ("wheel",),
+        WHEEL,
+    ),
+    Group(
+        "fuzz", COMPUTING, f"{IN_BACKGROUND} {PYTEST} {BY_TEST} 2 tests/fuzz tests/nemesis", variables=SOURCES
+    ),
+    Group("simulator", COMPUTING, f"{IN_BACKGROUND} {PYTEST} {BY_TEST} 2 tests/sim", variables=SOURCES),
+    Group(
+        "mutants",
+        COMPUTING,
+        f"{IN_BACKGROUND} python -m tests.sim.mutants --turn {turn_of(ROOT)}",
+        variables=SOURCES,
+    ),
+    Group(
+        "frameworks",
+        DEPLOYMENT,
+        f"{PYTEST} {BY_FILE} 2 tests/frameworks",
+        ("environments",),
+        _activate(".venv-frameworks"),
+        smoke=f"{PYTEST} -k 'example or shared_clients' tests/frameworks",
+        own_files=("tests/frameworks/*", "client/kvclient/contrib/*", "docs/frameworks/*", "constraints.txt"),
+    ),
+    Group(
+        "example",
+        DEPLOYMENT,
+        f"cd examples/fastapi_service && {PYTEST}",
+        ("environments",),
+        _activate(".venv-frameworks"),
+    ),
+    Group(
+        "lowest",
+        DEPLOYMENT,
+        f"{PYTEST} {LOWEST}",
+        ("environments",),
+        _activate(".venv-lowest"),
+        smoke=f"{PYTEST} {LOWEST_SMOKE}",
+        own_files=(*PINS, "tools/dependencies.py"),
+    ),
+    Group(
+        "site",
+        DEPLOYMENT,
+        f"{PYTEST} tests/site",
+        ("environments",),
+        SOURCES,
+        smoke=f"{PYTEST} --ignore=tests/site/test_browser.py tests/site",
+        own_files=("tests/site/*", "tools/docs_site/*", "mkdocs.yml", "constraints.txt"),
+    ),
+    _deployment("systemd", "systemd/*", "deploy/debian/*", "tools/deb.py", "docs/operations.md"),
+    _deployment("kubernetes", "deploy/helm/*", "docs/kubernetes.md", "tests/systemd/sandbox/*"),
+    _deployment(
+        "containers",
+        "Containerfile",
+        ".dockerignore",
+        "deploy/compose/*",
+        "deploy/image/*",
+        "docs/containers.md",
+    ),
+    _deployment(
+        "packaging",
+        *PINS,
+        "setup.py",
+        "client/setup.py",
+        "deploy/debian/*",
+        "docs/install.md",
+        *(
+            f"tools/{name}.py"
+            for name in ("check_wheel", "compiled", "deb", "dist", "release_notes", "wheels")
+        ),
+        needs=("wheel", "environments"),
+    ),
+)
+"""The groups that `.ci/run` runs after `make test`."""
+
+NEVER_RUN = "Not run: `make etcd-compat`, and the randomized targets that tests/README.md lists."

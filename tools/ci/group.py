@@ -1,0 +1,92 @@
+"""Defines a group of tests, and decides which optional groups a commit runs completely."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from fnmatch import fnmatch
+from pathlib import Path
+
+RECENT = "4 hours ago"
+"""Without a base commit, the commits since this time count as changes, because a push may hold several."""
+
+
+@dataclass(frozen=True)
+class Group:
+    """A command that has one row in the summary.
+
+    Attributes:
+        lane: The groups of a lane run one after another, and different lanes run side by side.
+        command: A shell command for the repository's root. It may write JUnit XML to the file `$JUNIT`.
+        needs: The names of earlier groups that must pass first.
+        variables: Additional environment variables.
+        smoke: The shorter command that most commits run instead. A group that has one is optional.
+        own_files: Patterns of the paths whose change makes an optional group run completely.
+        scope: What the summary says about the choice between `command` and `smoke`.
+    """
+
+    name: str
+    lane: str
+    command: str
+    needs: Sequence[str] = ()
+    variables: Mapping[str, str] = field(default_factory=dict)
+    smoke: str = ""
+    own_files: Sequence[str] = ()
+    scope: str = ""
+
+
+def for_commit(groups: Sequence[Group], changed: Sequence[str] | None, turn: int) -> list[Group]:
+    """Reduce each optional group to its smoke test, unless its own files have changed or it has its turn.
+
+    If `changed` is None, the changes are unknown and all groups run completely.
+    """
+    optional = [group for group in groups if group.smoke]
+
+    def choose(group: Group) -> Group:
+        if changed is None:
+            return replace(group, scope="complete, because git cannot list the changes")
+        for path in changed:
+            if any(fnmatch(path, pattern) for pattern in group.own_files):
+                return replace(group, scope=f"complete, because {path} has changed")
+        if group is optional[turn % len(optional)]:
+            return replace(group, scope="complete, because it has its turn")
+        return replace(group, command=group.smoke, scope="smoke test")
+
+    return [choose(group) if group.smoke else group for group in groups]
+
+
+def with_needs(groups: Sequence[Group], names: Sequence[str]) -> list[Group]:
+    """Return the named groups and all that they need, in their original order."""
+    wanted = set(names)
+    for group in reversed(groups):
+        if group.name in wanted:
+            wanted.update(group.needs)
+    return [group for group in groups if group.name in wanted]
+
+
+def changed_files(root: Path, base: str | None) -> list[str] | None:
+    """Return the paths that differ from the commit `base`, or None if git does not have that commit.
+
+    By default, the changes are those of the last commit, of all recent commits, and of the working tree.
+    """
+    base = base or _git(root, "rev-list", "-1", "--first-parent", f"--before={RECENT}", "HEAD~")
+    tracked = _git(root, "diff", "--name-only", "--no-renames", "-z", base, "--") if base else None
+    if tracked is None:
+        return None
+    untracked = _git(root, "ls-files", "--others", "--exclude-standard", "-z") or ""
+    return f"{tracked}{untracked}".split("\0")[:-1]
+
+
+def turn_of(root: Path) -> int:
+    """Return a number that grows by one with each commit."""
+    return int(_git(root, "rev-list", "--count", "HEAD") or 0)
+
+
+def _git(root: Path, *arguments: str) -> str | None:
+    try:
+        return subprocess.run(
+            ["git", *arguments], cwd=root, capture_output=True, text=True, check=True
+        ).stdout.strip()
+    except (OSError, subprocess.CalledProcessError):
+        return None
