@@ -43,7 +43,7 @@ jobs:
       - run: git config --global --add safe.directory "$PWD"
       - run: .ci/run ${{ github.ref_type == 'tag' && '--all' || '' }}
       - uses: actions/upload-artifact@v4
-        if: always()
+        if: always() && github.ref_type != 'tag' # The release workflow publishes every artifact.
         with:
           name: test-results
           path: build/test-results

@@ -160,4 +160,5 @@ def test_documents_name_every_make_target_and_no_others() -> None:
         )
 
     assert targets - named_in(ROOT / "CONTRIBUTING.md") - named_in(ROOT / "tests/README.md") == set()
-    assert [(file.name, name) for file in text_files() for name in named_in(file) - targets] == []
+    current = [file for file in text_files() if file.name != "CHANGELOG.md" and file.parent.name != "adr"]
+    assert [(file.name, name) for file in current for name in named_in(file) - targets] == []
