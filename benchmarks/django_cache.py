@@ -5,7 +5,7 @@ The two alternate in every round. The exit code is 1 if a get costs the client m
 time that it costs with Valkey.
 
 Example:
-    make test ONLY="environments wheel"
+    make test ONLY="frameworks-venv wheel"
     micromamba create --yes --prefix build/valkey --channel conda-forge valkey-server
     .venv-frameworks/bin/python -m benchmarks django-cache --python .venv-wheel/bin/python
 """

@@ -37,6 +37,7 @@ from kvnode.membership.split_restore import SplitRestoreDetector
 from kvnode.observability.background_spans import BackgroundTracer
 from kvnode.observability.rpc import RpcInstrumentation
 from kvnode.observability.telemetry import Telemetry
+from kvnode.peer.append_pipeline import APPEND_TIMEOUT_MIN
 from kvnode.peer.client import PeerClient
 from kvnode.peer.connections import PeerConnections
 from kvnode.peer.handler import PeerHandler
@@ -311,6 +312,7 @@ def build_peers(
         driver=driver,
         replicas=replicas,
         transport=transport,
+        append_timeout=max(APPEND_TIMEOUT_MIN, config.heartbeat_timeout_s),
         replicate_interval=config.eventual.replicate_interval_ms / 1000,
         times=times,
         on_peer_stored=lambda shard: serving().local.on_eventual_ack(shard),

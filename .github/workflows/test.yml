@@ -11,9 +11,9 @@ permissions:
   contents: read
 
 jobs:
-  fast:
+  each-python:
     runs-on: ubuntu-latest
-    timeout-minutes: 20
+    timeout-minutes: 45
     strategy:
       fail-fast: false
       matrix:
@@ -25,6 +25,7 @@ jobs:
           python-version: ${{ matrix.python }}
       - run: make test PYTHON=python
       - run: make demo
+      - run: make test ONLY="wire fuzz unit-compiled simulator"
 
   all-groups:
     runs-on: ubuntu-latest

@@ -19,8 +19,8 @@ from kvnode.runtime.driver import Driver
 from kvnode.shard.replica import Replica
 from kvnode.types import NodeName, Seconds, Shard
 
-APPEND_TIMEOUT: Final[Seconds] = 5.0
-"""The timeout for one append. The failure detector notices a frozen peer much earlier."""
+APPEND_TIMEOUT_MIN: Final[Seconds] = 5.0
+"""The timeout for one append, unless that of a heartbeat is longer."""
 RETRY_BACKOFF: Final[Seconds] = 0.1
 OVERHEAD_BYTES: Final = 16
 """The approximate encoded size of an entry without its data."""
@@ -35,12 +35,14 @@ class AppendPipeline:
         driver: Driver,
         replicas: dict[Shard, Replica],
         transport: Transport,
+        timeout: Seconds,
         times: WalTimings,
     ) -> None:
         self.peer = peer
         self._driver = driver
         self._replicas = replicas
         self._transport = transport
+        self._timeout = timeout
         self._times = times
         self._loop = driver.loop
         self._wanted: dict[Shard, None] = {}
@@ -70,7 +72,7 @@ class AppendPipeline:
             self._in_flight += 1
             sent_at = self._times.clock()
             self._transport.post(
-                self.peer, request, APPEND_TIMEOUT, partial(self._on_response, request, sent_at)
+                self.peer, request, self._timeout, partial(self._on_response, request, sent_at)
             )
 
     def _next_request(self, now: Seconds) -> AppendRequest | None:

@@ -11,7 +11,7 @@ from kvapi.v1 import election_pb2, replication_pb2
 from kvnode import limits
 from kvnode.errors import KvnodeError
 from kvnode.observability.wal_timings import WalTimings
-from kvnode.peer.append_pipeline import APPEND_TIMEOUT, RETRY_BACKOFF, AppendPipeline
+from kvnode.peer.append_pipeline import RETRY_BACKOFF, AppendPipeline
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.raft import leader
 from kvnode.runtime.driver import Driver
@@ -36,6 +36,8 @@ class PeerClient:
     driver: Driver
     replicas: dict[Shard, Replica]
     transport: Transport
+    append_timeout: Seconds
+    """The time after which an unanswered append's connection is replaced."""
     replicate_interval: Seconds
     times: WalTimings
     on_peer_stored: Callable[[Shard], None]
@@ -48,7 +50,9 @@ class PeerClient:
         self._loop = self.driver.loop
         self._rotation = 0
         """The offset of the shard whose eventual writes go first in a request."""
-        self.appends = AppendPipeline(self.peer, self.driver, self.replicas, self.transport, self.times)
+        self.appends = AppendPipeline(
+            self.peer, self.driver, self.replicas, self.transport, self.append_timeout, self.times
+        )
         self._eventual = asyncio.Event()
         self._tasks = BackgroundTasks(self.driver.loop, self.driver.fatal)
 
@@ -158,7 +162,7 @@ class PeerClient:
     async def _replicate(self, request: replication_pb2.ReplicateEventualRequest) -> bool:
         sent_at = self.times.clock()
         try:
-            response = await self.transport.call(self.peer, request, APPEND_TIMEOUT)
+            response = await self.transport.call(self.peer, request, self.append_timeout)
         except (PeerUnreachable, KvnodeError):
             return False
         traced = [write for batch in request.batches for write in batch.writes if write.traceparent]

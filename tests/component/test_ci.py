@@ -61,10 +61,11 @@ async def test_lanes_run_side_by_side(tmp_path: Path) -> None:
     assert summary.endswith("2 passed, 0 failed, 0 skipped")
 
 
-async def test_interrupted_group_cleans_up_and_does_not_keep_its_earlier_result(tmp_path: Path) -> None:
+async def test_interrupted_group_cleans_up_and_counts_as_failed(tmp_path: Path) -> None:
     await summary_of(tmp_path, Group("group", "lane", "true"))
     script = "trap 'touch cleaned; exit' INT; touch began; for _ in {1..600}; do sleep 0.1; done"
-    group = Group("group", "lane", f'env --default-signal=INT bash -c "{script}"')
+    passed = report("<testcase/>")
+    group = Group("group", "lane", f'{passed}; env --default-signal=INT bash -c "{script}"')
     running = asyncio.create_task(summary_of(tmp_path, group))
     await harness.eventually((tmp_path / "began").exists, "the start of the command")
     running.cancel()

@@ -282,16 +282,22 @@ async def test_fault_service_is_disabled_by_default() -> None:
         assert "FAULT INJECTION" not in cluster.node("n1").log_path.read_text()
 
 
-async def test_pause_below_the_configured_timeouts_fails_no_call_between_nodes() -> None:
-    """The follower keeps its connections to the paused leader, so a read that waits for it succeeds."""
+async def test_calls_outlast_a_pause_of_the_leader_that_the_settings_tolerate() -> None:
+    """The follower keeps both connections to the paused leader, so the calls that wait on them succeed."""
     settings = {name: 5 * milliseconds for name, milliseconds in STABLE_LEADERS.items()}
-    with start_cluster(settings=settings, shards=1) as cluster:
+    with start_cluster(settings=settings, shards=3) as cluster:
+        harness.restore_preferred_leaders(cluster)
         leader = harness.leader_name(cluster, KEY)
-        follower = next(name for name in cluster.names if name != leader)
+        keys = (b"%d" % number for number in range(100))
+        other_key = next(key for key in keys if harness.leader_name(cluster, key) != leader)
+        follower = harness.leader_name(cluster, other_key)
         await _put_at(cluster, follower, b"before")
         cluster.pause(leader)
-        reading = asyncio.create_task(_get_at(cluster, follower))
-        await asyncio.sleep(2.5)  # With the default settings, the connection is replaced after 1 s.
+        async with harness.connect_node(cluster.node(follower).address) as node:
+            await node.kv.Put(kv_pb2.PutRequest(key=other_key), timeout=30)  # One append gets no response.
+        calls = asyncio.gather(_get_at(cluster, follower), _put_at(cluster, follower, b"during"))
+        await asyncio.sleep(6)  # By default, a heartbeat times out after 1 s, and an append after 5 s.
         cluster.resume(leader)
-        assert await reading == b"before"
+        await calls
+        assert await _get_at(cluster, follower) == b"during"
         assert harness.leader_name(cluster, KEY) == leader

@@ -112,6 +112,7 @@ def test_values_of_config_become_valid_settings() -> None:
     assert list(config.cluster.members) == ["orders-kvnode-0", "orders-kvnode-1", "orders-kvnode-2"]
 
 
+@pytest.mark.smoke
 def test_service_monitor_selects_only_the_headless_service_and_sets_the_job_of_the_alerts() -> None:
     values = VARIANTS["everything"]
     (monitor,) = (item["spec"] for item in render(values, "ServiceMonitor"))

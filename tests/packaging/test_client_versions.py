@@ -53,6 +53,7 @@ def test_installed_versions_are_the_lower_bounds(venv: Path) -> None:
 
 
 @pytest.mark.parametrize("page", ["client/README.md", "docs/sdk.md"])
+@pytest.mark.smoke
 def test_page_states_the_lower_bounds(page: str) -> None:
     rows = re.findall(r"^\| `([\w-]+)` \| ([\d.]+) \|", (wheels.ROOT / page).read_text(), re.MULTILINE)
     assert {name: bound for name, bound in rows if name in BOUNDS} == BOUNDS

@@ -235,6 +235,14 @@ def test_turn_tries_further_seeds_only_while_too_many_mutants_survive(
     assert tried[-1] == str(last_seed)
 
 
+def test_turn_fails_if_the_worker_of_a_mutant_always_dies() -> None:
+    @asynccontextmanager
+    async def workers(name: str) -> AsyncIterator[RunSeed]:
+        yield lambda seed: asyncio.sleep(0)
+
+    assert not turn.passes([Mutant("broken", "", ("calm",), ())], 1, workers)
+
+
 def test_directed_tests_exist() -> None:
     """A renamed test must fail the commit that renames it, and not a later turn."""
     for name, test in directed.load().items():

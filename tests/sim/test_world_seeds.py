@@ -17,8 +17,6 @@ from tests.sim.run import command, hash_in_subprocess
 from tests.sim.simulation import Result, migration_of, simulate
 from tests.sim.wire import INLINE_CALLS
 
-FIRST_TIER = ("disks", "transactions")
-"""The scenarios that `make test` runs."""
 SEEDS_MAX = 3
 PURPOSES: dict[tuple[str, str], tuple[str, ...]] = {
     ("partitions", "9"): (),
@@ -103,10 +101,8 @@ def _assert_ok(result: Result) -> None:
     assert result.ok, f"{shown}\n{result.tail}\nreplay: {command(result)}"
 
 
-@pytest.mark.parametrize(
-    ("scenario", "first"),
-    [pytest.param(*key, marks=() if key[0] in FIRST_TIER else pytest.mark.slow) for key in PURPOSES],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize(("scenario", "first"), PURPOSES)
 def test_scenario_passes_every_check_and_produces_its_events(scenario: str, first: str) -> None:
     """Any change can alter a seed's schedule, so further seeds may supply the events that are missing."""
     missing = list(PURPOSES[scenario, first])

@@ -23,7 +23,7 @@ def program(name: str) -> str:
 
 def chromium() -> str:
     """Return the path of the system's Chromium, or skip the test if it or Playwright is missing."""
-    pytest.importorskip("playwright", reason="Playwright is not installed: make test ONLY=environments")
+    pytest.importorskip("playwright", reason="Playwright is not installed: make test ONLY=extras")
     names = ("chromium", "chromium-browser", "google-chrome", "chrome")
     path = next(filter(None, map(shutil.which, names)), None)
     if path is None:

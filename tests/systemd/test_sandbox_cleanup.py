@@ -42,15 +42,21 @@ def test_machine_exits_when_its_creator_is_killed(installed: Path, tmp_path: Pat
     assert control_groups_of(creator.pid) == []
 
 
+def host_mounts() -> list[str]:
+    """Return the mounts, without those of `small_file_system`, which other tests use at the same time."""
+    lines = Path("/proc/self/mounts").read_text().splitlines()
+    return [line for line in lines if "/kvnode-tmpfs-" not in line]
+
+
 def test_halted_machine_leaves_no_process_mount_or_cgroup(installed: Path, tmp_path: Path) -> None:
-    mounts = Path("/proc/self/mounts").read_text()
+    mounts = host_mounts()
     before = control_groups_of(os.getpid())
     with Machine(installed, tmp_path) as machine:
         assert len(control_groups_of(os.getpid())) == len(before) + 1
         systemd = Path(f"/proc/{machine.pid}")
         machine.halt()
     assert not systemd.exists()
-    assert Path("/proc/self/mounts").read_text() == mounts
+    assert host_mounts() == mounts
     assert not list(tmp_path.iterdir())
     assert control_groups_of(os.getpid()) == before
 

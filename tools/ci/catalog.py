@@ -99,13 +99,9 @@ PINS = ("constraints.txt", "pyproject.toml", "client/pyproject.toml")
 
 REMAINING = (
     Group("wheel", COMPUTING, "make wheel-venv"),
-    Group(
-        "environments",
-        DEPLOYMENT,
-        "make .venv/.extra-{docs,test-slow}"
-        " && python tools/dependencies.py lowest && python tools/dependencies.py frameworks",
-        variables=SOURCES,
-    ),
+    Group("extras", DEPLOYMENT, "make .venv/.extra-{docs,test-slow}"),
+    Group("frameworks-venv", DEPLOYMENT, "python tools/dependencies.py frameworks", variables=SOURCES),
+    Group("lowest-venv", DEPLOYMENT, "python tools/dependencies.py lowest", variables=SOURCES),
     Group("protos", DEPLOYMENT, "python tools/proto.py check", variables=SOURCES),
     Group(
         "workflows",
@@ -117,7 +113,7 @@ REMAINING = (
         "integration",
         CLUSTERS,
         f"{WHEEL_PYTEST} {BY_FILE} 3 tests/integration tests/etcd_compat/test_tools.py",
-        ("wheel", "environments"),
+        ("wheel", "extras"),
         WHEEL,
     ),
     Group(
@@ -164,7 +160,7 @@ REMAINING = (
         "frameworks",
         DEPLOYMENT,
         f"{PYTEST} {BY_FILE} 2 tests/frameworks",
-        ("environments",),
+        ("frameworks-venv",),
         _activate(".venv-frameworks"),
         smoke=f"{PYTEST} -k 'example or shared_clients' tests/frameworks",
         own_files=("tests/frameworks/*", "client/kvclient/contrib/*", "docs/frameworks/*", "constraints.txt"),
@@ -173,14 +169,14 @@ REMAINING = (
         "example",
         DEPLOYMENT,
         f"cd examples/fastapi_service && {PYTEST}",
-        ("environments",),
+        ("frameworks-venv",),
         _activate(".venv-frameworks"),
     ),
     Group(
         "lowest",
         DEPLOYMENT,
         f"{PYTEST} {LOWEST}",
-        ("environments",),
+        ("lowest-venv",),
         _activate(".venv-lowest"),
         smoke=f"{PYTEST} {LOWEST_SMOKE}",
         own_files=(*PINS, "tools/dependencies.py"),
@@ -189,13 +185,22 @@ REMAINING = (
         "site",
         DEPLOYMENT,
         f"{PYTEST} tests/site",
-        ("environments",),
+        ("extras",),
         SOURCES,
         smoke=f"{PYTEST} --ignore=tests/site/test_browser.py tests/site",
         own_files=("tests/site/*", "tools/docs_site/*", "mkdocs.yml", "constraints.txt"),
     ),
-    _deployment("systemd", "systemd/*", "deploy/debian/*", "tools/deb.py", "docs/operations.md"),
-    _deployment("kubernetes", "deploy/helm/*", "docs/kubernetes.md", "tests/systemd/sandbox/*"),
+    _deployment(
+        "systemd", "systemd/*", "deploy/debian/*", "tools/deb.py", "docs/operations.md", "kvnode/process/*"
+    ),
+    _deployment(
+        "kubernetes",
+        "deploy/helm/*",
+        "docs/kubernetes.md",
+        "tests/systemd/sandbox/*",
+        ".ci/install-tools",
+        "tools/etcd.py",
+    ),
     _deployment(
         "containers",
         "Containerfile",
@@ -203,6 +208,9 @@ REMAINING = (
         "deploy/compose/*",
         "deploy/image/*",
         "docs/containers.md",
+        "monitoring/*",
+        "constraints.txt",
+        ".ci/install-tools",
     ),
     _deployment(
         "packaging",
@@ -211,11 +219,14 @@ REMAINING = (
         "client/setup.py",
         "deploy/debian/*",
         "docs/install.md",
+        "Makefile",
+        "tools/dependencies.py",
+        "tools/mypyc.ini",
         *(
             f"tools/{name}.py"
             for name in ("check_wheel", "compiled", "deb", "dist", "release_notes", "wheels")
         ),
-        needs=("wheel", "environments"),
+        needs=("wheel", "extras"),
     ),
 )
 """The groups that `.ci/run` runs after `make test`."""

@@ -28,10 +28,14 @@ class Results:
     def xml_path(self, group: Group) -> Path:
         return self.directory / f"{group.name}.xml"
 
+    def report_path(self, group: Group) -> Path:
+        """Return the file for the command's own XML. An interrupted pytest reports no failure in it."""
+        return self.directory / f"{group.name}.unfinished"
+
     def clear(self, group: Group) -> None:
         """Remove the results of an earlier run."""
-        self.log_path(group).unlink(missing_ok=True)
-        self.xml_path(group).unlink(missing_ok=True)
+        for path in (self.log_path(group), self.xml_path(group), self.report_path(group)):
+            path.unlink(missing_ok=True)
 
     def log_tail(self, group: Group) -> str:
         """Return the last lines of a group's output."""
@@ -40,11 +44,12 @@ class Results:
         return "\n".join(lines[-LOG_LINES_MAX:])
 
     def record(self, group: Group, seconds: float, error: str) -> None:
-        """Complete the XML file of a group that has ended. `error` is empty if its command succeeded.
+        """Write the XML file of a group that has ended. `error` is empty if its command succeeded.
 
         The command itself counts as a test if it reported no tests, or failed although none of them did.
         """
-        suite = self._suite(group)
+        suite = _read_suite(self.report_path(group))
+        self.report_path(group).unlink(missing_ok=True)
         outcomes = _outcomes(suite)
         if not outcomes or (error and not outcomes["failed"]):
             case = SubElement(suite, "testcase", classname=group.name, name="command", time=f"{seconds:.3f}")
@@ -59,7 +64,7 @@ class Results:
 
     def outcomes(self, group: Group) -> Counter[str]:
         """Return the number of tests with each outcome. A group without results counts as one failure."""
-        return _outcomes(self._suite(group)) or Counter(failed=1)
+        return _outcomes(_read_suite(self.xml_path(group))) or Counter(failed=1)
 
     def summary(self, groups: Sequence[Group], notes: Sequence[str]) -> str:
         """Return a table of the groups, the tests that did not pass, `notes`, and a line with the totals."""
@@ -68,7 +73,7 @@ class Results:
         details = []
         total = Counter[str]()
         for group in groups:
-            suite = self._suite(group)
+            suite = _read_suite(self.xml_path(group))
             outcomes = self.outcomes(group)
             total += outcomes
             duration = minutes(float(suite.get("time", 0)))
@@ -80,11 +85,12 @@ class Results:
         totals = ", ".join(f"{total[name]} {name}" for name in OUTCOMES)
         return "\n".join(line.rstrip() for line in (*table, "", *details, *notes, totals))
 
-    def _suite(self, group: Group) -> Element:
-        try:
-            return next(ElementTree.parse(self.xml_path(group)).iter("testsuite"))
-        except (OSError, ElementTree.ParseError):
-            return Element("testsuite")
+
+def _read_suite(path: Path) -> Element:
+    try:
+        return next(ElementTree.parse(path).iter("testsuite"))
+    except (OSError, ElementTree.ParseError):
+        return Element("testsuite")
 
 
 def minutes(seconds: float) -> str:

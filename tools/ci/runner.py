@@ -64,7 +64,7 @@ class Runner:
             process = await asyncio.create_subprocess_exec(
                 *("bash", "-c", group.command),
                 cwd=self._root,
-                env={**os.environ, **group.variables, "JUNIT": str(self._results.xml_path(group))},
+                env={**os.environ, **group.variables, "JUNIT": str(self._results.report_path(group))},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

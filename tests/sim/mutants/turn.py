@@ -34,7 +34,10 @@ def passes(mutants: Sequence[Mutant], jobs: int, workers: Workers | None = None)
     )
 
     def has_enough_kills() -> bool:
-        return all(run.tried for run in runner.runs) and len(runner.survivors) <= SURVIVORS_MAX
+        # Each note describes an invalid run. A drifted seed does not explain a mutant that never runs.
+        return (
+            all(run.tried > len(run.notes) for run in runner.runs) and len(runner.survivors) <= SURVIVORS_MAX
+        )
 
     asyncio.run(runner.run(jobs, until=has_enough_kills))
     for run in runner.survivors:
@@ -42,6 +45,6 @@ def passes(mutants: Sequence[Mutant], jobs: int, workers: Workers | None = None)
         advice = f"save a new one with `python -m tests.sim.mutants --only {name}`"
         print(f"{name} survived {run.tried} seeds; {advice}", *run.notes[:3], sep="\n  ")
     if not has_enough_kills():
-        print(f"FAILED: more than {SURVIVORS_MAX} mutants survived; look for a broken check or fault")
+        print(f"FAILED: more than {SURVIVORS_MAX} mutants survived, or one had no valid run; see above")
     print(f"{sum(kills) + len(others) - len(runner.survivors)} of {len(mutants)} mutants killed")
     return all(kills) and has_enough_kills()

@@ -34,7 +34,7 @@ async def test_vote_requested_by_a_removed_replica_is_ignored(is_sent: bool, is_
     )
     replicas = {0: replica()}
     transport = SimpleNamespace(call=call)
-    client = PeerClient("n2", driver, replicas, transport, 0.0, None, None, None)  # type: ignore[arg-type]
+    client = PeerClient("n2", driver, replicas, transport, 5.0, 0.0, None, None, None)  # type: ignore[arg-type]
     client.send(0, election_pb2.RequestVoteRequest())
     if is_sent:
         await asyncio.sleep(0)
