@@ -58,9 +58,9 @@ generate: setup ## Regenerate the protobuf code, the blocking client, the dashbo
 	$(BIN)/python tools/dashboard.py
 	$(BIN)/python tools/doc_tables.py
 
-sim: setup ## Simulate SEEDS (50) new seeds, or new seeds for MINUTES, in SCENARIO (all).
-	$(BIN)/python -m tests.sim.compiled --scenario $(SCENARIO) \
-		$(if $(MINUTES),--minutes $(MINUTES) --keep-going --crash-points,--seeds $(SEEDS))
+sim: setup ## Simulate SEEDS (50) new seeds in SCENARIO (all). MINUTES=60 compiles the simulator for a long run.
+	$(BIN)/python -m $(if $(MINUTES),tests.sim.compiled --minutes $(MINUTES) --keep-going --crash-points,tests.sim.run --seeds $(SEEDS)) \
+		--scenario $(SCENARIO)
 
 bench: wheel-venv $(VENV)/.extra-bench ## Compare the compiled build with etcd. ARGS=--help lists the other benchmarks.
 	$(BIN)/python -m benchmarks --python .venv-wheel/bin/python $(or $(ARGS),compare)

@@ -7,10 +7,12 @@ import ast
 import pytest
 
 from tests.lint.compiled import changed_by_mypyc
+from tests.sim.compiled import PERIODIC, SIMULATOR
 from tests.support.source_files import ROOT, parse, place
 from tools.compiled import PACKAGES
 
 MODULES = [ROOT / package / module for package, modules in PACKAGES.items() for module in modules]
+MODULES += [ROOT / module for module in (*PERIODIC, *SIMULATOR)]
 
 
 def test_compiled_modules_avoid_miscompiled_patterns() -> None:

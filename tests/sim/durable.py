@@ -82,7 +82,10 @@ class DurableNode:
 
     def shard(self, shard: Shard) -> DurableShard:
         """Return the model of a shard, creating it if necessary."""
-        return self._shards.setdefault(shard, DurableShard())
+        model = self._shards.get(shard)
+        if model is None:
+            model = self._shards[shard] = DurableShard()
+        return model
 
     def on_write(self, records: Sequence[Record]) -> None:
         """Record the start of `Wal.write`."""
@@ -140,10 +143,8 @@ class DurableNode:
 
     def holds(self, shard: Shard, index: Index, term: Term | None) -> bool:
         """Return True if the entry is in the WAL or covered by the store. A `term` of None matches any."""
-        if self.flushed(shard) >= index:
-            return True
         found = self.shard(shard).entries.get(index)
-        return found is not None and term in (None, found)
+        return (found is not None and term in (None, found)) or self.flushed(shard) >= index
 
     def check_incarnation(self, replica: Replica) -> list[str]:
         """Return the durable state that a recovered replica has lost, and reset the model to what it
@@ -158,7 +159,8 @@ class DurableNode:
             for r in self._in_flight
             if type(r) is HardStateRecord and r.shard == replica.shard
         ]
-        if (raft.term, raft.vote) not in ((model.term, model.vote), *written) and raft.term <= model.term:
+        possible = [(model.term, model.vote), *written]
+        if (raft.term, raft.vote) not in possible and raft.term <= model.term:
             missing.append(
                 f"term {model.term} with a vote for {model.vote!r} "
                 f"became term {raft.term}, vote {raft.vote!r}"

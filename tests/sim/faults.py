@@ -197,7 +197,7 @@ class Faults:
                 world.network.set_callable(node.name, True)
             node.disk.on_sync = None
             node.disk.capacity_bytes = 2**40
-            node.clock_rate = 1.0
+            node.clock.rate = 1.0
             node.clock_offset_ms = self.rng.uniform(-0.2, 0.2) * world.config.clock.skew_ms_max
             self._resume(node)
             for worker in (node.log_worker, node.store_worker):
@@ -251,7 +251,8 @@ class Faults:
         """
         names = self.rng.sample(self._crash_points, self.rng.choice((1, 3, 10)))
         if self.rng.random() < 0.5:
-            names = [name for name in names if self.world.crash_points.reached[name] < 1000] or names
+            reached = self.world.crash_points.reached
+            names = [name for name in names if reached[name] < 1000] or names
         self.world.crash_points.plan(names, power=self.rng.random() < 0.5)
 
     async def _pause(self, node: SimNode) -> None:
@@ -433,4 +434,4 @@ class Faults:
             self.world.outside(period, self._if_running, self._strobe, node, period, -jump, times - 1)
 
     async def _clock_drifts(self, node: SimNode) -> None:
-        node.clock_rate = self.rng.choice((0.5, 0.99, 1.01, 2.0))
+        node.clock.rate = self.rng.choice((0.5, 0.99, 1.01, 2.0))

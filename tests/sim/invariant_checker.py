@@ -30,6 +30,7 @@ from kvnode.shard.version import Version, decode_version
 from kvnode.storage.records import EntryRecord
 from kvnode.types import Entry, Hlc, Index, NodeName, Origin, Shard, Term
 
+from .coroutine_hooks import watch_backups, watch_deadlines
 from .durable import removed_shards
 from .history import AppliedWrite
 from .leader_invariants import LeaderInvariants
@@ -152,8 +153,8 @@ class InvariantChecker:
         node.core.wal.write = write_and_note  # type: ignore[method-assign]
         self._world.crash_points.watch_log(sim, node)
         self.raft_invariants.on_start(sim, node)
-        self.bounds.watch_node(sim, node)
-        self.leader_invariants.watch_backups(sim, node)
+        watch_deadlines(self.bounds, node)
+        watch_backups(self._world, sim, node)
         self.txn_invariants.watch_pushes(sim, node)
         for replica in node.replicas.values():
             for missing in sim.durable.check_incarnation(replica):
@@ -168,8 +169,8 @@ class InvariantChecker:
         """Install the checks in the replicas that are added while the node runs."""
         open_replica = node.core.replica_set.open
 
-        def open_and_watch(shard: Shard, voters: Any, found: Any) -> None:
-            open_replica(shard, voters, found)
+        def open_and_watch(shard: Shard, voters: Any, recovery: Any) -> None:
+            open_replica(shard, voters, recovery)
             replica = node.replicas[shard]
             for forgotten in sim.durable.on_replica_added(replica):
                 self._world.violate(
@@ -243,7 +244,7 @@ class InvariantChecker:
         accept = replica.accept
 
         def accept_and_note(
-            key: bytes, value: bytes | None, above: Hlc, token: object, now: float, *more: Any
+            key: bytes, value: bytes | int | None, above: Hlc, token: object, now: float, *more: Any
         ) -> None:
             is_clamped = above == node.core.clock.hlc.last + SKEW
             accept(key, value, above, token, now, *more)

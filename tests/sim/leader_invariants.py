@@ -1,4 +1,4 @@
-"""Invariants of leader leases and backups, and that every replica would accept its shard's leader.
+"""Invariants of leader leases, and that every replica would accept its shard's leader.
 
 A client would notice a violation only after a rare chain of events, so each check targets the first wrong
 step. The checks change no state and draw no random numbers.
@@ -8,15 +8,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from kvapi.v1 import backup_peer_pb2, election_pb2
+from kvapi.v1 import election_pb2
 from kvnode.codec.messages import ShardHeartbeat
 from kvnode.protocol.raft import leader, validation
 from kvnode.types import NodeName, Seconds, Shard, Term
 
-from .quorums import quorum_time
-
 if TYPE_CHECKING:
-    from kvnode.node import Node
     from kvnode.shard.ready import Ready
     from kvnode.shard.replica import Replica
 
@@ -42,7 +39,7 @@ class LeaderInvariants:
         ready = replica.ready
 
         def on_heartbeat_and_note(sender: NodeName, lead: ShardHeartbeat, now: Seconds) -> Any:
-            self._heard_at[replica.shard, lead.term, sim.name] = self._world.loop.now
+            self._heard_at[replica.shard, lead.term, sim.name] = self._world.loop.scheduler.now
             return on_heartbeat(sender, lead, now)
 
         def ready_and_check(now: Seconds) -> Ready:
@@ -81,43 +78,3 @@ class LeaderInvariants:
             self._world.violate(
                 "a replica accepts the leader of a later term", f"{sim.name}, term {term}: {reason}"
             )
-
-    def watch_backups(self, sim: SimNode, node: Node) -> None:
-        """Check the node's responses in both rounds of a backup (invariant 26)."""
-        participant = node.serving.backup_participant
-        on_hold = participant.handlers[backup_peer_pb2.PauseCommitsRequest]
-        on_release = participant.handlers[backup_peer_pb2.ResumeCommitsRequest]
-
-        async def hold_and_check(request: backup_peer_pb2.PauseCommitsRequest) -> Any:
-            new_leaders = [
-                shard
-                for shard, replica in node.replicas.items()
-                if replica.is_leader and replica.raft.commit < replica.raft.term_start_index
-            ]
-            response = await on_hold(request)
-            if shards := [shard for shard in response.shards if shard in new_leaders]:
-                self._world.violate(
-                    "a backup is taken from a leader that has committed in its term", f"{sim.name}: {shards}"
-                )
-            return response
-
-        async def release_and_check(request: backup_peer_pb2.ResumeCommitsRequest) -> Any:
-            released_at = node.loop.time()
-            before = {shard: replica.raft.configuration for shard, replica in node.replicas.items()}
-            response = await on_release(request)
-            for shard in sorted(response.applied):
-                raft = node.replicas[shard].raft
-                if raft.settings.leader_lease or raft.configuration != before[shard]:
-                    continue
-                acked_at = {raft.me: released_at} | {
-                    peer: progress.acked_at for peer, progress in raft.progress.items()
-                }
-                if quorum_time(raft.configuration, acked_at) < released_at:
-                    self._world.violate(
-                        "a majority confirms the leaders of a backup", f"{sim.name}, shard {shard}"
-                    )
-            return response
-
-        for handlers in (participant.handlers, node.peer_handler._handlers):
-            handlers[backup_peer_pb2.PauseCommitsRequest] = hold_and_check
-            handlers[backup_peer_pb2.ResumeCommitsRequest] = release_and_check

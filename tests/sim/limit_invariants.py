@@ -8,11 +8,10 @@ numbers.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from kvnode import limits
-from kvnode.errors import KvnodeError
 from kvnode.leases.lessor import RenewalBatch
 from kvnode.routing.operation import Operation
 from kvnode.transactions import pushes
@@ -29,7 +28,7 @@ LATE_MAX: Seconds = 0.02
 """The lateness that a response may have. A timer must fire and a chain of tasks must pass the result on."""
 CLOCK_ERROR = 0.053
 """Further tolerance as a fraction of the timeout, since peer calls use true time and not the node's clock."""
-
+INTERNAL_TOKENS = (RenewalBatch, type(None))
 
 Queue = tuple[str, int, int]
 """A queue's name, its size and its limit."""
@@ -43,13 +42,10 @@ def with_reserves(limit: int) -> int:
 def replica_queues(node: Node, replica: Replica) -> list[Queue]:
     """Return the request queues of one replica."""
     # Internal proposals are not requests: they have no waiter, or they are the single lease renewal entry.
-    requests = len(
-        [
-            1
-            for waiting in replica.proposals.by_index.values()
-            if not isinstance(waiting.token, RenewalBatch | None)
-        ]
-    )
+    requests = 0
+    for waiting in replica.proposals.by_index.values():
+        if not isinstance(waiting.token, INTERNAL_TOKENS):
+            requests += 1
     return [
         ("proposals", requests, limits.PROPOSALS_PER_SHARD_MAX),
         ("strong reads", len(replica.raft.reads), limits.READS_PER_SHARD_MAX),
@@ -79,33 +75,45 @@ def state_machine_tables(replica: Replica) -> Iterator[Queue]:
     yield "sequenced eventual writes", len(machine.recent_eventual), limits.SEQUENCED_WRITES_PER_SHARD_MAX
 
 
-def node_queues(node: Node) -> list[Queue]:
-    """Return the queues that all shards of a node share."""
-    router = node.serving.router
-    coordinators = node.serving.two_phase.coordinators
-    shards = node.config.cluster.shards
-    size = 0
-    for replica in node.replicas.values():
-        for proposal in replica.proposals.by_index.values():
-            if not isinstance(proposal.token, RenewalBatch | None):
-                size += proposal.size_bytes
-    pushed = 2 * shards * pushes.IN_FLIGHT_PER_ANCHOR_MAX
-    return [
-        ("bytes of proposals", size, limits.PROPOSED_SIZE_BYTES_MAX),
-        ("forwards", router.forwards_in_flight, with_reserves(limits.FORWARDS_IN_FLIGHT_MAX)),
-        ("requests waiting for a leader", router.leader_waits, with_reserves(limits.FORWARDS_IN_FLIGHT_MAX)),
-        ("coordinated transactions", coordinators.running, limits.TRANSACTIONS_COORDINATED_MAX),
-        ("pushed transactions", len(node.serving.two_phase.pushes._tasks), pushed),
-        *[
-            (f"appends to {peer}", link.appends._in_flight, limits.APPENDS_IN_FLIGHT_MAX)
-            for peer, link in node.peers.outbox._clients.items()
-        ],
-    ]
+class NodeQueues:
+    """The queues that all shards of a node share. They are read at every step, so their owners are kept."""
+
+    def __init__(self, node: Node) -> None:
+        self._replicas = node.replicas
+        self._router = node.serving.router
+        self._coordinators = node.serving.two_phase.coordinators
+        self._pushes = node.serving.two_phase.pushes
+        self._outbox = node.peers.outbox
+        self._shards = node.config.cluster.shards
+
+    def read(self) -> list[Queue]:
+        """Return the current sizes and limits."""
+        size = 0
+        for replica in self._replicas.values():
+            if replica.proposals.by_index:
+                for proposal in replica.proposals.by_index.values():
+                    if not isinstance(proposal.token, INTERNAL_TOKENS):
+                        size += proposal.size_bytes
+        forwards_max = with_reserves(limits.FORWARDS_IN_FLIGHT_MAX)
+        queues = [
+            ("bytes of proposals", size, limits.PROPOSED_SIZE_BYTES_MAX),
+            ("forwards", self._router.forwards_in_flight, forwards_max),
+            ("requests waiting for a leader", self._router.leader_waits, forwards_max),
+            ("coordinated transactions", self._coordinators.running, limits.TRANSACTIONS_COORDINATED_MAX),
+            (
+                "pushed transactions",
+                len(self._pushes._tasks),
+                2 * self._shards * pushes.IN_FLIGHT_PER_ANCHOR_MAX,
+            ),
+        ]
+        for peer, link in self._outbox._clients.items():
+            queues.append((f"appends to {peer}", link.appends._in_flight, limits.APPENDS_IN_FLIGHT_MAX))
+        return queues
 
 
 def nonempty_queues(node: Node) -> Iterator[str]:
     """Describe each queue of the node that should be empty in a healthy, idle cluster but is not."""
-    for what, size, _ in node_queues(node):
+    for what, size, _ in NodeQueues(node).read():
         if size and not what.startswith("appends"):
             yield f"{size} {what}"
     for shard, replica in node.replicas.items():
@@ -174,29 +182,15 @@ class LimitInvariants:
     def __init__(self, world: World) -> None:
         self._world = world
         self._full: dict[tuple[NodeName, Shard | None, str], None] = {}
-        self._deadline: Seconds | None = None
+        self.deadline: Seconds | None = None
         """The deadline of the request that is being proposed in the current callback."""
-
-    def watch_node(self, sim: SimNode, node: Node) -> None:
-        """Record the deadline of each proposal that a coroutine makes. An operation has its own."""
-        propose = node.serving.local.propose
-
-        async def propose_and_note(replica: Replica, command: Any, context: Any) -> Any:
-            # No other task runs between here and the proposal.
-            self._deadline = context.deadline
-            try:
-                return await propose(replica, command, context)
-            except KvnodeError:
-                self._deadline = None
-                raise
-
-        node.serving.local.propose = propose_and_note  # type: ignore[method-assign]
 
     def watch(self, sim: SimNode, node: Node, replica: Replica) -> None:
         """Check the replica's queues on each call of `ready`, and the deadline of each proposal."""
         ready = replica.ready
         propose = replica.propose
         recovered_count = replica.pending_writes.size
+        shared = NodeQueues(node)
         applied = -1
 
         def ready_and_check(now: Seconds) -> Any:
@@ -209,16 +203,16 @@ class LimitInvariants:
                 replica.pending_writes.size,
                 max(recovered_count, limits.PENDING_EVENTUAL_PER_SHARD_MAX),
             )
-            self.check(sim, replica.shard, (pending,))
-            self.check(sim, None, node_queues(node))
+            self.check(sim, replica.shard, [pending])
+            self.check(sim, None, shared.read())
             if replica.applied != applied:
                 applied = replica.applied
-                self.check(sim, replica.shard, state_machine_tables(replica))
+                self.check(sim, replica.shard, list(state_machine_tables(replica)))
             return due
 
         def propose_and_check(proposals: Any) -> None:
-            deadline = self._deadline
-            self._deadline = None
+            deadline = self.deadline
+            self.deadline = None
             if deadline is not None:
                 self.check_deadline(sim, node.loop.time(), deadline)
             for waiter, _ in proposals:
@@ -229,7 +223,7 @@ class LimitInvariants:
         replica.ready = ready_and_check  # type: ignore[method-assign]
         replica.propose = propose_and_check  # type: ignore[method-assign]
 
-    def check(self, sim: SimNode, shard: Shard | None, queues: Iterable[Queue]) -> None:
+    def check(self, sim: SimNode, shard: Shard | None, queues: list[Queue]) -> None:
         """Report each queue that exceeds its limit, and count those that reach it."""
         for what, size, limit in queues:
             if size < limit:

@@ -53,6 +53,7 @@ class LockAge:
 
     def __init__(self, world: World) -> None:
         self._world = world
+        self._good = GOOD
         self._polled_at: Seconds = -1.0
         self._healthy: dict[Shard, _Healthy] = {}
         self._disconnected_at: dict[tuple[NodeName, NodeName], Seconds] = {}
@@ -154,7 +155,7 @@ class LockAge:
                 if self._is_healthy(other) and self._has_good_link(sim.name, other.name)
             ]
             responsive = [sim.name, *(other.name for other in reached)]
-            if is_majority(raft.configuration, responsive) and world.network.quality == GOOD:
+            if is_majority(raft.configuration, responsive) and self._is_good(world.network.quality):
                 return sim.name, raft.term
         return None
 
@@ -174,4 +175,12 @@ class LockAge:
 
     def _has_good_link(self, one: NodeName, other: NodeName) -> bool:
         links = [self._world.network._link(*ends) for ends in ((one, other), (other, one))]
-        return all(not link.is_partitioned and not link.flapping and link.quality == GOOD for link in links)
+        return all(
+            not link.is_partitioned and not link.flapping and self._is_good(link.quality) for link in links
+        )
+
+    def _is_good(self, quality: LinkQuality) -> bool:
+        # Most links share one immutable object, and its identity is much cheaper to compare than its fields.
+        if quality is not self._good and quality == GOOD:
+            self._good = quality
+        return quality is self._good

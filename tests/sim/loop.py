@@ -18,19 +18,22 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import gc
 import heapq
-import math
 import random
 import sys
 import threading
 import warnings
 from asyncio import events
 from collections import Counter, deque
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, NoReturn, ParamSpec, TypeVar, TypeVarTuple, Unpack, cast
+from typing import Any, NoReturn, ParamSpec, TypeVar, TypeVarTuple, Unpack
+
+from .scheduler import SWEEP_TASKS as SWEEP_TASKS
+from .scheduler import Group as Group
+from .scheduler import Scheduler, exponential
+from .scheduler import current_group as current_group
 
 _T = TypeVar("_T")
 _P = ParamSpec("_P")
@@ -38,10 +41,6 @@ _Ts = TypeVarTuple("_Ts")
 
 STEPS_MAX = 20_000_000
 """The number of callbacks after which a run counts as a livelock."""
-SWEEP_TASKS = 1_024
-"""Finished tasks are released after this many new ones, which reports their unretrieved exceptions."""
-COLLECT_STEPS = 500_000
-"""The number of callbacks between two collections of cyclic garbage."""
 MONOTONIC_DRIFT_MAX = 0.05
 """The maximum drift of a machine's monotonic clock, as a fraction of true time."""
 SHUTDOWN_STEPS_MAX = 200_000
@@ -66,99 +65,6 @@ class StepLimit(SimulationError):
 
 class UnhandledErrors(SimulationError):
     """Callbacks or tasks raised exceptions that were never retrieved."""
-
-
-class Group:
-    """A simulated process: tasks, timers and executor calls that are paused and killed together.
-
-    Everything scheduled from within a group belongs to it. `pause` is SIGSTOP, `resume` is SIGCONT and `kill`
-    is SIGKILL. A killed group stays dead, so a restarted node needs a new group.
-    """
-
-    def __init__(self, loop: SimulatedLoop, name: str, rate: float = 1.0, offset_s: float = 0.0) -> None:
-        self.name = name
-        self.rate = rate
-        self.offset_s = offset_s
-        """Within the group, `loop.time()` returns `offset_s + rate * true time`."""
-        self.paused = False
-        self.killed = False
-        self.resumed_at = -math.inf
-        """The time of the last resume, by its own clock."""
-        self._loop = loop
-        self._context = contextvars.copy_context()
-        self._context.run(_group.set, self)
-        self._deferred: list[asyncio.Handle] = []
-
-    def create_task(self, coro: Coroutine[Any, Any, _T], *, name: str | None = None) -> asyncio.Task[_T]:
-        """Start a coroutine in this group."""
-        return self._loop.create_task(coro, name=name, context=self._context.copy())
-
-    def run(self, function: Callable[[Unpack[_Ts]], _T], *args: *_Ts) -> _T:
-        """Call a function in this group, so that everything it schedules belongs to the group."""
-        return self._context.copy().run(function, *args)
-
-    def true_time(self, when: float) -> float:
-        """Return the first true time at which the group's clock shows at least `when`."""
-        true = (when - self.offset_s) / self.rate
-        while self.offset_s + self.rate * true < when:
-            true = math.nextafter(true, math.inf)
-        return true
-
-    def pause(self) -> None:
-        """Suspend the group. Callbacks that become due are deferred."""
-        self.paused = True
-        self._loop._any_stopped = True
-
-    def resume(self) -> None:
-        """Resume the group and run the deferred callbacks in order."""
-        self.paused = False
-        self.resumed_at = self.offset_s + self.rate * self._loop.now
-        deferred = self._deferred
-        self._deferred = []
-        self._loop._queue.extend(deferred)
-
-    def kill(self) -> None:
-        """Kill the group at once. None of its callbacks runs again."""
-        self.killed = True
-        self._deferred = []
-        self._loop._retain_killed_tasks(self)
-
-    def _defer(self, handle: asyncio.Handle) -> None:
-        if not self.killed:
-            self._deferred.append(handle)
-
-
-_group: contextvars.ContextVar[Group | None] = contextvars.ContextVar("simulation_group", default=None)
-
-
-def current_group() -> Group | None:
-    """Return the group of the running code, or None outside all groups."""
-    return _group.get()
-
-
-class SimulatedTask(asyncio.Task[Any]):
-    """A task that hashes by its number, so that sets of tasks have the same order in every run."""
-
-    def __init__(
-        self, coro: Any, *, loop: SimulatedLoop, number: int, name: str, context: contextvars.Context | None
-    ) -> None:
-        self.number = number
-        self.group = _group.get() if context is None else context.get(_group)
-        super().__init__(coro, loop=loop, name=name, context=context)
-
-    def __hash__(self) -> int:
-        return self.number
-
-
-class SimulatedFuture(asyncio.Future[Any]):
-    """A future that hashes by its number, so that sets of futures have the same order in every run."""
-
-    def __init__(self, *, loop: SimulatedLoop, number: int) -> None:
-        self.number = number
-        super().__init__(loop=loop)
-
-    def __hash__(self) -> int:
-        return self.number
 
 
 class _Workers:
@@ -249,23 +155,23 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         super().__init__()
         self.set_debug(False)
         self.seed = seed
-        self.steps = 0
         self.steps_max = STEPS_MAX
         self.until = float("inf")
         self.unhandled: list[str] = []
-        self.now = 0.0
-        """The true time, in virtual seconds since the start."""
-        self._queue: deque[asyncio.Handle] = deque()
-        self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
-        self._timer_number = 0
-        self._timers_cancelled = 0
-        self._task_number = 0
-        self._future_number = 0
-        self._live: dict[int, SimulatedTask] = {}
-        self._killed_tasks: list[SimulatedTask] = []
-        self._any_stopped = False
-        self._stop_requested = False
-        self._fuzz = self.random("schedule") if fuzz else None
+        scheduler = Scheduler(self, self.random("schedule") if fuzz else None)
+        self.scheduler = scheduler
+        self.call_at_true = scheduler.call_at_true
+        # Every callback passes through several of these methods, so they have no delegating wrappers.
+        vars(self).update(
+            time=scheduler.time,
+            call_soon=scheduler.call_soon,
+            call_soon_threadsafe=scheduler.call_soon,
+            call_later=scheduler.call_later,
+            call_at=scheduler.call_at,
+            create_task=scheduler.create_task,
+            create_future=scheduler.create_future,
+            get_debug=False.__bool__,
+        )
         self._executor_random = self.random("executor")
         self._executor_latency_s_min = executor_latency_s_min
         self._executor_latency_s_mean = executor_latency_s_mean
@@ -273,107 +179,29 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self._workers: dict[Any, _Workers] = {}
         self.set_exception_handler(lambda _, context: self._on_unhandled(context))
 
+    @property
+    def now(self) -> float:
+        """The true time, in virtual seconds since the start."""
+        return self.scheduler.now
+
+    @now.setter
+    def now(self, now: float) -> None:
+        self.scheduler.now = now
+
+    @property
+    def steps(self) -> int:
+        """The number of callbacks so far."""
+        return self.scheduler.steps
+
     def random(self, stream: str) -> random.Random:
         """Return a named random stream. Extra draws from one stream do not affect the others."""
         return random.Random(f"{self.seed}/{stream}")
 
     def group(self, name: str, rate: float = 1.0, offset_s: float = 0.0) -> Group:
         """Create an empty group with its own monotonic clock."""
-        return Group(self, name, rate, offset_s)
+        return Group(self.scheduler, name, rate, offset_s)
 
     # ---- The asyncio interface ----
-
-    def time(self) -> float:
-        """Return the monotonic time of the current group, or the true time outside all groups."""
-        group = _group.get()
-        return self.now if group is None else group.offset_s + group.rate * self.now
-
-    def call_soon(  # type: ignore[override]
-        self, callback: Callable[..., object], *args: Any, context: contextvars.Context | None = None
-    ) -> asyncio.Handle:
-        """Run a callback in the next iteration, at the current virtual time."""
-        if self._closed:
-            raise RuntimeError("the simulated loop is closed")
-        handle = asyncio.Handle(callback, args, self, context)
-        self._queue.append(handle)
-        return handle
-
-    call_soon_threadsafe = call_soon  # type: ignore[assignment]
-
-    def call_later(  # type: ignore[override]
-        self,
-        delay: float,
-        callback: Callable[..., object],
-        *args: Any,
-        context: contextvars.Context | None = None,
-    ) -> asyncio.TimerHandle:
-        """Run a callback after `delay` seconds on the current group's clock."""
-        group = _group.get()
-        return self.call_at_true(
-            self.now + (delay if group is None else delay / group.rate), callback, *args, context=context
-        )
-
-    def call_at(  # type: ignore[override]
-        self,
-        when: float,
-        callback: Callable[..., object],
-        *args: Any,
-        context: contextvars.Context | None = None,
-    ) -> asyncio.TimerHandle:
-        """Run a callback when the current group's clock shows `when`."""
-        group = _group.get()
-        return self.call_at_true(
-            when if group is None else group.true_time(when), callback, *args, context=context
-        )
-
-    def call_at_true(
-        self,
-        when: float,
-        callback: Callable[..., object],
-        *args: Any,
-        context: contextvars.Context | None = None,
-    ) -> asyncio.TimerHandle:
-        """Run a callback at a true time, regardless of any group's clock."""
-        if self._closed:
-            raise RuntimeError("the simulated loop is closed")
-        timer = asyncio.TimerHandle(when, callback, args, self, context)
-        timer._scheduled = True  # type: ignore[attr-defined]
-        self._timer_number += 1
-        heapq.heappush(self._timers, (when, self._timer_number, timer))
-        return timer
-
-    def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """Rebuild the heap once most of its timers are cancelled. Most timeouts never fire."""
-        self._timers_cancelled += 1
-        if self._timers_cancelled > 1_000 and self._timers_cancelled * 2 > len(self._timers):
-            self._timers = [timer for timer in self._timers if not timer[2].cancelled()]
-            heapq.heapify(self._timers)
-            self._timers_cancelled = 0
-
-    def create_task(
-        self,
-        coro: Coroutine[Any, Any, _T] | Generator[Any, None, _T],
-        *,
-        name: object = None,
-        context: contextvars.Context | None = None,
-        **_: Any,
-    ) -> asyncio.Task[_T]:
-        """Create a task numbered by this loop, so that its name does not depend on earlier runs in the
-        process.
-        """
-        self._task_number = number = self._task_number + 1
-        task = SimulatedTask(
-            coro, loop=self, number=number, name=str(name or f"task-{number}"), context=context
-        )
-        self._live[number] = task
-        if number % SWEEP_TASKS == 0:
-            self._sweep()
-        return cast("asyncio.Task[_T]", task)
-
-    def create_future(self) -> asyncio.Future[Any]:
-        """Create a future numbered by this loop."""
-        self._future_number = number = self._future_number + 1
-        return SimulatedFuture(loop=self, number=number)
 
     def run_in_executor(
         self, executor: Any, func: Callable[[Unpack[_Ts]], _T], *args: *_Ts
@@ -395,10 +223,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     def _reserve(self, workers: _Workers, slow_s_mean: float = 0.0) -> tuple[float, float]:
         """Return when the next executor call runs and when its result is delivered."""
         rng = self._executor_random
-        latency = self._executor_latency_s_min + rng.expovariate(
-            1 / (self._executor_latency_s_mean + slow_s_mean)
-        )
-        start, end = workers.reserve(self.now, latency)
+        latency = self._executor_latency_s_min + exponential(rng, self._executor_latency_s_mean + slow_s_mean)
+        start, end = workers.reserve(self.scheduler.now, latency)
         return start + (end - start) * rng.random(), end
 
     def worker(self) -> SimulatedWorker:
@@ -447,7 +273,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
     def stop(self) -> None:
         """Leave `run_forever` after the current iteration."""
-        self._stop_requested = True
+        self.scheduler.is_stopping = True
 
     def run_forever(self) -> None:
         """Run until `stop` is called. Raise Deadlock, TimeLimit or StepLimit if the run cannot continue."""
@@ -458,84 +284,37 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self._thread_id = threading.get_ident()
         events._set_running_loop(self)
         try:
-            while not self._stop_requested:
-                self._run_iteration()
+            self._run()
         finally:
-            self._stop_requested = False
+            self.scheduler.is_stopping = False
             self._thread_id = None  # type: ignore[assignment]
             events._set_running_loop(None)
             sys.set_asyncgen_hooks(*hooks)
 
-    def _run_iteration(self) -> None:
-        """Run each ready callback once. Callbacks that they schedule wait for the next iteration."""
-        queue = self._queue
-        timers = self._timers
-        if not queue:
-            self._advance()
-        while timers and timers[0][0] <= self.now:
-            queue.append(heapq.heappop(timers)[2])
-        if self._fuzz is not None and len(queue) > 1:
-            shuffled = list(queue)
-            self._fuzz.shuffle(shuffled)
-            queue.clear()
-            queue.extend(shuffled)
-        count = len(queue)
-        popleft = queue.popleft
-        for _ in range(count):
-            handle: Any = popleft()
-            if handle._cancelled:
-                continue
-            if self._any_stopped:
-                group = handle._context.get(_group)
-                if group is not None and (group.killed or group.paused):
-                    group._defer(handle)
-                    continue
-            handle._run()
-        handle = None
-        before = self.steps
-        self.steps = self.steps + count
-        if self.steps > self.steps_max:
+    def _run(self) -> None:
+        scheduler = self.scheduler
+        if scheduler.run(self.until, self.steps_max):
+            return
+        if scheduler.steps > self.steps_max:
             raise StepLimit(f"more than {self.steps_max:,} callbacks\n{self.report()}")
-        if before // COLLECT_STEPS != self.steps // COLLECT_STEPS:
-            gc.collect()
-
-    def _advance(self) -> None:
-        """Advance virtual time to the next timer."""
-        timers = self._timers
-        while timers and timers[0][2].cancelled():
-            heapq.heappop(timers)
-            self._timers_cancelled = max(0, self._timers_cancelled - 1)
-        if not timers:
+        if not scheduler.timers:
             raise Deadlock(f"nothing is ready and no timer is set\n{self.report()}")
-        when = timers[0][0]
-        if when > self.until:
-            self.now = self.until
-            raise TimeLimit(f"not finished after {self.until:g} s of virtual time\n{self.report()}")
-        self.now = max(self.now, when)
+        raise TimeLimit(f"not finished after {self.until:g} s of virtual time\n{self.report()}")
+
+    def close(self) -> None:
+        """Reject further callbacks."""
+        super().close()
+        self.scheduler.is_closed = True
 
     # ---- Groups and shutdown ----
 
-    def _retain_killed_tasks(self, group: Group) -> None:
-        """Keep a killed group's tasks alive, because collecting them would run their `finally` blocks."""
-        self._any_stopped = True
-        for number in [number for number, task in self._live.items() if task.group is group]:
-            task = self._live.pop(number)
-            task._log_destroy_pending = False  # type: ignore[attr-defined]
-            if not task.done():
-                self._killed_tasks.append(task)
-        # The group's callbacks and timers are dropped lazily when they become due. That is cheaper than
-        # searching for them, and it keeps the order of the others.
-
-    def _sweep(self) -> None:
-        self._live = {number: task for number, task in self._live.items() if not task.done()}
-
     def _on_generator_abandoned(self, generator: Any) -> None:
-        if not self._closed:
+        if not self.is_closed():
             self.create_task(generator.aclose(), name="aclose")
 
     def _on_unhandled(self, context: dict[str, Any]) -> None:
         task = context.get("task") or context.get("future")
-        group = getattr(task, "group", None) or _group.get()
+        group = getattr(task, "group", None) or current_group()
         if group is not None and group.killed:
             return
         error = context.get("exception")
@@ -545,10 +324,10 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
     def report(self) -> str:
         """List each live task and the line at which it waits, in creation order."""
-        self._sweep()
+        self.scheduler.sweep()
         rows = [
             (task.get_name(), task.group.name if task.group else "-", _describe_await_chain(task))
-            for task in self._live.values()
+            for task in self.scheduler.tasks.values()
         ]
         name_width = max([len(row[0]) for row in rows] + [4])
         group_width = max([len(row[1]) for row in rows] + [5])
@@ -561,8 +340,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         ]
         if len(rows) > 60:
             lines.append(f"  ... and {len(rows) - 60} more")
-        if self._queue:
-            ready = Counter(_callback_name(handle) for handle in self._queue)
+        if self.scheduler.ready:
+            ready = Counter(repr(handle) for handle in self.scheduler.ready)
             lines.append("ready: " + ", ".join(f"{name} x{count}" for name, count in ready.most_common(8)))
         return "\n".join(lines)
 
@@ -571,10 +350,10 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
         Killed and paused groups do not run.
         """
-        self._sweep()
+        self.scheduler.sweep()
         left = [
             task
-            for task in self._live.values()
+            for task in self.scheduler.tasks.values()
             if task.group is None or not (task.group.paused or task.group.killed)
         ]
         for task in left:
@@ -586,14 +365,16 @@ class SimulatedLoop(asyncio.BaseEventLoop):
                 self.run_until_complete(asyncio.wait(left, timeout=3600.0))
             except SimulationError as error:
                 self.unhandled.append(f"tasks did not end when cancelled: {error}")
-        abandoned = [task for task in self._live.values() if not task.done()] + self._killed_tasks
+        abandoned = [
+            task for task in self.scheduler.tasks.values() if not task.done()
+        ] + self.scheduler.killed_tasks
         for task in abandoned:
             task._log_destroy_pending = False  # type: ignore[attr-defined]
-        self._sweep()
+        self.scheduler.sweep()
         left.clear()
-        self._live.clear()
-        self._queue.clear()
-        self._timers.clear()
+        self.scheduler.tasks.clear()
+        self.scheduler.ready.clear()
+        self.scheduler.timers.clear()
         self.close()
         with warnings.catch_warnings():
             # Closing a coroutine may try to start tasks, which the closed loop rejects.
@@ -606,7 +387,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
                         coro.close()
                 except BaseException:  # Errors of killed tasks are irrelevant.
                     pass
-        self._killed_tasks.clear()
+        self.scheduler.killed_tasks.clear()
 
 
 def run(
@@ -682,11 +463,3 @@ def _describe_await_chain(task: asyncio.Task[Any]) -> str:
             or getattr(awaited, "ag_await", None)
         )
     return f"{' > '.join(names)}  ({location})" if names else "ready to start or to finish"
-
-
-def _callback_name(handle: Any) -> str:
-    callback = handle._callback
-    owner = getattr(callback, "__self__", None)
-    if isinstance(owner, asyncio.Task):
-        return owner.get_name()
-    return str(getattr(callback, "__qualname__", callback.__class__.__name__))

@@ -39,6 +39,7 @@ from .forwarded_calls import CheckedReceiver
 from .loop import Group, SimulatedWorker
 from .named_crash_points import PowerCut
 from .rights import watch_call
+from .wall_clock import WallClock
 from .wire import SimulatedServer
 
 if TYPE_CHECKING:
@@ -90,13 +91,11 @@ class SimNode:
         self.failed = False
         """True after a fatal error, while the process is about to exit."""
         self.disks = 0
-        self.clock_offset_ms = 0.0
-        self.clock_rate = 1.0
+        self.clock = WallClock(world)
+        self.wall_ms = self.clock.read_ms
         self.dates_around_jumps: list[int] = []
         """The wall-clock times before and after each change to or from a wrong date."""
         self.monotonic_rate, self.monotonic_offset_s = world.monotonic_clock(name)
-        self._clock_at = 0.0
-        self._clock_ms = 0.0
         self.all_durable: list[DurableNode] = []
         """The durability model of every disk that the machine has had."""
         self.new_disk()
@@ -153,12 +152,14 @@ class SimNode:
 
     # ---- The wall clock ----
 
-    def wall_ms(self) -> int:
-        """Return the machine's wall-clock time, including its drift and `clock_offset_ms`."""
-        now = self.world.loop.now
-        self._clock_ms += (now - self._clock_at) * 1000 * self.clock_rate
-        self._clock_at = now
-        return self.world.epoch_ms + int(self._clock_ms + self.clock_offset_ms)
+    @property
+    def clock_offset_ms(self) -> float:
+        """The error of the wall clock, apart from its drift."""
+        return self.clock.offset_ms
+
+    @clock_offset_ms.setter
+    def clock_offset_ms(self, offset_ms: float) -> None:
+        self.clock.offset_ms = offset_ms
 
     def _wall_s(self) -> float:
         return self.wall_ms() / 1000

@@ -158,11 +158,12 @@ KEYSPACE_POINTS = (
     *_both(f"apply of {name}" for name in KEYSPACE_COMMANDS),
 )
 """etcd's `Put`, `Range`, `Txn` and `Watch` share their points with the native methods of these names."""
+SPECIAL_COMMANDS = ("delete_prefix", *KEYSPACE_COMMANDS)
 COMMON = (
     *_messages(BETWEEN_NODES, FROM_CLIENTS),
     *_both(f"logging of {name}" for name in RECORDS),
     *_both(DISK_OPERATIONS),
-    *_both(f"apply of {name}" for name in COMMANDS if name not in ("delete_prefix", *KEYSPACE_COMMANDS)),
+    *_both(f"apply of {name}" for name in COMMANDS if name not in SPECIAL_COMMANDS),
     *_both(STEPS),
     *ROLES,
 )
@@ -185,12 +186,19 @@ class CrashPoints:
 
     def __init__(self, die: Callable[[SimNode, str, bool], None]) -> None:
         """`die(node, name, power)` crashes a node. If `power` is true, it also loses its unsynced writes."""
-        self.reached: Counter[str] = Counter()
+        self._visits: dict[str, int] = {}
         self.crashes: Counter[str] = Counter()
         self.running = True
-        self.on_reached: Callable[[SimNode | None, str], None] = lambda sim, name: None
+        self.on_reached: Callable[[SimNode | None, str], None] | None = None
         self._die = die
+        self._apply_points: dict[bytes, tuple[str, str]] = {}
+        """The points before and after each command, so that only its first replica has to decode it."""
         self._planned: dict[str, bool] = {}
+
+    @property
+    def reached(self) -> Counter[str]:
+        """The number of visits to each crash point so far."""
+        return Counter(self._visits)
 
     def plan(self, names: Sequence[str], power: bool) -> None:
         """Crash the first node that reaches one of these points. This replaces the previous plan."""
@@ -198,8 +206,9 @@ class CrashPoints:
 
     def reach(self, sim: SimNode | None, name: str) -> bool:
         """Record that a node has reached a crash point. Return True if it crashed there."""
-        self.reached[name] += 1
-        self.on_reached(sim, name)
+        self._visits[name] = self._visits.get(name, 0) + 1
+        if self.on_reached is not None:
+            self.on_reached(sim, name)
         if name not in self._planned or sim is None or not (sim.up or sim.starting) or not self.running:
             return False
         power = self._planned[name]
@@ -207,6 +216,11 @@ class CrashPoints:
         self.crashes[name] += 1
         self._die(sim, name, power)
         return True
+
+    def reach_by_name(self, nodes: dict[str, SimNode], node: str, name: str) -> bool:
+        """Reach a crash point of a message, unless `node` is a client. Return True if the node crashed."""
+        sim = nodes.get(node)
+        return sim is not None and self.reach(sim, name)
 
     def within(self, sim: SimNode, name: str) -> None:
         """Reach a crash point from the node's own code, and raise `PowerCut` if the node crashes."""
@@ -271,8 +285,15 @@ class CrashPoints:
         role = replica.raft.role
 
         def apply_within(entry: Entry) -> Any:
-            operation = replication_pb2.Command.FromString(entry.data).WhichOneof("operation")
-            return self.around(sim, f"apply of {operation}", apply)(entry)
+            points = self._apply_points.get(entry.data)
+            if points is None:
+                operation = replication_pb2.Command.FromString(entry.data).WhichOneof("operation")
+                points = (f"before apply of {operation}", f"after apply of {operation}")
+                self._apply_points[entry.data] = points
+            self.within(sim, points[0])
+            result = apply(entry)
+            self.within(sim, points[1])
+            return result
 
         def ready_within(now: float) -> Any:
             nonlocal role
@@ -300,11 +321,11 @@ class CrashPoints:
 
 
 def _kind_of(record: Record) -> str:
-    if type(record) is EntryRecord:
+    if isinstance(record, EntryRecord):
         return "snapshot mark" if record.kind == SNAPSHOT_MARK else "entry"
-    if type(record) is HardStateRecord:
+    if isinstance(record, HardStateRecord):
         return "hard state"
-    if type(record) is EventualRecord:
+    if isinstance(record, EventualRecord):
         return "eventual write"
     return NODE_RECORDS.get(record.kind, "failure event")
 

@@ -18,22 +18,24 @@ import asyncio
 import contextvars
 import random
 from collections import Counter
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, Final
 
 from google.protobuf.message import Message
 
 from kvapi.v1.replication_pb2 import InstallSnapshotRequest, InstallSnapshotResponse
-from kvcommon.watch_client import OnEnd, OnResponse
-from kvcommon.watch_stream import AsyncWatchStream
 from kvnode.errors import KvnodeError
 from kvnode.peer.rpcs import deserializer_of, serializer_of
-from kvnode.peer.transport import OnRelayEnd, OnRelayResponse, PeerUnreachable, PostsByCall
+from kvnode.peer.transport import PeerUnreachable, ResponseCallback
 
+from .endpoint import Endpoint as Endpoint
+from .endpoint import received_parts, serve
 from .loop import SimulatedLoop
 from .named_crash_points import ANSWERED, ARRIVED, HEARD, SENT, PowerCut, name_of_message
 from .relay_streams import KEEPALIVE_S, OpenRelay, SimulatedRelayStream
+from .scheduler import Handle, exponential
 from .trace import Trace
 
 if TYPE_CHECKING:
@@ -50,6 +52,9 @@ STREAMED = ("AppendRequest", "HeartbeatRequest")
 Between two nodes, those of one type arrive in order unless they are lost. Their handlers are not cancelled
 when the caller stops waiting.
 """
+
+_serializer_of: Final[Any] = cache(serializer_of)
+_deserializer_of: Final[Any] = cache(deserializer_of)
 
 
 @dataclass(frozen=True)
@@ -150,6 +155,7 @@ class Network:
         self.faults: Counter[str] = Counter()
         self.messages: Counter[str] = Counter()
         self._loop = loop
+        self._scheduler = loop.scheduler
         self._rng = rng
         self._trace = trace
         self._context = contextvars.copy_context()
@@ -202,7 +208,10 @@ class Network:
 
     def node_at(self, address: str) -> str:
         """Return the name of the node at "host:port", or a name that no node has."""
-        return next((name for name, own in self.addresses.items() if own == address), f"no node at {address}")
+        for name, own in self.addresses.items():
+            if own == address:
+                return name
+        return f"no node at {address}"
 
     def crash(self, name: str) -> None:
         """Disconnect a crashed node. Its endpoint stops working, and calls to it are reset or time out.
@@ -308,12 +317,12 @@ class Network:
 
     # ---- Messages ----
 
-    def _later(self, delay: float, callback: Callable[..., None], *args: Any) -> asyncio.TimerHandle:
-        return self._loop.call_at_true(self._loop.now + delay, callback, *args, context=self._context)
+    def _later(self, delay: float, callback: Callable[..., None], *args: Any) -> Handle:
+        return self._scheduler.add_timer(self._scheduler.now + delay, Handle(callback, args, self._context))
 
     def _at(self, when: float, callback: Callable[..., None], *args: Any) -> None:
         # An absolute time avoids rounding, which could reorder two messages of one stream.
-        self._loop.call_at_true(when, callback, *args, context=self._context)
+        self._scheduler.add_timer(when, Handle(callback, args, self._context))
 
     def _node(self, name: str) -> _Node:
         node = self._nodes.get(name)
@@ -346,13 +355,13 @@ class Network:
         quality = link.quality
         latency = (
             quality.latency_s_min
-            + rng.expovariate(1 / quality.latency_s_mean)
+            + exponential(rng, quality.latency_s_mean)
             + size / quality.bandwidth_bytes_per_s
         )
         if rng.random() < quality.spike_probability:
             latency += rng.random() * quality.spike_s_max
             self.faults["spike"] += 1
-        now = self._loop.now
+        now = self._scheduler.now
         arrival = now + latency
         if stream:
             arrival = link.last_arrivals[stream] = max(arrival, link.last_arrivals.get(stream, 0.0))
@@ -379,7 +388,8 @@ class Network:
         link = self._link(source, target)
         if not self._is_dropped(link):
             life = self._node(source).life
-            self._at(self._arrival(link, size, stream), self._arrive, source, life, link, deliver, args)
+            handle = Handle(self._arrive, (source, life, link, deliver, args), self._context)
+            self._scheduler.add_timer(self._arrival(link, size, stream), handle)
 
     def _watch(
         self, source: str, target: str, names: Sequence[str], deliver: Callable[..., None]
@@ -412,12 +422,14 @@ class Network:
 
     # ---- Calls ----
 
-    async def _call(self, endpoint: Endpoint, target: str, request: Message, timeout: float) -> Message:
+    def _call(self, endpoint: Endpoint, target: str, request: Any, timeout: float) -> _Call:
+        """Send a peer's request."""
         call = self._open(endpoint, target, timeout)
-        data = serializer_of(type(request))(request)
+        data = _serializer_of(type(request))(request)
         call.name = name_of_message(request)
         self._leave(call)
-        stream = type(request).__name__ if type(request).__name__ in STREAMED else ""
+        kind = type(request).__name__
+        stream = kind if kind in STREAMED else ""
         self._send(call.source, target, len(data), self._deliver, call, type(request), data, stream=stream)
         if self._rng.random() < self._link(call.source, target).quality.duplicate_probability:
             self.faults["duplicate"] += 1
@@ -425,16 +437,15 @@ class Network:
                 call.source, target, len(data), self._deliver, call, type(request), data, stream=stream
             )
         call.cancels_handlers = not stream
-        response: Message = await self._wait(call, endpoint)
-        return response
+        return call
 
     def _open(self, endpoint: Endpoint, target: str, timeout: float) -> _Call:
         self._call_number += 1
         source = endpoint.name
-        call = _Call(self._call_number, source, target, endpoint.life, self._loop.now + timeout)
+        call = _Call(self._call_number, source, target, endpoint.life, self._scheduler.now + timeout)
         if endpoint.closed or self._node(source).life != endpoint.life:
             raise PeerUnreachable(f"{source} has closed its transport")
-        call.future = self._loop.create_future()
+        call.future = self._scheduler.create_future()
         self._calls[call.number] = call
         endpoint.calls[call.number] = call
         return call
@@ -444,18 +455,58 @@ class Network:
         if self.on_crash_point(call.source, f"{call.name} {SENT}"):
             raise PowerCut
 
-    async def _wait(self, call: _Call, endpoint: Endpoint) -> Any:
-        """Wait for the response until the deadline. If the wait fails, try to cancel the remote handler."""
+    def _set_deadline(self, call: _Call) -> Handle:
+        return self._scheduler.add_timer(call.deadline, Handle(self._time_out, (call,), None))
+
+    def _close(self, call: _Call, endpoint: Endpoint, timer: Handle) -> None:
+        """Forget a call. If it has failed, try to cancel the remote handler."""
         assert call.future is not None
-        timer = self._loop.call_at_true(call.deadline, self._time_out, call)
+        timer.cancel()
+        self._calls.pop(call.number, None)
+        endpoint.calls.pop(call.number, None)
+        if call.cancels_handlers and (call.future.cancelled() or call.future.exception() is not None):
+            self._send(call.source, call.target, 0, self._cancel_handlers, call)
+
+    def _post(
+        self, endpoint: Endpoint, to: str, request: Any, timeout: float, callback: ResponseCallback
+    ) -> None:
+        """Make a call without a task, because most of a run's messages are posted.
+
+        It takes a task's number and the same steps of the loop as `PostsByCall`, on which saved seeds depend.
+        """
+        self._scheduler.call_soon(self._start_post, endpoint, to, request, timeout, callback)
+        self._scheduler.skip_task_number()
+
+    def _start_post(
+        self, endpoint: Endpoint, to: str, request: Any, timeout: float, callback: ResponseCallback
+    ) -> None:
         try:
-            return await call.future
+            call = self._call(endpoint, endpoint._target(to), request, timeout)
+        except PowerCut:
+            self._scheduler.add_empty_step()
+        except Exception as error:
+            self._end_post(callback, error)
+        else:
+            assert call.future is not None
+            timer = self._set_deadline(call)
+            call.future.add_done_callback(partial(self._on_post_done, call, endpoint, timer, callback))
+
+    def _on_post_done(
+        self,
+        call: _Call,
+        endpoint: Endpoint,
+        timer: Handle,
+        callback: ResponseCallback,
+        future: asyncio.Future[Any],
+    ) -> None:
+        self._close(call, endpoint, timer)
+        self._end_post(callback, future.exception() or future.result())
+
+    def _end_post(self, callback: ResponseCallback, outcome: object) -> None:
+        try:
+            callback(outcome)
         finally:
-            timer.cancel()
-            self._calls.pop(call.number, None)
-            endpoint.calls.pop(call.number, None)
-            if call.cancels_handlers and (call.future.cancelled() or call.future.exception() is not None):
-                self._send(call.source, call.target, 0, self._cancel_handlers, call)
+            self._scheduler.add_empty_step()
 
     def _time_out(self, call: _Call) -> None:
         self.faults["timeout"] += 1
@@ -480,9 +531,9 @@ class Network:
             return
         if self.on_crash_point(call.target, f"{call.name} {ARRIVED}"):
             return
-        coro = self._serve(call, node, node.life, node.handler, deserializer_of(request_type)(data))
+        coro = serve(self, call, node, node.life, node.handler, _deserializer_of(request_type)(data))
         name = f"{call.target}:{request_type.__name__}#{call.number}"
-        call.handlers.append(self._loop.create_task(coro, name=name, context=node.context.copy()))
+        call.handlers.append(self._scheduler.create_task(coro, name=name, context=node.context.copy()))
 
     def _refuse(self, call: _Call) -> None:
         self.faults["no listener"] += 1
@@ -491,18 +542,10 @@ class Network:
         else:
             self._later(KEEPALIVE_S, self._reset, call, "no connection", False, False)
 
-    async def _serve(self, call: _Call, node: _Node, life: int, handler: Handler, request: Message) -> None:
-        """Run a handler in its node's group, and send back the response."""
-        try:
-            response = await handler(request)
-        except KvnodeError as error:
-            self._context.run(self._answer_error, call, node, life, error)
-            return
-        data = serializer_of(type(response))(response)
+    def _answer(self, call: _Call, node: _Node, life: int, response: Any) -> None:
+        data = _serializer_of(type(response))(response)
         if node.life == life and not self.on_crash_point(call.target, f"{call.name} {ANSWERED}"):
-            self._context.run(
-                self._send, call.target, call.source, len(data), self._finish, call, type(response), data
-            )
+            self._send(call.target, call.source, len(data), self._finish, call, type(response), data)
 
     def _answer_error(self, call: _Call, node: _Node, life: int, error: KvnodeError) -> None:
         if node.life == life:
@@ -515,7 +558,7 @@ class Network:
         ):
             return
         if call.future is not None and not call.future.done():
-            call.future.set_result(deserializer_of(response_type)(data))
+            call.future.set_result(_deserializer_of(response_type)(data))
 
     def _finish_error(self, call: _Call, error: KvnodeError) -> None:
         if call.future is not None and not call.future.done():
@@ -525,7 +568,7 @@ class Network:
 
     # ---- Client requests ----
 
-    async def _ask(self, endpoint: Endpoint, target: str, request: Message, timeout: float) -> Message:
+    def _ask(self, endpoint: Endpoint, target: str, request: Message, timeout: float) -> _Call:
         """Make a unary call that is never duplicated, so that a refusal proves that it was not handled."""
         call = self._open(endpoint, target, timeout)
         data = request.SerializeToString()
@@ -533,8 +576,7 @@ class Network:
         self._send(
             call.source, target, len(data), self._deliver_from_client, call, type(request), data, timeout
         )
-        response: Message = await self._wait(call, endpoint)
-        return response
+        return call
 
     def _deliver_from_client(
         self, call: _Call, request_type: type[Message], data: bytes, timeout: float
@@ -546,67 +588,12 @@ class Network:
             return
         if self.on_crash_point(call.target, f"{call.name} {ARRIVED}"):
             return
-
-        async def serve(request: Message) -> Message:
-            # As in gRPC, the server counts the timeout from the request's arrival.
-            return await serve_client(request, timeout)
-
-        coro = self._serve(call, node, node.life, serve, request_type.FromString(data))
+        # As in gRPC, the server counts the timeout from the request's arrival.
+        coro = serve(self, call, node, node.life, serve_client, request_type.FromString(data), timeout)
         name = f"{call.target}:{request_type.__name__}#{call.number}"
-        call.handlers.append(self._loop.create_task(coro, name=name, context=node.context.copy()))
+        call.handlers.append(self._scheduler.create_task(coro, name=name, context=node.context.copy()))
 
     # ---- Snapshots ----
-
-    async def _install_snapshot(
-        self,
-        endpoint: Endpoint,
-        target: str,
-        requests: AsyncIterable[InstallSnapshotRequest] | Iterable[InstallSnapshotRequest],
-        timeout: float,
-    ) -> InstallSnapshotResponse:
-        """Stream a snapshot's parts in order. A lost part breaks the stream after the keepalive timeout."""
-        call = self._open(endpoint, target, timeout)
-        call.name = "InstallSnapshot"
-        sender = self._loop.create_task(
-            self._send_parts(call, requests), name=f"{call.source}:snapshot#{call.number}"
-        )
-        try:
-            response = await self._wait(call, endpoint)
-        finally:
-            sender.cancel()
-        if not isinstance(response, InstallSnapshotResponse):
-            raise TypeError(f"{target} answered a snapshot with {type(response).__name__}")
-        return response
-
-    async def _send_parts(
-        self, call: _Call, requests: AsyncIterable[InstallSnapshotRequest] | Iterable[InstallSnapshotRequest]
-    ) -> None:
-        parts: asyncio.Queue[bytes | None] = asyncio.Queue()
-        self._send(call.source, call.target, 0, self._deliver_stream, call, parts)
-        try:
-            if isinstance(requests, AsyncIterable):
-                async for request in requests:
-                    await self._send_part(call, parts, request.SerializeToString())
-            else:
-                for request in requests:
-                    await self._send_part(call, parts, request.SerializeToString())
-            await self._send_part(call, parts, None)
-            # A lost response also breaks the connection.
-            self._later(KEEPALIVE_S, self._reset, call, "the connection is dead", False, True)
-        except Exception as error:
-            if call.future is not None and not call.future.done():
-                call.future.set_exception(error)
-
-    async def _send_part(self, call: _Call, parts: asyncio.Queue[bytes | None], data: bytes | None) -> None:
-        """Send a part and wait until it is delivered, which models flow control."""
-        self._leave(call)
-        delivered = self._loop.create_future()
-        self._send(
-            call.source, call.target, len(data or b""), self._deliver_part, call, parts, data, delivered
-        )
-        timer = self._later(KEEPALIVE_S, self._reset, call, "the connection is dead", False, True)
-        await delivered
-        timer.cancel()
 
     def _deliver_part(
         self,
@@ -626,93 +613,7 @@ class Network:
         if node.install_snapshot is None or node.context is None or not node.is_callable:
             self._refuse(call)
             return
-
-        async def received() -> AsyncIterator[InstallSnapshotRequest]:
-            while (data := await parts.get()) is not None:
-                yield InstallSnapshotRequest.FromString(data)
-
-        install_snapshot = node.install_snapshot
-
-        async def install(_: Message) -> Message:
-            return await install_snapshot(received())
-
-        coro = self._serve(call, node, node.life, install, InstallSnapshotRequest())
+        coro = serve(self, call, node, node.life, node.install_snapshot, received_parts(parts))
         name = f"{call.target}:InstallSnapshot#{call.number}"
-        call.handlers.append(self._loop.create_task(coro, name=name, context=node.context.copy()))
-        self._loop.call_at_true(call.deadline, self._cancel_handlers, call, context=self._context)
-
-
-class Endpoint(PostsByCall):
-    """A node's simulated `kvnode.peer.transport.Transport`."""
-
-    def __init__(self, network: Network, name: str, life: int) -> None:
-        super().__init__()
-        self.name = name
-        self.life = life
-        self.closed = False
-        self.calls: dict[int, _Call] = {}
-        self._network = network
-        self._addresses: Mapping[str, str] = {}
-        self._relays: dict[tuple[str, bool], SimulatedRelayStream] = {}
-        """The latest relay stream on each connection."""
-
-    def set_peers(self, addresses: Mapping[str, str]) -> None:
-        """Call these peers by address from now on, and end the streams to those that have moved or left."""
-        for (to, is_control), stream in list(self._relays.items()):
-            if addresses.get(to) != self._addresses.get(to):
-                del self._relays[to, is_control]
-                stream.fail("the connection was closed")
-        self._addresses = dict(addresses)
-
-    def _target(self, to: str) -> str:
-        by_address = to in self._addresses and to in self._network.addresses
-        return self._network.node_at(self._addresses[to]) if by_address else to
-
-    async def call(self, to: str, request: Any, timeout: float) -> Any:
-        """Send a request and return its response.
-
-        Raises:
-            PeerUnreachable: No response arrived within `timeout` seconds.
-            KvnodeError: The handler raised it.
-        """
-        return await self._network._call(self, self._target(to), request, timeout)
-
-    async def install_snapshot(
-        self,
-        to: str,
-        requests: AsyncIterable[InstallSnapshotRequest] | Iterable[InstallSnapshotRequest],
-        timeout: float,
-    ) -> InstallSnapshotResponse:
-        """Stream a snapshot. Raise PeerUnreachable if it does not complete within `timeout` seconds."""
-        return await self._network._install_snapshot(self, self._target(to), requests, timeout)
-
-    async def ask(self, to: str, request: Any, timeout: float) -> Any:
-        """Send a `KV` request as a client. Raise PeerUnreachable or the KvnodeError of the node."""
-        return await self._network._ask(self, self._target(to), request, timeout)
-
-    def open_relay(
-        self, to: str, is_control: bool, on_response: OnRelayResponse, on_end: OnRelayEnd
-    ) -> SimulatedRelayStream:
-        """Open a relay stream. Raise PeerUnreachable if the transport is closed."""
-        if self.closed:
-            raise PeerUnreachable(f"{self.name} has closed its transport")
-        target = self._target(to)
-        context = contextvars.copy_context()
-        stream = SimulatedRelayStream(self._network, self, target, on_response, on_end, context)
-        self._relays[to, is_control] = stream
-        return stream
-
-    def watch(self, to: str, on_response: OnResponse, on_end: OnEnd) -> AsyncWatchStream:
-        """Open a `KV.Watch` call."""
-        from .wire import SimulatedChannel
-
-        channel = SimulatedChannel(self._network, self, self._target(to), f"{to}:1")
-        return AsyncWatchStream(channel, f"{to}:1", on_response, on_end)
-
-    async def close(self) -> None:
-        """Fail the calls in flight and reject new ones."""
-        self.closed = True
-        for call in list(self.calls.values()):
-            self._network._reset(call, "the transport was closed")
-        for stream in self._relays.values():
-            stream.fail("the transport was closed")
+        call.handlers.append(self._scheduler.create_task(coro, name=name, context=node.context.copy()))
+        self._scheduler.call_at_true(call.deadline, self._cancel_handlers, call, context=self._context)

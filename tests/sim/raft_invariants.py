@@ -75,6 +75,8 @@ class RaftInvariants:
     ) -> None:
         """Check that each released read was confirmed by a quorum after it arrived, or by a lease (12.3)."""
         raft = replica.raft
+        if not raft.out_reads:
+            return
         where = f"{sim.name}, shard {replica.shard}, term {replica.raft.term}"
         for released in raft.out_reads:
             read = waiting.pop(released.token, None)

@@ -43,6 +43,7 @@ class Total:
     failed: list[Result] = field(default_factory=list)
     rechecked: int = 0
     simulated_s: float = 0.0
+    cpu_s: float = 0.0
     operations: Counter[str] = field(default_factory=Counter)
     faults: Counter[str] = field(default_factory=Counter)
     counts: Counter[str] = field(default_factory=Counter)
@@ -57,6 +58,7 @@ class Total:
         self.runs += 1
         self.rechecked += is_rechecked(result.seed, result.scenario)
         self.simulated_s += result.simulated_s
+        self.cpu_s += result.cpu_s
         for mine, other in (
             (self.operations, result.operations),
             (self.faults, result.faults),
@@ -89,6 +91,7 @@ class Total:
         )
         lines = [
             self.progress(),
+            f"operations per CPU second: {self.operations.total() / max(self.cpu_s, 1e-9):,.1f}",
             f"determinism checks: {self.rechecked}",
             f"operations: {_show(self.operations)}",
             f"faults: {_show(self.faults)}",

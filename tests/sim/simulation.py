@@ -163,6 +163,7 @@ class Result:
     trace_hash: str = ""
     simulated_s: float = 0.0
     real_s: float = 0.0
+    cpu_s: float = 0.0
     steps: int = 0
     operations: Counter[str] = field(default_factory=Counter)
     faults: Counter[str] = field(default_factory=Counter)
@@ -603,6 +604,7 @@ def simulate(
     """
     result = Result(str(seed), scenario, tuple(without))
     started = time.perf_counter()
+    started_cpu_s = time.process_time()
     migration = migration_of(scenario, seed)
     simulation = partial(Simulation, migration=migration)
     special: dict[str, Callable[..., Any]] = {
@@ -617,6 +619,7 @@ def simulate(
         second = partial(simulation, scenario=scenario, without=without, legacy=first.legacy)
         _run_cluster(result, f"{name}/successor", second, sink, tail)
     result.real_s = time.perf_counter() - started
+    result.cpu_s = time.process_time() - started_cpu_s
     return result
 
 

@@ -20,7 +20,7 @@ from kvnode.shard.replica import Replica
 from kvnode.transactions.pushes import Pushes
 from kvnode.types import Txn
 from tests.sim.history import EventualState, EventualWrite, Kind, Operation, Outcome
-from tests.sim.limit_invariants import CLOCK_ERROR, LATE_MAX, LimitInvariants, node_queues, replica_queues
+from tests.sim.limit_invariants import CLOCK_ERROR, LATE_MAX, LimitInvariants, NodeQueues, replica_queues
 from tests.sim.lock_age import POLL_GAP_MAX, SETTLED_AFTER, LockAge
 from tests.sim.loop import MONOTONIC_DRIFT_MAX
 from tests.sim.network import LinkQuality
@@ -156,8 +156,8 @@ def test_every_node_queue_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
         ),
     )
     world = FakeWorld()
-    LimitInvariants(world).check(world.nodes["n1"], None, node_queues(node))  # type: ignore[arg-type]
-    assert len(world.rules) == len(list(node_queues(node))) == 6
+    LimitInvariants(world).check(world.nodes["n1"], None, NodeQueues(node).read())  # type: ignore[arg-type]
+    assert len(world.rules) == len(list(NodeQueues(node).read())) == 6
 
 
 # ---- Locks ----

@@ -89,6 +89,7 @@ class Writer:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cut", _cuts(), ids=_name)
+@pytest.mark.interpreted
 def test_connected_majority_keeps_a_leader_under_partial_partitions(cut: tuple[tuple[str, str], ...]) -> None:
     """Every shard accepts writes through the connected nodes, with no gap over three seconds."""
 

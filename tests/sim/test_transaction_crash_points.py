@@ -96,6 +96,7 @@ def _summary(outcomes: Sequence[Outcome]) -> str:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600 if WANTED.isdigit() else 7200)
+@pytest.mark.interpreted
 def test_transaction_is_atomic_and_resolves_in_time_at_every_crash_point() -> None:
     """The coordinator, another participant's leader, or both crash around every message and sync."""
     points = _wanted()
@@ -111,6 +112,7 @@ def test_transaction_is_atomic_and_resolves_in_time_at_every_crash_point() -> No
         pytest.fail(f"{len(failed)} of {len(points)} points\n{names}\n{failed[0].tail}")
 
 
+@pytest.mark.interpreted
 def test_crash_points_of_a_transaction_cover_its_protocol_and_its_disks() -> None:
     """A message that stopped being reported as an event would silently lose its crash points."""
     kinds = {name.split()[0] for name in _events(Point(2))}

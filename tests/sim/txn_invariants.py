@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from kvapi.v1 import two_phase_commit_pb2
-from kvnode.codec.messages import DecideRequest, RequestId, TransactionId
+from kvnode.codec.messages import DecideRequest, RequestId
 from kvnode.types import Index, Shard, Txn
 from tests.support.messages import to_library
 
@@ -106,7 +106,7 @@ class TxnInvariants:
         def end_and_check(
             index: Index,
             now: int,
-            name: TransactionId,
+            name: Txn,
             end: TxnOutcome,
             prepared: Prepared | None,
         ) -> None:

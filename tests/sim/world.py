@@ -9,6 +9,7 @@ import asyncio
 import traceback
 from collections import Counter
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import structlog
@@ -93,9 +94,6 @@ class World:
         """True once the run has ended. Violations during teardown are ignored."""
         self.network = Network(loop, loop.random("network"), trace=trace)
         self.crash_points = CrashPoints(lambda sim, point, power: sim.die(point, power))
-        self.network.on_crash_point = lambda name, point: (
-            name in self.nodes and self.crash_points.reach(self.nodes[name], point)
-        )
         self.config = self._random_config(nodes + spares, shards, replication_factor)
         self.initial_members = list(self.config.cluster.members)[:nodes]
         self.is_bootstrapped = is_bootstrapped
@@ -110,6 +108,7 @@ class World:
             initial = {name: self.config.cluster.members[name] for name in self.initial_members}
             self.listed = dict.fromkeys(initial, initial)
         self.nodes = {name: SimNode(self, name) for name in self.config.cluster.members}
+        self.network.on_crash_point = partial(self.crash_points.reach_by_name, self.nodes)
         self.counts: Counter[str] = Counter()
         self.on_configured: Callable[[SimNode, Replica], None] = lambda sim, replica: None
         """Called when a leader has appended a configuration change, before it is replicated."""

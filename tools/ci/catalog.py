@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
+from tests.sim.compiled import SIMULATOR
 from tools.ci.group import Group, turn_of
 from tools.wheels import ROOT
 
@@ -95,6 +96,7 @@ LOWEST = (
     " tests/sim/directed/{api,metrics/test_metrics.py}"
 )
 """These tests exercise every direct dependency."""
+SIMULATOR_BUILD = "tests/sim/test_compiled_build.py"
 PINS = ("constraints.txt", "pyproject.toml", "client/pyproject.toml")
 
 REMAINING = (
@@ -149,7 +151,20 @@ REMAINING = (
     Group(
         "fuzz", COMPUTING, f"{IN_BACKGROUND} {PYTEST} {BY_TEST} 2 tests/fuzz tests/nemesis", variables=SOURCES
     ),
-    Group("simulator", COMPUTING, f"{IN_BACKGROUND} {PYTEST} {BY_TEST} 2 tests/sim", variables=SOURCES),
+    Group(
+        "simulator",
+        COMPUTING,
+        f"{IN_BACKGROUND} {PYTEST} {BY_TEST} 2 --ignore={SIMULATOR_BUILD} tests/sim",
+        variables=SOURCES,
+    ),
+    Group(
+        "simulator-build",
+        COMPUTING,
+        f"{IN_BACKGROUND} {PYTEST} {SIMULATOR_BUILD}",
+        variables=SOURCES | {"KVNODE_SIM_COMPILED": "1"},
+        smoke=f"{PYTEST} -m 'not slow' {SIMULATOR_BUILD}",
+        own_files=(SIMULATOR_BUILD, "tests/sim/compiled.py", *SIMULATOR),
+    ),
     Group(
         "mutants",
         COMPUTING,
