@@ -42,12 +42,12 @@ def _all_of(*commands: str) -> str:
     return "".join(f"{command} || status=$?; " for command in commands) + "exit ${status-0}"
 
 
-def _deployment(name: str, *own_files: str, needs: Sequence[str] = ("wheel",)) -> Group:
+def _deployment(
+    name: str, *own_files: str, lane: str = DEPLOYMENT, needs: Sequence[str] = ("wheel",)
+) -> Group:
     """Return the optional group of the directory tests/NAME."""
     command = f"{WHEEL_PYTEST} tests/{name}"
-    return Group(
-        name, DEPLOYMENT, command, needs, WHEEL, f"{command} -m smoke", (f"tests/{name}/*", *own_files)
-    )
+    return Group(name, lane, command, needs, WHEEL, f"{command} -m smoke", (f"tests/{name}/*", *own_files))
 
 
 FAST = (
@@ -215,6 +215,7 @@ REMAINING = (
         "tests/systemd/sandbox/*",
         ".ci/install-tools",
         "tools/etcd.py",
+        lane=CLUSTERS,
     ),
     _deployment(
         "containers",
