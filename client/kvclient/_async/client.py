@@ -61,7 +61,8 @@ class AsyncClient(AsyncKeyspace):
 
         Args:
             wait_timeout: Seconds to wait for a cluster that is still starting. None waits indefinitely. The
-                default of 0 tries each address once, within the client's default timeout.
+                default of 0 fails as soon as every address has refused. If an address does not respond, the
+                client keeps trying for its default timeout.
 
         Raises:
             Unavailable: No node could be reached.

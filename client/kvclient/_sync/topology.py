@@ -59,8 +59,9 @@ class TopologyFetcher:
     ) -> None:
         """Wait for the first map until `deadline`.
 
-        Without `retry`, fail when every seed has failed once during this call. With `fail_fast`, fail as
-        soon as all seeds are known to be unreachable, and let the search continue in the background.
+        Without `retry`, fail when every seed has failed once during this call, unless one has timed out. With
+        `fail_fast`, fail as soon as all seeds are known to be unreachable, and let the search continue in
+        the background.
         """
         if span is not None:
             span.start_discovery()
@@ -68,7 +69,7 @@ class TopologyFetcher:
         rounds = discovery.rounds
         while self._router.map is None:
             now = time.monotonic()
-            is_exhausted = not retry and discovery.rounds > rounds
+            is_exhausted = not retry and discovery.rounds > rounds and not discovery.has_timed_out
             if discovery.permanent_error is not None or now >= deadline or is_exhausted:
                 raise discovery.failure()
             waiter = _backend.Future(self._timers)

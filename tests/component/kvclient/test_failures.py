@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 import grpc
 import pytest
 
 import kvclient
 from kvclient import errors
-from tests.support.fake_cluster import NO_LEADER, OVERLOADED, FakeCluster, Fault, Refusal
+from tests.support.fake_cluster import NO_LEADER, OVERLOADED, FakeCluster, FakeNode, Fault, Refusal
 from tests.support.fake_network import on_fake_network
 
 pytestmark = pytest.mark.usefixtures("each_transport")
@@ -251,3 +252,18 @@ async def test_client_that_fails_fast_recovers_with_its_cluster(
             assert found.text == "v"
         finally:
             await asyncio.to_thread(blocking.close)
+
+
+@on_fake_network
+async def test_open_uses_its_whole_timeout_for_a_slow_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One request for the map gets only a second, which a pause of either process can use up."""
+    topology = FakeNode.Topology
+    delays = [5.0, 5.0]
+
+    async def respond_slowly(*arguments: Any) -> Any:
+        await asyncio.sleep(delays.pop() if delays else 0)
+        return await topology(*arguments)
+
+    monkeypatch.setattr(FakeNode, "Topology", respond_slowly)
+    async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri):
+        assert not delays
