@@ -19,8 +19,6 @@ from kvcommon.status import CONNECT_FAILED
 
 STAGGER_S = 0.25
 """The delay before the next seed is tried while the previous one has not responded."""
-SLOW_FAILURE_S = 0.9
-"""A request that fails after this time has run into a timeout, whichever layer reports it."""
 PAUSE_S_MIN = 0.05
 PAUSE_S_MAX = 1.0
 """The backoff between two rounds doubles up to this value."""
@@ -40,8 +38,6 @@ class SeedDiscovery:
         self._failed: dict[str, KvError] = {}
         self.rounds = 0
         """The number of rounds in which every seed failed."""
-        self.has_timed_out = False
-        """True if a request has timed out. Unlike a refusal, that does not show that the seed is down."""
         self.permanent_error: KvError | None = None
         """An error that a retry cannot fix, such as a server that is not kvnode or that denies access."""
 
@@ -66,8 +62,7 @@ class SeedDiscovery:
 
     def on_failure(self, node: str, error: KvError, now: float) -> None:
         """Record that a seed did not return a map."""
-        sent_at = self._in_flight.pop(node, now) - self._timeout_s
-        self.has_timed_out |= now - sent_at >= SLOW_FAILURE_S
+        self._in_flight.pop(node, None)
         self._failed[node] = error
         if not _retry.may_retry(error, is_repeatable=True):
             self.permanent_error = error

@@ -34,6 +34,11 @@ CONNECT_FAILED = "CONNECT_FAILED"
 """The reason for an RPC that was not sent, because no connection could be made."""
 CONNECTION_LOST = "CONNECTION_LOST"
 """The reason for an RPC whose connection broke while it was in flight."""
+REFUSAL_S_MAX = 0.9
+"""An attempt to reach a node that fails later than this has timed out, whichever layer reports it.
+
+Unlike a refusal, a timeout does not show that the node is down, because either process may have been paused.
+"""
 
 _BY_REASON: dict[str, type[KvError]] = {
     error.default_reason: error

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -17,6 +18,7 @@ from kvapi.v1 import cluster_pb2, fault_pb2, fault_pb2_grpc, kv_pb2
 from kvclient.errors import NoSpace
 from kvctl.cli.errors import CliError
 from kvctl.playground.cluster import Playground
+from kvctl.remote.admin import Admin
 from kvctl.remote.faults import DISABLED, FaultClient, clock_fault, disk_fault, drop_all, link_fault
 from tests.integration.peers import RelayStream, peer_header
 from tests.support import harness
@@ -301,3 +303,14 @@ async def test_calls_outlast_a_pause_of_the_leader_that_the_settings_tolerate() 
         await calls
         assert await _get_at(cluster, follower) == b"during"
         assert harness.leader_name(cluster, KEY) == leader
+
+
+def test_admin_call_outlasts_a_pause_of_its_only_endpoint(node: Playground) -> None:
+    node.pause("n1")
+    resuming = threading.Timer(2.5, node.resume, ["n1"])  # One connection attempt lasts a second.
+    resuming.start()
+    try:
+        with Admin(node.endpoints, harness.REQUEST_TIMEOUT_S) as admin:
+            assert admin.topology().shards
+    finally:
+        resuming.join()

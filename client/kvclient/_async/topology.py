@@ -17,7 +17,7 @@ from kvclient._request_ids import RequestIds
 from kvclient._routing import Router
 from kvclient._tracing import OperationSpan
 from kvclient.errors import ClientClosed, KvError, Unavailable, Unsupported
-from kvcommon.status import CONNECT_FAILED, CONNECTION_LOST
+from kvcommon.status import CONNECT_FAILED, CONNECTION_LOST, REFUSAL_S_MAX
 
 NO_RESPONSE_REASONS = (CONNECT_FAILED, CONNECTION_LOST, "DEADLINE_EXCEEDED")
 REFRESH_S_MIN = 0.05
@@ -58,17 +58,20 @@ class TopologyFetcher:
     ) -> None:
         """Wait for the first map until `deadline`.
 
-        Without `retry`, fail when every seed has failed once during this call, unless one has timed out. With
-        `fail_fast`, fail as soon as all seeds are known to be unreachable, and let the search continue in
-        the background.
+        Without `retry`, fail when every seed has failed once during this call. A timeout counts as such a
+        failure only with `fail_fast`. With both options, fail as soon as all seeds are known to be
+        unreachable, and let the search continue in the background.
         """
         if span is not None:
             span.start_discovery()
         discovery = self._discovery
         rounds = discovery.rounds
+        began = time.monotonic()
         while self._router.map is None:
             now = time.monotonic()
-            is_exhausted = not retry and discovery.rounds > rounds and not discovery.has_timed_out
+            is_exhausted = (
+                not retry and discovery.rounds > rounds and (fail_fast or now - began < REFUSAL_S_MAX)
+            )
             if discovery.permanent_error is not None or now >= deadline or is_exhausted:
                 raise discovery.failure()
             waiter = _backend.Future(self._timers)
@@ -79,7 +82,7 @@ class TopologyFetcher:
             if node is not None:
                 self._fetch(node, self._on_seed_done)
             try:
-                if fail_fast and self._router.are_all_unreachable(now):
+                if retry and fail_fast and self._router.are_all_unreachable(now):
                     raise discovery.failure()
                 await waiter.wait(min(deadline, wake_at))
             finally:

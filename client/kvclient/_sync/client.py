@@ -63,7 +63,7 @@ class Client(Keyspace):
         Args:
             wait_timeout: Seconds to wait for a cluster that is still starting. None waits indefinitely. The
                 default of 0 fails as soon as every address has refused. If an address does not respond, the
-                client keeps trying for its default timeout.
+                client keeps trying for its default timeout, unless `fail_fast` is set.
 
         Raises:
             Unavailable: No node could be reached.
@@ -76,7 +76,10 @@ class Client(Keyspace):
         wait_s = wait_seconds(wait_timeout)
         if wait_s != 0:
             deadline = deadline_after(wait_s)
-        self._context.executor.topology.wait_for_map(deadline, retry=wait_s != 0)
+        executor = self._context.executor
+        executor.topology.wait_for_map(
+            deadline, retry=wait_s != 0, fail_fast=executor.fails_fast and wait_s == 0
+        )
 
     def close(self) -> None:
         """Release the client's locks and leases, end its watches, and close its connections.

@@ -51,7 +51,7 @@ class Executor:
         self._router = router
         self._tracing = tracing
         self._rng = rng
-        self._fails_fast = uri.fail_fast
+        self.fails_fast = uri.fail_fast
         self._request_ids = RequestIds(_backend.Mutex())
         self.pool = ConnectionPool(uri, router.health)
         self.topology = TopologyFetcher(router, self.pool, self._request_ids)
@@ -118,7 +118,7 @@ class Executor:
         """Send and retry `calls` until each has a `result`. `permit` is released during a backoff."""
         span = calls[0].span
         # The renewals and revocations of leases have their own pool, and must keep trying.
-        fails_fast = self._fails_fast and pool is self.pool
+        fails_fast = self.fails_fast and pool is self.pool
         if self._router.map is None:
             self.topology.wait_for_map(calls[0].deadline, span, fail_fast=fails_fast)
         try:

@@ -13,6 +13,7 @@ import grpc
 
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc
 from kvcommon.errors import TLS_ADVICE
+from kvcommon.status import REFUSAL_S_MAX, never_connected
 from kvctl.cli.errors import UNREACHABLE_SEPARATOR, CliError, successes
 from kvctl.remote.channels import Channels
 from kvctl.remote.connection_errors import unreachable_error
@@ -60,16 +61,25 @@ class Admin(Channels):
         """Try the endpoints in order, and return the address and response of the first that responds.
 
         `call` receives an instance of `stub` and a timeout in seconds. Unreachable nodes are skipped, and any
-        other failure raises `CliError` immediately.
+        other failure raises `CliError` immediately. If the connection attempts time out, they are repeated
+        while there is time. That is safe for every request, because none has been sent.
         """
         failure: CliError | None = None
-        for left, address in zip(range(len(self.endpoints), 0, -1), self.endpoints, strict=True):
-            try:
-                return address, call(stub(self.channel(address)), self._attempt_timeout_s(left))
-            except grpc.RpcError as error:
-                failure = self.failure_of(error, address)
-                if failure.reason not in NODE_UNREACHABLE_REASONS:
-                    raise failure from None
+        may_repeat = True
+        while may_repeat:
+            began = time.monotonic()
+            for left, address in zip(range(len(self.endpoints), 0, -1), self.endpoints, strict=True):
+                try:
+                    return address, call(stub(self.channel(address)), self._attempt_timeout_s(left))
+                except grpc.RpcError as error:
+                    failure = self.failure_of(error, address)
+                    if failure.reason not in NODE_UNREACHABLE_REASONS:
+                        raise failure from None
+                    if never_connected(error.details() or "", address) and not error.trailing_metadata():
+                        self.disconnect(address)
+                    else:
+                        may_repeat = False
+            may_repeat &= REFUSAL_S_MAX <= time.monotonic() - began < self._remaining_s()
         assert failure is not None
         _, _, cause = failure.message.partition(UNREACHABLE_SEPARATOR)
         if cause:

@@ -32,7 +32,8 @@ def open_client(context: Context, *, waits_for_cluster: bool = False) -> Iterato
         client = kvclient.connect_sync(f"kv://{','.join(endpoints)}?timeout={context.timeout_s}")
         with closing(client):
             try:
-                client.open()
+                # A caller that waits has its own deadline, so this attempt only looks for wrong credentials.
+                client.open(wait_timeout=min(1.0, context.timeout_s) if waits_for_cluster else 0)
             except kvclient.KvError as error:
                 if error.reason not in CONNECTION_FAILURE_REASONS:
                     raise

@@ -267,3 +267,16 @@ async def test_open_uses_its_whole_timeout_for_a_slow_node(monkeypatch: pytest.M
     monkeypatch.setattr(FakeNode, "Topology", respond_slowly)
     async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri):
         assert not delays
+
+
+@on_fake_network
+async def test_open_with_fail_fast_gives_a_silent_node_one_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def stay_silent(*arguments: Any) -> None:
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(FakeNode, "Topology", stay_silent)
+    async with FakeCluster(nodes=1) as cluster:
+        kv = kvclient.connect(f"{cluster.uri}&fail_fast=true")
+        with pytest.raises(errors.KvError):
+            await asyncio.wait_for(kv.open(), 1.5)
+        await kv.close()
