@@ -36,6 +36,9 @@ class Environment:
     wall_ms: Callable[[], int]
     """Returns the wall clock in Unix milliseconds."""
     rng: random.Random
+    """The source of jitter and of public ids. Its output reveals its state."""
+    secrets: random.Random
+    """The source of ids that clients must not be able to guess."""
     new_uid: Callable[[], str]
     """Returns an id for a new data directory."""
     on_fatal: Callable[[BaseException], None]

@@ -216,11 +216,6 @@ LOG_TAIL_SIZE_BYTES_MAX_FOR_SNAPSHOT: Final = 64 * 1024 * 1024
 snapshot right afterwards.
 """
 EVENTUAL_BATCH_SIZE_BYTES_MAX: Final = 1024 * 1024
-RANGE_ROWS_SCANNED_MAX = 20_000
-"""The rows, including tombstones, that one page of a range may scan. The page then ends, even if it is empty.
-
-A long key counts as several rows (`scan_cost`).
-"""
 SUPERSEDED_WRITES_PER_SHARD_MAX = 1_024
 """The number of recent superseded eventual writes for which clients can still query the reason."""
 SEQUENCED_WRITES_PER_SHARD_MAX = 8_192
@@ -255,14 +250,20 @@ in smaller entries.
 GC_TOMBSTONES_MAX = 1_000
 """The tombstones that one log entry garbage-collects. This bounds the time to apply the entry."""
 DELETE_PREFIX_KEYS_MAX = 1_000
-DELETE_PREFIX_SIZE_BYTES_MAX: Final = 4 * 1024 * 1024
-"""One log entry deletes no further keys of a prefix once it has read this size, or the count above."""
-APPLY_ENTRIES_MAX: Final = 256
-"""The entries applied per event loop iteration, so that a shard that is catching up leaves time for
-heartbeats.
+"""The keys that one log entry deletes from a prefix."""
+
+ENTRY_WORK_MAX = 120_000
+"""The work of one transaction or write in one shard, in the units of `shard.budget`.
+
+It suffices to delete about 24,000 small keys or 23 MiB. A keyspace's lease that has more continues in another
+revision.
 """
-APPLY_EVENTS_MAX: Final = 512
-"""The key changes applied per event loop iteration. The last entry may exceed this."""
+STEP_WORK_MAX = 20_000
+"""The work of a job that a later entry or page continues, such as expiry or garbage collection."""
+APPLY_WORK_MAX = 5_000
+"""The work of applying entries after which a node returns to its event loop. The last entry may exceed it."""
+REQUESTS_WORK_MAX = 10_000
+"""The work of serving requests after which further ones wait for the next iteration of the event loop."""
 
 WATCHES_MAX = 100_000
 """The watches on one node, counting each watch once per shard. Exceeding this gives OVERLOADED."""
@@ -306,16 +307,9 @@ LEASES_PAGE_MAX = 256
 EXPIRE_MAX = 256
 """The leases and keys that one log entry expires. This bounds the time to apply the entry."""
 
-KEYSPACE_WRITE_ROWS_MAX = 20_000
-KEYSPACE_WRITE_READ_BYTES_MAX = 64 * 1024 * 1024
-"""The rows and bytes that one write to a keyspace may read or delete, which bound the time to apply it.
-
-A keyspace's lease also continues in another revision when it has deleted this much.
-"""
-KEYSPACE_WRITE_TOMBSTONES_MAX = 200_000
-"""The tombstones that such a write may skip. That takes about as long as deleting the maximum of keys."""
 KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX = 3 * 1024 * 1024
-"""The keys and values in the response to such a write, which is stored for retries."""
+"""The keys and values in the response to a write in a keyspace, which is stored for retries."""
+KEYSPACE_LEASE_KEYS_LISTED_MAX = 100_000
 KEYSPACE_RESPONSES_SIZE_BYTES_MAX = 512 * 1024 * 1024
 """The size of a response to a read of a keyspace. Reads wait while unfinished ones exceed it together."""
 KEYSPACE_OPERATIONS_MAX: Final = 4_096

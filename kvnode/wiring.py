@@ -77,6 +77,7 @@ from kvnode.runtime.pacer import BACKUP_SHARE, FLUSH_SHARE, SNAPSHOT_SHARE, Pace
 from kvnode.runtime.shard_gc import ShardGc
 from kvnode.runtime.space import Space
 from kvnode.runtime.wal_replay import PEERS_RECORD, Identity, Recovered, replay
+from kvnode.runtime.work_queue import WorkQueue
 from kvnode.storage import data_format
 from kvnode.storage.records import NodeRecord
 from kvnode.storage.snapshot import remove_leftovers
@@ -466,6 +467,7 @@ def _build_routing(
         contention=ContentionQueue(driver.loop, proposer.check_serving),
         local=local,
         router=Router(me, shard_map, local, planner, forwarder, detector.routable),
+        work_queue=WorkQueue(driver.loop, core.replica_set.meter),
     )
 
 
@@ -514,7 +516,7 @@ def build_serving(
     admission = AdmissionController(me, waiting_per_user_max)
     lease_handlers = LeaseHandlers(leases, core.shard_map, proposer, admission)
     keyspaces = KeyspaceOperations(
-        services, Handlers(router, lease_handlers, watches, storage.space), now, env.rng
+        services, Handlers(router, lease_handlers, watches, storage.space), now, env.secrets
     )
     pacer = _pacer(core.telemetry, BACKUP_SHARE)
     participant = BackupParticipant(
@@ -541,7 +543,7 @@ def build_serving(
             loop=env.loop,
             hlc_now=now,
             wall_ms=env.wall_ms,
-            rng=env.rng,
+            secrets=env.secrets,
         ),
         instrumentation=instrumentation,
         kv=KvService(

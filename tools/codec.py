@@ -239,11 +239,14 @@ def class_of(descriptor: Any) -> Iterator[str]:
 
     oneofs = list(dict.fromkeys(field.oneof for field in fields if field.oneof))
     for oneof in oneofs:
-        members = [f"self.{field.name} is not None" for field in fields if field.oneof == oneof]
         yield "    @property"
-        yield f"    def has_{oneof}(self) -> bool:"
-        yield f'        """True if a member of the oneof `{oneof}` is set."""'
-        yield f"        return {' or '.join(members)}"
+        yield f"    def which_{oneof}(self) -> str:"
+        yield f'        """The name of the member of the oneof `{oneof}` that is set, or an empty string."""'
+        for field in fields:
+            if field.oneof == oneof:
+                yield f"        if self.{field.name} is not None:"
+                yield f'            return "{field.name}"'
+        yield '        return ""'
 
     yield "    def encode(self) -> bytes:"
     yield "        out = BytesWriter()"

@@ -71,7 +71,10 @@ class Change:
     shard: int
     """The number of the key's shard."""
     revision: int
-    """The log index at which the change took effect, or 0 if the change is tentative."""
+    """The log index at which the change took effect, or 0 if the change is tentative.
+
+    For a transaction across shards, it is the index of the shard's vote.
+    """
     txn_continues: bool
     """True if the same log entry has another change for this watch, as in a transaction."""
     transaction_id: str

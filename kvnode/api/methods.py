@@ -22,7 +22,7 @@ from kvnode.codec.messages import (
 )
 from kvnode.codec.protobuf import TooManyParts
 from kvnode.errors import InvalidRequest
-from kvnode.shard.keyspace.requests import is_logged
+from kvnode.shard.keyspace.kinds import is_logged
 
 KEYSPACES_SERVICE: Final = "kvapi.v1.Keyspaces"
 WRITE_REQUESTS: Final = (

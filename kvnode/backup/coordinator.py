@@ -37,6 +37,7 @@ from kvnode.protocol.two_phase_commit.messages import COMMITTED, FAILED
 from kvnode.routing.proposer import Proposer
 from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.tasks import BackgroundTasks
+from kvnode.security.principal import CALLER
 from kvnode.shard.transaction_table import TxnOutcome
 from kvnode.types import Hlc, NodeName, Seconds, Shard, Txn
 
@@ -57,8 +58,14 @@ def header_of(cluster_id: str, cluster_map: ClusterMap, hlc: Hlc, taken_ms: int)
     return header
 
 
+def _caller() -> str:
+    return str(CALLER.get())
+
+
 @dataclass(slots=True)
 class _Backup:
+    owner: str
+    """The caller who has begun the backup. To every other caller, the backup is unknown."""
     leaders: dict[Shard, NodeName]
     commits: list[backup_peer_pb2.CommittedTransaction]
     read_at: Seconds
@@ -79,7 +86,7 @@ class BackupCoordinator(Subsystem):
     loop: asyncio.AbstractEventLoop
     hlc_now: Callable[[], Hlc]
     wall_ms: Callable[[], int]
-    rng: random.Random
+    secrets: random.Random
     decision_of: Callable[[Txn, Shard], Awaitable[DecideResponse]]
     """Returns the decision of a transaction, given its anchor. See `Pushes.decision_of`."""
 
@@ -113,7 +120,7 @@ class BackupCoordinator(Subsystem):
             raise InvalidRequest(
                 "prefix", f"is longer than the maximum key size of {limits.KEY_SIZE_BYTES_MAX} bytes"
             )
-        backup_id = self.rng.getrandbits(64)
+        backup_id = self.secrets.getrandbits(64)
         me = self.me
         members = [
             member.name
@@ -144,7 +151,7 @@ class BackupCoordinator(Subsystem):
         header.cut.extend(responses[leaders[shard]].applied[shard] for shard in sorted(leaders))
         header.sequence_offset = max(response.sequence_offset for response in responses.values())
         header.pending_eventual = sum(response.pending_eventual for response in responses.values())
-        self._running[backup_id] = _Backup(leaders, commits, self.loop.time(), self.loop.time())
+        self._running[backup_id] = _Backup(_caller(), leaders, commits, self.loop.time(), self.loop.time())
         return backup_pb2.BeginBackupResponse(
             backup=backup_id, header=header, held_us=max(response.held_us for response in responses.values())
         )
@@ -207,7 +214,7 @@ class BackupCoordinator(Subsystem):
 
     async def read(self, request: backup_pb2.ReadBackupRequest) -> backup_pb2.ReadBackupResponse:
         """Return one chunk of a shard's snapshot. Raises `Unavailable` if the request may be retried."""
-        backup = self._running.get(request.backup)
+        backup = self._own_backup(request.backup)
         if backup is None:
             raise InvalidRequest(
                 "backup",
@@ -233,15 +240,20 @@ class BackupCoordinator(Subsystem):
         A heartbeat does not count as a read, because a client whose output is stalled must not pin the
         stores' old pages forever.
         """
-        if (backup := self._running.get(request.backup)) is not None:
+        if (backup := self._own_backup(request.backup)) is not None:
             self._renew_or_release(request.backup, backup.leaders.values(), True, client_alive=True)
         return backup_pb2.KeepBackupResponse()
 
     async def end(self, request: backup_pb2.EndBackupRequest) -> backup_pb2.EndBackupResponse:
         """Release the snapshots of a backup. Ignore an unknown backup."""
-        if (backup := self._running.pop(request.backup, None)) is not None:
+        if (backup := self._own_backup(request.backup)) is not None:
+            del self._running[request.backup]
             self._renew_or_release(request.backup, backup.leaders.values(), False)
         return backup_pb2.EndBackupResponse()
+
+    def _own_backup(self, backup_id: int) -> _Backup | None:
+        backup = self._running.get(backup_id)
+        return backup if backup is not None and backup.owner == _caller() else None
 
     def _renew_or_release(
         self, backup_id: int, names: Iterable[NodeName], keep: bool, client_alive: bool = False

@@ -837,14 +837,17 @@ class EtcdResponseOp(protobuf.Message):
         self.response_txn = response_txn
 
     @property
-    def has_response(self) -> bool:
-        """True if a member of the oneof `response` is set."""
-        return (
-            self.response_range is not None
-            or self.response_put is not None
-            or self.response_delete_range is not None
-            or self.response_txn is not None
-        )
+    def which_response(self) -> str:
+        """The name of the member of the oneof `response` that is set, or an empty string."""
+        if self.response_range is not None:
+            return "response_range"
+        if self.response_put is not None:
+            return "response_put"
+        if self.response_delete_range is not None:
+            return "response_delete_range"
+        if self.response_txn is not None:
+            return "response_txn"
+        return ""
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -1792,22 +1795,33 @@ class KeyspaceResponse(protobuf.Message):
         self.done = done
 
     @property
-    def has_result(self) -> bool:
-        """True if a member of the oneof `result` is set."""
-        return (
-            self.range is not None
-            or self.put is not None
-            or self.delete_range is not None
-            or self.txn is not None
-            or self.lease is not None
-            or self.lease_time_to_live is not None
-            or self.lease_leases is not None
-            or self.hash is not None
-            or self.changes is not None
-            or self.status is not None
-            or self.keyspaces is not None
-            or self.done is not None
-        )
+    def which_result(self) -> str:
+        """The name of the member of the oneof `result` that is set, or an empty string."""
+        if self.range is not None:
+            return "range"
+        if self.put is not None:
+            return "put"
+        if self.delete_range is not None:
+            return "delete_range"
+        if self.txn is not None:
+            return "txn"
+        if self.lease is not None:
+            return "lease"
+        if self.lease_time_to_live is not None:
+            return "lease_time_to_live"
+        if self.lease_leases is not None:
+            return "lease_leases"
+        if self.hash is not None:
+            return "hash"
+        if self.changes is not None:
+            return "changes"
+        if self.status is not None:
+            return "status"
+        if self.keyspaces is not None:
+            return "keyspaces"
+        if self.done is not None:
+            return "done"
+        return ""
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -1898,15 +1912,24 @@ class KeyspaceResponse(protobuf.Message):
 class RequestId(protobuf.Message):
     """The message `kvapi.v1.RequestId`."""
 
-    __slots__ = ("acknowledged", "sequence", "session", "started")
+    __slots__ = ("acknowledged", "keys_digest", "owner", "sequence", "session", "started")
 
     def __init__(
-        self, *, session: bytes = b"", sequence: int = 0, acknowledged: int = 0, started: int = 0
+        self,
+        *,
+        session: bytes = b"",
+        sequence: int = 0,
+        acknowledged: int = 0,
+        started: int = 0,
+        owner: int = 0,
+        keys_digest: int = 0,
     ) -> None:
         self.session = session
         self.sequence = sequence
         self.acknowledged = acknowledged
         self.started = started
+        self.owner = owner
+        self.keys_digest = keys_digest
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -1918,6 +1941,10 @@ class RequestId(protobuf.Message):
             protobuf.write_uint64(out, 3, self.acknowledged)
         if self.started:
             protobuf.write_fixed64(out, 4, self.started)
+        if self.owner:
+            protobuf.write_uint32(out, 5, self.owner)
+        if self.keys_digest:
+            protobuf.write_fixed64(out, 6, self.keys_digest)
         return out.getvalue()
 
     @staticmethod
@@ -1943,6 +1970,10 @@ class RequestId(protobuf.Message):
                 decoded.acknowledged = reader.uint64()
             elif tag == 33:
                 decoded.started = reader.fixed64()
+            elif tag == 40:
+                decoded.owner = reader.uint32()
+            elif tag == 49:
+                decoded.keys_digest = reader.fixed64()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -2631,15 +2662,19 @@ class BatchOperation(protobuf.Message):
         self.increment = increment
 
     @property
-    def has_operation(self) -> bool:
-        """True if a member of the oneof `operation` is set."""
-        return (
-            self.put is not None
-            or self.get is not None
-            or self.delete is not None
-            or self.range is not None
-            or self.increment is not None
-        )
+    def which_operation(self) -> str:
+        """The name of the member of the oneof `operation` that is set, or an empty string."""
+        if self.put is not None:
+            return "put"
+        if self.get is not None:
+            return "get"
+        if self.delete is not None:
+            return "delete"
+        if self.range is not None:
+            return "range"
+        if self.increment is not None:
+            return "increment"
+        return ""
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -3427,16 +3462,21 @@ class BatchResult(protobuf.Message):
         self.increment = increment
 
     @property
-    def has_result(self) -> bool:
-        """True if a member of the oneof `result` is set."""
-        return (
-            self.put is not None
-            or self.get is not None
-            or self.delete is not None
-            or self.range is not None
-            or self.error is not None
-            or self.increment is not None
-        )
+    def which_result(self) -> str:
+        """The name of the member of the oneof `result` that is set, or an empty string."""
+        if self.put is not None:
+            return "put"
+        if self.get is not None:
+            return "get"
+        if self.delete is not None:
+            return "delete"
+        if self.range is not None:
+            return "range"
+        if self.error is not None:
+            return "error"
+        if self.increment is not None:
+            return "increment"
+        return ""
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -3710,7 +3750,18 @@ class OriginPosition(protobuf.Message):
 class SessionPosition(protobuf.Message):
     """The message `kvapi.v1.SessionPosition`."""
 
-    __slots__ = ("generation", "history", "hlc", "ordinal", "origins", "revision", "shard", "synced")
+    __slots__ = (
+        "generation",
+        "history",
+        "hlc",
+        "ordinal",
+        "origins",
+        "revision",
+        "shard",
+        "synced",
+        "voted",
+        "voted_ordinal",
+    )
     ORIGINS_FIELD: Final = 3
 
     def __init__(
@@ -3724,6 +3775,8 @@ class SessionPosition(protobuf.Message):
         ordinal: int = 0,
         synced: int | None = None,
         generation: int = 0,
+        voted: int = 0,
+        voted_ordinal: int = 0,
     ) -> None:
         self.shard = shard
         self.revision = revision
@@ -3733,6 +3786,8 @@ class SessionPosition(protobuf.Message):
         self.ordinal = ordinal
         self.synced = synced
         self.generation = generation
+        self.voted = voted
+        self.voted_ordinal = voted_ordinal
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -3752,6 +3807,10 @@ class SessionPosition(protobuf.Message):
             protobuf.write_uint64(out, 7, self.synced)
         if self.generation:
             protobuf.write_uint32(out, 8, self.generation)
+        if self.voted:
+            protobuf.write_uint64(out, 9, self.voted)
+        if self.voted_ordinal:
+            protobuf.write_uint32(out, 10, self.voted_ordinal)
         return out.getvalue()
 
     @staticmethod
@@ -3785,6 +3844,10 @@ class SessionPosition(protobuf.Message):
                 decoded.synced = reader.uint64()
             elif tag == 64:
                 decoded.generation = reader.uint32()
+            elif tag == 72:
+                decoded.voted = reader.uint64()
+            elif tag == 80:
+                decoded.voted_ordinal = reader.uint32()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -3856,15 +3919,19 @@ class Compare(protobuf.Message):
         self.number = number
 
     @property
-    def has_operand(self) -> bool:
-        """True if a member of the oneof `operand` is set."""
-        return (
-            self.value is not None
-            or self.value_text is not None
-            or self.revision is not None
-            or self.exists is not None
-            or self.number is not None
-        )
+    def which_operand(self) -> str:
+        """The name of the member of the oneof `operand` that is set, or an empty string."""
+        if self.value is not None:
+            return "value"
+        if self.value_text is not None:
+            return "value_text"
+        if self.revision is not None:
+            return "revision"
+        if self.exists is not None:
+            return "exists"
+        if self.number is not None:
+            return "number"
+        return ""
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -4235,9 +4302,13 @@ class RelayResult(protobuf.Message):
         self.error = error
 
     @property
-    def has_outcome(self) -> bool:
-        """True if a member of the oneof `outcome` is set."""
-        return self.response is not None or self.error is not None
+    def which_outcome(self) -> str:
+        """The name of the member of the oneof `outcome` that is set, or an empty string."""
+        if self.response is not None:
+            return "response"
+        if self.error is not None:
+            return "error"
+        return ""
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -5033,15 +5104,18 @@ class SequenceCommand(protobuf.Message):
 class CollectCommand(protobuf.Message):
     """The message `kvapi.v1.CollectCommand`."""
 
-    __slots__ = ("horizon",)
+    __slots__ = ("horizon", "responses")
 
-    def __init__(self, *, horizon: int = 0) -> None:
+    def __init__(self, *, horizon: int = 0, responses: bool = False) -> None:
         self.horizon = horizon
+        self.responses = responses
 
     def encode(self) -> bytes:
         out = BytesWriter()
         if self.horizon:
             protobuf.write_uint64(out, 1, self.horizon)
+        if self.responses:
+            protobuf.write_boolean(out, 2, self.responses)
         return out.getvalue()
 
     @staticmethod
@@ -5061,6 +5135,8 @@ class CollectCommand(protobuf.Message):
             tag = reader.uint64()
             if tag == 8:
                 decoded.horizon = reader.uint64()
+            elif tag == 16:
+                decoded.responses = reader.boolean()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -6041,15 +6117,19 @@ class EtcdCompare(protobuf.Message):
         self.range_end = range_end
 
     @property
-    def has_target_union(self) -> bool:
-        """True if a member of the oneof `target_union` is set."""
-        return (
-            self.version is not None
-            or self.create_revision is not None
-            or self.mod_revision is not None
-            or self.value is not None
-            or self.lease is not None
-        )
+    def which_target_union(self) -> str:
+        """The name of the member of the oneof `target_union` that is set, or an empty string."""
+        if self.version is not None:
+            return "version"
+        if self.create_revision is not None:
+            return "create_revision"
+        if self.mod_revision is not None:
+            return "mod_revision"
+        if self.value is not None:
+            return "value"
+        if self.lease is not None:
+            return "lease"
+        return ""
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -6141,14 +6221,17 @@ class EtcdRequestOp(protobuf.Message):
         self.request_txn = request_txn
 
     @property
-    def has_request(self) -> bool:
-        """True if a member of the oneof `request` is set."""
-        return (
-            self.request_range is not None
-            or self.request_put is not None
-            or self.request_delete_range is not None
-            or self.request_txn is not None
-        )
+    def which_request(self) -> str:
+        """The name of the member of the oneof `request` that is set, or an empty string."""
+        if self.request_range is not None:
+            return "request_range"
+        if self.request_put is not None:
+            return "request_put"
+        if self.request_delete_range is not None:
+            return "request_delete_range"
+        if self.request_txn is not None:
+            return "request_txn"
+        return ""
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -6776,29 +6859,47 @@ class KeyspaceRequest(protobuf.Message):
         self.shard = shard
 
     @property
-    def has_operation(self) -> bool:
-        """True if a member of the oneof `operation` is set."""
-        return (
-            self.range is not None
-            or self.put is not None
-            or self.delete_range is not None
-            or self.txn is not None
-            or self.compact is not None
-            or self.lease_grant is not None
-            or self.lease_revoke is not None
-            or self.lease_keep_alive is not None
-            or self.lease_time_to_live is not None
-            or self.lease_leases is not None
-            or self.hash is not None
-            or self.changes is not None
-            or self.describe is not None
-            or self.list_shard is not None
-            or self.create is not None
-            or self.retain is not None
-            or self.drop is not None
-            or self.copy is not None
-            or self.announce is not None
-        )
+    def which_operation(self) -> str:
+        """The name of the member of the oneof `operation` that is set, or an empty string."""
+        if self.range is not None:
+            return "range"
+        if self.put is not None:
+            return "put"
+        if self.delete_range is not None:
+            return "delete_range"
+        if self.txn is not None:
+            return "txn"
+        if self.compact is not None:
+            return "compact"
+        if self.lease_grant is not None:
+            return "lease_grant"
+        if self.lease_revoke is not None:
+            return "lease_revoke"
+        if self.lease_keep_alive is not None:
+            return "lease_keep_alive"
+        if self.lease_time_to_live is not None:
+            return "lease_time_to_live"
+        if self.lease_leases is not None:
+            return "lease_leases"
+        if self.hash is not None:
+            return "hash"
+        if self.changes is not None:
+            return "changes"
+        if self.describe is not None:
+            return "describe"
+        if self.list_shard is not None:
+            return "list_shard"
+        if self.create is not None:
+            return "create"
+        if self.retain is not None:
+            return "retain"
+        if self.drop is not None:
+            return "drop"
+        if self.copy is not None:
+            return "copy"
+        if self.announce is not None:
+            return "announce"
+        return ""
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -7021,6 +7122,7 @@ class Command(protobuf.Message):
         "retire",
         "revoke",
         "sequence",
+        "space_allowance",
         "term_start",
         "traceparent",
         "transact",
@@ -7073,6 +7175,7 @@ class Command(protobuf.Message):
         delete_prefix: DeletePrefixCommand | None = None,
         keyspace: KeyspaceRequest | None = None,
         keyspace_collect: KeyspaceCollectCommand | None = None,
+        space_allowance: int = 0,
     ) -> None:
         self.hlc = hlc
         self.term_start = term_start
@@ -7098,31 +7201,50 @@ class Command(protobuf.Message):
         self.delete_prefix = delete_prefix
         self.keyspace = keyspace
         self.keyspace_collect = keyspace_collect
+        self.space_allowance = space_allowance
 
     @property
-    def has_operation(self) -> bool:
-        """True if a member of the oneof `operation` is set."""
-        return (
-            self.term_start is not None
-            or self.put is not None
-            or self.delete is not None
-            or self.sequence is not None
-            or self.collect is not None
-            or self.transact is not None
-            or self.prepare is not None
-            or self.decide is not None
-            or self.resolve is not None
-            or self.forget is not None
-            or self.configure is not None
-            or self.cluster is not None
-            or self.retire is not None
-            or self.grant is not None
-            or self.revoke is not None
-            or self.expire is not None
-            or self.delete_prefix is not None
-            or self.keyspace is not None
-            or self.keyspace_collect is not None
-        )
+    def which_operation(self) -> str:
+        """The name of the member of the oneof `operation` that is set, or an empty string."""
+        if self.term_start is not None:
+            return "term_start"
+        if self.put is not None:
+            return "put"
+        if self.delete is not None:
+            return "delete"
+        if self.sequence is not None:
+            return "sequence"
+        if self.collect is not None:
+            return "collect"
+        if self.transact is not None:
+            return "transact"
+        if self.prepare is not None:
+            return "prepare"
+        if self.decide is not None:
+            return "decide"
+        if self.resolve is not None:
+            return "resolve"
+        if self.forget is not None:
+            return "forget"
+        if self.configure is not None:
+            return "configure"
+        if self.cluster is not None:
+            return "cluster"
+        if self.retire is not None:
+            return "retire"
+        if self.grant is not None:
+            return "grant"
+        if self.revoke is not None:
+            return "revoke"
+        if self.expire is not None:
+            return "expire"
+        if self.delete_prefix is not None:
+            return "delete_prefix"
+        if self.keyspace is not None:
+            return "keyspace"
+        if self.keyspace_collect is not None:
+            return "keyspace_collect"
+        return ""
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -7174,6 +7296,8 @@ class Command(protobuf.Message):
             protobuf.write_blob(out, 24, self.keyspace.encode())
         if self.keyspace_collect is not None:
             protobuf.write_blob(out, 25, self.keyspace_collect.encode())
+        if self.space_allowance:
+            protobuf.write_uint64(out, 26, self.space_allowance)
         return out.getvalue()
 
     @staticmethod
@@ -7259,6 +7383,8 @@ class Command(protobuf.Message):
             elif tag == 202 and not has_operation:
                 has_operation = True
                 decoded.keyspace_collect = KeyspaceCollectCommand.read(reader, reader.enter())
+            elif tag == 208:
+                decoded.space_allowance = reader.uint64()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -7691,7 +7817,7 @@ class DecideRequest(protobuf.Message):
 class DecideResponse(protobuf.Message):
     """The message `kvapi.v1.DecideResponse`."""
 
-    __slots__ = ("committed_at", "executed", "message", "state", "succeeded")
+    __slots__ = ("committed_at", "executed", "expired_clock", "message", "state", "succeeded")
     MESSAGE_FIELD: Final = 1
 
     def __init__(
@@ -7702,12 +7828,14 @@ class DecideResponse(protobuf.Message):
         succeeded: bool = False,
         committed_at: int = 0,
         executed: bytes | None = None,
+        expired_clock: int = 0,
     ) -> None:
         self.message = message
         self.state = state
         self.succeeded = succeeded
         self.committed_at = committed_at
         self.executed = executed
+        self.expired_clock = expired_clock
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -7721,6 +7849,8 @@ class DecideResponse(protobuf.Message):
             protobuf.write_fixed64(out, 4, self.committed_at)
         if self.executed is not None:
             protobuf.write_blob(out, 5, self.executed)
+        if self.expired_clock:
+            protobuf.write_fixed64(out, 6, self.expired_clock)
         return out.getvalue()
 
     @staticmethod
@@ -7748,6 +7878,8 @@ class DecideResponse(protobuf.Message):
                 decoded.committed_at = reader.fixed64()
             elif tag == 42:
                 decoded.executed = reader.blob()
+            elif tag == 49:
+                decoded.expired_clock = reader.fixed64()
             else:
                 raise UnusualEncoding
         reader.leave(end)

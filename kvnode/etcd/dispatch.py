@@ -13,7 +13,8 @@ from kvnode.etcd.handlers import Handlers
 from kvnode.etcd.operations import AtLeader, AtReplica, KeyspaceWrite, LargeReads, NodeWrites, ReadKeys
 from kvnode.routing.operation import Operation, Services
 from kvnode.runtime.request_context import RequestContext
-from kvnode.shard.keyspace.requests import is_logged, operations_of
+from kvnode.shard.keyspace.kinds import is_logged
+from kvnode.shard.keyspace.requests import operations_of
 from kvnode.types import Hlc
 
 

@@ -176,7 +176,7 @@ class Handlers:
 
 
 def _keys_of(replica: Replica, keyspace: Keyspace, lease: int) -> list[bytes]:
-    count_max = 5 * limits.KEYSPACE_WRITE_ROWS_MAX
+    count_max = limits.KEYSPACE_LEASE_KEYS_LISTED_MAX
     keys = list(islice(replica.machine.expiry.keys_of(lease), count_max + 1))
     if len(keys) > count_max:
         raise KeyspaceError(

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Final
 
 from kvcommon.keyspaces import prefix_of
+from kvcommon.lease_ids import OWNER_MAX
 from kvnode import limits
 from kvnode.codec.messages import Command, EtcdResponseHeader, KeyspaceRequest, RequestId
 from kvnode.codec.protobuf import UNLIMITED, Reader
@@ -27,7 +28,6 @@ from kvnode.shard.client_sessions import TxnResult
 from kvnode.shard.keyspace import commands
 from kvnode.shard.keyspace.evaluate import Evaluation
 from kvnode.shard.keyspace.history import ACTIVE, FOLLOWING, Keyspace
-from kvnode.shard.keyspace.requests import Footprint
 from kvnode.shard.replica import Replica
 from kvnode.shard.transaction_table import Locked
 from kvnode.types import EVENTUAL, STRONG, Hlc, NodeName, Seconds, Shard
@@ -135,8 +135,11 @@ class NodeWrites:
         self._forwarded: dict[str, tuple[int, Seconds]] = {}
         """The revision and the time of each keyspace's latest write that another node has answered."""
 
-    def begin(self, started: Hlc = 0) -> RequestId:
-        """Return the id of a new write. `started` replaces the node's clock."""
+    def begin(self, owner: int, started: Hlc = 0) -> RequestId:
+        """Return the id of a new write. `started` replaces the node's clock.
+
+        The shards keep a separate session for each `owner`, so one user's results cannot evict another's.
+        """
         self._session = self._session or self._new_session()
         self._sequence += 1
         return RequestId(
@@ -144,6 +147,7 @@ class NodeWrites:
             sequence=self._sequence,
             acknowledged=self._acknowledged,
             started=started or self._clock(),
+            owner=owner & OWNER_MAX,
         )
 
     def end(self, request: RequestId) -> None:
@@ -189,7 +193,7 @@ class KeyspaceWrite(StrongWrite):
         self._is_in_doubt = False
         self._own_id: RequestId | None = None
         if request.request is None:
-            self._own_id = request.request = writes.begin()
+            self._own_id = request.request = writes.begin(request.owner)
 
     def locks_in(self, replica: Replica) -> Locks:
         """Return the locks on everything that the request may touch. The state machine checks them again."""
@@ -234,7 +238,8 @@ class KeyspaceWrite(StrongWrite):
             self._is_in_doubt = self._is_in_doubt or not error.definite
             if is_expired:  # No attempt has taken effect, so the write may start again with a new id.
                 self._writes.end(own_id)
-                self._own_id = self._write.request = self._writes.begin(int(error.metadata.get("clock", 0)))
+                self._own_id = self._writes.begin(own_id.owner, int(error.metadata.get("clock", 0)))
+                self._write.request = self._own_id
         elif self._is_in_doubt and error.definite:
             super().fail(
                 OutcomeUnknown(
@@ -263,7 +268,9 @@ class KeyspaceRead(ShardRead):
         is_linearizable: bool,
         writes: NodeWrites,
     ) -> None:
-        targets: list[bytes | Interval] = []
+        # Every transaction that writes in the keyspace locks this key. A read that waits for it sees one
+        # state, and a revision that is at least that of every acknowledged write.
+        targets: list[bytes | Interval] = [prefix_of(request.keyspace)]
         read = Read(shard_of(services, request), targets, STRONG)
         replica = services.local.replicas.get(read.shard)
         now = services.driver.time()
@@ -276,14 +283,6 @@ class KeyspaceRead(ShardRead):
         super().__init__(services, context, read)
         self.request = request
         self._retries = _Retries(services, read.shard)
-
-    def advance(self) -> None:
-        """Carry out the planner's next step. The keys matter only if the shard has locks."""
-        read = self.read
-        replica = self.services.local.replicas.get(read.shard)
-        if not read.targets and replica is not None and replica.machine.transactions.locks:
-            read.targets.extend(Footprint(self.request).reads)
-        super().advance()
 
     def forward_to(self, node: NodeName) -> None:
         """Forward the request. A node without a replica also watches for the failure of that node."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from typing import Final
 
 from kvcommon.key_text import quote_key
@@ -18,7 +19,8 @@ from kvnode.codec.messages import (
 )
 from kvnode.errors import InvalidRequest, KeyspaceError
 from kvnode.shard.keyspace.evaluate import DESCEND, SORT_VALUE
-from kvnode.shard.keyspace.requests import bounds_of, is_logged, operations_of
+from kvnode.shard.keyspace.kinds import is_logged
+from kvnode.shard.keyspace.requests import bounds_of, operations_of
 
 BRANCH_OPERATIONS_MAX: Final = 128
 """etcd's default for a branch or a list of comparisons. A nested transaction gets the remainder."""
@@ -36,7 +38,7 @@ def check_request(request: KeyspaceRequest, shards: int) -> None:
         return
     if not NAME_PATTERN.fullmatch(request.keyspace):
         raise InvalidRequest("keyspace", f"{request.keyspace[:80]!r} is not a valid name; {NAME_RULE}")
-    if not request.has_operation:
+    if not request.which_operation:
         raise InvalidRequest("operation", "is missing")
     checker = _Checker(request.keyspace)
     if request.put is not None:
@@ -170,9 +172,9 @@ class _Writes:
     def __init__(self, branch: list[EtcdRequestOp]) -> None:
         self.puts: dict[bytes, None] = {}
         self.deletes: list[tuple[bytes, bytes]] = []
-        for operation in branch:
-            if (delete := operation.request_delete_range) is not None:
-                self.deletes.append(bounds_of(b"}", delete.key, delete.range_end))
+        """The ranges are sorted and disjoint, so that a large transaction is checked quickly."""
+        deletes = [operation.request_delete_range for operation in branch]
+        self._add_deletes([bounds_of(b"}", one.key, one.range_end) for one in deletes if one is not None])
         for operation in branch:
             if operation.request_txn is not None:
                 # Only one of the two branches runs, so they may write the same keys.
@@ -180,14 +182,26 @@ class _Writes:
                 failure = _Writes(operation.request_txn.failure)
                 for key in {**success.puts, **failure.puts}:
                     self._add_put(key)
-                self.deletes.extend(success.deletes + failure.deletes)
+                self._add_deletes(success.deletes + failure.deletes)
         for operation in branch:
             if operation.request_put is not None:
                 self._add_put(operation.request_put.key)
 
+    def _add_deletes(self, ranges: list[tuple[bytes, bytes]]) -> None:
+        if not ranges:
+            return
+        merged: list[tuple[bytes, bytes]] = []
+        for start, end in sorted(self.deletes + ranges):
+            if merged and start <= merged[-1][1]:
+                merged[-1] = (merged[-1][0], max(end, merged[-1][1]))
+            else:
+                merged.append((start, end))
+        self.deletes = merged
+
     def _add_put(self, key: bytes) -> None:
         bounded = b"}" + key
-        if key in self.puts or any(start <= bounded < end for start, end in self.deletes):
+        before = bisect_right(self.deletes, (bounded, b"\xff"))
+        if key in self.puts or (before > 0 and bounded < self.deletes[before - 1][1]):
             raise KeyspaceError(
                 f"one branch of the transaction writes key {quote_key(key)} twice", kind="duplicate_key"
             )

@@ -154,5 +154,6 @@ class Lessor(Subsystem):
     def _propose(self, replica: Replica, batch: RenewalBatch, lease_time_ms: int) -> None:
         expire = replication_pb2.ExpireCommand(renew=list(batch.leases))
         command = replication_pb2.Command(hlc=replica.clock(), age_ms=lease_time_ms, expire=expire)
+        command.space_allowance = replica.space_allowance
         replica.propose([(batch, command.SerializeToString())])
         self.driver.wake(replica.shard)

@@ -33,6 +33,7 @@ from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.wal_replay import FORMER_RECORD, Recovered, ShardRecovery, encode_floors
 from kvnode.runtime.worker import Worker
+from kvnode.shard.budget import WorkMeter
 from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
@@ -73,6 +74,7 @@ class ReplicaSet:
         self._clock = clock
         self._rng = rng
         self._loop = loop
+        self.meter = WorkMeter()
         self._map = shard_map
         self.replicas: dict[Shard, Replica] = {}
         self.stored: dict[Shard, Replica] = {}
@@ -130,6 +132,7 @@ class ReplicaSet:
             proposal_bytes=self.proposal_bytes,
             on_configured=self.maybe_serve,
             floor=self.floors.get(shard, (0, 0)),
+            meter=self.meter,
         )
         replica.restore_local_rows(self._store.scan(shard, LOCAL, bytes([LOCAL[0] + 1])), now)
         replica.restore_pending(recovery.eventual, now)

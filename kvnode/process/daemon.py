@@ -364,6 +364,7 @@ class Process:
             transport=self._transport,
             wall_ms=system_wall_ms,
             rng=random.Random(),
+            secrets=random.SystemRandom(),
             new_uid=lambda: uuid.uuid4().hex,
             on_fatal=self._on_fatal,
             on_removed=self._on_removed,

@@ -41,6 +41,7 @@ from kvnode.runtime.driver import Driver
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.tasks import deliver
 from kvnode.runtime.waiters import resolve
+from kvnode.runtime.work_queue import WorkQueue
 from kvnode.shard.replica import Replica
 from kvnode.types import Change, Index, NodeName, Seconds
 
@@ -72,6 +73,7 @@ class Services:
         contention: ContentionQueue,
         local: LocalReplicas,
         router: Router,
+        work_queue: WorkQueue,
     ) -> None:
         self.driver = driver
         self.deadlines = deadlines
@@ -85,6 +87,7 @@ class Services:
         self.contention = contention
         self.local = local
         self.router = router
+        self.work_queue = work_queue
 
 
 class Operation(Expiring):
@@ -180,6 +183,19 @@ class Operation(Expiring):
         """Await `wait()` in a task. Then call `then` with its result, or else `advance`."""
         self.services.driver.hurry()  # A deferred entry may release the lock that this operation waits for.
         self._step = self.services.driver.loop.create_task(deliver(wait, partial(self.resume, then)))
+
+    def defer(self, kind: str, then: Callable[[Any], None] | None = None) -> None:
+        """Wait in the `WorkQueue` behind the user's requests of this kind. Then call `then` or `advance`."""
+        self.services.work_queue.defer(self.context.user, kind, partial(self._on_work_turn, then))
+
+    def _on_work_turn(self, then: Callable[[Any], None] | None) -> None:
+        if self.services.driver.time() < max(self.deadline, self.context.caller_deadline):
+            self.resume(then, None)
+        else:
+            error = DeadlineExpired(
+                "the deadline expired behind other expensive requests; nothing was stored"
+            )
+            self.resume(None, error)
 
     def wait_for_leader(self, plan: WaitForLeader) -> None:
         """Wait until the shard has a leader, and then plan again."""

@@ -18,14 +18,16 @@ from kvnode.routing import session
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.space import Space
+from kvnode.shard.budget import Budget, write_cost
 from kvnode.shard.evaluate import locks_of, written_keys
-from kvnode.shard.growth import Growth, growth_of, part_of
+from kvnode.shard.growth import growth_of, part_of
 from kvnode.shard.keyspace import commands as keyspace_commands
 from kvnode.shard.keyspace.history import ACTIVE, FOLLOWING, state_error
 from kvnode.shard.keyspace.requests import operations_of
 from kvnode.shard.prefix_deletion import PrefixPage
 from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
+from kvnode.shard.space_budget import Growth
 from kvnode.storage.long_keys import LONG_KEY_FACTOR, LONG_KEY_SIZE_BYTES_MIN
 from kvnode.types import Change, Hlc, Index, NodeName, Shard
 
@@ -156,6 +158,7 @@ class Proposer:
             _check_unnamed_deletes(replica, command)
         command.hlc = self._clock()
         command.age_ms = replica.lease_time_ms()
+        command.space_allowance = replica.space_allowance
         # The events of two-phase commit take their trace from the transaction's part.
         if command.prepare is None and command.decide is None and command.resolve is None:
             command.traceparent = timeline.traceparent
@@ -290,12 +293,15 @@ def _check_unnamed_deletes(replica: Replica, command: Command) -> None:
 def _history_bytes(replica: Replica, request: KeyspaceRequest) -> int:
     """Return the size that a keyspace's puts add beyond their request, mostly to the history."""
     size_bytes = 0
+    budget = Budget(replica.machine.meter, limits.ENTRY_WORK_MAX)
     for operation in operations_of(request):
         if (put := operation.request_put) is not None:
             size_bytes += len(put.key) + len(put.value) + 3 * ROW_SIZE_BYTES
-            if put.ignore_value and size_bytes <= limits.KEYSPACE_WRITE_READ_BYTES_MAX:
+            if put.ignore_value and budget.left >= 0:
                 version = replica.machine.version(prefix_of(request.keyspace) + put.key)
-                size_bytes += 0 if version is None else 2 * len(version.value or b"")
+                kept_bytes = 0 if version is None else len(version.value or b"")
+                budget.reserve(write_cost(put.key, kept_bytes, version))
+                size_bytes += 2 * kept_bytes
     return size_bytes
 
 
@@ -333,5 +339,7 @@ def _verify_rows(replica: Replica, command: Command) -> None:
             if operation.put is not None and operation.put.sequential:
                 machine.sequences.next_number(operation.put.key, replica.applied + 1)
         locks = locks_of(part)
+        budget = Budget(machine.meter, limits.ENTRY_WORK_MAX)
         for key in locks.writes + locks.reads:
-            machine.version(key)
+            if budget.left >= 0:
+                machine.version(key)

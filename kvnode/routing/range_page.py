@@ -14,12 +14,14 @@ from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.codec.messages import KeyValue, RangeRequest, RangeResponse, encode_key_value
 from kvnode.codec.protobuf import write_blob
+from kvnode.shard.budget import read_cost
 from kvnode.shard.read import count_live, pending_keys, visible_version
 from kvnode.shard.replica import Replica
 from kvnode.shard.version import decode_version, plain_value, revisions_of
 
 COUNT_STEP_KEYS = 2_500
 """The work of one step of a count, measured in stored keys. A step takes about a millisecond."""
+_COUNT_STEP_COST: Final = 400
 _ITEM_OVERHEAD_BYTES: Final = 64
 """The size of an item in addition to its key and value."""
 _EVENTUAL: Final[int] = kv_pb2.CONSISTENCY_EVENTUAL
@@ -42,7 +44,7 @@ def read_page(
 ) -> Page:
     """Merge the rows of the `local` replicas in [start, end) and the `remote` parts into one page.
 
-    The page ends at the request's limit, at the size limit, at the scan limit, or where a remote part was
+    The page ends at the request's limit, at the size limit, at the work limit, or where a remote part was
     truncated. The items of `remote` must have `key` and `value` set, even if the request asks for text.
 
     Raises:
@@ -64,15 +66,15 @@ def read_page(
     # The page ends when the largest item would not fit any more. With text, an item is twice as large.
     item_bytes_max = (limits.KEY_SIZE_BYTES_MAX + limits.VALUE_SIZE_BYTES_MAX) * (2 if request.text else 1)
     size_bytes_max = limits.RANGE_RESPONSE_SIZE_BYTES_MAX - item_bytes_max
-    rows_left = limits.RANGE_ROWS_SCANNED_MAX
+    work_left = limits.STEP_WORK_MAX
     last = b""
     while queue:
         part = queue.pop()
         if len(known_to) and _is_before(known_to, part.key, reverse):
             break
-        if items.count == limit or items.size_bytes > size_bytes_max or rows_left <= 0:
+        if items.count == limit or items.size_bytes > size_bytes_max or work_left <= 0:
             return items.page(last)
-        rows_left -= limits.scan_cost(part.key)
+        work_left -= part.work
         last = part.key
         part.add_to(items)
         _advance(queue, part, reverse)
@@ -89,6 +91,7 @@ def count_keys(
     Raises:
         CorruptRow: A row that the count depends on is corrupt.
     """
+    replica.machine.meter.total += _COUNT_STEP_COST
     return count_live(replica, start, end, tentative, COUNT_STEP_KEYS)
 
 
@@ -160,6 +163,8 @@ class _Part:
 
     def __init__(self) -> None:
         self.key = b""
+        self.work = 1
+        """The work of reading the current key."""
 
     def advance(self) -> bool:
         """Move to the next key. Return False if there is none."""
@@ -231,7 +236,10 @@ class _LocalPart(_Part):
 
     def _next_stored(self) -> tuple[bytes, bytes] | None:
         for row_key, row in self._rows:
-            return row_key[1:], row
+            key = row_key[1:]
+            self.work = read_cost(key, len(row))
+            self._replica.machine.meter.total += self.work
+            return key, row
         return None
 
     def add_to(self, items: _Items) -> None:

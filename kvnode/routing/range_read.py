@@ -126,6 +126,9 @@ class RangeRead(Operation):
 
     def _count_step(self, _: object) -> None:
         """Count a bounded number of keys, and then let other callers run."""
+        if not self.services.work_queue.has_room:
+            self.defer("RangeRead", self._count_step)
+            return
         if self._uncounted:
             replica = self._uncounted[-1]
             self.services.local.check_hosted(replica)
@@ -149,13 +152,16 @@ class RangeRead(Operation):
         The page is then read again. If transactions keep writing a shard's rows, that shard is read through
         its leader's lock queue.
         """
+        if not self.services.work_queue.has_room:
+            self.defer("RangeRead", self._read_page)
+            return
         request = self._request
         wanted = self._wanted
         local = self._local()
         page = read_page(request, wanted.start, wanted.end, local, self._remote())
         self._reads += 1
         for replica in local:
-            if request.consistency != STRONG or not replica.machine.transactions.locks:
+            if request.consistency not in (STRONG, BOUNDED) or not replica.machine.transactions.locks:
                 continue
             seen = _covered_by(page, wanted, request.reverse)
             prepare_index = self._conflicting_prepare(replica, seen)

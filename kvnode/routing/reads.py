@@ -39,7 +39,9 @@ class ShardRead(Operation):
         """Carry out the planner's next step."""
         services = self.services
         plan = services.planner.plan_read(self.read, self.context.may_forward)
-        if isinstance(plan, Serve):
+        if isinstance(plan, Serve) and not services.work_queue.has_room:
+            self.defer(type(self).__name__)
+        elif isinstance(plan, Serve):
             self.serve(plan.replica)
         elif isinstance(plan, GetReadIndex):
             self._leader = plan.leader

@@ -203,14 +203,18 @@ class Router:
             response.revision = superseded.revision
             response.key = superseded.key
             response.reason, response.superseded_by = superseded.outcome
-        elif machine.blocked_writes and machine.blocked_writes.has(origin, sequence):
+        elif key := machine.blocked_writes.key_of(origin, sequence):
             response.state = kv_pb2.OPERATION_STATE_PENDING
+            response.key = key
         elif machine.sequenced[origin] >= sequence:
             response.revision, response.key = machine.find_eventual(origin, sequence)
             kept = response.revision > 0
             response.state = kv_pb2.OPERATION_STATE_APPLIED if kept else kv_pb2.OPERATION_STATE_SETTLED
         elif replica.pending_writes.held(origin) >= sequence:
             response.state = kv_pb2.OPERATION_STATE_PENDING
+            response.key = replica.pending_writes.key_of(
+                origin, sequence
+            )  # It decides who may see the status.
         else:
             response.state = kv_pb2.OPERATION_STATE_UNKNOWN
         return response

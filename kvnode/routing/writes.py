@@ -71,6 +71,9 @@ class StrongWrite(Operation):
 
     def advance(self) -> None:
         """Propose the entry, forward the request, or wait."""
+        if not self.services.work_queue.has_room:  # Finding the locks and admitting the write may read rows.
+            self.defer("StrongWrite")
+            return
         plan = self.services.planner.plan_write(self._shard, self.locks_in)
         if isinstance(plan, Serve):
             self.propose(plan.replica, self.command())
@@ -299,6 +302,9 @@ class EventualWrite(Operation):
 
     def advance(self) -> None:
         """Accept the write on the local replica, or forward it."""
+        if not self.services.work_queue.has_room:
+            self.defer("EventualWrite")
+            return
         request = self._request
         plan = self.services.planner.plan_eventual(self.services.shard_map.shard_of(request.key))
         change: Change = None

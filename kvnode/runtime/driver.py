@@ -20,6 +20,7 @@ from typing import Any, Final, Protocol
 
 import structlog
 
+from kvnode import limits
 from kvnode.invariant import InvariantViolated
 from kvnode.observability.wal_timings import WalTimings, WalWrite
 from kvnode.protocol.raft.role import Role
@@ -120,6 +121,7 @@ class Driver:
         self._roles: dict[Shard, tuple[bool, Term, NodeName]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due: Seconds = 0.0
+        self._is_apply_paused = False
         self._stalled = False
         self._stalled_since = 0.0
         self._blocked: WalBatch | None = None
@@ -151,6 +153,13 @@ class Driver:
     def _on_deferred_timer(self) -> None:
         self._has_deferred_timer = False
         self.hurry()
+
+    def pause_applying(self, is_paused: bool) -> None:
+        """Stop or resume applying entries. Small entries can fill the memtables faster than a flush."""
+        if is_paused != self._is_apply_paused:
+            self._is_apply_paused = is_paused
+            for shard in self.replicas:
+                self.wake(shard)
 
     def forget(self, shard: Shard) -> None:
         """Drain a replica for the last time before it is removed from this node."""
@@ -249,13 +258,19 @@ class Driver:
         dirty = self._dirty
         self._dirty = {}
         earliest = math.inf
+        work = 0
+        unfinished: list[Shard] = []
         for shard in dirty:
             replica = self.replicas.get(shard)
             if replica is None:  # The replica has been removed.
                 continue
             events = replica.machine.events
             events.now = self.times.clock()
+            meter = replica.machine.meter
+            work_before = meter.total
+            replica.may_apply = work < limits.APPLY_WORK_MAX and not self._is_apply_paused
             ready = replica.ready(now)
+            work += meter.total - work_before
             if events.is_watched:
                 self._on_watched(shard)
             self._deadlines[shard] = ready.deadline
@@ -265,8 +280,12 @@ class Driver:
             if ready.settled:
                 self._on_settled(shard, ready.settled)
             self._collect(shard, replica, ready, outbox)
-            if ready.more:
+            if ready.more and replica.may_apply:
+                unfinished.append(shard)
+            elif ready.more and not self._is_apply_paused:
                 self.wake(shard)
+        for shard in unfinished:  # The shards that have not had their turn go first in the next iteration.
+            self.wake(shard)
         self._start_write()
         outbox.pump()
         if self._deadlines and (self._timer is None or earliest < self._timer_due):

@@ -42,6 +42,9 @@ SHORT_INTERVAL: Seconds = 1.0
 PARTS_MAX = 32
 """The approximate maximum number of transactions into which a flush of full memtables is split."""
 
+PAUSE_SIZE_BYTES_MIN = 64 * 1024 * 1024
+"""Applying pauses while the active memtables have twice their size limit, and at least this size."""
+
 NO_REPLICA = 1 << 62
 """The flushed index for a shard without a replica here, which lets the WAL drop all its entries."""
 
@@ -122,6 +125,9 @@ class Flusher(Subsystem):
 
     def tick(self) -> None:
         """Start a flush if one is due or the disk is full, unless the previous one is still running."""
+        is_behind = self._memtable_bytes >= max(2 * self.memtable_size_bytes, PAUSE_SIZE_BYTES_MIN)
+        # After a failed flush, only the entries that delete can make room for the next one.
+        self._driver.pause_applying(is_behind and not self._space.has_flush_failed)
         is_idle = self._flush_task is None or self._flush_task.done()
         if is_idle and (self.due or self._driver.out_of_space):
             self._flush_task = self._driver.loop.create_task(self._maybe_flush(), name="flush")

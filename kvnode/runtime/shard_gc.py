@@ -1,4 +1,4 @@
-"""Schedules the garbage collection of tombstones, watermarks and keyspace history in the shards led here.
+"""Schedules the garbage collection of tombstones, watermarks, history and responses in the shards led here.
 
 `kvnode.shard.gc` decides what can be collected. This module decides when, and which followers count as live.
 """
@@ -40,6 +40,9 @@ class ShardGc(Subsystem):
         is_due = self._ticks % TICKS_PER_SECOND == 0 or space.wants_gc
         count_max = space.rows_per_shard_max(limits.GC_TOMBSTONES_MAX)
         for shard, replica in driver.replicas.items():
+            if is_due and replica.is_leader and space.has_too_many_responses(replica):
+                replica.discard_responses()
+                driver.wake(shard)
             if replica.is_leader and replica.machine.keyspaces.by_name and not space.is_flush_behind():
                 self._collect_history(replica, count_max, is_due)
             if replica.is_leader and (is_due or replica.machine.tombstones > count_max):

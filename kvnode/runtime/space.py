@@ -19,9 +19,10 @@ from kvnode.errors import CorruptRow, NoSpace, Overloaded, Unavailable
 from kvnode.protocol.eventual.pending import UNLIMITED
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.runtime.driver import Driver
-from kvnode.shard.growth import Growth, adds_data
+from kvnode.shard.growth import adds_data
 from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
+from kvnode.shard.space_budget import Growth
 from kvnode.storage.capacity import capacity_of
 from kvnode.storage.disk import BALLAST_NAME, Disk, OutOfSpace
 from kvnode.storage.long_keys import LONG_KEY_FACTOR
@@ -137,6 +138,7 @@ class Space:
         self.is_full_of_tombstones = False
         """True if GC must stop waiting for pending writes, because tombstones may be using their room."""
         self._unflushed_pending_bytes = 0
+        self._unflushed_response_bytes = 0
         self._pinned_log_bytes = 0
         self._sequencing_bytes = 0
         self._step_room_bytes = 0
@@ -175,7 +177,9 @@ class Space:
         self._unflushed_pending_bytes = sum(
             replica.unflushed_pending_bytes for replica in replicas if replica.pending_writes.size
         )
+        self._unflushed_response_bytes = sum(replica.machine.clients.unflushed_bytes for replica in replicas)
         memtable_bytes = sum(table.unflushed_bytes for table in self._tables.values())
+        memtable_bytes += self._unflushed_response_bytes
         self.used_bytes = self.usage.used_bytes + memtable_bytes + self._unflushed_pending_bytes
         self._pinned_log_bytes = self._log.size_bytes if self.is_log_pinned else 0
         self.headroom_bytes = (
@@ -197,6 +201,7 @@ class Space:
                 self._driver.out_of_space or now < self._overrun_until.get(replica.shard, now)
             )
         self._step_eventual()
+        self._grant_allowances()
         unapplied_bytes = sum(replica.raft.log.size_bytes_after(replica.applied) for replica in replicas)
         self._growth_room_bytes = limit_bytes + 3 * reserve_bytes // 8 - self.used_bytes - unapplied_bytes
         self._backlog_room_bytes = max(1, self._step_room_bytes - unapplied_bytes)
@@ -205,12 +210,37 @@ class Space:
             used_bytes=self.used_bytes,
             is_full=self.is_full or is_stuck,
             is_stuck=is_stuck,
+            allowance_bytes=2 * self._flush_size_bytes_max(),
             eventual_room_bytes=0 if is_stuck else max(0, room_bytes),
             has_pending_writes=any(
                 replica.pending_writes.has_own_writes for replica in replicas if replica.pending_writes.size
             ),
         )
         self.is_restricted = self._is_any_node_full() or self.is_flush_behind()
+
+    def _grant_allowances(self) -> None:
+        """Divide the room of the next flush among the shards, for what their entries store beyond their size.
+
+        Some room remains when admission stops, so that the entries in flight keep their history. Half of the
+        room is for the shards with keyspaces, which need far more than the others.
+        """
+        room_bytes = max(0, self._flush_slack_bytes() + self._flush_size_bytes_max() // 2)
+        for peer in self._peers.values():
+            room_bytes = min(room_bytes, peer.allowance_bytes or room_bytes)
+        replicas = self._driver.replicas.values()
+        with_keyspaces = sum(1 for replica in replicas if replica.machine.keyspaces.by_name)
+        for replica in replicas:
+            share_bytes = room_bytes // (2 * len(replicas))
+            if replica.machine.keyspaces.by_name:
+                share_bytes += room_bytes // (2 * with_keyspaces)
+            replica.space_allowance = replica.machine.space.total + max(1, share_bytes)
+
+    def has_too_many_responses(self, replica: Replica) -> bool:
+        """Return True if the shard is full, and the responses that it stores for retries are a cause."""
+        if not self.is_restricted or self.majority_has_room(replica):
+            return False
+        share_bytes = self.capacity.reserve_bytes // (8 * len(self._driver.replicas))
+        return replica.machine.clients.response_bytes > max(share_bytes, FLUSH_SIZE_BYTES_MIN)
 
     def _is_any_node_full(self) -> bool:
         return self.is_full or any(peer.is_full for peer in self._peers.values())
@@ -576,7 +606,7 @@ class Space:
     def _flush_cost_bytes(self) -> int:
         """Estimate the free space that a flush needs. LMDB copies each page it changes, even to delete."""
         rows = 0
-        size_bytes = self._unflushed_pending_bytes
+        size_bytes = self._unflushed_pending_bytes + self._unflushed_response_bytes
         for table in self._tables.values():
             rows += len(table)
             size_bytes += table.size_bytes

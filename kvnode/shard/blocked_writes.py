@@ -18,21 +18,26 @@ class BlockedWrites:
 
     def __init__(self) -> None:
         self.size_bytes = 0
+        self.work = 0
+        """The work of applying all writes. One entry may have to do it."""
+        self._work: dict[int, int] = {}
         self._writes: dict[int, Write] = {}
         self._by_key: dict[bytes, list[Write]] = {}
 
     def __len__(self) -> int:
         return len(self._writes)
 
-    def add(self, write: Write) -> int:
+    def add(self, write: Write, work: int) -> int:
         """Append a write to the queue and return its number."""
         number = next(reversed(self._writes), 0) + 1
-        self.restore(number, write)
+        self.restore(number, write, work)
         return number
 
-    def restore(self, number: int, write: Write) -> None:
+    def restore(self, number: int, write: Write, work: int) -> None:
         """Add a stored write. Calls must come in ascending order of `number`."""
         self._writes[number] = write
+        self._work[number] = work
+        self.work += work
         self.size_bytes += len(write.key) + len(write.value)
         self._by_key.setdefault(write.key, []).append(write)
 
@@ -44,6 +49,7 @@ class BlockedWrites:
         taken = [(number, write) for number, write in self._writes.items() if write.key in free]
         for number, write in taken:
             del self._writes[number]
+            self.work -= self._work.pop(number)
             self.size_bytes -= len(write.key) + len(write.value)
             self._by_key.pop(write.key, None)
         return taken
@@ -56,9 +62,12 @@ class BlockedWrites:
         """Return the keys that have blocked writes, in arbitrary order."""
         return iter(self._by_key)
 
-    def has(self, origin: Origin, sequence: int) -> bool:
-        """Return True if the write with this origin and sequence number is blocked."""
-        return any(w.sequence == sequence and w.origin == origin for w in self._writes.values())
+    def key_of(self, origin: Origin, sequence: int) -> bytes:
+        """Return the key of the write with this origin and sequence number, or b"" if it is not blocked."""
+        for write in self._writes.values():
+            if write.sequence == sequence and write.origin == origin:
+                return write.key
+        return b""
 
     def floor(self, applied: Index) -> Index:
         """Return the lowest base index of any blocked write, or `applied` if there is none."""

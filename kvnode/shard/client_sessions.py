@@ -12,6 +12,9 @@ Invariant 12 of docs/guarantees.md has two parts:
   it executed, `horizon` is at least the `active_at` of every evicted session, and a recreated session stores
   the current `horizon` as `after`.
 - A new request is rejected only if the shard cannot distinguish it from a retry.
+
+Users are isolated (invariant 27). Each has its own sessions and its own horizon, and a full shard evicts the
+sessions of the user who has the most.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from typing import Final, NamedTuple
 from kvapi.v1 import replication_pb2
 from kvnode import limits
 from kvnode.codec.messages import RequestId
-from kvnode.errors import CompareFailed, SessionExpired
+from kvnode.errors import CompareFailed, InvalidRequest, SessionExpired
 from kvnode.types import Hlc, Index, Value
 
 RESULT_OVERHEAD_BYTES: Final = 120
@@ -53,7 +56,7 @@ class TxnResult(Value):
 
     def __init__(self, response: bytes) -> None:
         self.response = response
-        """The serialized `TxnResponse`, or b"" if a push committed the transaction and could not build it."""
+        """The serialized response, or b"" if it could not be built or stored."""
 
     def _fields(self) -> tuple[object, ...]:
         return (self.response,)
@@ -75,89 +78,127 @@ class CompareFailure(NamedTuple):
 
 Result = WriteResult | CompareFailure | TxnResult
 """A result that is remembered for retries."""
+LOST: Final = TxnResult(b"")
+"""The result of a write that was executed, but whose response is not stored."""
 
 
 class _Session:
     """The remembered results of one client's writes to this shard."""
 
-    __slots__ = ("active_at", "active_index", "after", "forgotten", "results", "size_bytes")
-
-    def __init__(self, after: Hlc, forgotten: int = 0, active_at: Hlc = 0, active_index: Index = 0) -> None:
+    def __init__(self, user: _User, session_id: bytes, after: Hlc) -> None:
+        self.user = user
+        self.id = session_id
         self.after = after
-        self.forgotten = forgotten
-        self.active_at = active_at
-        self.active_index = active_index
+        self.forgotten = 0
+        self.active_at: Hlc = 0
+        self.active_index: Index = 0
         self.size_bytes = 0
         self.results: dict[int, Result] = {}
+        self.keys_digests: dict[int, int] = {}
+        """The `RequestId.keys_digest` of each result that has one."""
+
+    @property
+    def response_bytes(self) -> int:
+        return self.size_bytes - RESULT_OVERHEAD_BYTES * len(self.results)
+
+
+class _User:
+    """The sessions of one `RequestId.owner`, by name, from least to most recently active."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+        self.horizon: Hlc = 0
+        """The latest activity timestamp of any session of this user that was evicted to make room."""
+        self.sessions: OrderedDict[bytes, _Session] = OrderedDict()
+        self.size_bytes = 0
+        self.response_bytes = 0
+
+
+def session_name(session_id: bytes, owner: int) -> bytes:
+    """Return the name of a user's session, which is also the key of its row."""
+    return session_id + owner.to_bytes(4, "big") if owner or not len(session_id) else session_id
 
 
 class ClientSessions:
-    """The client sessions of one shard, ordered from least to most recently active."""
+    """The client sessions of one shard."""
 
     def __init__(self) -> None:
         self.horizon: Hlc = 0
-        """The latest activity timestamp of any evicted session."""
+        """The latest activity timestamp of any session that has expired. It applies to all users."""
         self.time: Hlc = 0
         """The highest timestamp of any entry that carried a request id."""
+        self.unflushed_bytes = 0
+        """The size of the responses in the sessions that the next flush must write."""
         self._sessions: OrderedDict[bytes, _Session] = OrderedDict()
+        """The sessions of all users, from least to most recently active."""
+        self._users: dict[int, _User] = {}
         self._size_bytes = 0
-        self._changed: dict[bytes, None] = {}
+        self._changed: dict[bytes, int] = {}
+        """The changed rows by name, each with its share of `unflushed_bytes`."""
 
     def __len__(self) -> int:
         return len(self._sessions)
 
+    @property
+    def response_bytes(self) -> int:
+        """The size of all stored responses."""
+        return sum([user.response_bytes for user in self._users.values()])
+
     # ---- lookup --------------------------------------------------------------------------------------------
 
-    def find(self, request: RequestId, now: Hlc) -> Result | SessionExpired | None:
-        """Return the request's earlier result, or None if the shard has never executed it.
-
-        Return `SessionExpired` if the shard cannot tell. `now` is the timestamp of the entry being applied.
-        """
+    def find(self, request: RequestId, now: Hlc) -> Result | SessionExpired | InvalidRequest | None:
+        """Return the result of `look_up` for an entry with the timestamp `now`, and expire idle sessions."""
         self.time = max(self.time, now)
         self._expire_idle()
-        session = self._sessions.get(request.session) or _Session(after=self.horizon)
+        known = self.look_up(request)
+        if known is None and request.started > max(self.time + SKEW, self._horizon_of(request.owner) + 1):
+            return self._expired(request)
+        return known
+
+    def look_up(self, request: RequestId) -> Result | SessionExpired | InvalidRequest | None:
+        """Return the request's earlier result, or None if no applied entry has executed it. Change nothing.
+
+        Return `SessionExpired` if the shard cannot tell, and `InvalidRequest` if the id was used for other
+        keys, whose results the user may no longer be allowed to see.
+        """
+        session = self._sessions.get(session_name(request.session, request.owner))
+        if session is None:
+            return None if request.started > self._horizon_of(request.owner) else self._expired(request)
         result = session.results.get(request.sequence)
-        if result is not None:
-            return result
-        latest = max(self.time + SKEW, self.horizon + 1)
-        if request.sequence > session.forgotten and session.after < request.started <= latest:
-            return None
-        clock = max(self.horizon + 1, self.time)
+        if result is None:
+            is_new = request.sequence > session.forgotten and request.started > session.after
+            return None if is_new else self._expired(request)
+        if session.keys_digests.get(request.sequence, 0) != request.keys_digest:
+            return InvalidRequest("request", "this request id was already used for other keys; use a new id")
+        return result
+
+    def _horizon_of(self, owner: int) -> Hlc:
+        user = self._users.get(owner)
+        return self.horizon if user is None else max(self.horizon, user.horizon)
+
+    def _expired(self, request: RequestId) -> SessionExpired:
         return SessionExpired(
             f"cannot tell whether request {request.sequence} of client {request.session.hex()[:8]} was "
             "already executed: it is too old, or the client's clock is too far ahead; "
             "this attempt was not executed",
-            clock=clock,
+            clock=max(self._horizon_of(request.owner) + 1, self.time),
         )
-
-    def result_of(self, request: RequestId) -> Result | None:
-        """Return the request's result if the shard still has it. Change nothing."""
-        session = self._sessions.get(request.session)
-        return None if session is None else session.results.get(request.sequence)
-
-    def is_new(self, request: RequestId) -> bool:
-        """Return True if it is certain that no applied entry has executed the request. Change nothing."""
-        session = self._sessions.get(request.session)
-        if session is None:
-            return request.started > self.horizon
-        return request.sequence > session.forgotten and request.sequence not in session.results
 
     def record(self, request: RequestId, result: Result, index: Index) -> None:
         """Remember the result of a request that entry `index` executed.
 
         That entry must have called `find`, or else the anchor's vote for the transaction that it commits.
         """
-        session = self._sessions.get(request.session)
+        name = session_name(request.session, request.owner)
+        session = self._sessions.get(name)
         if session is None:
-            session = self._sessions[request.session] = _Session(after=self.horizon)
-        self._sessions.move_to_end(request.session)
-        self._changed[request.session] = None
+            session = self._add_session(request.session, request.owner, self._horizon_of(request.owner))
+        else:
+            self._sessions.move_to_end(name)
+            session.user.sessions.move_to_end(name)
         session.active_at = max(session.active_at, max(self.time, request.started))
         session.active_index = index
-        # A client that reuses the id of a prepared transaction for another write has a result already.
-        replaced = session.results.get(request.sequence)
-        session.results[request.sequence] = result
-        self._grow(session, _size(result) - (0 if replaced is None else _size(replaced)))
+        self._store(session, request.sequence, result, request.keys_digest)
         if request.acknowledged > session.forgotten:
             self._forget_up_to(session, request.acknowledged)
         while (
@@ -165,21 +206,66 @@ class ClientSessions:
             or session.size_bytes > limits.CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX
         ):
             self._forget_lowest(session)
-        while len(self._sessions) > limits.CLIENT_SESSIONS_PER_SHARD_MAX or (
-            self._size_bytes > limits.CLIENT_RESULTS_SIZE_BYTES_MAX and len(self._sessions) > 1
-        ):
-            self._drop_longest_idle()
+        self._on_changed(name, session.response_bytes)
+        while len(self._sessions) > limits.CLIENT_SESSIONS_PER_SHARD_MAX:
+            self._evict(max(self._users.values(), key=_by_sessions))
+        while self._size_bytes > limits.CLIENT_RESULTS_SIZE_BYTES_MAX and len(self._sessions) > 1:
+            self._evict(max(self._users.values(), key=_by_size))
+
+    def _user(self, number: int) -> _User:
+        user = self._users.get(number)
+        if user is None:
+            user = _User(number)
+            self._users[number] = user
+        return user
+
+    def _add_session(self, session_id: bytes, owner: int, after: Hlc) -> _Session:
+        name = session_name(session_id, owner)
+        session = _Session(self._user(owner), session_id, after)
+        self._sessions[name] = session
+        session.user.sessions[name] = session
+        return session
+
+    def _store(self, session: _Session, sequence: int, result: Result, keys_digest: int) -> None:
+        # A client that reuses the id of a prepared transaction for another write has a result already.
+        if sequence in session.results:
+            self._remove(session, sequence)
+        session.results[sequence] = result
+        if keys_digest:
+            session.keys_digests[sequence] = keys_digest
+        self._count(session, _size(result), 1)
+
+    def _remove(self, session: _Session, sequence: int) -> None:
+        session.keys_digests.pop(sequence, 0)
+        self._count(session, -_size(session.results.pop(sequence)), -1)
+
+    def _count(self, session: _Session, size_bytes: int, results: int) -> None:
+        session.size_bytes += size_bytes
+        session.user.size_bytes += size_bytes
+        session.user.response_bytes += size_bytes - results * RESULT_OVERHEAD_BYTES
+        self._size_bytes += size_bytes
+
+    def _on_changed(self, name: bytes, response_bytes: int) -> None:
+        self.unflushed_bytes += response_bytes - self._changed.get(name, 0)
+        self._changed[name] = response_bytes
 
     # ---- eviction ------------------------------------------------------------------------------------------
+
+    def discard_responses(self) -> None:
+        """Replace the responses of the user who has the most bytes of them by `LOST`."""
+        if not self._users:
+            return
+        for name, session in max(self._users.values(), key=_by_response_bytes).sessions.items():
+            if session.response_bytes:
+                for sequence, result in list(session.results.items()):
+                    if not isinstance(result, WriteResult):
+                        self._store(session, sequence, LOST, session.keys_digests.get(sequence, 0))
+                self._on_changed(name, 0)
 
     def _forget_up_to(self, session: _Session, sequence: int) -> None:
         session.forgotten = max(session.forgotten, sequence)
         for old in [number for number in session.results if number <= session.forgotten]:
-            self._grow(session, -_size(session.results.pop(old)))
-
-    def _grow(self, session: _Session, size_bytes: int) -> None:
-        session.size_bytes += size_bytes
-        self._size_bytes += size_bytes
+            self._remove(session, old)
 
     def _forget_lowest(self, session: _Session) -> None:
         # Evict an eighth at once, so that a full session does not need a sort for every write.
@@ -187,26 +273,38 @@ class ClientSessions:
 
     def _expire_idle(self) -> None:
         while self._sessions and next(iter(self._sessions.values())).active_at + IDLE < self.time:
-            self._drop_longest_idle()
+            self.horizon = max(self.horizon, self._drop(next(iter(self._sessions))).active_at)
 
-    def _drop_longest_idle(self) -> None:
-        name, session = self._sessions.popitem(last=False)
-        self.horizon = max(self.horizon, session.active_at)
-        self._size_bytes -= session.size_bytes
-        self._changed[name] = None
+    def _evict(self, user: _User) -> None:
+        """Drop the user's longest idle session. Only that user's new requests can be rejected as a result."""
+        user.horizon = max(user.horizon, self._drop(next(iter(user.sessions))).active_at)
+        self._on_changed(session_name(b"", user.number), 0)
+
+    def _drop(self, name: bytes) -> _Session:
+        session = self._sessions.pop(name)
+        del session.user.sessions[name]
+        self._count(session, -session.size_bytes, -len(session.results))
+        self._on_changed(name, 0)
+        return session
 
     # ---- rows ----------------------------------------------------------------------------------------------
 
     def rows_due(self) -> Iterator[tuple[bytes, bytes | None]]:
-        """Yield the id and row of each session that changed since the last call.
+        """Yield the name and row of each session and each user's horizon that changed since the last call.
 
-        The row of an evicted one is None.
+        The row of an evicted session is None.
         """
         changed = self._changed
         self._changed = {}
+        self.unflushed_bytes = 0
+        horizons = {session_name(b"", number): user for number, user in self._users.items()}
         for name in changed:
-            session = self._sessions.get(name)
-            yield name, None if session is None else _encode(name, session)
+            if (user := horizons.get(name)) is not None:
+                row = replication_pb2.ClientSession(owner=user.number, after=user.horizon)
+                yield name, row.SerializeToString()
+            else:
+                session = self._sessions.get(name)
+                yield name, None if session is None else _encode(session)
 
     def restore(self, rows: Iterator[bytes], horizon: Hlc, time: Hlc) -> None:
         """Load the sessions from their stored rows."""
@@ -214,11 +312,30 @@ class ClientSessions:
         self.time = time
         stored = [replication_pb2.ClientSession.FromString(row) for row in rows]
         for message in sorted(stored, key=lambda session: session.active_index):
-            session = _Session(message.after, message.forgotten, message.active_at, message.active_index)
+            if not message.session:
+                self._user(message.owner).horizon = message.after
+                continue
+            session = self._add_session(message.session, message.owner, message.after)
+            session.forgotten = message.forgotten
+            session.active_at = message.active_at
+            session.active_index = message.active_index
             for result in message.results:
-                session.results[result.sequence] = _decode_result(result)
-            self._sessions[message.session] = session
-            self._grow(session, sum(map(_size, session.results.values())))
+                self._store(session, result.sequence, _decode_result(result), result.keys_digest)
+
+
+# The user's number breaks ties, because the order of the users differs after a restart.
+
+
+def _by_sessions(user: _User) -> tuple[int, int]:
+    return len(user.sessions), user.number
+
+
+def _by_size(user: _User) -> tuple[int, int]:
+    return user.size_bytes, user.number
+
+
+def _by_response_bytes(user: _User) -> tuple[int, int]:
+    return user.response_bytes, user.number
 
 
 def _size(result: Result) -> int:
@@ -227,16 +344,17 @@ def _size(result: Result) -> int:
     return RESULT_OVERHEAD_BYTES + (len(result.message) if isinstance(result, CompareFailure) else 0)
 
 
-def _encode(name: bytes, session: _Session) -> bytes:
+def _encode(session: _Session) -> bytes:
     row = replication_pb2.ClientSession(
-        session=name,
+        session=session.id,
+        owner=session.user.number,
         forgotten=session.forgotten,
         active_at=session.active_at,
         active_index=session.active_index,
         after=session.after,
     )
     for sequence, result in session.results.items():
-        stored = row.results.add(sequence=sequence)
+        stored = row.results.add(sequence=sequence, keys_digest=session.keys_digests.get(sequence, 0))
         if isinstance(result, TxnResult):
             stored.response = result.response
         elif isinstance(result, CompareFailure):

@@ -1,7 +1,7 @@
 """Evaluates one shard's part of a transaction: its locks, comparisons, reads and writes.
 
 Nothing here changes the shard's state. All reads see the state before the transaction's writes. The size of a
-part's results and the number of rows that it scans are bounded.
+part's results and its work are bounded.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ from kvnode.codec.messages import (
     TransactionPart,
 )
 from kvnode.errors import InvalidRequest
-from kvnode.protocol.two_phase_commit.locks import Interval, Locks
+from kvnode.protocol.two_phase_commit.locks import Interval, Locks, revision_lock_of
+from kvnode.shard.budget import Budget, WorkMeter, copy_cost, too_much_work, write_cost
 from kvnode.shard.counters import added, number_of
 from kvnode.shard.expiry import Expiry
 from kvnode.shard.version import Version
@@ -38,6 +39,7 @@ from kvnode.types import Index
 EQUAL: Final[int] = kv_pb2.COMPARE_OPERATOR_EQUAL
 NOT_EQUAL: Final[int] = kv_pb2.COMPARE_OPERATOR_NOT_EQUAL
 GREATER: Final[int] = kv_pb2.COMPARE_OPERATOR_GREATER
+_CACHED_VALUE_SIZE_BYTES_MAX: Final = 16 * 1024
 
 Operations = list[BatchOperation]
 Results = list[BatchResult]
@@ -50,6 +52,7 @@ class State(Protocol):
 
     gc_threshold: Index
     expiry: Expiry
+    meter: WorkMeter
 
     def version(self, key: bytes) -> Version | None: ...
     def scan(self, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, Version]]: ...
@@ -156,6 +159,9 @@ def locks_of(part: TransactionPart | None, sequence_suffix: bytes = b"") -> Lock
         return Locks()
     operations = part.then + part.otherwise if part.otherwise else part.then
     writes = dict.fromkeys(written_keys(operations, sequence_suffix))
+    for key in list(writes):
+        if len(revision_lock := revision_lock_of(key)):
+            writes[revision_lock] = None
     reads = {compare.key: None for compare in part.compare if compare.key not in writes}
     ranges: list[Interval] = []
     for operation in operations:
@@ -186,11 +192,12 @@ class ReadSet:
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._rows_left = limits.RANGE_ROWS_SCANNED_MAX
+        self._budget = Budget(state.meter, limits.ENTRY_WORK_MAX)
         self.versions: Versions = {}
         """The versions of the single keys that were read. They stay current while the keys are locked.
 
-        Tombstones are left out, because garbage collection removes them regardless of locks.
+        Tombstones are left out, because garbage collection removes them regardless of locks. So are large
+        values, which would use too much memory.
         """
         self.versions_size_bytes = 0
         """The total size of the values in `versions`."""
@@ -217,19 +224,34 @@ class ReadSet:
         self._reads.append((key, index))
 
     def _version(self, key: bytes) -> Version | None:
+        version = self._load(key)
+        self._record_read(key, version)
+        return version
+
+    def _load(self, key: bytes) -> Version | None:
         version = _version_of(key, self._state, self.versions)
         if version is None:
             self.versions[key] = None
         elif version.value is not None and key not in self.versions:
-            self.versions[key] = version
-            self.versions_size_bytes += len(version.value)
-        self._record_read(key, version)
+            if len(version.value) <= _CACHED_VALUE_SIZE_BYTES_MAX:
+                self.versions[key] = version
+                self.versions_size_bytes += len(version.value)
+        self._check_budget()
         return version
+
+    def _reserve_write(self, key: bytes, size_bytes: int, old: Version | None) -> None:
+        self._budget.reserve(write_cost(key, size_bytes, old))
+        self._check_budget()
+
+    def _check_budget(self) -> None:
+        if self._budget.left < 0:
+            raise InvalidRequest("then", too_much_work())
 
     def matches(self, compares: list[Compare], then: Operations) -> bool:
         """Return True if all comparisons hold and the increments in `then` stay within their bounds.
 
         Raises:
+            InvalidRequest: The comparisons are too much work.
             NotANumber: A key that is compared as a number or incremented is not a valid counter.
         """
         # Every key is read even after a mismatch, so that errors do not depend on the order of the keys.
@@ -247,7 +269,7 @@ class ReadSet:
         """Return the results that the operations have if they take effect at `revision`.
 
         Raises:
-            InvalidRequest: The results are too large, or the ranges scan too many rows.
+            InvalidRequest: The results are too large, or the operations are too much work.
         """
         results: Results = []
         size = 0
@@ -255,9 +277,10 @@ class ReadSet:
         for operation in operations:
             if (put := operation.put) is not None:
                 written = PutResponse(revision=revision, key=put.key if put.sequential else b"")
+                version = self._version(put.key) if put.keep_value else self._load(put.key)
+                kept = version.value if put.keep_value and version is not None else None
+                self._reserve_write(put.key, len(kept or put.value), version)
                 if put.keep_value:
-                    version = self._version(put.key)
-                    kept = None if version is None else version.value
                     written.found = kept is not None
                     written.revision = 0 if kept is None else revision
                     kept_bytes += len(kept or b"")
@@ -265,6 +288,7 @@ class ReadSet:
                 result = BatchResult(put=written)
             elif operation.delete is not None:
                 version = self._version(operation.delete.key)
+                self._reserve_write(operation.delete.key, 0, version)
                 found = version is not None and version.value is not None
                 result = BatchResult(delete=DeleteResponse(found=found, revision=revision))
             elif operation.increment is not None:
@@ -276,7 +300,9 @@ class ReadSet:
                     )
                 else:
                     result = BatchResult(range=self._range(operation.range or RangeRequest()))
-                size += len(result.encode())
+                result_bytes = len(result.encode())
+                size += result_bytes
+                self._state.meter.total += copy_cost(result_bytes)
             if size > limits.TRANSACTION_RESULTS_SIZE_BYTES_MAX:
                 raise InvalidRequest(
                     "then",
@@ -309,23 +335,18 @@ class ReadSet:
         size = 0
         last = b""
         self._record_read(request.prefix, None)
+        page = Budget(self._state.meter, limits.STEP_WORK_MAX)
         for key, version in self._state.scan(*prefix_interval(request.prefix)):
             value = version.value if version.value is not None and not request.keys_only else b""
             # End the page at half of the part's size limit, so that one range alone does not exceed it.
             large = (
                 size > 0 and 2 * (size + len(key) + len(value)) > limits.TRANSACTION_RESULTS_SIZE_BYTES_MAX
             )
-            if len(response.items) == limit or large or self._rows_left <= 0:
-                if not last:
-                    raise InvalidRequest(
-                        "then",
-                        f"the ranges scan more than {limits.RANGE_ROWS_SCANNED_MAX} rows of one shard, "
-                        "including deleted keys; read fewer keys in one transaction",
-                    )
+            self._check_budget()
+            if len(last) and (len(response.items) == limit or large or page.left < 0):
                 response.next_page_token = last
                 break
             last = key
-            self._rows_left -= limits.scan_cost(key)
             self._record_read(key, version)
             if version.value is not None:
                 size += len(key) + len(value)
@@ -345,7 +366,7 @@ class ReadSet:
 
 
 def _check_kept_bytes(size_bytes: int) -> None:
-    """Bound the work of a small request, because changing a key's TTL writes its whole row again."""
+    """Bound the space that a small request takes, because changing a key's TTL writes its whole row again."""
     if size_bytes > limits.TRANSACTION_RESULTS_SIZE_BYTES_MAX:
         raise InvalidRequest(
             "then",

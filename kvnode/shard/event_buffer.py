@@ -9,7 +9,7 @@ Invariant: the buffer holds every event of every entry above `floor`, in order.
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import Counter
 from typing import Any, Final
 
@@ -108,6 +108,9 @@ class EventBuffer:
         self.now = 0.0
         self.is_watched = False
         self._last: Position = 0
+        self._commit_ends: list[Position] = []
+        self._commit_votes: list[Index] = []
+        """The position of the last event, and the index of the vote, of each transaction across shards."""
 
     def reset(self, applied: Index) -> None:
         """Drop all events, because the state has jumped to index `applied`."""
@@ -126,6 +129,30 @@ class EventBuffer:
         self.keys.append(key)
         self._packed.append(packed)
         self.size_bytes += EVENT_OVERHEAD_BYTES + len(key) + len(packed)
+
+    def on_committed(self, vote: Index, first: int) -> None:
+        """Record that the events from offset `first` on are those of the transaction that voted at `vote`."""
+        if first < len(self.keys):
+            self._commit_ends.append(self._last)
+            self._commit_votes.append(vote)
+
+    def vote_positions(self, first: int, up_to: Position) -> dict[int, Position]:
+        """Return the events from offset `first` on whose transactions have voted before `up_to`.
+
+        The result maps the offset of each event to its position within the entry of the vote.
+        """
+        moved: dict[int, Position] = {}
+        ends = self._commit_ends
+        if not ends or first == len(self.keys):
+            return moved
+        for number in range(bisect_left(ends, self.positions[first]), len(ends)):
+            vote = position_after(self._commit_votes[number], 0)
+            if vote < up_to:
+                stop = self.after(ends[number])
+                start = stop - (ends[number] & ORDINAL_MAX)  # These events are the first of their entry.
+                for at in range(max(first, start), stop):
+                    moved[at] = vote + 1 + at - start
+        return moved
 
     def separate_revisions(self, first: int) -> list[Index]:
         """Renumber the events from offset `first` on, so that each key's revisions count up to the entry's
@@ -189,6 +216,9 @@ class EventBuffer:
         return freed
 
     def _drop(self, count: int) -> None:
+        if count:
+            commits = bisect_right(self._commit_ends, self.positions[count - 1])
+            del self._commit_ends[:commits], self._commit_votes[:commits]
         del self.positions[:count], self.keys[:count], self._packed[:count]
 
 

@@ -15,10 +15,19 @@ from kvapi.v1 import kv_pb2
 from kvcommon.key_text import quote_key
 from kvnode import limits
 from kvnode.errors import LeaseEnded
+from kvnode.invariant import invariant
 from kvnode.protocol.lease_clock import expiry
+from kvnode.shard.budget import (
+    DELETES_WITHOUT_SPACE,
+    Budget,
+    SpaceAllowance,
+    WorkMeter,
+    delete_space,
+    read_cost,
+    write_cost,
+)
 from kvnode.shard.leases import LeaseNames, Leases
 from kvnode.shard.placement import Table
-from kvnode.shard.row_layout import DATA
 from kvnode.shard.version import Version
 
 LEASE_TIME_ROW: Final = b"a"
@@ -35,8 +44,70 @@ LOOKAHEAD_MS: Final = 2_000
 The distance is bounded because the scan steps over the rows that were deleted since the last flush.
 """
 _U64: Final = struct.Struct(">Q")
-Due = list[tuple[bytes, int]]
-"""Keys to delete, each with its `EventCause`."""
+
+
+class Due:
+    """The keys that one entry deletes because they have expired or their lease has ended."""
+
+    def __init__(
+        self,
+        version: Callable[[bytes], Version | None],
+        is_locked: Callable[[bytes], bool],
+        meter: WorkMeter,
+        space: SpaceAllowance,
+    ) -> None:
+        self.keys: list[tuple[bytes, Version, int]] = []
+        """Each key with its version and its `EventCause`."""
+        self.space_bytes = 0
+        self._version = version
+        self._is_locked = is_locked
+        self._meter = meter
+        self._space = space
+        self._budget = Budget(meter, limits.STEP_WORK_MAX)
+
+    @property
+    def is_full(self) -> bool:
+        """True if further keys must wait for the next entry."""
+        return len(self.keys) >= limits.EXPIRE_MAX or self._budget.left < 0 or self._is_out_of_space
+
+    @property
+    def is_half_full(self) -> bool:
+        """True if half of the keys or half of the work is used."""
+        return len(self.keys) >= limits.EXPIRE_MAX // 2 or self._budget.left < limits.STEP_WORK_MAX // 2
+
+    @property
+    def _is_out_of_space(self) -> bool:
+        return len(self.keys) >= DELETES_WITHOUT_SPACE and not self._space.fits(self.space_bytes)
+
+    def add(self, key: bytes, cause: int) -> bool:
+        """Add a key. Return False if it is locked, and must therefore stay."""
+        if self._is_locked(key):
+            self._meter.total += read_cost(key, 0)
+            return False
+        old = self._version(key)
+        invariant(old is not None and old.value is not None, "an expiring key does not exist")
+        assert old is not None
+        self.keys.append((key, old, cause))
+        self._budget.reserve(write_cost(key, 0, old))
+        self.space_bytes += delete_space(key, False)
+        return True
+
+    def add_at_once(self, keys: Iterator[bytes], cause: int) -> bool:
+        """Add as many keys as one write may delete, or none if one of them is locked.
+
+        Return True if all keys were added.
+        """
+        count = len(self.keys)
+        space_bytes = self.space_bytes
+        least = self._budget.left - limits.ENTRY_WORK_MAX
+        for key in keys:
+            if self._budget.left < least or self._is_out_of_space:
+                return False
+            if not self.add(key, cause):
+                del self.keys[count:]
+                self.space_bytes = space_bytes
+                return False
+        return True
 
 
 class Expiry:
@@ -171,8 +242,8 @@ class Expiry:
         self.leases.grant(lease, ttl_ms, self.lease_time_ms)
         self.names.add(lease, name, ttl_ms)
 
-    def expire(self, is_locked: Callable[[bytes], bool]) -> Due:
-        """End a batch of expired leases, and return a batch of keys to delete. Locked keys are skipped.
+    def expire(self, due: Due) -> None:
+        """End a batch of expired leases, and fill `due` with keys to delete. Locked keys are skipped.
 
         While leases are ending, keys with a TTL get at most half of the batch. Keys of leases fill the rest.
         """
@@ -180,54 +251,31 @@ class Expiry:
             if not (lease := self.leases.first_due(self.lease_time_ms)):
                 break
             self.leases.end(lease, EXPIRED)
-        due: Due = []
-        count_max = limits.EXPIRE_MAX // 2 if self.leases.ending else limits.EXPIRE_MAX
         for key in self._due_keys(self.lease_time_ms):
-            if len(due) == count_max:
+            if due.is_full or (self.leases.ending and due.is_half_full):
                 break
-            if not is_locked(key):
-                due.append((key, EXPIRED))
+            due.add(key, EXPIRED)
         for ending in sorted(self.leases.ending):
-            if len(due) >= limits.EXPIRE_MAX:
+            if due.is_full:
                 break
-            self._drain(ending, due, is_locked)
-        return due
+            self._drain(ending, due)
 
-    def revoke(self, lease: int, is_locked: Callable[[bytes], bool]) -> Due:
-        """End a lease and return the first batch of its keys to delete."""
-        due: Due = []
+    def revoke(self, lease: int, due: Due) -> None:
+        """End a lease, and fill `due` with the first batch of its keys."""
         self.leases.end(lease, REVOKED)
-        self._drain(lease, due, is_locked)
-        return due
+        self._drain(lease, due)
 
-    def _drain(self, lease: int, due: Due, is_locked: Callable[[bytes], bool]) -> None:
-        if lease in self.names.by_lease:
-            self._drain_at_once(lease, due, is_locked)
+    def _drain(self, lease: int, due: Due) -> None:
+        cause = self.leases.ending.get(lease, REVOKED)
+        if lease in self.names.by_lease:  # etcd's clients expect one revision.
+            if due.add_at_once(self.keys_of(lease), cause):
+                self.leases.forget(lease)
+                self.names.remove(lease)
             return
         is_empty = True
         for key in self.keys_of(lease):
-            if len(due) == limits.EXPIRE_MAX:
+            if due.is_full:
                 return
-            if is_locked(key):
-                is_empty = False
-            else:
-                due.append((key, self.leases.ending[lease]))
+            is_empty = due.add(key, cause) and is_empty
         if is_empty:
             self.leases.forget(lease)
-
-    def _drain_at_once(self, lease: int, due: Due, is_locked: Callable[[bytes], bool]) -> None:
-        """Delete as many keys as one write may, or none, because etcd's clients expect one revision."""
-        count_max = limits.KEYSPACE_WRITE_ROWS_MAX
-        keys = list(islice(self.keys_of(lease), count_max + 1))
-        if any(is_locked(key) for key in keys):
-            return
-        rows = 0
-        size_bytes = 0
-        for key in keys:
-            if rows >= count_max or size_bytes >= limits.KEYSPACE_WRITE_READ_BYTES_MAX:
-                return
-            due.append((key, self.leases.ending[lease]))
-            rows += limits.scan_cost(key)
-            size_bytes += len(self._table.get(DATA + key) or b"")
-        self.leases.forget(lease)
-        self.names.remove(lease)

@@ -6,27 +6,39 @@ See invariant 31.
 from __future__ import annotations
 
 from collections.abc import Callable
-from enum import Enum
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from kvnode.codec.messages import Command, KeyspaceRequest, TransactionPart
-from kvnode.shard.keyspace.requests import operations_of
+from kvnode.codec.messages import Command, TransactionPart
+from kvnode.shard.keyspace.kinds import growth_of_request
+from kvnode.shard.space_budget import Growth
 
-
-class Growth(Enum):
-    """The possible effect of a write on the size of the store."""
-
-    ADDS = "adds"
-    """The write may store a value or a lease. A full node rejects it."""
-    RESIDUE = "residue"
-    """The write frees nothing and temporarily adds a tombstone or a result. It may use half of the reserve.
-    """
-    FREES = "frees"
-    """The write deletes a key that exists."""
-    ESSENTIAL = "essential"
-    """The write completes earlier work or keeps the cluster running. It is accepted while the WAL has space.
-    """
+ESSENTIAL: Final = Growth.ESSENTIAL
+COMMANDS: Final[dict[str, Growth | None]] = {
+    "put": Growth.ADDS,
+    "grant": Growth.ADDS,
+    "delete_prefix": Growth.FREES,
+    # The growth of these commands depends on their contents.
+    "delete": None,
+    "transact": None,
+    "prepare": None,
+    "keyspace": None,
+    # Eventual writes and transactions were admitted earlier.
+    "sequence": ESSENTIAL,
+    "decide": ESSENTIAL,
+    "resolve": ESSENTIAL,
+    "forget": ESSENTIAL,
+    "revoke": ESSENTIAL,
+    "expire": ESSENTIAL,
+    "collect": ESSENTIAL,
+    "keyspace_collect": ESSENTIAL,
+    "term_start": ESSENTIAL,
+    "configure": ESSENTIAL,
+    "cluster": ESSENTIAL,
+    "retire": ESSENTIAL,
+}
+"""The growth of each operation of `Command`. A test compares the table with the message."""
 
 
 def part_of(command: Command) -> TransactionPart | None:
@@ -38,17 +50,14 @@ def part_of(command: Command) -> TransactionPart | None:
 
 def growth_of(command: Command, exists: Callable[[bytes], bool]) -> Growth:
     """Classify a command. `exists` returns whether a key currently has a value."""
-    if command.put is not None or command.grant is not None:
-        return Growth.ADDS
+    growth = COMMANDS.get(command.which_operation, Growth.ADDS)
+    if growth is not None:
+        return growth
     if command.delete is not None:
         return Growth.FREES if exists(command.delete.key) else Growth.RESIDUE
-    if command.delete_prefix is not None:
-        return Growth.FREES
     if command.keyspace is not None:
-        return _growth_in_keyspace(command.keyspace)
-    part = part_of(command)
-    if part is None:
-        return Growth.ESSENTIAL
+        return growth_of_request(command.keyspace) or Growth.RESIDUE
+    part = part_of(command) or TransactionPart()
     # Either branch may be taken, and the comparisons are evaluated only when the entry is applied.
     operations = part.then + part.otherwise
     if any(item.put is not None or item.increment is not None for item in operations):
@@ -58,16 +67,6 @@ def growth_of(command: Command, exists: Callable[[bytes], bool]) -> Growth:
     if (len(deleted) == len(operations) or _is_pop(part)) and any(exists(key) for key in deleted):
         return Growth.FREES
     return Growth.RESIDUE
-
-
-def _growth_in_keyspace(request: KeyspaceRequest) -> Growth:
-    operations = operations_of(request)
-    if request.lease_grant is not None or request.create is not None or request.copy is not None:
-        return Growth.ADDS
-    if any(operation.request_put is not None for operation in operations):
-        return Growth.ADDS
-    # A delete leaves nothing behind if it finds no key. Only the results of reads are stored for retries.
-    return Growth.RESIDUE if any(item.request_range is not None for item in operations) else Growth.FREES
 
 
 def _is_pop(part: TransactionPart) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from kvnode import limits
 from kvnode.codec.messages import DeletePrefixCommand
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
+from kvnode.shard.budget import Budget, write_cost
 from kvnode.shard.evaluate import State, prefix_interval
 from kvnode.shard.version import Version
 
@@ -21,18 +22,15 @@ class PrefixPage:
         if self._end is not None and self._start >= self._end:
             self._start = self._end
             return
-        size_bytes = 0
-        for rows, (key, version) in enumerate(state.scan(self._start, self._end)):
-            if (
-                len(self.versions) == command.limit
-                or rows == limits.RANGE_ROWS_SCANNED_MAX
-                or size_bytes >= limits.DELETE_PREFIX_SIZE_BYTES_MAX
-            ):
+        budget = Budget(state.meter, limits.STEP_WORK_MAX)
+        is_first = True
+        for key, version in state.scan(self._start, self._end):
+            if len(self.versions) == command.limit or (budget.left < 0 and not is_first):
                 self.next_start = key
                 break
-            size_bytes += len(key)
+            is_first = False
             if version.value is not None:
-                size_bytes += len(version.value)
+                budget.reserve(write_cost(key, 0, version))
                 self.versions[key] = version
 
     @property

@@ -14,6 +14,7 @@ from typing import Any, Final, TypeVar
 from kvapi.v1 import replication_pb2
 from kvnode import limits
 from kvnode.codec.messages import (
+    CollectCommand,
     Command,
     KeyspaceCollectCommand,
     SequenceCommand,
@@ -35,6 +36,7 @@ from kvnode.protocol.raft.messages import OutgoingResponse
 from kvnode.protocol.raft.role import Role
 from kvnode.shard import gc
 from kvnode.shard.apply_result import ApplyResult, Retired, Sequenced
+from kvnode.shard.budget import Budget, WorkMeter
 from kvnode.shard.pending_rows import PendingWriteRows
 from kvnode.shard.placement import Table
 from kvnode.shard.proposals import PendingProposal, ProposalBytes, Proposals
@@ -78,6 +80,7 @@ class Replica:
         proposal_bytes: ProposalBytes,
         on_configured: Callable[[Replica], None],
         floor: tuple[Term, Index] = (0, 0),
+        meter: WorkMeter | None = None,
     ) -> None:
         """Create a replica from its recovered state.
 
@@ -88,11 +91,12 @@ class Replica:
             proposal_bytes: The node's total, to which the replica adds the size of its proposals.
             on_configured: Called with the replica when its configuration changes.
             floor: The end of the log of an earlier replica of this shard on this node, as in `Raft`.
+            meter: The node's total, to which the replica adds its work.
         """
         self.shard = shard
         self.me = me
         self.clock = clock
-        self.machine = StateMachine(table)
+        self.machine = StateMachine(table, meter)
         # Flushed entries are committed, even if the last hard state has a lower commit index.
         hard_state = hard_state._replace(commit=max(hard_state.commit, self.machine.applied))
         self._first_voters = tuple(voters)
@@ -135,6 +139,10 @@ class Replica:
         self.room: Room | None = None
         """Limits the entries and eventual writes that the replica accepts and sequences. None means no limit.
         """
+        self.space_allowance = 0
+        """The `Command.space_allowance` for an entry that is proposed now."""
+        self.may_apply = True
+        """False if `ready` must leave committed entries for a later call."""
 
     def _term_start(self) -> bytes:
         command = replication_pb2.Command(hlc=self.clock())
@@ -463,6 +471,12 @@ class Replica:
                 command.hlc = self.clock()
                 leader.propose(self.raft, [command.SerializeToString()])
 
+    def discard_responses(self) -> None:
+        """On the leader, propose to discard stored responses, because the disk is full."""
+        if self.takes_proposals:
+            command = Command(hlc=self.clock(), collect=CollectCommand(responses=True))
+            leader.propose(self.raft, [command.encode()])
+
     def maybe_collect_history(self, count_max: int, is_urgent: bool) -> bool:
         """On the leader, propose to delete the history that keyspaces no longer keep.
 
@@ -496,6 +510,7 @@ class Replica:
         while self.takes_proposals and (writes := self._sequencer.next(now, self.room)):
             sequencing = SequenceCommand(writes=[write.to_message() for write in writes])
             command = Command(hlc=self.clock(), sequence=sequencing, age_ms=self.lease_time_ms())
+            command.space_allowance = self.space_allowance
             leader.propose(raft, [command.encode()])
         if raft.out_reads:
             self._on_reads_released()
@@ -581,16 +596,17 @@ class Replica:
         last = raft.applicable
         if self.installing or self.awaits_repair or machine.corruption is not None or machine.applied >= last:
             return False
-        end = min(last, machine.applied + limits.APPLY_ENTRIES_MAX)
-        enough = len(machine.events.keys) + limits.APPLY_EVENTS_MAX
-        for index in range(machine.applied + 1, end + 1):
+        if not self.may_apply:
+            return True
+        budget = Budget(machine.meter, limits.APPLY_WORK_MAX)
+        for index in range(machine.applied + 1, last + 1):
             entry = raft.log.entry(index)
             try:
                 self._after_apply(entry, machine.apply(entry))
             except CorruptRow as damaged:
                 machine.mark_corrupt(damaged)
                 break
-            if len(machine.events.keys) >= enough:
+            if budget.left <= 0:
                 break
         self.staleness_tracker.on_applied(self.applied)
         return machine.applied < last

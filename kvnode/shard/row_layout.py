@@ -8,7 +8,8 @@
 | w + number (8 bytes) | an eventual write that is blocked by a transaction's lock |
 | p + start (8 bytes) + id | a prepared transaction |
 | e + number (8 bytes) | one of the last `TRANSACTION_OUTCOMES_PER_SHARD_MAX` transaction outcomes |
-| c + session | the results of a client's writes |
+| c + session [+ user (4 bytes)] | the results of a client's writes |
+| c + user (4 bytes) | the horizon of a user whose sessions were evicted |
 | x + lease time (8 bytes) + key | a key that expires at that time (`expiry.py`) |
 | k + lease (8 bytes) + key | a key that is attached to that lease |
 | q + number (8 bytes) | a group of leases (`leases.py`) |
@@ -17,6 +18,7 @@
 | u + name + } + revision (8 bytes) + ordinal (8 bytes) | a change in the history of a keyspace |
 | o | the offset of sequential keys, if it is not 0 (`sequences.py`) |
 | a | the shard's lease time and expiry counters |
+| b | the running total of the space allowance (`budget.py`) |
 | m | the applied index and term, state hash, counters and watermarks |
 | n | the horizons and counters of transactions and client sessions |
 | h | the generation: the timestamp of the first entry, or of the last recovery or restore |
@@ -24,7 +26,7 @@
 | g | the cluster map, in shard 0 only |
 | l + ... | a pending eventual write, which is local to this replica and not replicated |
 
-The rows p, e, c, q, j, a, m and n are written only when the table is frozen for a flush.
+The rows p, e, c, q, j, a, b, m and n are written only when the table is frozen for a flush.
 """
 
 from __future__ import annotations
@@ -45,6 +47,7 @@ HORIZONS: Final = b"n"
 HISTORY: Final = b"h"
 KEYSPACE: Final = b"j"
 CHANGE: Final = b"u"
+ALLOWANCE: Final = b"b"
 
 
 class Position(NamedTuple):

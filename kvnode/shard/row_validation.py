@@ -17,6 +17,7 @@ from kvapi.v1 import keyspaces_pb2, members_pb2, replication_pb2
 from kvnode import limits
 from kvnode.errors import Corrupt
 from kvnode.protocol.eventual.watermarks import decode_watermarks
+from kvnode.shard.client_sessions import session_name
 from kvnode.shard.expiry import LEASE_TIME_FIELDS
 from kvnode.shard.keyspace.history import Change
 from kvnode.shard.leases import LEASE_FIELDS, NAMED_LEASE_FIELDS
@@ -120,7 +121,7 @@ def _is_row(key: bytes, row: bytes, counts: _Counts) -> bool:
         return len(rest) > 2 * _NUMBER.size and change.new().keyspace_revision > 0
     if prefix == b"a":
         return not rest and len(row) == LEASE_TIME_FIELDS.size
-    if prefix in (b"h", b"o"):
+    if prefix in (b"b", b"h", b"o"):
         return not rest and len(row) == _NUMBER.size
     if prefix == b"n":
         return not rest and len(row) == HORIZON_FIELDS.size
@@ -138,7 +139,8 @@ def _is_message(prefix: bytes, rest: bytes, row: bytes) -> bool:
     if prefix == b"j":
         return bool(rest) and keyspaces_pb2.KeyspaceInfo.FromString(row).name.encode() == rest
     if prefix == b"c":
-        return replication_pb2.ClientSession.FromString(row).session == rest
+        session = replication_pb2.ClientSession.FromString(row)
+        return session_name(session.session, session.owner) == rest
     if prefix == b"e":
         return rest == _NUMBER.pack(replication_pb2.EndedTransaction.FromString(row).number)
     if prefix == b"p":

@@ -67,6 +67,7 @@ class Sequencer:
             sum(self._in_flight) + 1 > limits.SEQUENCE_ENTRIES_IN_FLIGHT_MAX
             or len(waiting) >= limits.TRANSACTION_WAITING_EVENTUAL_MAX
             or waiting.size_bytes >= limits.TRANSACTION_WAITING_EVENTUAL_SIZE_BYTES_MAX
+            or waiting.work >= limits.ENTRY_WORK_MAX
         ):
             self.due = None  # No timer is needed: the apply that lifts the limit causes another call.
             return []
@@ -76,6 +77,7 @@ class Sequencer:
             limits.SEQUENCE_ENTRY_WRITES_MAX,
             limits.SEQUENCE_ENTRY_SIZE_BYTES_MAX,
             room_bytes,
+            self._machine.work_of,
         )
         if writes:
             if room is not None:

@@ -2,10 +2,26 @@
 
 from __future__ import annotations
 
+from enum import Enum
 from typing import Protocol
 
 from kvnode.codec.messages import LogEntry
 from kvnode.types import Shard
+
+
+class Growth(Enum):
+    """The possible effect of a write on the size of the store."""
+
+    ADDS = "adds"
+    """The write may store a value or a lease. A full node rejects it."""
+    RESIDUE = "residue"
+    """The write frees nothing and temporarily adds a tombstone or a result. It may use half of the reserve.
+    """
+    FREES = "frees"
+    """The write deletes a key that exists. Its `SpaceAllowance` limits what it stores in the key's place."""
+    ESSENTIAL = "essential"
+    """The write completes earlier work or keeps the cluster running. It is accepted while the WAL has space.
+    """
 
 
 class Room(Protocol):

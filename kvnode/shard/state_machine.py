@@ -21,6 +21,7 @@ from kvcommon.lease_ids import OWNER_MAX
 from kvnode import limits
 from kvnode.codec.messages import (
     BatchResult,
+    CollectCommand,
     Command,
     DecideCommand,
     DeletePrefixCommand,
@@ -45,9 +46,9 @@ from kvnode.errors import (
     KvnodeError,
     LeaseEnded,
     NotANumber,
+    OutcomeUnknown,
     Overloaded,
     PermissionDenied,
-    SessionExpired,
 )
 from kvnode.invariant import InvariantViolated, invariant
 from kvnode.protocol.eventual.conflict import NOT_A_NUMBER, Stamp, Superseded, resolve_conflict
@@ -57,7 +58,9 @@ from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.messages import txn_of
 from kvnode.shard.apply_result import ApplyResult, Decision, Expired, Granted, Retired, Sequenced
 from kvnode.shard.blocked_writes import BlockedWrites
+from kvnode.shard.budget import Budget, SpaceAllowance, WorkMeter, copy_cost, read_cost, write_cost
 from kvnode.shard.client_sessions import (
+    LOST,
     ClientSessions,
     CompareFailure,
     Result,
@@ -85,6 +88,7 @@ from kvnode.shard.leases import lease_id
 from kvnode.shard.placement import PlacementState, Table
 from kvnode.shard.prefix_deletion import PrefixPage
 from kvnode.shard.row_layout import (
+    ALLOWANCE,
     CLIENT,
     DATA,
     ENDED,
@@ -120,6 +124,10 @@ _TOMBSTONE_COST: Final = 8
 """Finding a tombstone through its index takes about as long as counting this many keys."""
 _KEPT_VALUES_SIZE_BYTES_MAX: Final = 4096
 """A prepared transaction keeps the versions that it has read for its commit, unless they are larger."""
+_ENTRY_COST: Final = 10
+"""Decoding and dispatching a small entry takes about as long as reading this many rows."""
+_SMALL_RESPONSE_SIZE_BYTES: Final = 1024
+"""A response of up to this size is stored for retries however little space is left."""
 _U64: Final = struct.Struct(">Q")
 _hash: Final[Callable[[bytes, int], int]] = xxhash.xxh3_64_intdigest
 
@@ -127,8 +135,10 @@ _hash: Final[Callable[[bytes, int], int]] = xxhash.xxh3_64_intdigest
 class StateMachine:
     """The replicated state of one shard, stored in a `Table`. `apply` advances it by one entry."""
 
-    def __init__(self, table: Table) -> None:
+    def __init__(self, table: Table, meter: WorkMeter | None = None) -> None:
+        """Load the state. `meter` counts the work on the rows, and several shards may share it."""
         self.table = table
+        self.meter = meter or WorkMeter()
         self.transactions = TransactionTable()
         self.events = EventBuffer()
         self._step = 0
@@ -173,7 +183,9 @@ class StateMachine:
         """
         self.placement = PlacementState(self.table)
         self.expiry = Expiry(self.table)
-        self.keyspaces = Keyspaces(self.table)
+        allowance = self.table.get(ALLOWANCE)
+        self.space = SpaceAllowance(_U64.unpack(allowance)[0] if allowance else 0)
+        self.keyspaces = Keyspaces(self.table, self.meter, self.space)
         self.sequences = Sequences(self.table)
         self.superseded: OrderedDict[tuple[Origin, int], SupersededRecord] = OrderedDict()
         self.recent_eventual: deque[tuple[Origin, int, Index, bytes]] = deque()
@@ -196,7 +208,8 @@ class StateMachine:
         self.transactions.restore(self._rows(PREPARED), self._rows(ENDED), horizon, ends)
         self.blocked_writes = BlockedWrites()
         for key, row in self.table.scan(WAITING, _after(WAITING)):
-            self.blocked_writes.restore(_U64.unpack_from(key, 1)[0], decode_write(row))
+            write = decode_write(row)
+            self.blocked_writes.restore(_U64.unpack_from(key, 1)[0], write, self.work_of(write))
 
     def _rows(self, prefix: bytes) -> Iterator[bytes]:
         return (row for _, row in self.table.scan(prefix, _after(prefix)))
@@ -221,6 +234,8 @@ class StateMachine:
         self.table.put(META, meta + self.sequenced.encode())
         self.expiry.before_freeze()
         self.keyspaces.before_freeze()
+        if self.space.total:
+            self.table.put(ALLOWANCE, _U64.pack(self.space.total))
         clients = self.clients
         transactions = self.transactions
         horizons = (clients.horizon, clients.time, transactions.horizon, transactions.ends)
@@ -266,15 +281,29 @@ class StateMachine:
         """Return the key's version, which may be a tombstone, or None if there is none."""
         self._check_not_corrupt()
         row = self.table.get(DATA + key)
+        self.meter.total += read_cost(key, 0 if row is None else len(row))
         return None if row is None else decode_version(row)
+
+    def work_of(self, write: Write) -> int:
+        """Return the work of applying an eventual write now."""
+        try:
+            old = self.version(write.key)
+        except CorruptRow:  # Applying the write reports the row.
+            old = None
+        return write_cost(write.key, len(write.value), old)
 
     def scan(self, start: bytes, end: bytes | None, reverse: bool = False) -> Iterator[tuple[bytes, Version]]:
         """Yield the versions of the keys in [start, end), including tombstones, in either direction."""
         for key, row in self.scan_rows(start, end, reverse):
-            yield key[1:], decode_version(row)
+            live_key = key[1:]
+            self.meter.total += read_cost(live_key, len(row))
+            yield live_key, decode_version(row)
 
     def scan_rows(self, start: bytes, end: bytes | None, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
-        """Iterate over the table's rows behind `scan`. Their keys still start with the byte `DATA`."""
+        """Iterate over the table's rows behind `scan`. Their keys still start with the byte `DATA`.
+
+        The caller must charge the meter.
+        """
         self._check_not_corrupt()
         return self.table.scan(DATA + start, _after(DATA) if end is None else DATA + end, reverse)
 
@@ -382,6 +411,7 @@ class StateMachine:
         lease: int,
     ) -> None:
         existed = old is not None and old.value is not None
+        self.meter.total += write_cost(key, len(row), old)
         self.expiry.on_write(key, old, expires, lease)
         self.table.put(DATA + key, row)
         self.events.add(self.applied + 1, key, row, old if existed else None)
@@ -401,10 +431,21 @@ class StateMachine:
             TOMBSTONE + _U64.pack(min(self.gc_threshold, up_to)), TOMBSTONE + _U64.pack(up_to + 1)
         )
 
+    def _on_collect(self, command: CollectCommand) -> None:
+        if command.responses:
+            self.clients.discard_responses()
+        self._collect(command.horizon)
+
     def _collect(self, horizon: Index) -> None:
-        for row_key, _ in list(self._tombstones(horizon)):
-            place: Index = _U64.unpack_from(row_key, 1)[0]
+        budget = Budget(self.meter, limits.STEP_WORK_MAX)
+        place: Index = 0
+        for row_key, _ in list(islice(self._tombstones(horizon), limits.STEP_WORK_MAX + 1)):
+            if budget.left < 0:  # The next entry continues at this threshold.
+                horizon = place
+                break
+            place = _U64.unpack_from(row_key, 1)[0]
             key = row_key[9:]
+            self.meter.total += write_cost(key, 0, None)
             self.table.delete(row_key)
             self.tombstones -= 1
             version = self.version(key)
@@ -458,6 +499,8 @@ class StateMachine:
         self._step += 1
         self._now = command.hlc
         self._term = entry.term
+        self.space.limit = command.space_allowance
+        self.meter.total += _ENTRY_COST + copy_cost(len(entry.data))
         result = self._execute_once(entry.index, command, command.request)
         self.applied = entry.index
         self.applied_term = entry.term
@@ -469,6 +512,10 @@ class StateMachine:
         if request is None:
             return self._execute(index, command)
         known = self.clients.find(request, command.hlc)
+        if isinstance(known, TxnResult) and not len(known.response):
+            return OutcomeUnknown(
+                "the request was executed, but its response is not stored; read the keys to see its effect"
+            )
         if known is not None:
             return known.error() if isinstance(known, CompareFailure) else known
         result = self._execute(index, command)
@@ -480,6 +527,9 @@ class StateMachine:
         return result
 
     def _record(self, index: Index, request: RequestId, result: Result) -> None:
+        if isinstance(result, TxnResult) and len(result.response) > _SMALL_RESPONSE_SIZE_BYTES:
+            if not self.space.take(len(result.response)):
+                result = LOST
         self.clients.record(request, result, index)
         self._mix(request.session + request.sequence.to_bytes(8, "big"))
 
@@ -526,7 +576,7 @@ class StateMachine:
         if command.forget is not None:
             self._forget(command.forget.transactions)
         elif command.collect is not None:
-            self._collect(command.collect.horizon)
+            self._on_collect(command.collect)
         elif command.keyspace_collect is not None:
             KeyspaceEntry(self, index, self._term, command.hlc).collect(command.keyspace_collect)
         elif command.configure is not None:
@@ -631,7 +681,8 @@ class StateMachine:
     def revoke(self, index: Index, lease: int) -> Expired:
         """End a lease and delete the first batch of its keys. Only an entry's handler may call this."""
         unknown = self._unknown_of([lease])
-        due = self.expiry.revoke(lease, self.transactions.locks.is_locked)
+        due = self._new_due()
+        self.expiry.revoke(lease, due)
         return Expired(unknown, self._delete_due(index, due))
 
     def _on_expire(self, index: Index, command: ExpireCommand) -> Expired:
@@ -639,24 +690,28 @@ class StateMachine:
         renewed = command.renew
         for lease in renewed:
             self.expiry.leases.renew(lease, self.expiry.lease_time_ms)
-        is_full = self._delete_due(index, self.expiry.expire(self.transactions.locks.is_locked))
+        due = self._new_due()
+        self.expiry.expire(due)
+        is_full = self._delete_due(index, due)
         return Expired(self._unknown_of(renewed), is_full)
 
     def _unknown_of(self, leases: list[int]) -> frozenset[int]:
         return frozenset([lease for lease in leases if lease not in self.expiry.leases.active])
 
+    def _new_due(self) -> Due:
+        return Due(self.version, self.transactions.locks.is_locked, self.meter, self.space)
+
     def _delete_due(self, index: Index, due: Due) -> bool:
-        for key, cause in due:
-            old = self.version(key)
-            invariant(old is not None and old.value is not None, "an expiring key does not exist")
-            assert old is not None
+        is_full = due.is_full and len(due.keys) > 0
+        self.space.total += due.space_bytes
+        for key, old, cause in due.keys:
             self.events.source = Source(cause)
             # Order the delete directly after the expiring version. An eventual write that would have replaced
             # that version is then not superseded by the expiry.
             self._write(index, key, None, old, old.hlc + 1, old.strong_index, old.node, old.incarnation)
-        self.expiry.expired_total += len(due)
+        self.expiry.expired_total += len(due.keys)
         self._mix(_U64.pack(self.expiry.lease_time_ms) + _U64.pack(len(self.expiry.leases.active)))
-        return len(due) >= limits.EXPIRE_MAX
+        return is_full
 
     # ---- transactions --------------------------------------------------------------------------------------
 
@@ -709,7 +764,7 @@ class StateMachine:
     def _check_request(self, request: RequestId, now: Hlc) -> TxnResult | KvnodeError | None:
         """Return None if the client's request is new. After the vote, it is too late to check this."""
         known = self.clients.find(request, now)
-        if known is None or isinstance(known, (TxnResult, SessionExpired)):
+        if known is None or isinstance(known, (TxnResult, KvnodeError)):
             return known
         return InvalidRequest("request", "this id belongs to a request that was not a transaction")
 
@@ -782,7 +837,9 @@ class StateMachine:
             part = prepared.part
             self.events.source = Source(TRANSACTION, str(txn), part.traceparent, part.writer)
             branch = part.then if end.succeeded else part.otherwise
+            first_event = len(self.events.keys)
             self._apply_branch(branch, prepared.versions, prepared.index, index, end.committed_at)
+            self.events.on_committed(prepared.index, first_event)
         if not self.blocked_writes:
             return
         released = locks_of(prepared.part)
@@ -835,7 +892,7 @@ class StateMachine:
         )
         self.sequenced[origin] = sequence
         if self.transactions.locks and self.transactions.locks.is_locked(write.key):
-            number = self.blocked_writes.add(write)
+            number = self.blocked_writes.add(write, self.work_of(write))
             self.table.put(WAITING + _U64.pack(number), write.encode())
         else:
             self._eventual(index, now, write)

@@ -24,7 +24,7 @@ from kvnode.codec.messages import (
     TransactionStatusRequest,
     TransactionStatusResponse,
 )
-from kvnode.errors import InvalidRequest, Overloaded
+from kvnode.errors import InvalidRequest, Overloaded, SessionExpired
 from kvnode.invariant import invariant
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.messages import ABORTED, COMMITTED, FAILED, PREPARED, STATES, txn_of
@@ -108,9 +108,14 @@ def decide(request: DecideRequest, machine: StateMachine) -> Steps[DecideRespons
         state=COMMITTED if end.committed else ABORTED, succeeded=end.succeeded, committed_at=end.committed_at
     )
     if request.request is not None:
-        stored = machine.clients.result_of(request.request)
-        if isinstance(stored, TxnResult):
-            response.executed = stored.response
+        # An abort says nothing about the other transactions with this request id (invariant 12).
+        known = machine.clients.look_up(request.request)
+        if isinstance(known, TxnResult):
+            response.executed = known.response
+        elif machine.transactions.prepared_for(request.request) is not None:
+            response.executed = b""
+        elif isinstance(known, SessionExpired):
+            response.expired_clock = int(known.metadata["clock"])
     return response
 
 
@@ -158,8 +163,9 @@ def resolve(request: ResolveRequest, machine: StateMachine) -> Steps[ResolveResp
             committed_at=request.committed_at,
         )
         end = _expect((yield Command(resolve=command)), Decision).outcome
+        # A late push asks for an abort if the anchor has forgotten a commit that every shard has applied.
         invariant(
-            end.committed == request.commit,
+            end.committed or not request.commit,
             "transaction %s has conflicting outcomes in shard %s; the first was %s",
             txn,
             request.shard,

@@ -29,7 +29,7 @@ from kvnode.codec.messages import (
     ResolveCommand,
     TransactionPart,
 )
-from kvnode.protocol.two_phase_commit.locks import Locks, LockTable
+from kvnode.protocol.two_phase_commit.locks import Interval, Locks, LockTable
 from kvnode.protocol.two_phase_commit.messages import id_of, txn_of
 from kvnode.protocol.two_phase_commit.participant import ANCHOR, PARTICIPANT, Event, State, next_state
 from kvnode.shard.evaluate import Results, Versions, locks_of
@@ -131,7 +131,7 @@ class TransactionTable:
         """
         self.locks = LockTable()
         self.size_bytes = 0
-        self._requests: dict[tuple[bytes, int], Txn] = {}
+        self._requests: dict[tuple[int, bytes, int], Txn] = {}
         self._changed_prepared: dict[Txn, None] = {}
         self._changed_ends: dict[int, Txn | None] = {}
 
@@ -168,7 +168,13 @@ class TransactionTable:
 
     def prepared_for(self, request: RequestId) -> Txn | None:
         """Return the prepared transaction that has the client's request id, if there is one."""
-        return self._requests.get((request.session, request.sequence))
+        return self._requests.get((request.owner, request.session, request.sequence))
+
+    def first_vote_within(self, interval: Interval) -> Index:
+        """Return the index of the oldest unresolved vote that may write a key in the interval, or 0."""
+        if not self.prepared:
+            return 0
+        return min([self.prepared[txn].index for txn in self.locks.writers_within(interval)], default=0)
 
     @property
     def is_full(self) -> bool:
@@ -193,7 +199,7 @@ class TransactionTable:
         self.locks.take(txn, locks)
         request = prepared.command.request
         if request is not None:
-            self._requests[request.session, request.sequence] = txn
+            self._requests[request.owner, request.session, request.sequence] = txn
 
     def on_decide(self, txn: Txn, command: DecideCommand, now: Hlc) -> tuple[TxnOutcome, Prepared | None]:
         """Record the anchor's decision unless there already is one.
@@ -244,7 +250,7 @@ class TransactionTable:
             self.locks.release(txn)
             request = prepared.command.request
             if request is not None:
-                del self._requests[request.session, request.sequence]
+                del self._requests[request.owner, request.session, request.sequence]
             if txn in self._changed_prepared:
                 del self._changed_prepared[txn]  # The row was never stored.
             else:

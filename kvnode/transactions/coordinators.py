@@ -298,7 +298,7 @@ class Coordinate(Operation):
         if (
             not request.otherwise
             and can_never_match(replica.machine, self._parts.parts[self._parts.anchor])
-            and replica.machine.clients.is_new(request.request or RequestId())
+            and replica.machine.clients.look_up(request.request or RequestId()) is None
         ):
             # The request cannot have been executed before, because the entry that commits it also records its
             # id in this shard.

@@ -276,6 +276,9 @@ class _Collect(_ShardRequest):
             raise Conflict(
                 f"shard {self._shard}: other transactions keep the keys locked for writing", shard=self._shard
             )
+        if not self.services.work_queue.has_room:
+            self.defer("Collect", partial(self.on_result, replica))
+            return
         self.services.local.check_hosted(replica)
         read_set = ReadSet(replica.machine)
         part = self._part

@@ -112,7 +112,7 @@ class Filter:
 
     def add_row(self, response: kv_pb2.WatchResponse, key: bytes, version: Version, is_known: bool) -> None:
         """Add a snapshot row to a response. If the client already has this version, omit the value."""
-        encoded = response.events.add(kind=UNCHANGED if is_known else PUT, place=version.effective_index)
+        encoded = response.events.add(kind=UNCHANGED if is_known else PUT, place=version.revision)
         self._fill_item(encoded.item, key, version, is_known)
 
     def _fill_item(self, item: kv_pb2.KeyValue, key: bytes, version: Version, is_known: bool = False) -> None:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from kvapi.v1 import kv_pb2
 from kvnode.concurrency.lock_wait_queue import LockWaitQueue
-from kvnode.errors import Compacted
+from kvnode.errors import Compacted, Unavailable
 from kvnode.protocol.two_phase_commit.locks import Interval
 from kvnode.routing import session
 from kvnode.routing.router import Router
@@ -15,7 +15,7 @@ from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.replica import Replica
-from kvnode.types import SESSION, STRONG, Shard
+from kvnode.types import BOUNDED, SESSION, STRONG, Shard
 from kvnode.watch.filter import Filter
 from kvnode.watch.watcher import Watcher, position_of, staleness_max
 from kvnode.watch.watcher_group import WatcherGroup
@@ -74,13 +74,18 @@ class WatcherOpener:
         if is_linearizable or replica.applied < index or group.staleness(now) > staleness_max(request):
             index = await self.router.read_index(replica, context)
             group.fresh_at = max(group.fresh_at, now)
-        if token is None:
+        watched = Interval(watch_filter.start, watch_filter.end)
+        if token is not None:
+            # Another replica has resolved these transactions, and the watch has received their events.
+            await self.locks.until_readable(replica, watched, min(token.voted, token.revision), context)
+        else:
+            if request.consistency == BOUNDED and request.snapshot:
+                index = replica.applied
             # An acknowledged transaction may so far be only prepared on this shard, so wait for its locks.
-            await self.locks.until_readable(
-                replica, Interval(watch_filter.start, watch_filter.end), index, context
-            )
+            await self.locks.until_readable(replica, watched, index, context)
             if session_position is not None:
                 session.check_history(replica, session_position)
+                session_position.voted = 0  # It may stem from a watch of other keys.
         # A position beyond the leader's commit index is also from another generation, for example after an
         # old backup was restored. The replica will never reach it.
         is_foreign = is_other_generation or (
@@ -96,8 +101,12 @@ class WatcherOpener:
         watcher = Watcher(
             group, request, watch_filter, self.driver, self.replicas, self.shard_map, wake, context.user
         )
-        if is_foreign or (token is None and request.snapshot):
-            watcher.reset(0, is_resync=is_foreign)
-        elif start is not None:
-            watcher.resume(start)
+        try:
+            if is_foreign or (token is None and request.snapshot):
+                watcher.reset(0, is_resync=is_foreign)
+            elif start is not None:
+                watcher.resume(start)
+        except Unavailable:
+            watcher.close()
+            raise
         return watcher

@@ -5,17 +5,22 @@ than a fast one. If the buffer no longer reaches back to that position, the watc
 snapshot of the rows (`watch.scan`).
 
 Invariant 17: events are read once and in order, and no resume token is ahead of what has been read.
+
+A transaction across shards is acknowledged when it has voted, but has its events only when it is resolved. A
+write that follows the acknowledgement can come in between. The watcher therefore reads a transaction's events
+at the position of its vote, and reads no later event while a vote that may write its keys is unresolved.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.codec.messages import SessionPosition
-from kvnode.errors import Compacted, KvnodeError, Overloaded, StaleShardMap
+from kvnode.errors import Compacted, KvnodeError, Overloaded, StaleShardMap, Unavailable
+from kvnode.protocol.two_phase_commit.locks import Interval
 from kvnode.routing.responses import ROLES
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
@@ -42,7 +47,7 @@ from kvnode.watch.event_batch import (
 )
 from kvnode.watch.filter import Filter
 from kvnode.watch.scan import Scan
-from kvnode.watch.watcher_group import BatchCache, WatcherGroup
+from kvnode.watch.watcher_group import BatchCache, Cursor, WatcherGroup
 
 EVENTS = kv_pb2.WATCH_STATE_EVENTS
 MARK = kv_pb2.WATCH_STATE_MARK
@@ -60,6 +65,13 @@ def position_of(token: SessionPosition) -> Position:
     return max(
         position_after(0), position_after(token.revision, min(token.ordinal, ORDINAL_MAX) or ORDINAL_MAX)
     )
+
+
+def _voted_of(token: SessionPosition) -> Position:
+    if not token.voted:
+        return 0
+    voted = position_after(token.voted, min(token.voted_ordinal, ORDINAL_MAX) or ORDINAL_MAX)
+    return min(voted, position_of(token))
 
 
 def staleness_max(request: kv_pb2.WatchRequest) -> Seconds:
@@ -116,12 +128,15 @@ class Watcher:
         """The sequence number up to which each origin's tentative writes have been read."""
         self._has_pending = watch_filter.tentative
         self._error: KvnodeError | None = None
-        self._move_to(position_after(watchers.applied))
+        self._move_to((position_after(watchers.applied), 0))
 
     # ---- position ------------------------------------------------------------------------------------------
 
     def resume(self, token: SessionPosition) -> None:
-        """Continue after a resume token, whose position the replica must have applied."""
+        """Continue after a resume token.
+
+        The replica must have applied its position, and resolved the votes up to `token.voted`.
+        """
         if self._group.filter.tentative:
             self._tentative_read = {Origin(at.node, at.incarnation): at.sequence for at in token.origins}
             if len(token.encode()) > TOKEN_TRUSTED_SIZE_BYTES_MAX:
@@ -132,16 +147,34 @@ class Watcher:
         if token.synced is not None:
             self.reset(token.synced, is_resync=True)
         else:
-            self._move_to(position_of(token))
+            self._move_to((position_of(token), _voted_of(token)))
 
     def reset(self, known: Index, is_resync: bool) -> None:
-        """Send a snapshot next, to a client that already has the state as of index `known`."""
-        self._scan = Scan(self._replica.machine, self._group.filter, known)
+        """Send a snapshot next, to a client that already has the state as of index `known`.
+
+        The snapshot is the state before the first unresolved vote, so that it contains no later write. Raise
+        `Unavailable` if the event buffer does not reach back to that vote.
+        """
+        replica = self._replica
+        vote = 0 if self._group.filter.tentative else self._first_vote()
+        if 0 < vote <= self._watchers.events.floor:
+            raise Unavailable(
+                f"shard {replica.shard}: the watch needs a snapshot, but the transaction that voted at index "
+                f"{vote} is not resolved yet; try again",
+                shard=replica.shard,
+            )
+        self._scan = Scan(replica.machine, self._group.filter, known, vote)
         self._scans += 1
         self._opening = kv_pb2.WatchResponse(state=RESET, again=is_resync)
         self._watchers.scanning[self] = None
         self._watchers.resyncs += is_resync
-        self._move_to(position_after(self._scan.index))
+        self._move_to(self._scan.cursor)
+
+    def _first_vote(self) -> Index:
+        """Return the index of the first unresolved vote that may write a watched key, or 0."""
+        watch_filter = self._group.filter
+        interval = Interval(watch_filter.start, watch_filter.end)
+        return self._replica.machine.transactions.first_vote_within(interval)
 
     @property
     def position(self) -> Position:
@@ -149,13 +182,20 @@ class Watcher:
         return position_after(self._watchers.applied) if self in self._group.synced else self._position
 
     @property
+    def _cursor(self) -> Cursor:
+        return self.position, self._voted
+
+    @property
     def token(self) -> bytes:
         """The resume token for another replica, or empty while the opening response is unread."""
-        return b"" if self._opening is not None else self._token(self.position)
+        return b"" if self._opening is not None else self._token(self._cursor)
 
-    def _move_to(self, position: Position) -> None:
-        self._position = position
-        if position >= self._group.last and self._scan is None:
+    def _move_to(self, cursor: Cursor) -> None:
+        self._position = cursor[0]
+        self._voted = cursor[1]
+        self._watchers.held.pop(self, None)
+        if self._position >= self._group.last and self._scan is None:
+            self._voted = 0
             self._group.synced[self] = None
             self._watchers.scanning.pop(self, None)
         else:
@@ -186,7 +226,12 @@ class Watcher:
         if self._scan is not None:
             # During an installation, the rows are not one consistent state.
             return not self._replica.installing
-        return self._has_pending or self not in self._group.synced
+        return self._has_pending or not self._is_idle
+
+    @property
+    def _is_idle(self) -> bool:
+        """True if no applied event can be read now."""
+        return self in self._group.synced or self in self._watchers.held
 
     def read(self, budget: Budget) -> EventBatch | None:
         """Return the next batch, or None if none is ready. Raise `KvnodeError` if the watch must end."""
@@ -202,18 +247,18 @@ class Watcher:
         if self._opening is not None:
             opening = self._opening
             self._opening = None
-            return self._make_batch(opening, self.position)
+            return self._make_batch(opening, self._cursor)
         if self._scan is not None:
             return self._read_rows(self._scan, budget)
-        return self._read_tentative(budget) if self in self._group.synced else self._read_events(budget)
+        return self._read_tentative(budget) if self._is_idle else self._read_events(budget)
 
     def progress(self) -> EventBatch | None:
         """Return a progress notification for the current position."""
-        position = self.position
+        cursor = self._cursor
         pages = self._batch_cache()
-        if (None, position) not in pages:
-            pages[None, position] = self._make_batch(kv_pb2.WatchResponse(state=MARK), position), position
-        return pages[None, position][0]
+        if (None, cursor) not in pages:
+            pages[None, cursor] = self._make_batch(kv_pb2.WatchResponse(state=MARK), cursor), cursor
+        return pages[None, cursor][0]
 
     def describe(self, batch: EventBatch, header: kv_pb2.WatchResponse) -> None:
         """Add the role, the consistency and, for a synced watch, the staleness to `header`."""
@@ -256,81 +301,107 @@ class Watcher:
         if scan.is_done:
             self._scan = None
             self._scans = 0
-            self._move_to(position_after(scan.index))
-            return self._make_batch(kv_pb2.WatchResponse(state=SYNCED), position_after(scan.index))
+            self._move_to(scan.cursor)
+            return self._make_batch(kv_pb2.WatchResponse(state=SYNCED), scan.cursor)
         response = kv_pb2.WatchResponse(state=ROWS)
         scan.fill(response, budget)
-        return self._make_batch(response, self.position) if response.events else None
+        return self._make_batch(response, self._cursor) if response.events else None
 
     def _read_events(self, budget: Budget) -> EventBatch | None:
         pages = self._batch_cache()
-        key = (self._group, self._position)
+        key = (self._group, self._cursor)
         if key not in pages:
-            events, following, position = self._select(budget)
-            if not events:
-                self._move_to(position)
+            selection = self._select(budget)
+            if not selection.events:
+                self._move_to(selection.end)
+                if selection.is_held:
+                    self._watchers.held[self] = None
                 return None
-            pages[key] = self._encode(events, following, position), position
-            budget.left_us -= ENCODE_US * len(events)
-        batch, position = pages[key]
-        self._move_to(position)
+            pages[key] = self._encode(selection), selection.end
+            budget.left_us -= ENCODE_US * len(selection.events)
+        batch, end = pages[key]
+        self._move_to(end)
         return batch
 
-    def _select(self, budget: Budget) -> tuple[list[Event], Event | None, Position]:
-        """Return the next batch's events, the matching event after them if seen, and the end position."""
+    def _select(self, budget: Budget) -> _Selection:
+        """Return the next matching events, with those of transactions at the position of their votes."""
         history = self._watchers.events
-        group = self._group
+        watch_filter = self._group.filter
         first = history.after(self._position)
+        stop = history.after(self._group.last)
+        applied = position_after(self._watchers.applied)
+        end = applied
+        if stop - first > EXAMINED_PER_BATCH_MAX:
+            end = history.positions[first + EXAMINED_PER_BATCH_MAX - 1] | ORDINAL_MAX
+            stop = history.after(end)
+        moved = history.vote_positions(first, end)
+        offsets: Sequence[int] = range(first, stop)
+        if moved:
+            positions = {at: history.positions[at] for at in range(first, stop)} | moved
+            offsets = sorted(positions, key=positions.__getitem__)
+            budget.left_us -= SKIP_US * len(positions)
+        vote = self._first_vote()
+        before_vote = position_after(vote - 1) if vote else applied
+        selection = _Selection(self._position, len(moved) > 0)
         size = 0
-        events: list[Event] = []
-        for at in range(first, len(history.keys)):
-            position = history.positions[at]
-            if position > group.last:
-                break
-            if at - first >= EXAMINED_PER_BATCH_MAX and position & ORDINAL_MAX == 1:
-                return events, None, position_after(last_complete_index(position))
+        for at in offsets:
             budget.left_us -= SKIP_US
-            if not group.filter.has(history.keys[at]):
+            position = moved.get(at, history.positions[at])
+            if position <= self._voted or not watch_filter.has(history.keys[at]):
                 continue
             event = history.event(at)
             budget.left_us -= VISIT_US
-            if group.filter.matches(event):
-                size += len(event.key) + len(event.row) + (len(event.old.value or b"") if event.old else 0)
-                if is_full(len(events), size):
-                    return events, event, _between(events[-1], event)
-                events.append(event)
-        return events, None, position_after(self._watchers.applied)
+            if not watch_filter.matches(event):
+                continue
+            if position > before_vote:
+                selection.is_held = True
+                selection.end = selection.cursor_at(before_vote)
+                return selection
+            selection.first_applied = selection.first_applied or event.index
+            event.position = position
+            size += len(event.key) + len(event.row) + (len(event.old.value or b"") if event.old else 0)
+            if is_full(len(selection.events), size):
+                selection.following = event
+                selection.end = selection.cursor_at(_between(selection.events[-1], event))
+                return selection
+            selection.events.append(event)
+        selection.end = (end, min(end, before_vote) if moved and end < applied else 0)
+        return selection
 
-    def _encode(self, events: list[Event], following: Event | None, position: Position) -> EventBatch:
+    def _encode(self, selection: _Selection) -> EventBatch:
         replica = self._replica
         times = self._driver.times
-        first = events[0]
+        events = selection.events
         response = kv_pb2.WatchResponse(state=EVENTS)
-        for event, after in zip(events, [*events[1:], following], strict=True):
+        for event, after in zip(events, [*events[1:], selection.following], strict=True):
             encoded = self._group.filter.add_event(response, replica.shard, event, self._map.operation_suffix)
             if after is not None:
                 encoded.more = after.index == event.index
-                encoded.token = self._token(_between(event, after))
-        if (write := times.write_of(replica.shard, first.index)) is not None:
-            response.commit_us = microseconds(first.at - write.submitted)
-        if replica.is_leader and (commit := times.commit_of(replica.shard, first.index)) is not None:
+                encoded.token = self._token(selection.cursor_at(_between(event, after)))
+        if (write := times.write_of(replica.shard, selection.first_applied)) is not None:
+            response.commit_us = microseconds(events[0].at - write.submitted)
+        if (
+            replica.is_leader
+            and (commit := times.commit_of(replica.shard, selection.first_applied)) is not None
+        ):
             response.commit_node = commit.by
-        batch = self._make_batch(response, position)
+        batch = self._make_batch(response, selection.end)
         batch.events = events
         return batch
 
     def _read_tentative(self, budget: Budget) -> EventBatch | None:
         """Return a batch of tentative writes, or None if there are none.
 
-        Call this only when all applied events have been read, so that no write is sent after its own outcome.
+        Call this only when no applied event can be read, so that no write is sent after its own outcome.
         """
         replica = self._replica
         watch_filter = self._group.filter
-        self._tentative_read = {
-            origin: sequence
-            for origin, sequence in self._tentative_read.items()
-            if sequence > replica.machine.sequenced[origin]
-        }
+        if self in self._group.synced:  # A held watcher has not read the outcomes of all sequenced writes.
+            self._tentative_read = {
+                origin: sequence
+                for origin, sequence in self._tentative_read.items()
+                if sequence > replica.machine.sequenced[origin]
+            }
         response = kv_pb2.WatchResponse(state=EVENTS)
         size = 0
         writes = replica.pending_writes.visible_after(self._tentative_read)
@@ -353,25 +424,26 @@ class Watcher:
                     encoded = watch_filter.add_event(
                         response, replica.shard, event, self._map.operation_suffix
                     )
-                    encoded.token = self._token(self.position)
+                    encoded.token = self._token(self._cursor)
                     budget.left_us -= ENCODE_US
-        return self._make_batch(response, self.position) if response.events else None
+        return self._make_batch(response, self._cursor) if response.events else None
 
     def _batch_cache(self) -> BatchCache:
         """Return the shared batch cache, or a throwaway one if the tokens are specific to this watcher."""
         return {} if self._tentative_read or self._scan is not None else self._watchers.batch_cache
 
-    def _make_batch(self, response: kv_pb2.WatchResponse, position: Position) -> EventBatch:
+    def _make_batch(self, response: kv_pb2.WatchResponse, cursor: Cursor) -> EventBatch:
         replica = self._replica
         served = response.served
         served.node = replica.me.node
         served.shard = replica.shard
         served.hlc = replica.clock()
-        served.revision = last_complete_index(position)
-        served.session = self._token(position)
+        served.revision = last_complete_index(cursor[0])
+        served.session = self._token(cursor)
         return EventBatch(response.SerializeToString(), len(response.events))
 
-    def _token(self, position: Position) -> bytes:
+    def _token(self, cursor: Cursor) -> bytes:
+        position, voted = cursor
         replica = self._replica
         token = kv_pb2.SessionToken()
         at = token.positions.add(
@@ -380,12 +452,34 @@ class Watcher:
             ordinal=(position & ORDINAL_MAX) % ORDINAL_MAX,
             history=replica.machine.generation,
             generation=self._map.generation,
+            voted=voted >> ORDINAL_BITS,
+            voted_ordinal=(voted & ORDINAL_MAX) % ORDINAL_MAX,
         )
         if self._scan is not None:
             at.synced = self._scan.known
         for origin, sequence in self._tentative_read.items():
             at.origins.add(node=origin.node, incarnation=origin.incarnation, sequence=sequence)
         return token.SerializeToString()
+
+
+class _Selection:
+    """The events of one batch. The position of a transaction's event is that within its vote."""
+
+    def __init__(self, start: Position, has_transactions: bool) -> None:
+        self._start = start
+        self._has_transactions = has_transactions
+        self.events: list[Event] = []
+        self.following: Event | None = None
+        """The matching event after the batch, if it did not fit."""
+        self.first_applied: Index = 0
+        """The index of the entry that applied the first event."""
+        self.end: Cursor = (start, 0)
+        self.is_held = False
+        """True if the next matching event must wait for a transaction."""
+
+    def cursor_at(self, position: Position) -> Cursor:
+        """Return the cursor of a watcher that has read the events up to `position`."""
+        return max(self._start, position), position if self._has_transactions else 0
 
 
 def _between(event: Event, following: Event) -> Position:

@@ -73,8 +73,12 @@ class FilterGroup:
                 watcher.notify(since)
 
 
-BatchCache = dict[tuple[FilterGroup | None, Position], tuple[EventBatch, Position]]
-"""Encoded batches and their end positions, by group and start. None stands for progress notifications."""
+Cursor = tuple[Position, Position]
+"""The events that a native watcher has read: all that were applied up to the first position, and those of the
+transactions that voted up to the second. The second is 0 if it would add no events.
+"""
+BatchCache = dict[tuple[FilterGroup | None, Cursor], tuple[EventBatch, Cursor]]
+"""Encoded batches and their ends, by group and start. None stands for progress notifications."""
 
 
 class WatcherGroup:
@@ -91,6 +95,9 @@ class WatcherGroup:
         """The watchers that are scanning, or catching up after a scan. Their events are evicted last."""
         self.paused: dict[Member, None] = {}
         """The watchers that wait for the end of a snapshot's installation. The next tick wakes them."""
+        self.held: dict[Member, None] = {}
+        """The watchers whose next event follows the vote of a transaction that is not resolved yet."""
+        self._releases = replica.machine.transactions.releases
         self._keyspaces: dict[tuple[str, Hlc], tuple[int, int]] = {}
         """The state and the revision as of `applied` of each keyspace, by name and creation time."""
         self.fresh_at: Seconds = -math.inf
@@ -122,7 +129,13 @@ class WatcherGroup:
 
     def leave(self, watcher: Member, group: FilterGroup) -> None:
         """Remove a watcher, and its group if that becomes empty."""
-        tables: tuple[dict[Any, None], ...] = (group.members, group.synced, self.scanning, self.paused)
+        tables: tuple[dict[Any, None], ...] = (
+            group.members,
+            group.synced,
+            self.scanning,
+            self.paused,
+            self.held,
+        )
         for table in tables:
             table.pop(watcher, None)
         if not group.members:
@@ -156,6 +169,12 @@ class WatcherGroup:
                 group.notify(since, position_after(self.applied))
         elif self._groups and since < position_after(self.applied):
             self._notify_applied(since)
+        if self._releases != self.replica.machine.transactions.releases:
+            self._releases = self.replica.machine.transactions.releases
+            held = self.held
+            self.held = {}
+            for watcher in held:
+                watcher.wake()
         if self._tentative:
             self._notify_pending()
         if self._keyspaces or self.replica.machine.keyspaces.by_name:

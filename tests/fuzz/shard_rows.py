@@ -76,7 +76,7 @@ def rows() -> tuple[tuple[bytes, bytes], ...]:
     machine.before_freeze()
     found = tuple(table.scan(b"", None))
     assert {key[0] for key, _ in found} == set(b"cdehjkmnpqstuwz"), "a kind of row is missing"
-    assert len(found) < limits.RANGE_ROWS_SCANNED_MAX
+    assert len(found) < limits.STEP_WORK_MAX
     return found
 
 

@@ -57,7 +57,7 @@ SMALL_FOR_KEYSPACES: Bounds = (
     (validation, "HISTORY_SIZE_BYTES_MIN", (1,)),
     (limits, "WATCH_PAGE_EVENTS_MAX", (1, 3, 100)),
     (limits, "GC_TOMBSTONES_MAX", (3, 1_000)),
-    (limits, "KEYSPACE_WRITE_ROWS_MAX", (30, 20_000)),
+    (limits, "ENTRY_WORK_MAX", (400, 120_000)),
     # The response is stored for retries, so it must fit the reserve of the simulator's small disks.
     (limits, "KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX", (8 * 1024,)),
     (limits, "EXPIRE_MAX", (1, 2, 3, 256)),

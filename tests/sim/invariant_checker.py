@@ -72,6 +72,8 @@ class Written(NamedTuple):
     value: bytes
     before: bytes | None
     is_eventual: bool
+    revision: Index
+    """The index of the vote for a transaction across shards, and otherwise `place`."""
 
 
 class InvariantChecker:
@@ -124,7 +126,7 @@ class InvariantChecker:
         self.staleness.first_index = index
         for key, value in values.items():
             written = self.written.setdefault(shard_of(key, self._world.config.cluster.shards), [])
-            written.append(Written(index, len(written) + 1, "put", key, value, None, False))
+            written.append(Written(index, len(written) + 1, "put", key, value, None, False, index))
 
     def operation_id(self, shard: Shard, origin: Origin, sequence: int) -> str:
         """Return the id of an eventual write as clients see it. After a restore it names the generation."""
@@ -337,12 +339,20 @@ class InvariantChecker:
         def is_first() -> bool:
             return (shard, machine.applied + 1) not in self.hashes
 
-        def note(kind: str, key: bytes, value: bytes | None, old: Version | None, is_eventual: bool) -> None:
+        def note(
+            kind: str,
+            key: bytes,
+            value: bytes | None,
+            old: Version | None,
+            is_eventual: bool,
+            revision: Index = 0,
+        ) -> None:
             written = self.written.setdefault(shard, [])
             place = machine.applied + 1
             ordinal = written[-1].ordinal + 1 if written and written[-1].place == place else 1
+            before = old.value if old else None
             written.append(
-                Written(place, ordinal, kind, key, value or b"", old.value if old else None, is_eventual)
+                Written(place, ordinal, kind, key, value or b"", before, is_eventual, revision or place)
             )
             for listener in self.on_written:
                 listener(written[-1], machine.events.source.cause)
@@ -358,7 +368,7 @@ class InvariantChecker:
         ) -> None:
             write(revision, key, value, old, hlc, strong, *origin)
             if is_first():
-                note("delete" if value is None else "put", key, value, old, bool(placed))
+                note("delete" if value is None else "put", key, value, old, bool(placed), revision)
             # Increments, expiring keys and keyspaces are checked by their own workloads.
             if is_first() and not (placed and placed[0].adds) and not key.startswith((b"ttl/", b"etcd/")):
                 applied = AppliedWrite(

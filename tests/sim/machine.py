@@ -190,6 +190,7 @@ class SimNode:
             transport=world.network.endpoint(self.name),
             wall_ms=self.wall_ms,
             rng=loop.random(f"node {self.name} {self.life}"),
+            secrets=loop.random(f"secrets {self.name} {self.life}"),
             new_uid=lambda: f"{self.name}-disk{self.disks}",
             on_fatal=self._on_fatal,
             on_removed=self._on_removed,

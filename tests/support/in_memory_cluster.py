@@ -140,6 +140,7 @@ class InMemoryCluster:
             transport=transport,
             wall_ms=lambda: EPOCH_MS + int(self.loop.time() * 1000),
             rng=rng,
+            secrets=rng,
             new_uid=lambda: f"{name}-disk1",
             on_fatal=_fail,
             on_removed=lambda: None,

@@ -50,6 +50,8 @@ from kvnode.runtime.driver import Driver, Outbox
 from kvnode.runtime.incarnations import Incarnation, IncarnationTracker
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.space import Space
+from kvnode.runtime.work_queue import WorkQueue
+from kvnode.shard.budget import WorkMeter
 from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
 from kvnode.storage.memtable import Table
@@ -254,6 +256,7 @@ class RouterHarness:
             contention=ContentionQueue(self.loop, proposer.check_serving),
             local=local,
             router=Router("1", self.map, local, planner, forwarder, self._is_healthy),
+            work_queue=WorkQueue(self.loop, WorkMeter()),
         )
 
     def context(self, seconds: float = 5.0, hops: int = 0) -> RequestContext:

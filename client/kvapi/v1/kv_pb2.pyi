@@ -151,7 +151,7 @@ class OriginPosition(_message.Message):
     def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., sequence: _Optional[int] = ...) -> None: ...
 
 class SessionPosition(_message.Message):
-    __slots__ = ("shard", "revision", "origins", "hlc", "history", "ordinal", "synced", "generation")
+    __slots__ = ("shard", "revision", "origins", "hlc", "history", "ordinal", "synced", "generation", "voted", "voted_ordinal")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
     ORIGINS_FIELD_NUMBER: _ClassVar[int]
@@ -160,6 +160,8 @@ class SessionPosition(_message.Message):
     ORDINAL_FIELD_NUMBER: _ClassVar[int]
     SYNCED_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
+    VOTED_FIELD_NUMBER: _ClassVar[int]
+    VOTED_ORDINAL_FIELD_NUMBER: _ClassVar[int]
     shard: int
     revision: int
     origins: _containers.RepeatedCompositeFieldContainer[OriginPosition]
@@ -168,7 +170,9 @@ class SessionPosition(_message.Message):
     ordinal: int
     synced: int
     generation: int
-    def __init__(self, shard: _Optional[int] = ..., revision: _Optional[int] = ..., origins: _Optional[_Iterable[_Union[OriginPosition, _Mapping]]] = ..., hlc: _Optional[int] = ..., history: _Optional[int] = ..., ordinal: _Optional[int] = ..., synced: _Optional[int] = ..., generation: _Optional[int] = ...) -> None: ...
+    voted: int
+    voted_ordinal: int
+    def __init__(self, shard: _Optional[int] = ..., revision: _Optional[int] = ..., origins: _Optional[_Iterable[_Union[OriginPosition, _Mapping]]] = ..., hlc: _Optional[int] = ..., history: _Optional[int] = ..., ordinal: _Optional[int] = ..., synced: _Optional[int] = ..., generation: _Optional[int] = ..., voted: _Optional[int] = ..., voted_ordinal: _Optional[int] = ...) -> None: ...
 
 class SessionToken(_message.Message):
     __slots__ = ("positions",)
@@ -177,16 +181,20 @@ class SessionToken(_message.Message):
     def __init__(self, positions: _Optional[_Iterable[_Union[SessionPosition, _Mapping]]] = ...) -> None: ...
 
 class RequestId(_message.Message):
-    __slots__ = ("session", "sequence", "acknowledged", "started")
+    __slots__ = ("session", "sequence", "acknowledged", "started", "owner", "keys_digest")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     ACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
     STARTED_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
+    KEYS_DIGEST_FIELD_NUMBER: _ClassVar[int]
     session: bytes
     sequence: int
     acknowledged: int
     started: int
-    def __init__(self, session: _Optional[bytes] = ..., sequence: _Optional[int] = ..., acknowledged: _Optional[int] = ..., started: _Optional[int] = ...) -> None: ...
+    owner: int
+    keys_digest: int
+    def __init__(self, session: _Optional[bytes] = ..., sequence: _Optional[int] = ..., acknowledged: _Optional[int] = ..., started: _Optional[int] = ..., owner: _Optional[int] = ..., keys_digest: _Optional[int] = ...) -> None: ...
 
 class PutRequest(_message.Message):
     __slots__ = ("key", "value", "consistency", "key_text", "value_text", "text", "if_revision", "acks", "session", "request", "lease", "ttl_ms", "sequential", "keep_ttl", "keep_value", "extend_only")

@@ -231,10 +231,12 @@ class SequenceCommand(_message.Message):
     def __init__(self, writes: _Optional[_Iterable[_Union[EventualWrite, _Mapping]]] = ...) -> None: ...
 
 class CollectCommand(_message.Message):
-    __slots__ = ("horizon",)
+    __slots__ = ("horizon", "responses")
     HORIZON_FIELD_NUMBER: _ClassVar[int]
+    RESPONSES_FIELD_NUMBER: _ClassVar[int]
     horizon: int
-    def __init__(self, horizon: _Optional[int] = ...) -> None: ...
+    responses: bool
+    def __init__(self, horizon: _Optional[int] = ..., responses: bool = ...) -> None: ...
 
 class RetireCommand(_message.Message):
     __slots__ = ("node", "incarnation")
@@ -337,7 +339,7 @@ class ConfigureCommand(_message.Message):
     def __init__(self, voters: _Optional[_Iterable[str]] = ..., outgoing: _Optional[_Iterable[str]] = ..., learners: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Command(_message.Message):
-    __slots__ = ("hlc", "term_start", "put", "delete", "sequence", "collect", "transact", "prepare", "decide", "resolve", "forget", "configure", "cluster", "retire", "grant", "revoke", "expire", "delete_prefix", "keyspace", "keyspace_collect", "request", "traceparent", "age_ms", "begins_history")
+    __slots__ = ("hlc", "term_start", "put", "delete", "sequence", "collect", "transact", "prepare", "decide", "resolve", "forget", "configure", "cluster", "retire", "grant", "revoke", "expire", "delete_prefix", "keyspace", "keyspace_collect", "request", "traceparent", "age_ms", "begins_history", "space_allowance")
     HLC_FIELD_NUMBER: _ClassVar[int]
     TERM_START_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
@@ -362,6 +364,7 @@ class Command(_message.Message):
     TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
     AGE_MS_FIELD_NUMBER: _ClassVar[int]
     BEGINS_HISTORY_FIELD_NUMBER: _ClassVar[int]
+    SPACE_ALLOWANCE_FIELD_NUMBER: _ClassVar[int]
     hlc: int
     term_start: TermStartCommand
     put: PutCommand
@@ -386,7 +389,8 @@ class Command(_message.Message):
     traceparent: str
     age_ms: int
     begins_history: bool
-    def __init__(self, hlc: _Optional[int] = ..., term_start: _Optional[_Union[TermStartCommand, _Mapping]] = ..., put: _Optional[_Union[PutCommand, _Mapping]] = ..., delete: _Optional[_Union[DeleteCommand, _Mapping]] = ..., sequence: _Optional[_Union[SequenceCommand, _Mapping]] = ..., collect: _Optional[_Union[CollectCommand, _Mapping]] = ..., transact: _Optional[_Union[TransactCommand, _Mapping]] = ..., prepare: _Optional[_Union[PrepareCommand, _Mapping]] = ..., decide: _Optional[_Union[DecideCommand, _Mapping]] = ..., resolve: _Optional[_Union[ResolveCommand, _Mapping]] = ..., forget: _Optional[_Union[ForgetCommand, _Mapping]] = ..., configure: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., cluster: _Optional[_Union[_members_pb2.ClusterCommand, _Mapping]] = ..., retire: _Optional[_Union[RetireCommand, _Mapping]] = ..., grant: _Optional[_Union[GrantCommand, _Mapping]] = ..., revoke: _Optional[_Union[RevokeCommand, _Mapping]] = ..., expire: _Optional[_Union[ExpireCommand, _Mapping]] = ..., delete_prefix: _Optional[_Union[DeletePrefixCommand, _Mapping]] = ..., keyspace: _Optional[_Union[_keyspaces_pb2.KeyspaceRequest, _Mapping]] = ..., keyspace_collect: _Optional[_Union[_keyspaces_pb2.KeyspaceCollectCommand, _Mapping]] = ..., request: _Optional[_Union[_kv_pb2.RequestId, _Mapping]] = ..., traceparent: _Optional[str] = ..., age_ms: _Optional[int] = ..., begins_history: bool = ...) -> None: ...
+    space_allowance: int
+    def __init__(self, hlc: _Optional[int] = ..., term_start: _Optional[_Union[TermStartCommand, _Mapping]] = ..., put: _Optional[_Union[PutCommand, _Mapping]] = ..., delete: _Optional[_Union[DeleteCommand, _Mapping]] = ..., sequence: _Optional[_Union[SequenceCommand, _Mapping]] = ..., collect: _Optional[_Union[CollectCommand, _Mapping]] = ..., transact: _Optional[_Union[TransactCommand, _Mapping]] = ..., prepare: _Optional[_Union[PrepareCommand, _Mapping]] = ..., decide: _Optional[_Union[DecideCommand, _Mapping]] = ..., resolve: _Optional[_Union[ResolveCommand, _Mapping]] = ..., forget: _Optional[_Union[ForgetCommand, _Mapping]] = ..., configure: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., cluster: _Optional[_Union[_members_pb2.ClusterCommand, _Mapping]] = ..., retire: _Optional[_Union[RetireCommand, _Mapping]] = ..., grant: _Optional[_Union[GrantCommand, _Mapping]] = ..., revoke: _Optional[_Union[RevokeCommand, _Mapping]] = ..., expire: _Optional[_Union[ExpireCommand, _Mapping]] = ..., delete_prefix: _Optional[_Union[DeletePrefixCommand, _Mapping]] = ..., keyspace: _Optional[_Union[_keyspaces_pb2.KeyspaceRequest, _Mapping]] = ..., keyspace_collect: _Optional[_Union[_keyspaces_pb2.KeyspaceCollectCommand, _Mapping]] = ..., request: _Optional[_Union[_kv_pb2.RequestId, _Mapping]] = ..., traceparent: _Optional[str] = ..., age_ms: _Optional[int] = ..., begins_history: bool = ..., space_allowance: _Optional[int] = ...) -> None: ...
 
 class PreparedTransaction(_message.Message):
     __slots__ = ("command", "index", "matched")
@@ -415,9 +419,9 @@ class EndedTransaction(_message.Message):
     def __init__(self, transaction: _Optional[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]] = ..., committed: bool = ..., succeeded: bool = ..., committed_at: _Optional[int] = ..., unresolved: _Optional[_Iterable[int]] = ..., number: _Optional[int] = ...) -> None: ...
 
 class ClientSession(_message.Message):
-    __slots__ = ("session", "forgotten", "results", "active_at", "active_index", "after")
+    __slots__ = ("session", "forgotten", "results", "active_at", "active_index", "after", "owner")
     class Result(_message.Message):
-        __slots__ = ("sequence", "revision", "existed", "compare_failed", "message", "response", "sequence_offset")
+        __slots__ = ("sequence", "revision", "existed", "compare_failed", "message", "response", "sequence_offset", "keys_digest")
         SEQUENCE_FIELD_NUMBER: _ClassVar[int]
         REVISION_FIELD_NUMBER: _ClassVar[int]
         EXISTED_FIELD_NUMBER: _ClassVar[int]
@@ -425,6 +429,7 @@ class ClientSession(_message.Message):
         MESSAGE_FIELD_NUMBER: _ClassVar[int]
         RESPONSE_FIELD_NUMBER: _ClassVar[int]
         SEQUENCE_OFFSET_FIELD_NUMBER: _ClassVar[int]
+        KEYS_DIGEST_FIELD_NUMBER: _ClassVar[int]
         sequence: int
         revision: int
         existed: bool
@@ -432,20 +437,23 @@ class ClientSession(_message.Message):
         message: str
         response: bytes
         sequence_offset: int
-        def __init__(self, sequence: _Optional[int] = ..., revision: _Optional[int] = ..., existed: bool = ..., compare_failed: _Optional[int] = ..., message: _Optional[str] = ..., response: _Optional[bytes] = ..., sequence_offset: _Optional[int] = ...) -> None: ...
+        keys_digest: int
+        def __init__(self, sequence: _Optional[int] = ..., revision: _Optional[int] = ..., existed: bool = ..., compare_failed: _Optional[int] = ..., message: _Optional[str] = ..., response: _Optional[bytes] = ..., sequence_offset: _Optional[int] = ..., keys_digest: _Optional[int] = ...) -> None: ...
     SESSION_FIELD_NUMBER: _ClassVar[int]
     FORGOTTEN_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     ACTIVE_AT_FIELD_NUMBER: _ClassVar[int]
     ACTIVE_INDEX_FIELD_NUMBER: _ClassVar[int]
     AFTER_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
     session: bytes
     forgotten: int
     results: _containers.RepeatedCompositeFieldContainer[ClientSession.Result]
     active_at: int
     active_index: int
     after: int
-    def __init__(self, session: _Optional[bytes] = ..., forgotten: _Optional[int] = ..., results: _Optional[_Iterable[_Union[ClientSession.Result, _Mapping]]] = ..., active_at: _Optional[int] = ..., active_index: _Optional[int] = ..., after: _Optional[int] = ...) -> None: ...
+    owner: int
+    def __init__(self, session: _Optional[bytes] = ..., forgotten: _Optional[int] = ..., results: _Optional[_Iterable[_Union[ClientSession.Result, _Mapping]]] = ..., active_at: _Optional[int] = ..., active_index: _Optional[int] = ..., after: _Optional[int] = ..., owner: _Optional[int] = ...) -> None: ...
 
 class EventualBatch(_message.Message):
     __slots__ = ("shard", "node", "incarnation", "sequenced", "writes")

@@ -130,18 +130,20 @@ class DecideRequest(_message.Message):
     def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., transaction: _Optional[_Union[TransactionId, _Mapping]] = ..., anchor: _Optional[int] = ..., commit: bool = ..., succeeded: bool = ..., request: _Optional[_Union[_kv_pb2.RequestId, _Mapping]] = ..., response: _Optional[bytes] = ...) -> None: ...
 
 class DecideResponse(_message.Message):
-    __slots__ = ("message", "state", "succeeded", "committed_at", "executed")
+    __slots__ = ("message", "state", "succeeded", "committed_at", "executed", "expired_clock")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
     COMMITTED_AT_FIELD_NUMBER: _ClassVar[int]
     EXECUTED_FIELD_NUMBER: _ClassVar[int]
+    EXPIRED_CLOCK_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     state: TransactionState
     succeeded: bool
     committed_at: int
     executed: bytes
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., state: _Optional[_Union[TransactionState, str]] = ..., succeeded: bool = ..., committed_at: _Optional[int] = ..., executed: _Optional[bytes] = ...) -> None: ...
+    expired_clock: int
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., state: _Optional[_Union[TransactionState, str]] = ..., succeeded: bool = ..., committed_at: _Optional[int] = ..., executed: _Optional[bytes] = ..., expired_clock: _Optional[int] = ...) -> None: ...
 
 class ResolveRequest(_message.Message):
     __slots__ = ("message", "transaction", "shard", "commit", "succeeded", "committed_at")

@@ -23,7 +23,8 @@ from kvnode.codec.messages import (
     PutRequest,
     TxnRequest,
 )
-from kvnode.shard.keyspace.requests import Footprint, is_logged
+from kvnode.shard.keyspace.kinds import is_logged
+from kvnode.shard.keyspace.requests import Footprint
 
 MEMBERS_CHANGE_SIZE_MAX = 400
 """The characters that are logged of a change of members."""

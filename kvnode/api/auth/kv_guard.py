@@ -11,7 +11,7 @@ from typing import Any
 import kvwire
 from kvapi.v1 import kv_pb2
 from kvnode import limits
-from kvnode.api.auth import policy
+from kvnode.api.auth import ownership, policy
 from kvnode.api.auth.authorizer import MethodAuthorizer
 from kvnode.api.auth.describe import describe
 from kvnode.api.client_calls import ClientCall, WireCall
@@ -104,6 +104,7 @@ class _AuthorizedCall(Call):
         self._description = describe(request) if is_audited else None
         call.on_cancel = self._on_cancelled
         if caller is not ANONYMOUS:
+            ownership.bind(request, caller.number)
             call.last_check = self._check_outcome
             authenticator.active_calls.add(self)
 

@@ -37,7 +37,8 @@ from kvnode.protocol.placement.cluster_map import node_of
 from kvnode.routing.ranges import range_bounds
 from kvnode.security.audit import CHANGE, WRITE
 from kvnode.security.principal import Principal, covers
-from kvnode.shard.keyspace.requests import Footprint, is_administrative
+from kvnode.shard.keyspace.kinds import Access, access_of
+from kvnode.shard.keyspace.requests import Footprint
 
 Rule = Callable[[Principal, Any], None]
 """A check of one request, which raises the error of `denied` if the caller may not make it."""
@@ -87,7 +88,7 @@ def _change(caller: Principal, request: DeleteRequest | IncrementRequest) -> Non
     _write(caller, key_of(request))
 
 
-def prefix_of(request: DeletePrefixRequest) -> bytes:
+def prefix_of(request: DeletePrefixRequest | RangeRequest) -> bytes:
     """Return the prefix of a request, from either its bytes form or its text form."""
     return _either(request.prefix, request.prefix_text)
 
@@ -184,8 +185,9 @@ def _require_lease_owner(caller: Principal, leases: Sequence[int]) -> None:
 def _keyspace(caller: Principal, request: KeyspaceRequest) -> None:
     """Check the native keys that a request may touch, and state whose leases it may use."""
     permissions = caller.permissions
-    if is_administrative(request) or request.list_shard is not None:
-        if request.list_shard is None or not (permissions.operate or b"" in permissions.read):
+    access = access_of(request)
+    if access is Access.ADMIN or access is Access.LIST:
+        if access is Access.ADMIN or not (permissions.operate or b"" in permissions.read):
             raise denied(caller, "list or change keyspaces: these require --operator and the role admin")
         return
     footprint = Footprint(request)
@@ -199,15 +201,13 @@ def _keyspace(caller: Principal, request: KeyspaceRequest) -> None:
             if not covers(prefixes, start, end):
                 raise denied(caller, f"{action} all keys from {quote_key(start)} to {quote_key(end or b'')}")
     prefix = footprint.prefix
-    uses_lease = request.lease_grant or request.lease_revoke or request.lease_keep_alive
-    if request.compact is not None:
-        is_allowed = prefix.startswith(permissions.write)
-    elif request.lease_leases is not None:
-        is_allowed = prefix.startswith(permissions.read)
-    else:
-        needed = permissions.write if uses_lease is not None else permissions.read
-        is_allowed = any(prefix.startswith(own) or own.startswith(prefix) for own in needed)
-    if not is_allowed and not (request.describe is not None and permissions.operate):
+    needed = (
+        permissions.write if access is Access.WRITE_ANY or access is Access.WRITE_ALL else permissions.read
+    )
+    is_allowed = prefix.startswith(needed)
+    if access is not Access.READ_ALL and access is not Access.WRITE_ALL:
+        is_allowed = is_allowed or any(own.startswith(prefix) for own in needed)
+    if not is_allowed and not (access is Access.DESCRIBE and permissions.operate):
         raise denied(
             caller, f"make this request, because its roles do not cover the prefix {quote_key(prefix)}"
         )

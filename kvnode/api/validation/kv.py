@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from kvapi.v1 import kv_pb2
+from kvcommon.lease_ids import OWNER_MAX
 from kvnode import limits
 from kvnode.codec.messages import (
     BatchRequest,
@@ -296,6 +297,8 @@ def check_request_id(name: RequestId | None) -> None:
             "request.session",
             f"has {len(name.session)} bytes, but must be {REQUEST_SESSION_SIZE_BYTES} random bytes",
         )
+    if name.owner > OWNER_MAX:
+        raise InvalidRequest("request.owner", f"is {name.owner}, but the node sets this field; leave it out")
     if not name.acknowledged < name.sequence:
         raise InvalidRequest(
             "request.acknowledged",

@@ -74,7 +74,7 @@ def check_count(request: TxnOrPart) -> None:
 def check_operations(request: TxnOrPart, shard_map: ShardMap, shard: Shard | None = None) -> None:
     """Validate the comparisons and operations. With `shard`, all keys must belong to that shard."""
     for number, compare in enumerate(request.compare):
-        if not compare.has_operand:
+        if not compare.which_operand:
             raise InvalidRequest(
                 f"compare[{number}]", "the comparison has no operand; set value, number, revision or exists"
             )

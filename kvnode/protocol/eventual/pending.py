@@ -15,11 +15,12 @@ Invariants:
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from operator import attrgetter
 from typing import Final
 
 from kvapi.v1 import replication_pb2
+from kvnode import limits
 from kvnode.protocol.eventual.watermarks import EVERYTHING, Watermarks
 from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write, decode_write
 from kvnode.types import Change, Hlc, Index, NodeName, Origin, Seconds, Shard
@@ -226,6 +227,15 @@ class PendingWrites:
         ]:
             del self._peer_holds[peer, origin]
 
+    def key_of(self, origin: Origin, sequence: int) -> bytes:
+        """Return the key of a pending write, or b"" if the write is not pending here."""
+        queue = self._queues.get(origin)
+        if queue is None:
+            return b""
+        at = queue.offset_after(sequence - 1)
+        write = queue.writes[at].write if at < len(queue.writes) else None
+        return write.key if write is not None and write.sequence == sequence else b""
+
     def held_at_key(self, key: bytes) -> list[Write]:
         """Return the pending writes of a key, including those that are not yet durable."""
         return self._by_key.get(key, [])
@@ -409,14 +419,20 @@ class PendingWrites:
         )
 
     def next_to_sequence(
-        self, sequenced: Watermarks, writes_max: int, size_bytes_max: int, room_bytes: int = UNLIMITED
+        self,
+        sequenced: Watermarks,
+        writes_max: int,
+        size_bytes_max: int,
+        room_bytes: int = UNLIMITED,
+        work_of: Callable[[Write], int] | None = None,
     ) -> list[Write]:
         """Choose the writes for the next log entry, each origin's in order and without gaps.
 
         An entry writes a key at most once, so that a revision identifies one value of a key (invariant 30).
         Once `room_bytes` is used up, only deletes are chosen, and each origin stops at its next write that
-        needs space.
+        needs space. A small write that replaces a large value is much work, which `work_of` tells.
         """
+        work = 0
         chosen: list[Write] = []
         keys: dict[bytes, None] = {}
         size = 0
@@ -436,8 +452,11 @@ class PendingWrites:
                     break
                 room_bytes -= growth_bytes
                 size += write.size_bytes
-                if chosen and (len(chosen) >= writes_max or size > size_bytes_max):
+                if chosen and (
+                    len(chosen) >= writes_max or size > size_bytes_max or work > limits.STEP_WORK_MAX
+                ):
                     return chosen
+                work += 0 if work_of is None else work_of(write)
                 keys[write.key] = None
                 chosen.append(write)
                 queue.proposed = write.sequence

@@ -82,7 +82,7 @@ def _is_command(kind: int, data: bytes) -> bool:
         return False
     if command.configure is not None:
         return kind == ENTRY_CONFIGURATION and len(command.configure.voters) > 0
-    return kind == ENTRY_COMMAND and command.has_operation
+    return kind == ENTRY_COMMAND and command.which_operation != ""
 
 
 def _contradiction(r: Raft, previous: Index, previous_term: Term, terms: list[Term]) -> str | None:

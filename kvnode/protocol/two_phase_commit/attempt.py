@@ -21,7 +21,7 @@ from kvnode.codec.messages import (
     TransactionPart,
     TxnResponse,
 )
-from kvnode.errors import InvalidRequest, KvnodeError, OutcomeUnknown
+from kvnode.errors import InvalidRequest, KvnodeError, OutcomeUnknown, SessionExpired
 from kvnode.protocol.two_phase_commit.coordinator import Action, Coordinator, Decide, Forget, Prepare
 from kvnode.protocol.two_phase_commit.messages import (
     COMMITTED,
@@ -152,9 +152,20 @@ class Attempt:
             return self._lose_decision("the transaction is too old for it to know the outcome")
         committed = answer.state == COMMITTED
         if self.outcome is None:
-            was_executed = committed or answer.executed is not None
-            self.outcome = self._stored(answer.executed) if was_executed else self._if_aborted
+            self.outcome = self._outcome_after_abort(answer)
         return self._requests(self.machine.on_decided(committed, answer.succeeded, answer.committed_at))
+
+    def _outcome_after_abort(self, answer: DecideResponse) -> Outcome | None:
+        """Return the outcome of an attempt that has asked for an abort and received the decision."""
+        if answer.state == COMMITTED or answer.executed is not None:
+            return self._stored(answer.executed)
+        if answer.expired_clock:
+            return SessionExpired(
+                "cannot tell whether the request was already executed, because it is too old; "
+                "this attempt was not executed",
+                clock=answer.expired_clock,
+            )
+        return self._if_aborted
 
     def _lose_decision(self, reason: str) -> tuple[ShardRequest, ...]:
         if self.outcome is None:
@@ -168,8 +179,8 @@ class Attempt:
         except DecodeError:  # A faulty peer has stored it. Failing here would halt every node that sees it.
             pass
         return OutcomeUnknown(
-            "the transaction was executed, but its results were lost with its coordinator; read the keys to "
-            "see its effect",
+            "the transaction was executed or is being executed, but its results are not available; read the "
+            "keys to see its effect",
             transaction_id=self.machine.txn,
         )
 

@@ -6,6 +6,10 @@ whole interval, including missing keys, so that no phantom can appear before the
 Invariant: the table never holds conflicting locks of two transactions. This is strict two-phase locking. A
 vote takes the locks and the transaction's resolution releases them, so transactions serialize in the order in
 which they are resolved.
+
+A transaction that writes a key of a keyspace also locks the keyspace's revision. It gets its revision only
+when it is resolved, and its client may have its response before that. No other change of the keyspace may
+therefore come between the vote and the resolution (invariant 32).
 """
 
 from __future__ import annotations
@@ -13,8 +17,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
+from kvcommon.keyspaces import KEY_PREFIX
 from kvnode.invariant import invariant
 from kvnode.types import Txn, Value
+
+
+def revision_lock_of(key: bytes) -> bytes:
+    """Return the key that stands for the revision of the key's keyspace, or b"" if it is not in one.
+
+    That key is the keyspace's prefix. The result does not depend on whether the keyspace exists.
+    """
+    return key[: key.find(b"}") + 1] if key.startswith(KEY_PREFIX) else b""
 
 
 class Interval(NamedTuple):
@@ -45,7 +58,9 @@ class Locks(Value):
 
     def cover(self, key: bytes) -> bool:
         """Return True if any of the locks covers the key."""
-        return key in self.writes or key in self.reads or any(interval.holds(key) for interval in self.ranges)
+        if key in self.writes or key in self.reads or revision_lock_of(key) in self.writes:
+            return True
+        return any(interval.holds(key) for interval in self.ranges)
 
 
 class LockTable:
@@ -127,7 +142,7 @@ class LockTable:
 
     def holders(self, key: bytes) -> Iterator[Txn]:
         """Yield every transaction whose locks conflict with a write of the key."""
-        writer = self._writers.get(key)
+        writer = self._writers.get(key) or self._writers.get(revision_lock_of(key))
         if writer is not None:
             yield writer
         yield from self._readers.get(key, ())
@@ -137,7 +152,7 @@ class LockTable:
 
     def is_locked(self, key: bytes) -> bool:
         """Return True if a write of the key would conflict with a held lock."""
-        if key in self._writers or key in self._readers:
+        if key in self._writers or key in self._readers or revision_lock_of(key) in self._writers:
             return True
         return len(self._ranges) > 0 and next(self.holders(key), None) is not None
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import islice
 from typing import Final, Protocol
 
 from kvcommon.key_text import quote_key
@@ -27,12 +26,13 @@ from kvnode.codec.messages import (
 )
 from kvnode.errors import KeyspaceError, Overloaded, PermissionDenied
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
+from kvnode.shard.budget import Budget, SpaceAllowance, WorkMeter, write_cost
 from kvnode.shard.evaluate import Write, written_keys
 from kvnode.shard.expiry import REVOKED, Expiry
 from kvnode.shard.keyspace.evaluate import Evaluation
 from kvnode.shard.keyspace.history import ACTIVE, DROPPING, FOLLOWING, Keyspace, Keyspaces
 from kvnode.shard.keyspace.leases import find_lease, lease_name, leases_of, suspend_lease, usable_lease
-from kvnode.shard.keyspace.requests import Footprint, bounds_of
+from kvnode.shard.keyspace.requests import NO_END, Footprint, bounds_of, operations_of
 from kvnode.shard.keyspace.view import Item, live
 from kvnode.shard.leases import lease_id
 from kvnode.shard.transaction_table import TransactionTable
@@ -51,6 +51,8 @@ class Machine(Protocol):
     generation: Hlc
     expiry: Expiry
     keyspaces: Keyspaces
+    meter: WorkMeter
+    space: SpaceAllowance
     transactions: TransactionTable
 
     def version(self, key: bytes) -> Version | None: ...
@@ -73,48 +75,43 @@ def fill_header(
 
 
 def locks_of(machine: Machine, request: KeyspaceRequest) -> Locks:
-    """Return the locks that must be free for a write, whichever branches it takes."""
+    """Return the locks that must be free for a write, whichever branches it takes.
+
+    Every transaction that writes in the keyspace holds the lock on its revision. Of the other keys, the write
+    therefore needs only those that it may change and that a transaction has read.
+    """
     footprint = Footprint(request)
-    writes = footprint.puts
-    # A range lock does not conflict with readers, so the keys that a delete finds are listed too.
-    writes.extend(_deleted_keys(machine, footprint.deletes))
-    keyspace = machine.keyspaces.by_name.get(request.keyspace)
-    if keyspace is not None and request.lease_revoke is not None:
-        lease = machine.expiry.names.by_name.get(lease_name(keyspace, request.lease_revoke.ID), 0)
-        writes.extend(islice(machine.expiry.keys_of(lease), limits.KEYSPACE_WRITE_ROWS_MAX))
-    if request.copy is not None:
-        copied = request.copy.keys + [event.kv for event in request.copy.events if event.kv is not None]
-        writes.extend([footprint.prefix + kv.key for kv in copied])
-    return Locks(tuple(dict.fromkeys(writes)), (), tuple(footprint.reads + footprint.deletes))
-
-
-def _deleted_keys(machine: Machine, deletes: list[Interval]) -> list[bytes]:
-    """Return the keys in the intervals. Beyond the work of one write, return only those with a reader."""
-    keys: list[bytes] = []
-    size_bytes = 0
-    for interval in deletes:
-        for key, version in machine.scan(interval.start, interval.end):
-            if (
-                len(keys) == limits.KEYSPACE_WRITE_ROWS_MAX
-                or size_bytes >= limits.KEYSPACE_WRITE_READ_BYTES_MAX
-            ):
-                start = min([each.start for each in deletes])
-                end = max([each.end or start for each in deletes])  # Every range of a keyspace has an end.
-                return keys + machine.transactions.locks.read_keys_within(Interval(start, end))
-            keys.append(key)
-            size_bytes += len(version.value or b"")
-    return keys
+    prefix = footprint.prefix
+    writes = [prefix, *footprint.puts]
+    if footprint.deletes:
+        start = min([each.start for each in footprint.deletes])
+        end = max([each.end or start for each in footprint.deletes])  # Every range of a keyspace has an end.
+        writes.extend(machine.transactions.locks.read_keys_within(Interval(start, end)))
+    elif request.lease_revoke is not None or request.copy is not None:
+        start, end = bounds_of(prefix, b"", NO_END)
+        writes.extend(machine.transactions.locks.read_keys_within(Interval(start, end)))
+    return Locks(tuple(dict.fromkeys(writes)))
 
 
 def verify_rows(machine: Machine, request: KeyspaceRequest) -> None:
     """Read the rows that applying a write would read now. Raise `CorruptRow` if one of them is corrupt."""
-    for key in locks_of(machine, request).writes:
-        machine.version(key)
     keyspace = machine.keyspaces.by_name.get(request.keyspace)
-    if keyspace is not None and (request.txn is not None or request.delete_range is not None):
+    if keyspace is None:
+        return
+    if operations_of(request):
         with suppress(KeyspaceError, PermissionDenied):  # The log entry decides whether it is refused.
             for _ in Evaluation(machine, machine.expiry, keyspace, request, True).run():
                 pass
+    elif request.copy is not None:
+        for kv in request.copy.keys + [event.kv for event in request.copy.events if event.kv is not None]:
+            machine.version(keyspace.prefix + kv.key)
+    elif request.lease_revoke is not None:
+        budget = Budget(machine.meter, limits.ENTRY_WORK_MAX)
+        lease = machine.expiry.names.by_name.get(lease_name(keyspace, request.lease_revoke.ID), 0)
+        for key in machine.expiry.keys_of(lease):
+            if budget.left < 0:
+                break
+            budget.reserve(write_cost(key, 0, machine.version(key)))
 
 
 class KeyspaceEntry:
@@ -169,6 +166,7 @@ class KeyspaceEntry:
                 "keys in a separate request, or leave out prev_kv",
                 kind="too_much_work",
             )
+        machine.space.total += evaluation.space_bytes
         written: dict[bytes, None] = {}
         for write in evaluation.writes:
             if write.key in written:  # A nested transaction may delete a key that an earlier one has put.
@@ -220,14 +218,15 @@ class KeyspaceEntry:
             )
             raise KeyspaceError(f"keyspace {name} {what}", kind="exists")
         start, end = bounds_of(prefix_of(name), b"", b"\0")
-        for count, (key, version) in enumerate(machine.scan(start, end)):
+        budget = Budget(machine.meter, limits.STEP_WORK_MAX)
+        for key, version in machine.scan(start, end):
             if version.value is not None:
                 raise KeyspaceError(
                     f"keyspace {name} cannot be created, because the native key {quote_key(key)} has its "
                     "prefix; delete the keys with that prefix, or choose another name",
                     kind="not_empty",
                 )
-            if count == limits.KEYSPACE_WRITE_ROWS_MAX:
+            if budget.left < 0:
                 raise Overloaded(f"the deleted keys of an earlier keyspace {name} still exist; try again")
         keyspace = machine.keyspaces.create(name, self._now, FOLLOWING if create.following else ACTIVE)
         keyspace.retain(create.retention or KeyspaceRetention())
@@ -251,7 +250,7 @@ class KeyspaceEntry:
         keyspace = self._machine.keyspaces.by_name.get(command.keyspace)
         if keyspace is None:
             return
-        count_max = min(command.limit, limits.KEYSPACE_WRITE_ROWS_MAX)
+        count_max = min(command.limit, limits.STEP_WORK_MAX)
         if keyspace.info.state != DROPPING or keyspace.has_expendable(self._now, True):
             keyspace.collect(self._now, count_max, command.is_urgent)
         elif self._drop_keys(keyspace, count_max) and self._drop_leases(keyspace, count_max):
@@ -269,14 +268,14 @@ class KeyspaceEntry:
         start = max(info.dropped_up_to, keyspace.prefix + b"\0")
         info.dropped_up_to = keyspace.end
         deletes: list[Write] = []
-        size_bytes = 0
+        budget = Budget(machine.meter, limits.STEP_WORK_MAX)
         for count, (key, version) in enumerate(machine.scan(start, keyspace.end)):
-            is_full = count == count_max or size_bytes >= limits.DELETE_PREFIX_SIZE_BYTES_MAX
+            is_full = count == count_max or (count > 0 and budget.left < 0)
             if is_full or machine.transactions.locks.is_locked(key):
                 info.dropped_up_to = key
                 break
             if version.value is not None:
-                size_bytes += len(key) + len(version.value)
+                budget.reserve(write_cost(key, 0, version))
                 deletes.append(Write(key, None, version, (0, 0)))
         for delete in deletes:
             machine.write(self._index, self._now, delete)

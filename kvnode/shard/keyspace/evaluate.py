@@ -40,12 +40,20 @@ from kvnode.codec.messages import (
 )
 from kvnode.codec.protobuf import UNLIMITED
 from kvnode.errors import KeyspaceError
+from kvnode.shard.budget import (
+    DELETES_WITHOUT_SPACE,
+    Budget,
+    copy_cost,
+    delete_space,
+    too_much_work,
+    write_cost,
+)
 from kvnode.shard.evaluate import Write
 from kvnode.shard.expiry import Expiry
 from kvnode.shard.keyspace.history import Keyspace
 from kvnode.shard.keyspace.leases import usable_lease
 from kvnode.shard.keyspace.requests import NO_END, bounds_of
-from kvnode.shard.keyspace.view import SLICE_COST, Item, Overlay, Rows, View, live
+from kvnode.shard.keyspace.view import SLICE_COST, Overlay, Rows, View, live
 from kvnode.shard.version import Version
 
 EQUAL: Final = 0
@@ -71,6 +79,8 @@ HASH_SEED: Final = 1
 COUNTS_CACHED_MAX: Final = 256
 ITEM_OVERHEAD_BYTES: Final = 32
 """The size that a returned key counts for in addition to its key and value."""
+_OPERATION_COST: Final = 5
+"""Starting a scan and building a response takes about as long as reading this many rows."""
 
 Slices = Iterator[None]
 
@@ -96,11 +106,11 @@ class Evaluation:
         """The size of the keys and values in the response."""
         self._overlay: Overlay = {}
         self._overlay_keys: list[bytes] = []
-        self._cost = 0
-        self._rows_read = 0
-        self._tombstones = 0
-        self._read_bytes = 0
-        self._cost_at_yield = 0
+        self.space_bytes = 0
+        """The space that the tombstones of the writes need."""
+        self._deletes = 0
+        self._budget = Budget(rows.meter, limits.ENTRY_WORK_MAX if is_applying else SLICE_COST)
+        """The work of the entry, or for a read, that of the current slice."""
         self._selected: list[tuple[EtcdRequestOp, EtcdResponseOp]] = []
 
     def run(self) -> Slices:
@@ -134,6 +144,8 @@ class Evaluation:
         for operation, _ in self._selected:
             if operation.request_put is not None:
                 self._check_put(operation.request_put)
+                if self._budget.left < 0:
+                    yield from self._on_budget_spent()
         for operation, _ in self._selected:
             if operation.request_range is not None:
                 self._check_revision(operation.request_range.revision)
@@ -149,6 +161,9 @@ class Evaluation:
                 result.response_delete_range = EtcdDeleteRangeResponse(header=header)
                 yield from self._delete(operation.request_delete_range, result.response_delete_range)
             header.revision = self.revision + (1 if self.writes else 0)
+            self._rows.meter.total += _OPERATION_COST
+            if self._budget.left < 0:
+                yield from self._on_budget_spent()
 
     def _select(self, txn: EtcdTxnRequest, response: EtcdTxnResponse) -> Slices:
         response.succeeded = True
@@ -156,11 +171,11 @@ class Evaluation:
             view = self._view(compare.key, compare.range_end, 0)
             has_keys = False
             while response.succeeded and not view.is_done:
-                for _, version in self._read(view, UNLIMITED):
+                for _, version in view.read(UNLIMITED):
                     has_keys = True
                     response.succeeded = response.succeeded and _holds(compare, version)
-                if self._is_slice_over():
-                    yield None
+                if self._budget.left < 0:
+                    yield from self._on_budget_spent()
             if not has_keys and not _holds(compare, None):
                 response.succeeded = False
         for operation in txn.success if response.succeeded else txn.failure:
@@ -199,7 +214,6 @@ class Evaluation:
             new.keyspace_create_revision = old.keyspace_create_revision
             if put.ignore_value:
                 value = old.value or b""
-                self._add_work(0, 0, len(value))
             if put.ignore_lease:
                 lease = old.keyspace_lease
                 lifetime = (old.expires, old.lease)
@@ -210,18 +224,31 @@ class Evaluation:
         new.expires, new.lease = lifetime
         self._set_overlay(key, new)
         self.writes.append(Write(key, value, stored, lifetime))
+        self._budget.reserve(write_cost(key, len(value), old))
 
     def _delete(self, delete: EtcdDeleteRangeRequest, response: EtcdDeleteRangeResponse) -> Slices:
         view = self._view(delete.key, delete.range_end, 0)
         while not view.is_done:
-            for key, old in self._read(view, UNLIMITED):
+            for key, old in view.read(UNLIMITED):
+                self._reserve_delete(key, old, response.deleted > 0)
                 response.deleted += 1
                 if delete.prev_kv:
                     response.prev_kvs.append(self._returned(key, old, False))
                 self._set_overlay(key, None)
                 self.writes.append(Write(key, None, old, (0, 0)))
-            if self._is_slice_over():
-                yield None
+            if self._budget.left < 0:
+                yield from self._on_budget_spent()
+
+    def _reserve_delete(self, key: bytes, old: Version, is_adjacent: bool) -> None:
+        self._budget.reserve(write_cost(key, 0, old))
+        self.space_bytes += delete_space(key, is_adjacent)
+        self._deletes += 1
+        if self._deletes > DELETES_WITHOUT_SPACE and not self._rows.space.fits(self.space_bytes):
+            raise KeyspaceError(
+                f"the store is too full to delete more than {self._deletes - 1} keys in one request; nothing "
+                "was written. Split the range, or delete it with: kvctl del --prefix",
+                kind="too_much_work",
+            )
 
     def _set_overlay(self, key: bytes, version: Version | None) -> None:
         if key not in self._overlay:
@@ -241,15 +268,15 @@ class Evaluation:
         kvs = response.kvs
         # A sort or a filter has to look beyond the limit. Otherwise the count tells if there are more keys.
         while not request.count_only and not view.is_done and (is_sorted or len(kvs) < limit + has_filter):
-            for key, version in self._read(view, UNLIMITED if is_sorted or has_filter else limit - len(kvs)):
+            for key, version in view.read(UNLIMITED if is_sorted or has_filter else limit - len(kvs)):
                 response.count += 1
                 if not has_filter or _passes(request, version):
                     keys_only = request.keys_only and request.sort_target != SORT_VALUE
                     kvs.append(self._returned(key, version, keys_only))
             if is_sorted and len(kvs) > 2 * limit:
                 self._truncate(request, response, limit)
-            if self._is_slice_over():
-                yield None
+            if self._budget.left < 0:
+                yield from self._on_budget_spent()
         if is_sorted or has_filter:
             self._truncate(request, response, limit)
         if not view.is_done:
@@ -263,6 +290,7 @@ class Evaluation:
     def _truncate(self, request: EtcdRangeRequest, response: EtcdRangeResponse, limit: int) -> None:
         """Sort the result, and cut it at the limit. Keys with equal sort fields stay in ascending order."""
         kvs = response.kvs
+        self._rows.meter.total += len(kvs)
         kvs.sort(key=partial(_sort_field, request.sort_target), reverse=request.sort_order == DESCEND)
         if len(kvs) > limit:
             response.more = True
@@ -272,7 +300,9 @@ class Evaluation:
     def _count_rest(self, view: View, request: EtcdRangeRequest, response: EtcdRangeResponse) -> Slices:
         if self._is_applying:  # The work of `View.count` depends on the replica's memtable.
             while not view.is_done:
-                response.count += len(self._read(view, UNLIMITED))
+                response.count += len(view.read(UNLIMITED))
+                if self._budget.left < 0:
+                    yield from self._on_budget_spent()
             return
         revision = request.revision if request.revision > 0 else self.revision
         counts = self._keyspace.counts
@@ -280,11 +310,9 @@ class Evaluation:
         has_all_read = len(kvs) == response.count
         total = counts.get((revision, request.key, view.end))
         while total is None and not view.is_done:
-            before = view.cost
             response.count += view.count()
-            self._cost += view.cost - before
-            if self._is_slice_over():
-                yield None
+            if self._budget.left < 0:
+                yield from self._on_budget_spent()
         if total is not None:
             response.count = total
         counts[revision, request.key, view.end] = response.count
@@ -299,10 +327,10 @@ class Evaluation:
         response.hash = HASH_SEED
         view = self._view(b"", NO_END, revision)
         while not view.is_done:
-            for key, version in self._read(view, UNLIMITED):
+            for key, version in view.read(UNLIMITED):
                 response.hash = zlib.crc32(self._keyspace.key_value(key, version).encode(), response.hash)
-            if self._is_slice_over():
-                yield None
+            if self._budget.left < 0:
+                yield from self._on_budget_spent()
 
     def _view(self, key: bytes, range_end: bytes, revision: int) -> View:
         start, end = bounds_of(self._keyspace.prefix, key, range_end)
@@ -314,49 +342,20 @@ class Evaluation:
 
     # ---- limits --------------------------------------------------------------------------------------------
 
-    def _read(self, view: View, count_max: int) -> list[Item]:
-        cost = view.cost
-        rows = view.rows
-        tombstones = view.tombstones
-        size_bytes = view.size_bytes
-        items = view.read(count_max)
-        self._cost += view.cost - cost
-        self._add_work(view.rows - rows, view.tombstones - tombstones, view.size_bytes - size_bytes)
-        return items
-
-    def _add_work(self, rows: int, tombstones: int, size_bytes: int) -> None:
-        if not self._is_applying:
-            return
-        self._rows_read += rows
-        self._tombstones += tombstones
-        self._read_bytes += size_bytes
-        if (
-            self._rows_read > limits.KEYSPACE_WRITE_ROWS_MAX
-            or self._read_bytes > limits.KEYSPACE_WRITE_READ_BYTES_MAX
-        ):
+    def _on_budget_spent(self) -> Slices:
+        """Refuse an entry, or let other work run before the next slice of a read."""
+        if self._is_applying:
             raise KeyspaceError(
-                f"a request that writes may read or delete at most {limits.KEYSPACE_WRITE_ROWS_MAX} keys "
-                f"(fewer if they are long) or {limits.KEYSPACE_WRITE_READ_BYTES_MAX >> 20} MiB; "
-                "nothing was written. Read past revisions in a separate request, split the range, or "
-                "delete it with: kvctl del --prefix",
-                kind="too_much_work",
+                f"{too_much_work()}, or delete a large range with: kvctl del --prefix", kind="too_much_work"
             )
-        if self._tombstones > limits.KEYSPACE_WRITE_TOMBSTONES_MAX:
-            raise KeyspaceError(
-                "the request's ranges contain too many recently deleted keys; nothing was written. "
-                "Split the ranges, or try again when those keys have been garbage-collected",
-                kind="too_much_work",
-            )
-
-    def _is_slice_over(self) -> bool:
-        if self._cost - self._cost_at_yield < SLICE_COST:
-            return False
-        self._cost_at_yield = self._cost
-        return True
+        yield None
+        self._budget = Budget(self._rows.meter, SLICE_COST)
 
     def _returned(self, key: bytes, version: Version, keys_only: bool) -> EtcdKeyValue:
         kv = self._keyspace.key_value(key, version, keys_only)
-        self.size_bytes += _size_of(kv)
+        size_bytes = _size_of(kv)
+        self.size_bytes += size_bytes
+        self._rows.meter.total += 1 + copy_cost(size_bytes)
         return kv
 
 

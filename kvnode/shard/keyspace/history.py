@@ -18,9 +18,11 @@ import xxhash
 from librt.strings import BytesWriter, read_i64_be, write_i64_be
 
 from kvcommon.keyspaces import KEY_PREFIX, prefix_of
+from kvnode import limits
 from kvnode.codec.messages import EtcdKeyValue, KeyspaceInfo, KeyspaceRetention
 from kvnode.codec.protobuf import signed, unsigned
 from kvnode.errors import Corrupt, KeyspaceError
+from kvnode.shard.budget import Budget, SpaceAllowance, WorkMeter, read_cost
 from kvnode.shard.placement import Table
 from kvnode.shard.row_layout import CHANGE, KEYSPACE
 from kvnode.shard.version import Version, decode_version, row_of
@@ -37,11 +39,11 @@ REVISIONS_DEFAULT: Final = 10_000
 SIZE_BYTES_MAX_DEFAULT: Final = 256 * 1024 * 1024
 ROW_OVERHEAD_BYTES: Final = 24
 """The approximate space that the store needs for a row in addition to its key and value."""
-COLLECT_SIZE_BYTES_MAX: Final = 16 * 1024 * 1024
-"""One log entry deletes no further history once it has read this size."""
 COLLECT_BATCH_SIZE_BYTES: Final = 256 * 1024
 """The approximate size of a batch of small changes."""
 COLLECT_BATCHES_MAX: Final = 16
+_CHANGE_OVERHEAD_BYTES: Final = 160
+"""The approximate size of a change without its key and its values."""
 _FIELDS_SIZE: Final = 24
 """A change starts with three 64-bit integers: its time, the size of its key, and the size of its new row."""
 
@@ -96,8 +98,10 @@ def _encode_change(time: Hlc, key: bytes, row: bytes, old: Version | None) -> by
 class Keyspace:
     """The state and the history of one keyspace."""
 
-    def __init__(self, table: Table, info: KeyspaceInfo) -> None:
+    def __init__(self, table: Table, info: KeyspaceInfo, meter: WorkMeter, space: SpaceAllowance) -> None:
         self._table = table
+        self._meter = meter
+        self._space = space
         self.info = info
         self.prefix = prefix_of(info.name)
         self.end = self.prefix[:-1] + b"~"
@@ -151,6 +155,7 @@ class Keyspace:
     def change(self, revision: int, ordinal: int) -> Change | None:
         """Return a change of a revision, or None if the revision has fewer changes or was deleted."""
         row = self._table.get(self._change_key(revision, ordinal))
+        self._meter.total += read_cost(b"", 0 if row is None else len(row))
         return None if row is None else Change(row)
 
     def _change_key(self, revision: int, ordinal: int) -> bytes:
@@ -190,8 +195,20 @@ class Keyspace:
         return self.info.revision
 
     def append(self, time: Hlc, key: bytes, row: bytes, old: Version | None) -> None:
-        """Add a change to the revision that `revision_for` has just returned."""
-        self.store(self.info.revision, self._ordinal, time, key, row, old)
+        """Add a change to the revision that `revision_for` has just returned.
+
+        A delete must not need the space that it frees (invariant 31). If the copy of the old version does not
+        fit, the history is therefore compacted up to and including this revision.
+        """
+        info = self.info
+        if info.compacted > info.revision:
+            return
+        if old is not None and not self._space.take(
+            len(key) + len(old.value or b"") + _CHANGE_OVERHEAD_BYTES
+        ):
+            info.compacted = info.revision + 1
+            return
+        self.store(info.revision, self._ordinal, time, key, row, old)
         self._ordinal += 1
 
     def store(
@@ -255,8 +272,8 @@ class Keyspace:
         info = self.info
         last = self._last_expendable(is_urgent)
         lookups = 2 * count_max
-        size_bytes = 0
-        while lookups and count_max and info.oldest_revision <= last and size_bytes < COLLECT_SIZE_BYTES_MAX:
+        budget = Budget(self._meter, limits.STEP_WORK_MAX)
+        while lookups and count_max and info.oldest_revision <= last and budget.left > 0:
             lookups -= 1
             change = self.change(info.oldest_revision, info.oldest_ordinal)
             if change is None:
@@ -273,7 +290,6 @@ class Keyspace:
             info.history_size_bytes = max(0, info.history_size_bytes - freed)
             info.compacted = max(info.compacted, info.oldest_revision + 1)
             info.oldest_ordinal += 1
-            size_bytes += freed
             count_max -= 1
 
     def _revision_after_gap(self) -> int:
@@ -306,16 +322,18 @@ class Keyspace:
 class Keyspaces:
     """The keyspaces of one shard."""
 
-    def __init__(self, table: Table) -> None:
+    def __init__(self, table: Table, meter: WorkMeter, space: SpaceAllowance) -> None:
         """Load the state that was written at the table's last freeze."""
         self._table = table
+        self._meter = meter
+        self._space = space
         self.by_name: dict[str, Keyspace] = {}
         self._by_prefix: dict[bytes, Keyspace] = {}
         for _, row in table.scan(KEYSPACE, bytes([KEYSPACE[0] + 1])):
             self._register(KeyspaceInfo.decode(row))
 
     def _register(self, info: KeyspaceInfo) -> Keyspace:
-        keyspace = Keyspace(self._table, info)
+        keyspace = Keyspace(self._table, info, self._meter, self._space)
         self.by_name[info.name] = self._by_prefix[keyspace.prefix] = keyspace
         return keyspace
 

@@ -41,37 +41,6 @@ def _add_nested(txn: EtcdTxnRequest, found: list[EtcdRequestOp]) -> None:
             _add_nested(operation.request_txn, found)
 
 
-def is_administrative(request: KeyspaceRequest) -> bool:
-    """Return True if only an admin or a node may make the request."""
-    return (
-        request.importing
-        or request.create is not None
-        or request.retain is not None
-        or request.drop is not None
-        or request.copy is not None
-        or request.announce is not None
-    )
-
-
-def is_logged(request: KeyspaceRequest) -> bool:
-    """Return True if the request becomes a log entry."""
-    if request.txn is not None:
-        operations = operations_of(request)
-        return any(op.request_put is not None or op.request_delete_range is not None for op in operations)
-    return (
-        request.put is not None
-        or request.delete_range is not None
-        or request.compact is not None
-        or request.lease_grant is not None
-        or request.lease_revoke is not None
-        or request.create is not None
-        or request.retain is not None
-        or request.drop is not None
-        or request.copy is not None
-        or request.announce is not None
-    )
-
-
 class Footprint:
     """The native keys that a request's key operations may touch, whichever branches are taken."""
 

@@ -15,11 +15,12 @@ from collections.abc import Iterator
 from typing import Final, Protocol
 
 from kvnode import limits
+from kvnode.shard.budget import Budget, SpaceAllowance, WorkMeter, copy_cost
 from kvnode.shard.keyspace.history import Keyspace
 from kvnode.shard.version import Version
 
 SLICE_COST = 1_000
-"""The work of one slice, in small rows. It takes about two milliseconds."""
+"""The work of one slice. It takes about two milliseconds."""
 KEYS_COUNTED_PER_ROW: Final = 6
 """Counting this many keys takes about as long as reading one row."""
 
@@ -30,6 +31,9 @@ Overlay = dict[bytes, Version | None]
 
 class Rows(Protocol):
     """The current rows of a shard. `StateMachine` implements it."""
+
+    meter: WorkMeter
+    space: SpaceAllowance
 
     def version(self, key: bytes) -> Version | None: ...
     def scan(self, start: bytes, end: bytes | None) -> Iterator[Item]: ...
@@ -54,14 +58,7 @@ class View:
         self.next = start
         """The view has passed all keys below this one."""
         self.end = end
-        self.cost = 0
-        """The work so far, in small rows. Without calls of `count`, it is the same on all replicas."""
-        self.rows = 0
-        """The keys and the changes that `read` has examined. A long key counts as several rows."""
-        self.tombstones = 0
-        """The tombstones that `read` has skipped, counted in the same way."""
-        self.size_bytes = 0
-        """The size of the values that were read."""
+        rows.meter.total += len(overlay)
         self._seen = revision
         self._ordinal = 0
         self._replaced: Overlay = overlay
@@ -85,7 +82,6 @@ class View:
             is_present = self._revision == self._keyspace.info.revision
             if is_present or (current is not None and current.keyspace_revision <= self._revision):
                 self.next = self.end
-                self._add_cost(key, current)
                 return [] if current is None else [(key, current)]
         return self._read_rows(count_max) if self._catch_up() else []
 
@@ -93,12 +89,13 @@ class View:
         items: list[Item] = []
         replaced = self._replaced
         until = self.end
-        cost_max = self.cost + SLICE_COST
+        budget = Budget(self._rows.meter, SLICE_COST)
+        is_first = True
         for key, version in self._rows.scan(self.next, self.end):
-            if self.cost >= cost_max or len(items) >= count_max:
+            if (budget.left < 0 and not is_first) or len(items) >= count_max:
                 until = key
                 break
-            self._add_cost(key, version)
+            is_first = False
             if version.value is not None and key not in replaced:
                 items.append((key, version))
         if replaced:
@@ -118,22 +115,11 @@ class View:
             return 0
         count, rest = self._rows.count(self.next, self.end, SLICE_COST * KEYS_COUNTED_PER_ROW)
         until = self.end if rest is None else rest
-        self.cost += 1 + count // KEYS_COUNTED_PER_ROW
+        self._rows.meter.total += 1 + count // KEYS_COUNTED_PER_ROW
         for key in self._replaced_before(until):
-            self.cost += 1
             count += (self._replaced[key] is not None) - (live(self._rows.version(key)) is not None)
         self.next = until
         return count
-
-    def _add_cost(self, key: bytes, version: Version | None) -> None:
-        size = 0 if version is None or version.value is None else len(version.value)
-        rows = limits.scan_cost(key)
-        if version is not None and version.value is None:
-            self.tombstones += rows
-        else:
-            self.rows += rows
-        self.size_bytes += size
-        self.cost += rows + (size >> 12)
 
     def _replaced_before(self, until: bytes) -> list[bytes]:
         keys = self._replaced_keys
@@ -148,20 +134,18 @@ class View:
         if self._seen + 1 < keyspace.info.compacted:
             raise keyspace.compacted_error(self._revision)
         # Each call must read more than was written since the last one, or the view would never catch up.
-        cost_max = self.cost + SLICE_COST + limits.APPLY_EVENTS_MAX * 4
-        while self._seen < current and self.cost < cost_max:
+        budget = Budget(self._rows.meter, SLICE_COST + limits.APPLY_WORK_MAX)
+        while self._seen < current and budget.left > 0:
             change = keyspace.change(self._seen + 1, self._ordinal)
             if change is None:
                 self._seen += 1
                 self._ordinal = 0
                 continue
             self._ordinal += 1
-            rows = 1 + (change.size_bytes >> 14)
-            self.rows += rows
-            self.cost += rows
             key = change.key
             if self.next <= key < self.end and key not in self._replaced:
                 self._replaced[key] = change.old()
+                self._rows.meter.total += 1 + copy_cost(change.size_bytes)
                 self._replaced_keys.append(key)
         self._replaced_keys.sort()
         return self._seen == current

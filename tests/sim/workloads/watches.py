@@ -12,7 +12,7 @@ import contextlib
 import itertools
 import math
 from bisect import bisect_right
-from typing import Any
+from typing import Any, NamedTuple
 
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncMirror, AsyncWatch, Change, Delete, KvError, Put, Resync
@@ -30,16 +30,35 @@ Position = tuple[int, float]
 """A position in a shard's events: a log index and an ordinal within that entry."""
 
 
-def between(world: World, shard: Shard, since: Position, until: Position) -> list[Written]:
-    """Return the shard's writes after `since`, up to and including `until`."""
+class Cursor(NamedTuple):
+    """The writes that were applied up to `applied`, and those whose transactions voted up to `voted`."""
+
+    applied: Position
+    voted: Position = (0, 0)
+
+    @classmethod
+    def of(cls, token: kv_pb2.SessionPosition) -> Cursor:
+        """Return the writes that a resume token covers."""
+        return cls(
+            (token.revision, token.ordinal or math.inf), (token.voted, token.voted_ordinal or math.inf)
+        )
+
+    def covers(self, write: Written) -> bool:
+        return write[:2] <= self.applied or (write.revision, write.ordinal) <= self.voted
+
+
+def between(world: World, shard: Shard, since: Cursor, until: Cursor) -> list[Written]:
+    """Return the shard's writes that `until` covers and `since` does not, in the order of their entries."""
     written = world.checker.written.get(shard, [])
-    first, last = (bisect_right(written, at, key=lambda write: write[:2]) for at in (since, until))
-    return written[first:last]
+    first, last = (bisect_right(written, at.applied, key=lambda write: write[:2]) for at in (since, until))
+    candidates = written[first:] if until.voted[0] else written[first:last]
+    return [write for write in candidates if until.covers(write) and not since.covers(write)]
 
 
-def state_at(world: World, shard: Shard, at: Position) -> dict[bytes, bytes]:
-    """Return the shard's keys and values at a position."""
-    last = {write.key: write for write in between(world, shard, (0, 0), at) if write.kind != "superseded"}
+def state_at(world: World, shard: Shard, at: Cursor) -> dict[bytes, bytes]:
+    """Return the shard's keys and values at a cursor."""
+    writes = between(world, shard, Cursor((0, 0)), at)
+    last = {write.key: write for write in writes if write.kind != "superseded"}
     return {key: write.value for key, write in last.items() if write.kind == "put"}
 
 
@@ -62,7 +81,7 @@ class Consumer:
         self.options |= {"consistency": rng.choice(("strong", "strong", "eventual")), "with_previous": True}
         self._is_eventual = self.options["consistency"] == "eventual"
         self._least = {} if self._is_eventual else newest(world)
-        self.at: dict[Shard, Position] = {}
+        self.at: dict[Shard, Cursor] = {}
         self.syncing: set[Shard] = set()
         self._views: dict[Shard, dict[bytes, bytes]] = {}
         self._operations: set[str] = set()
@@ -77,7 +96,7 @@ class Consumer:
             write.kind == "put" or write.before is not None or (self._is_eventual and write.is_eventual)
         )
 
-    def _state(self, shard: Shard, at: Position) -> dict[bytes, bytes]:
+    def _state(self, shard: Shard, at: Cursor) -> dict[bytes, bytes]:
         return {key: value for key, value in state_at(self._world, shard, at).items() if self._has(key)}
 
     def _require(self, holds: bool, rule: str, what: object) -> None:
@@ -90,12 +109,12 @@ class Consumer:
             self._take(delivered)
         for position in kv_pb2.SessionToken.FromString(token).positions:
             shard = position.shard
-            at = (position.revision, position.ordinal or math.inf)
+            at = Cursor.of(position)
             is_syncing = position.HasField("synced")
             mine = delivered if delivered is not None and delivered.shard == shard else None
             if shard not in self.at:
                 self._require(
-                    at[0] >= self._least.get(shard, 0),
+                    position.revision >= self._least.get(shard, 0),
                     "a strong watch begins behind what was answered",
                     position,
                 )
@@ -103,7 +122,12 @@ class Consumer:
                     at,
                     {} if self.options["snapshot"] else self._state(shard, at),
                 )
-            self._require(at >= self.at[shard], "a watch never goes back", (position, self.at[shard]))
+            taken_back = list(filter(self._wants, between(self._world, shard, at, self.at[shard])))
+            self._require(
+                at.applied >= self.at[shard].applied and not taken_back,
+                "a watch never goes back",
+                (position, self.at[shard]),
+            )
             if not is_syncing and not isinstance(mine, Resync):
                 self._check_delivered(shard, at, mine)
             if is_syncing:
@@ -114,7 +138,7 @@ class Consumer:
                 self._require(not wrong, STATE, (position, sorted(wrong)))
             self.at[shard] = at
 
-    def _check_delivered(self, shard: Shard, at: Position, change: Change | None) -> None:
+    def _check_delivered(self, shard: Shard, at: Cursor, change: Change | None) -> None:
         expected = [write for write in between(self._world, shard, self.at[shard], at) if self._wants(write)]
         delivered = []
         if change is not None and change.revision:
@@ -127,14 +151,15 @@ class Consumer:
                     change.previous and change.previous.value,
                 )
             )
+            whole = Cursor((change.revision, math.inf), (change.revision, math.inf))
             rest = [
                 write
-                for write in between(self._world, shard, at, (change.revision, math.inf))
-                if self._wants(write)
+                for write in between(self._world, shard, at, whole)
+                if self._wants(write) and write.revision == change.revision
             ]
             self._require(change.txn_continues == bool(rest), "an entry's events come together", change)
         self._require(
-            delivered == [(write.place, *write[2:6]) for write in expected],
+            delivered == [(write.revision, *write[2:6]) for write in expected],
             ONCE,
             f"shard {shard} up to {at}: delivered {delivered}, expected {expected}",
         )
@@ -270,7 +295,7 @@ class Watchers:
         while (
             self._goal is None
             or consumer.syncing
-            or any(at < (self._goal.get(s, 0), math.inf) for s, at in consumer.at.items())
+            or any(at.applied < (self._goal.get(s, 0), math.inf) for s, at in consumer.at.items())
         ):
             change = await watch.next(wait_timeout=0.3)
             consumer.on_step(change, watch.resume_token)
@@ -322,19 +347,20 @@ class Watchers:
         for shard, feed in mirror._shard_watches.items():
             (at,) = kv_pb2.SessionToken.FromString(feed.token).positions
             index = at.synced if at.HasField("synced") else at.revision - bool(at.ordinal)
-            expected = {
-                key: value
-                for key, value in state_at(world, shard, (index, math.inf)).items()
-                if key.startswith(prefix)
-            }
+            votes = [at.voted - bool(at.voted_ordinal)]
+            if at.HasField("synced"):  # The token does not tell which transactions the mirror had received.
+                writes = world.checker.written.get(shard, [])
+                votes = [0, *(write.revision for write in writes if write.revision <= index < write.place)]
+            states = [state_at(world, shard, Cursor((index, math.inf), (vote, math.inf))) for vote in votes]
+            allowed = [{key: value for key, value in one.items() if key.startswith(prefix)} for one in states]
             actual = {
                 key: item.value
                 for key, item in mirror.items()
                 if shard_of(key, world.config.cluster.shards) == shard
             }
-            if actual != expected:
+            if actual not in allowed:
                 world.violate(
-                    STATE, f"mirror at {at}: {str(sorted(actual.items() ^ expected.items()))[:900]}"
+                    STATE, f"mirror at {at}: {str(sorted(actual.items() ^ allowed[0].items()))[:900]}"
                 )
             is_done = is_done and index >= (self._goal or {}).get(shard, 0)
         return is_done

@@ -40,6 +40,7 @@ def make_injector(
         transport=nothing,
         wall_ms=lambda: WALL_MS + round(loop.time() * 1000),
         rng=random.Random(1),
+        secrets=random.Random(2),
         new_uid=lambda: "uid",
         on_fatal=lambda error: None,
         on_removed=lambda: None,

@@ -148,7 +148,7 @@ def expected_page(
         keys = [key for key in keys if (key >= token if request.reverse else key <= token)]
     items: list[KeyValue] = []
     for scanned, key in enumerate(keys):
-        if len(items) == request.limit or scanned == limits.RANGE_ROWS_SCANNED_MAX:
+        if len(items) == request.limit or scanned == limits.STEP_WORK_MAX:
             return items, keys[scanned - 1]
         if (row := rows[key]) is not None:
             item = KeyValue.decode(row.encode())
@@ -229,8 +229,9 @@ def test_pages_and_counts_match_the_model(seed: int, is_lmdb: bool) -> None:
         with closing(store):
             shards = [ModelledShard(number, store) for number in range(rng.randint(1, 4))]
             for step in range(100):
+                patch.undo()  # The limit would also split the garbage collection.
                 change(rng, shards, is_eventual=step >= 70)
-                patch.setattr(limits, "RANGE_ROWS_SCANNED_MAX", rng.choice([3, 1000]))
+                patch.setattr(limits, "STEP_WORK_MAX", rng.choice([3, 1000]))
                 patch.setattr(range_page, "COUNT_STEP_KEYS", rng.choice([1, 10, 30, 1000]))
                 start = rng.choice([b"", rng.choice(KEYS)])
                 end = rng.choice([None, rng.choice(KEYS)])
@@ -260,7 +261,7 @@ def test_page_fits_the_message_limit_of_grpc_clients(text: bool, eighths: int) -
 
 
 def test_long_keys_count_as_several_rows_of_the_scan_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "RANGE_ROWS_SCANNED_MAX", 50)
+    monkeypatch.setattr(limits, "STEP_WORK_MAX", 50)
     shard = ModelledShard(0, MemoryStore())
     keys = [letter * limits.KEY_SIZE_BYTES_MAX for letter in (b"a", b"b", b"c")]
     for key in keys:

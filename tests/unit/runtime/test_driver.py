@@ -15,6 +15,7 @@ from kvnode.invariant import InvariantViolated
 from kvnode.protocol.raft.messages import OutgoingRequest, OutgoingResponse
 from kvnode.protocol.raft.role import Role
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK
+from kvnode.shard.budget import WorkMeter
 from kvnode.shard.event_buffer import EventBuffer
 from kvnode.shard.ready import DurablePosition, Ready, Reply
 from kvnode.storage.disk import DiskFailed, OutOfSpace
@@ -55,6 +56,7 @@ class ScriptedReplica:
         self.durable: list[DurablePosition] = []
         self.raft = self.machine = self
         self.events = EventBuffer()
+        self.meter = WorkMeter()
         self.role = Role.FOLLOWER
         self.term = 0
         self.leader = ""

@@ -138,7 +138,7 @@ def test_blocked_writes_are_released_per_key() -> None:
     assert sorted(machine.blocked_writes.keys()) == [b"b", b"both"]
     machine.decide(TWO)
     assert [machine.value(key) for key in (b"a", b"both", b"b")] == [b"e"] * 3
-    assert machine.blocked_writes.add(write_of(to_generated(eventual(9)))) == 1
+    assert machine.blocked_writes.add(write_of(to_generated(eventual(9))), 1) == 1
 
 
 def test_blocked_write_timestamp_is_clamped_at_resolution_time() -> None:
@@ -181,7 +181,7 @@ def test_take_unlocked_returns_writes_in_queue_order() -> None:
     """Writes to keys that are still locked keep their order and their numbers."""
     waiting = BlockedWrites()
     numbers = [
-        waiting.add(write_of(to_generated(eventual(sequence, key))))
+        waiting.add(write_of(to_generated(eventual(sequence, key))), 1)
         for sequence, key in enumerate((b"x", b"y", b"x", b"z"), 1)
     ]
     assert numbers == [1, 2, 3, 4]
@@ -194,14 +194,14 @@ def test_take_unlocked_returns_writes_in_queue_order() -> None:
         [],
         [2],
     )
-    assert waiting.add(write_of(to_generated(eventual(5, b"y")))) == 3
+    assert waiting.add(write_of(to_generated(eventual(5, b"y"))), 1) == 3
     assert waiting.take_unlocked(released, lambda key: True) == []
 
 
 def test_queue_size_counts_keys_and_values() -> None:
     waiting = BlockedWrites()
-    waiting.add(write_of(to_generated(eventual(1, b"x", b"123"))))
-    waiting.add(write_of(to_generated(eventual(2, b"yy", None))))
+    waiting.add(write_of(to_generated(eventual(1, b"x", b"123"))), 1)
+    waiting.add(write_of(to_generated(eventual(2, b"yy", None))), 1)
     assert waiting.size_bytes == 6
     waiting.take_unlocked(Locks(writes=(b"x", b"yy")), lambda key: key == b"x")
     assert waiting.size_bytes == 4
@@ -213,6 +213,6 @@ def test_queue_floor_is_lowest_base() -> None:
     """GC must keep tombstones above the floor, because a blocked write has not seen them."""
     waiting = BlockedWrites()
     assert waiting.floor(8) == 8
-    waiting.add(write_of(to_generated(eventual(1, b"x", base=5))))
-    waiting.add(write_of(to_generated(eventual(2, b"y", base=3))))
+    waiting.add(write_of(to_generated(eventual(1, b"x", base=5))), 1)
+    waiting.add(write_of(to_generated(eventual(2, b"y", base=3))), 1)
     assert waiting.floor(8) == 3

@@ -135,7 +135,7 @@ class Clients:
         """Check that the shard's sessions match the model and are within the limits."""
         clients = machine.clients
         assert sorted(clients._sessions) == sorted(self.models)
-        assert clients.horizon == self.horizon
+        assert clients._horizon_of(0) == self.horizon
         assert len(clients) <= SESSIONS_MAX
         for session, model in self.models.items():
             stored = clients._sessions[session]

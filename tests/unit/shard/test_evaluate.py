@@ -164,7 +164,7 @@ def test_range_in_transaction_returns_one_page(machine: Machine) -> None:
 def test_range_stops_at_scan_limit_among_tombstones(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "RANGE_ROWS_SCANNED_MAX", 2)
+    monkeypatch.setattr(limits, "STEP_WORK_MAX", 2)
     for number in range(4):
         (machine.put if number == 3 else machine.delete)(b"r%d" % number)
     (result,) = results_of(machine, [ranged(b"r")], 0)
@@ -277,14 +277,15 @@ def test_read_set_newest_is_highest_index_read() -> None:
         assert read(machine, txn_part).newest == newest
 
 
-def test_scan_limit_is_shared_by_all_ranges_of_part(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The range that reaches the limit is truncated. A later range that needs more rows is rejected."""
-    monkeypatch.setattr(limits, "RANGE_ROWS_SCANNED_MAX", 3)
+def test_ranges_of_a_part_share_one_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A range that is more work than one step is truncated. A part that exceeds its budget is rejected."""
     machine = Machine()
     for number in range(4):
         machine.put(b"r%d" % number)
+    monkeypatch.setattr(limits, "STEP_WORK_MAX", 3)
+    monkeypatch.setattr(limits, "ENTRY_WORK_MAX", 6)
     (result,) = results_of(machine, [ranged(b"r")], 0)
     assert (result.range.count, result.range.next_page_token) == (3, b"r2")
-    with pytest.raises(InvalidRequest, match="3 rows"):
+    with pytest.raises(InvalidRequest, match="too much work"):
         results_of(machine, [ranged(b"r"), ranged(b"r")], 0)
     assert len(results_of(machine, [ranged(b"r"), ranged(b"nothing")], 0)) == 2

@@ -19,6 +19,7 @@ class NoBlockedWrites(list[Any]):
     """An empty stand-in for `BlockedWrites`."""
 
     size_bytes = 0
+    work = 0
 
 
 @pytest.mark.interpreted
@@ -31,7 +32,7 @@ def test_sequencer_limits_entries_in_flight(writes: int, size: int, entries: int
         on_become_leader=lambda: None,
         next_to_sequence=lambda *bounds: [write_of(EventualWrite(value=bytes(size)))] * writes,
     )
-    machine: Any = SimpleNamespace(blocked_writes=NoBlockedWrites(), sequenced=Watermarks())
+    machine: Any = SimpleNamespace(blocked_writes=NoBlockedWrites(), sequenced=Watermarks(), work_of=None)
     sequencer = Sequencer(holder, machine, GATHER_FOR)
     assert not sequencer.next(0.0)
     sequencer.start()

@@ -98,7 +98,7 @@ async def test_holder_is_found_among_many_deleted_lock_keys(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An empty page does not mean that the waiter has no predecessor."""
-    monkeypatch.setattr(limits, "RANGE_ROWS_SCANNED_MAX", 3)
+    monkeypatch.setattr(limits, "STEP_WORK_MAX", 3)
     async with kv.lock("job"):
         for _ in range(12):
             for timeout in (0.25, 0):

@@ -117,7 +117,7 @@ async def test_prefix_is_deleted_in_pages_and_watches_see_every_key(
 async def test_pages_end_after_a_bounded_number_of_tombstones(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "RANGE_ROWS_SCANNED_MAX", 3)
+    monkeypatch.setattr(limits, "STEP_WORK_MAX", 3)
     await kv.put("p/9", "1")
     await kv.delete_many(f"p/{number}" for number in range(7))
     progress: list[int] = []

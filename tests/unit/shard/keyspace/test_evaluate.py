@@ -189,31 +189,23 @@ def test_operations_see_earlier_writes_but_comparisons_do_not() -> None:
 def test_refused_transaction_writes_nothing(last: Any, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     m = KeyspaceMachine()
     m.change(txn={"success": [put_op(b"k%d" % number) for number in range(6)]})
-    monkeypatch.setattr(limits, "KEYSPACE_WRITE_ROWS_MAX", 5)
+    monkeypatch.setattr(limits, "ENTRY_WORK_MAX", 30)
     with pytest.raises(KeyspaceError) as raised:
         m.change(txn={"success": [put_op(b"a"), last]})
     assert raised.value.metadata["kind"] == kind
     assert (m.revision, m.read(**ALL).count) == (2, 6)
 
 
-def test_write_may_delete_the_maximum_number_of_large_values(monkeypatch: pytest.MonkeyPatch) -> None:
-    m = KeyspaceMachine()
-    m.change(txn={"success": [put_op(b"k%d" % number, bytes(10_000)) for number in range(5)]})
-    monkeypatch.setattr(limits, "KEYSPACE_WRITE_ROWS_MAX", 5)
-    assert m.change(delete_range=ALL).deleted == 5
-
-
-def test_deleted_keys_have_their_own_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deleted_keys_count_as_work(monkeypatch: pytest.MonkeyPatch) -> None:
     """Go's mutex reads its whole prefix in the transaction that enters the queue."""
     m = KeyspaceMachine()
-    m.change(txn={"success": [put_op(b"lock/%d" % number) for number in range(6)]})
+    m.change(txn={"success": [put_op(b"lock/%d" % number) for number in range(60)]})
     m.change(delete_range=ALL)
-    enter = {"success": [put_op(b"lock/9"), range_op(key=b"lock/", range_end=b"lock0")]}
-    monkeypatch.setattr(limits, "KEYSPACE_WRITE_ROWS_MAX", 5)
-    monkeypatch.setattr(limits, "KEYSPACE_WRITE_TOMBSTONES_MAX", 5)
-    with pytest.raises(KeyspaceError, match=r"recently deleted keys.*try again"):
+    enter = {"success": [put_op(b"lock/x"), range_op(key=b"lock/", range_end=b"lock0")]}
+    monkeypatch.setattr(limits, "ENTRY_WORK_MAX", 50)
+    with pytest.raises(KeyspaceError, match="too much work"):
         m.change(txn=enter)
-    monkeypatch.setattr(limits, "KEYSPACE_WRITE_TOMBSTONES_MAX", 6)
+    m.collect(m.applied)
     assert m.change(txn=enter).responses[1].response_range.count == 1
 
 

@@ -66,13 +66,24 @@ def test_every_kind_of_native_write_gets_a_revision() -> None:
     assert (d.create_revision, d.mod_revision, d.version) == (4, 5, 2)
 
 
-def test_transaction_over_shards_gets_the_revision_of_its_commit() -> None:
+def test_no_change_of_a_keyspace_overtakes_a_transaction_over_shards() -> None:
+    """The transaction may be acknowledged after its vote, but gets its revision only at its commit."""
     m = KeyspaceMachine()
-    m.prepare(txn(1), part(put(PREFIX + b"a")))
-    m.sequence(eventual(1, PREFIX + b"a", b"blocked"))
-    m.set(b"b")
+    m.change(lease_grant={"ID": 1, "TTL": 2})
+    m.set(b"leased", lease=1)
+    m.prepare(txn(1), part(put(PREFIX + b"data")))
+    m.sequence(eventual(1, PREFIX + b"eventual", b"blocked"))
+    m.expire(10_000)
+    locked = Locked((txn(1),))
+    assert m.set(b"etcd") == locked
+    assert m.put(PREFIX + b"native") == locked
+    assert m.delete(PREFIX + b"leased") == locked
+    assert m.transact(part(put(PREFIX + b"one shard"))) == locked
+    assert m.reloaded().prepare(txn(2), part(put(PREFIX + b"other"))) == locked
+    assert m.put(b"etcd/{another keyspace}key") != locked
     m.resolve(txn(1))
-    assert m.history() == [(2, b"b", b"v"), (3, b"a", b"t"), (4, b"a", b"blocked")]
+    m.expire(10_001)
+    assert m.history(3) == [(3, b"data", b"t"), (4, b"eventual", b"blocked"), (5, b"leased", None)]
 
 
 @pytest.mark.parametrize(
@@ -90,11 +101,10 @@ def test_write_waits_for_a_transaction_that_has_read_its_key(request_fields: dic
 
 
 @pytest.mark.parametrize("read", [get(PREFIX + b"b"), ranged(PREFIX + b"b"), ranged(PREFIX)])
-def test_delete_waits_for_a_reader_behind_many_other_keys(read: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_delete_waits_for_a_reader_behind_many_other_keys(read: Any) -> None:
     m = KeyspaceMachine()
     m.change(txn={"success": [put_op(key) for key in (b"a1", b"a2", b"a3", b"b")]})
     m.prepare(txn(1), part(read))
-    monkeypatch.setattr(limits, "KEYSPACE_WRITE_ROWS_MAX", 2)
     other_branch = [delete_op(key=b"a", range_end=b"b")]
     for request in (
         {
@@ -208,7 +218,7 @@ def test_lease_with_large_values_ends_in_several_revisions(monkeypatch: pytest.M
     m = KeyspaceMachine()
     m.change(lease_grant={"ID": 7, "TTL": 60})
     m.change(txn={"success": [put_op(b"%d" % number, bytes(1_000), lease=7) for number in range(5)]})
-    monkeypatch.setattr(limits, "KEYSPACE_WRITE_READ_BYTES_MAX", 3_000)
+    monkeypatch.setattr(limits, "ENTRY_WORK_MAX", 20)
     m.change(lease_revoke={"ID": 7})
     assert m.read(**ALL).count == 2
     m.expire(1)
@@ -216,14 +226,12 @@ def test_lease_with_large_values_ends_in_several_revisions(monkeypatch: pytest.M
     m.change(lease_grant={"ID": 7, "TTL": 60})
 
 
-@pytest.mark.parametrize("limit", ["KEYSPACE_WRITE_ROWS_MAX", "KEYSPACE_WRITE_READ_BYTES_MAX"])
-def test_many_deletes_list_each_lock_once(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_deletes_list_each_lock_once() -> None:
     m = KeyspaceMachine()
     m.change(txn={"success": [put_op(key) for key in (b"a", b"b", b"c")]})
     m.prepare(txn(1), part(get(PREFIX + b"z")))
-    monkeypatch.setattr(limits, limit, 2)
     locks = locks_of(m.core, request_of(txn={"success": [delete_op(**ALL)] * 10}))
-    assert locks.writes == (PREFIX + b"a", PREFIX + b"b", PREFIX + b"z")
+    assert locks.writes == (PREFIX, PREFIX + b"z")
 
 
 @pytest.mark.parametrize(
@@ -235,12 +243,11 @@ def test_many_deletes_list_each_lock_once(limit: str, monkeypatch: pytest.Monkey
     ],
     ids=["delete", "compare", "range"],
 )
-def test_corrupt_row_is_found_before_the_proposal(fields: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_corrupt_row_is_found_before_the_proposal(fields: Any) -> None:
     m = KeyspaceMachine()
     m.change(txn={"success": [put_op(key) for key in (b"a", b"b", b"c")]})
     m.change(delete_range=ALL)
     m.set(b"z")
-    monkeypatch.setattr(limits, "KEYSPACE_WRITE_ROWS_MAX", 2)
     verify_rows(m.core, request_of(**fields))
     assert m.revision == 4
     m.restart()

@@ -1,0 +1,57 @@
+"""Spreads expensive requests over event loop iterations, so that heartbeats get through (invariant 15).
+
+Each request has a budget, but one read index or one batch can release thousands of requests at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+
+from kvnode import limits
+from kvnode.shard.budget import WorkMeter
+
+
+class WorkQueue:
+    """The requests that wait because the node has done enough work in this iteration.
+
+    Each user has a queue for each kind of request, and the queues take turns. A cheap request therefore does
+    not wait for all the expensive ones.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, meter: WorkMeter) -> None:
+        self._loop = loop
+        self._meter = meter
+        self._start = meter.total
+        """The meter's total when the node last returned to the event loop for this queue's sake."""
+        self._queues: dict[tuple[str, str], deque[Callable[[], None]]] = {}
+        self._is_scheduled = False
+
+    @property
+    def has_room(self) -> bool:
+        """True if a request may read rows now."""
+        return self._meter.total - self._start < limits.REQUESTS_WORK_MAX
+
+    def defer(self, user: str, kind: str, resume: Callable[[], None]) -> None:
+        """Call `resume` in a later iteration, at a moment when `has_room` is true."""
+        self._queues.setdefault((user, kind), deque()).append(resume)
+        self._schedule()
+
+    def _schedule(self) -> None:
+        if self._queues and not self._is_scheduled:
+            self._is_scheduled = True
+            self._loop.call_soon(self._resume_next)
+
+    def _resume_next(self) -> None:
+        self._is_scheduled = False
+        self._start = self._meter.total
+        while self._queues and self.has_room:
+            name = next(iter(self._queues))
+            queue = self._queues.pop(name)
+            resume = queue.popleft()
+            if queue:
+                self._queues[name] = queue
+            self._meter.total += 1
+            resume()
+        self._schedule()

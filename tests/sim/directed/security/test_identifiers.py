@@ -1,0 +1,98 @@
+"""Tests that a user gains nothing from the identifiers of another user (invariants 11 and 27)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvapi.v1 import backup_pb2, kv_pb2
+from kvclient import AsyncClient
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.directed.steps import outcome
+from tests.sim.workloads.backups import backup_stub
+from tests.sim.workloads.revocation import Admin
+
+
+async def add_users(cluster: SimulatedCluster, **permissions: Any) -> list[dict[str, Any]]:
+    """Create two users, and return the options of their calls."""
+    admin = Admin(cluster)
+    tokens = [await admin.add_user(name, **permissions) for name in ("owner", "guest")]
+    return [{"metadata": token.metadata, "timeout": 5} for token in tokens]
+
+
+@on_simulated_cluster()
+async def test_request_id_belongs_to_its_user_and_its_keys(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    owner, guest = await add_users(cluster, write=[b""])
+    stub = cluster.stub("n2")
+    started = (await stub.Put(kv_pb2.PutRequest(key=b"secret", value=b"1"), timeout=5)).served.hlc
+
+    def pop(key: bytes, claimed_owner: int = 0) -> kv_pb2.DeleteRequest:
+        request = kv_pb2.RequestId(session=bytes(16), sequence=1, started=started, owner=claimed_owner)
+        return kv_pb2.DeleteRequest(key=key, previous=True, request=request)
+
+    assert (await stub.Delete(pop(b"secret"), **owner)).previous.value == b"1"
+    await kv.put("secret", "2")
+    assert (await cluster.stub("n1").Delete(pop(b"secret"), **owner)).previous.value == b"1"
+    assert await outcome(stub.Delete(pop(b"other"), **owner)) == "INVALID_ARGUMENT"
+    for claimed_owner in (1, 2):
+        assert (await stub.Delete(pop(b"secret", claimed_owner), **guest)).previous.value == b"2"
+
+
+@on_simulated_cluster()
+async def test_reservation_is_released_only_by_its_user(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    owner, guest = await add_users(cluster, write=[b""])
+    stub = cluster.stub("n2")
+
+    def get(transaction: bytes, **turn: bool) -> kv_pb2.GetRequest:
+        return kv_pb2.GetRequest(key=b"k", turn=kv_pb2.Turn(transaction=transaction, **turn))
+
+    await stub.Get(get(bytes(16), wait=True), **owner)
+    await stub.Get(get(bytes(16), over=True), **guest)
+    await stub.Txn(kv_pb2.TxnRequest(then=[{"put": {"key": b"mine"}}], turn=bytes(16)), **guest)
+    assert await outcome(stub.Get(get(bytes(16)), **guest)) == "CONFLICT"
+    await stub.Txn(kv_pb2.TxnRequest(then=[{"put": {"key": b"k"}}], turn=bytes(16)), **owner)
+    assert await outcome(stub.Get(get(bytes(16)), **guest)) == "OK"
+
+
+@on_simulated_cluster()
+async def test_status_of_a_pending_write_needs_permission_for_its_key(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    _, guest = await add_users(cluster, write=[b"guest/"])
+    cluster.cut_off("n2")
+    stub = cluster.stub("n2")
+    put = kv_pb2.PutRequest(key=b"secret", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
+    request = kv_pb2.OperationRequest(operation_id=(await stub.Put(put, timeout=5)).operation_id)
+    assert await outcome(stub.Operation(request, **guest)) == "PERMISSION_DENIED"
+
+
+@on_simulated_cluster()
+async def test_tokens_of_a_reader_of_all_keys_show_a_guest_only_its_own(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """A page token holds a position and no permission, so it needs no owner."""
+    _, guest = await add_users(cluster, write=[b"guest/"])
+    await kv.put_many({"a": "v", "guest/k": "v", "z": "v"})
+    stub = cluster.stub("n1")
+    for token in (b"\0", b"zz"):
+        for reverse in (False, True):
+            page = await stub.Range(
+                kv_pb2.RangeRequest(prefix=b"guest/", page_token=token, reverse=reverse), **guest
+            )
+            assert {item.key for item in page.items} <= {b"guest/k"}
+    await stub.DeletePrefix(
+        kv_pb2.DeletePrefixRequest(prefix=b"guest/", page_token=b"\0\0a", paged=True), **guest
+    )
+    assert await kv.get("a") == await kv.get("z") == b"v"
+
+
+@on_simulated_cluster()
+async def test_backup_is_read_and_ended_only_by_its_user(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    owner, guest = await add_users(cluster, read=[b""])
+    stub = backup_stub(cluster, "n1")
+    backup = (await stub.BeginBackup(backup_pb2.BeginBackupRequest(), **owner)).backup
+    read = backup_pb2.ReadBackupRequest(backup=backup)
+    await stub.EndBackup(backup_pb2.EndBackupRequest(backup=backup), **guest)
+    assert await outcome(stub.ReadBackup(read, **guest)) == "INVALID_ARGUMENT"
+    assert await outcome(stub.ReadBackup(read, **owner)) == "OK"
