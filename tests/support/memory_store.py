@@ -47,6 +47,8 @@ class MemoryStore:
         self.free_bytes: Callable[[], int] = lambda: 2**40
         """Returns the free space of the simulated disk that the store shares with the WAL."""
         self.commits = 0
+        self.refused_commits = 0
+        """The transactions that did not fit."""
         self.corrupt_shards: dict[Shard, str] = {}
         self._rng = rng or random.Random(0)
         self._shards: dict[Shard, _Rows] = {}
@@ -73,6 +75,7 @@ class MemoryStore:
 
     def commit(self, rows: Mapping[Shard, Iterable[tuple[bytes, bytes | None]]]) -> None:
         changed: dict[Shard, _Rows] = {}
+        written_bytes = 0
         for shard, changes in rows.items():
             old = self._shards.get(shard)
             values = dict(old.values) if old else {}
@@ -81,8 +84,9 @@ class MemoryStore:
                     values.pop(key, None)
                 else:
                     values[key] = value
+                    written_bytes += len(key) + len(value)
             changed[shard] = _Rows(values)
-        self._install(changed)
+        self._install(changed, written_bytes)
 
     def replace(self, shard: Shard, keep: bytes, rows: Iterable[tuple[bytes, bytes]]) -> None:
         old = self._shards.get(shard)
@@ -150,8 +154,12 @@ class MemoryStore:
         self._unknown = self._failed = None
         self._fails_next_commit = False
 
-    def _install(self, changed: dict[Shard, _Rows]) -> None:
-        """Replace each changed shard's rows as a whole, so that open iterators are not affected."""
+    def _install(self, changed: dict[Shard, _Rows], written_bytes: int = 0) -> None:
+        """Replace each changed shard's rows as a whole, so that open iterators are not affected.
+
+        `written_bytes` must fit next to all old rows, because LMDB cannot reuse the pages that the same
+        transaction frees.
+        """
         if self._failed is not None:
             raise DiskFailed(self._failed)
         size_bytes = sum(
@@ -159,13 +167,16 @@ class MemoryStore:
             for rows in {**self._shards, **changed}.values()
             for key, value in rows.values.items()
         )
-        if size_bytes > self.size_bytes_max:
+        peak_bytes = max(size_bytes, self._size_bytes + written_bytes)
+        if peak_bytes > self.size_bytes_max:
+            self.refused_commits += 1
             raise OutOfSpace(
-                f"{size_bytes} bytes would exceed the store's {self.size_bytes_max} bytes; "
+                f"{peak_bytes} bytes would exceed the store's {self.size_bytes_max} bytes; "
                 "nothing was changed"
             )
-        if size_bytes - self._size_bytes > self.free_bytes():
-            raise OutOfSpace(f"no space for {size_bytes - self._size_bytes} more bytes; nothing was changed")
+        if peak_bytes - self._size_bytes > self.free_bytes():
+            self.refused_commits += 1
+            raise OutOfSpace(f"no space for {peak_bytes - self._size_bytes} more bytes; nothing was changed")
         if self._fails_next_commit:
             self._unknown = changed
             self._failed = "cannot commit to the store: injected"

@@ -239,6 +239,14 @@ def test_store_without_space_is_unchanged_and_stays_usable(tmp_path: Path) -> No
         store.close()
 
 
+def test_store_cannot_reuse_the_space_that_the_same_commit_frees(tmp_path: Path) -> None:
+    for store in (LmdbStore(tmp_path, MIB), MemoryStore(size_bytes_max=MIB)):
+        store.commit({1: [(b"a", bytes(600_000))]})
+        with pytest.raises(OutOfSpace):
+            store.commit({1: [(b"a", None), (b"b", bytes(600_000))]})
+        store.close()
+
+
 class _FailingEnvironment:
     """An LMDB environment in which every transaction fails with the given error."""
 
