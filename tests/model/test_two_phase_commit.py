@@ -61,8 +61,9 @@ def search(
     compiler = [program("cc"), "-w", "-O1" if is_large else "-O0"]
     shutil.copy(MODEL, directory)
     run(*spin, "-a", MODEL.name)
-    # Every step uses shared state, so partial order reduction would save nothing.
-    run(*compiler, "-DSAFETY", "-DNOREDUCE", "-DNOFAIR", f"-DMEMLIM={memory_mib_max}", "-o", "pan", "pan.c")
+    # Every step uses shared state, so partial order reduction would save nothing. Compressing the states
+    # would save little memory.
+    run(*compiler, "-DSAFETY", "-DNOREDUCE", "-DNOCOMP", f"-DMEMLIM={memory_mib_max}", "-o", "pan", "pan.c")
     # The model checks its end states itself, so -E turns off Spin's search for blocked processes.
     report = run("./pan", "-E", "-n", f"-m{depth_max}", "-w23" if is_large else "-w19")
 
@@ -83,7 +84,7 @@ def search(
 @pytest.mark.parametrize(
     ("options", "is_large"),
     [
-        ("SHARDS=2 ATTEMPTS=2", True),
+        ("SHARDS=2 ATTEMPTS=2 PUTS=1", True),
         ("SHARDS=3 ATTEMPTS=1", False),
         (f"SHARDS=2 ATTEMPTS=3 PUTS=0 {NO_EVICTION}", False),
     ],
@@ -126,6 +127,12 @@ def test_search_finds_deliberate_bug(tmp_path: Path, bug: str, violated: str, bo
 def test_definite_error_does_not_cover_other_calls_of_the_request(tmp_path: Path, violated: str) -> None:
     """The SDK therefore raises `OutcomeUnknown` if an earlier call has an unknown outcome."""
     assert search(tmp_path, f"ONLY={violated} PUTS=0 {NO_EVICTION}").violated == violated
+
+
+def test_late_push_may_ask_a_shard_to_abort_what_it_has_committed(tmp_path: Path) -> None:
+    """A push treats a commit that the anchor has evicted as an abort, and the shard must ignore that."""
+    result = search(tmp_path, "ONLY=RESOLVE_MATCHES_OUTCOME ATTEMPTS=1 PUTS=0 EVICT_RESULTS=0")
+    assert result.violated == "RESOLVE_MATCHES_OUTCOME"
 
 
 def test_search_that_reaches_the_depth_limit_fails(tmp_path: Path) -> None:

@@ -25,8 +25,8 @@
 #ifndef ATTEMPTS
 #define ATTEMPTS 2
 #endif
-#ifndef PUTS /* Other clients write the request's keys. */
-#define PUTS 1
+#ifndef PUTS /* The number of shards, from the anchor on, in which other clients write the request's key. */
+#define PUTS SHARDS
 #endif
 #ifndef EVICT_RESULTS /* The anchor evicts stored results and client sessions. */
 #define EVICT_RESULTS 1
@@ -76,12 +76,13 @@ mtype = {
 };
 
 /*
- * The protocol does not have these properties, so they are checked only if ONLY names them. They are the reason
- * why a client must not trust a definite error after an unknown outcome (kvclient/_retry.py, final_error).
+ * The protocol does not have these properties, so they are checked only if ONLY names them. The first two are why
+ * a client must not trust a definite error after an unknown outcome (`final_error` in kvclient/_retry.py).
  */
 mtype = {
     REJECTION_IS_FINAL,         /* After a participant's error, no other attempt executes the request. */
-    REFUSED_IS_NOT_EXECUTED     /* The anchor's own error means that no attempt has executed the request. */
+    REFUSED_IS_NOT_EXECUTED,    /* The anchor's own error means that no attempt has executed the request. */
+    RESOLVE_MATCHES_OUTCOME     /* No shard is asked to abort an attempt that it has committed. */
 };
 
 /* The deliberate bugs. The first two are earlier rules of kvnode. */
@@ -149,11 +150,11 @@ bit session_horizon;
 /* More history for the checks. */
 mtype executed;                 /* The branch that the request has executed, or NONE. */
 bool is_write_visible;          /* A client has a response that confirms the writes, or could have read one. */
-bool is_rejection_reported;
+bool is_rejection_reported;     /* This doubles some states, so it is set only for REJECTION_IS_FINAL. */
 
 bool has_recovered;
 
-/* These variables live only within one step, so they are not part of the state. */
+/* These variables live only within one step. A shard's handlers leave their response in `answer`. */
 hidden byte answer, each_attempt, each_shard, other_shard, each_outcome;
 
 #define branch_of_votes(t) (attempt[t].has_mismatch -> ELSE : THEN)
@@ -292,8 +293,9 @@ inline decide(t, requested) {
     printf("attempt %d: the anchor is asked to decide %e, and answers %e\n", t, requested, answer)
 }
 
-/* transaction_requests.decide cannot tell whether another attempt executes a request without a stored result. */
-#define cannot_tell (BUG != OLD_DECIDE && (!is_new || (prepared_for_request != 0 && BUG != DECIDE_IGNORES_PREPARED)))
+/* If no result is stored, transaction_requests.decide may be unable to tell whether the request is executed. */
+#define cannot_tell (BUG != OLD_DECIDE && \
+    (!is_new || (prepared_for_request != 0 && BUG != DECIDE_IGNORES_PREPARED)))
 
 /* transaction_requests.status with `push`, and StateMachine._on_resolve with `unless_voted` */
 inline status(t, s) {
@@ -311,6 +313,8 @@ inline status(t, s) {
 /* transaction_requests.resolve, StateMachine._on_resolve and TransactionTable.on_resolve */
 inline resolve(t, s, decided) {
     printf("attempt %d: shard %d is asked to resolve it with %e\n", t, s, decided);
+    check(RESOLVE_MATCHES_OUTCOME,
+        ONLY == NONE || attempt[t].state[s] != ENDED || attempt[t].outcome[s] == decided);
     if
     :: attempt[t].state[s] == PREPARED -> release_and_apply(t, s, decided)
     :: attempt[t].state[s] == INIT && decided == ABORT -> remember(t, s, ABORT)
@@ -323,7 +327,8 @@ inline resolve(t, s, decided) {
 }
 
 /* Coordinator._end or push.resend_commit has sent a ForgetCommand, and TransactionTable.on_forget applies it. */
-#define may_forget(t) (attempt[t].state[ANCHOR] == UNRESOLVED && (attempt[t].resolved | only(ANCHOR)) == ALL_SHARDS)
+#define may_forget(t) ( \
+    attempt[t].state[ANCHOR] == UNRESOLVED && (attempt[t].resolved | only(ANCHOR)) == ALL_SHARDS)
 
 inline forget(t) {
     printf("attempt %d: the anchor allows the eviction of the commit\n", t);
@@ -452,7 +457,10 @@ inline on_decided(t) {
 
 /* ---- pushes: kvnode/protocol/two_phase_commit/push.py ------------------------------------------------------ */
 
-/* push.push sends the anchor's answer to the participants. It treats FAILED as an abort. */
+/*
+ * push.push sends the anchor's answer to the participants, and treats FAILED as an abort. For a commit,
+ * push.resend_commit sends the same requests.
+ */
 inline on_push_decided(t) {
     add(attempt[t].resolves, (answer == FAILED -> ABORT : answer))
 }
@@ -509,7 +517,7 @@ proctype Coordinator(byte t) provided (!has_recovered) {
     :: d_step { /* Attempt._on_vote receives an error for that copy, such as NO_SPACE. */
         may_be_only_copy(t) ->
         printf("attempt %d: the anchor refuses the only copy of its prepare\n", t);
-        if :: ONLY == REFUSED_IS_NOT_EXECUTED -> check(REFUSED_IS_NOT_EXECUTED, executed == NONE) :: else fi;
+        check(REFUSED_IS_NOT_EXECUTED, ONLY == NONE || executed == NONE);
         remove(attempt[t].prepares, ANCHOR);
         abort_everywhere(t)
     }
@@ -578,7 +586,7 @@ proctype Shortcut() provided (!has_recovered) {
 proctype OtherClients(byte s) provided (!has_recovered) {
     do
     :: d_step { /* StateMachine._put_or_delete_key */
-        PUTS && !is_replaced[s] && (locks[s] == 0 || BUG == PUT_IGNORES_LOCKS) ->
+        s < PUTS && !is_replaced[s] && (locks[s] == 0 || BUG == PUT_IGNORES_LOCKS) ->
         printf("another client writes the key in shard %d\n", s);
         is_replaced[s] = true
     }
