@@ -110,6 +110,7 @@ REMAINING = (
         DEPLOYMENT,
         "PATH=$PATH:build/tools/bin actionlint -shellcheck= -pyflakes= .github/workflows/*.yml",
     ),
+    Group("model", DEPLOYMENT, f"{IN_BACKGROUND} {PYTEST} tests/model", variables=SOURCES),
     Group("wire", CLUSTERS, f"{PYTEST} tests/wire", variables=SOURCES),
     Group(
         "integration",
