@@ -15,18 +15,14 @@ from typing import NamedTuple
 
 from kvapi.v1 import members_pb2
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
-from kvcommon.key_text import quote_key
 from kvnode.backup.coordinator import header_of
 from kvnode.backup.shard_snapshot import ShardSnapshot, commit_of
-from kvnode.codec.messages import Command, PrepareCommand
 from kvnode.errors import Corrupt, UnusableDirectory
 from kvnode.invariant import InvariantViolated
+from kvnode.membership.replayed_log import ReplayedLog, format_keys, recorded_commits, transaction_losses
 from kvnode.protocol.clock import BOUND_AHEAD_MS
 from kvnode.protocol.raft.log import RaftLog
-from kvnode.protocol.two_phase_commit.messages import txn_of
-from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.runtime.wal_replay import Identity, Recovered
-from kvnode.shard.evaluate import written_keys
 from kvnode.shard.expiry import EXPIRING, LEASED
 from kvnode.shard.row_layout import DATA, META
 from kvnode.shard.state_machine import StateMachine
@@ -35,9 +31,6 @@ from kvnode.storage.long_keys import LINK_SIZE_BYTES, ROOT_SIZE_BYTES
 from kvnode.storage.memtable import Table
 from kvnode.storage.store import Store, successor
 from kvnode.types import Hlc, Shard, Txn
-
-LISTED_MAX = 20
-"""The maximum number of keys, and of transactions, that the loss report lists."""
 
 
 class SurvivingDataDir(NamedTuple):
@@ -53,42 +46,18 @@ class SurvivingDataDir(NamedTuple):
     """Other problems found in the directory, as sentences for the loss report."""
 
 
-class _Replayed:
-    """The state of a shard after one log has been applied to its end. The constructor raises `Corrupt`."""
+class _Replayed(ReplayedLog):
+    """A shard that was replayed from one data directory, without its corrupt rows."""
 
     def __init__(self, shard: Shard, source: SurvivingDataDir, log: RaftLog) -> None:
         self.source = source
-        self.table = Table(shard, source.store)
+        table = Table(shard, source.store)
         self.lost = [row[1:] for row in source.corrupt_rows.get(shard, ()) if row.startswith(DATA)]
         for space in (EXPIRING, LEASED) if self.lost else ():
             for row, _ in source.store.scan(shard, space, successor(space)):
-                if self.table.get(DATA + row[9:]) is None:  # Drop the expiry index entries of lost keys.
-                    self.table.delete(row)
-        self.machine = machine = StateMachine(self.table)
-        self.votes = {txn: vote.command for txn, vote in machine.transactions.prepared.items()}
-        self.outcomes: dict[Txn, TxnOutcome] = {
-            **machine.transactions.ended,
-            **machine.transactions.unresolved_commits,
-        }
-        self.hlc: Hlc = 0
-        for index in range(log.first_index, log.last_index + 1):
-            command = Command.decode(log.entry(index).data)
-            self.hlc = max(self.hlc, command.hlc)
-            if command.prepare is not None:
-                self.votes[txn_of(command.prepare.transaction)] = command.prepare
-            if index > machine.applied:
-                machine.apply(log.entry(index))
-                machine.events.reset(index)
-                self._record_outcome(command)
-
-    def _record_outcome(self, command: Command) -> None:
-        ending = command.decide or command.resolve
-        if ending is not None:
-            txn = txn_of(ending.transaction)
-            if not self.machine.transactions.is_forgotten(txn) and (
-                outcome := self.machine.transactions.outcome_of(txn)
-            ):
-                self.outcomes[txn] = outcome
+                if table.get(DATA + row[9:]) is None:  # Drop the expiry index entries of lost keys.
+                    table.delete(row)
+        super().__init__(table, log)
 
 
 class Salvage:
@@ -113,15 +82,9 @@ class Salvage:
             and logged.epoch > self._map.epoch
         ):
             self._map = logged
-        self._commits = {
-            txn: outcome
-            for replayed in self._shards.values()
-            for txn, outcome in replayed.outcomes.items()
-            if outcome.committed
-        }
         alive_ms = max(source.recovered.alive_ms for source in sources)
         clock = max([alive_ms << 16, *(replayed.hlc for replayed in self._shards.values())])
-        self._commits |= self._undecided_with_all_votes(clock)
+        self._commits = recorded_commits(self._shards) | self._undecided_with_all_votes(clock)
         self.header: BackupHeader = header_of(sources[0].identity.cluster_id, self._map, clock, alive_ms)
         self.header.cut.extend(
             self._shards[shard].machine.applied if shard in self._shards else 0 for shard in numbers
@@ -208,7 +171,7 @@ class Salvage:
             if replayed.lost:
                 yield (
                     f"Shard {shard}: corrupt keys are lost, and later writes treated them as absent: "
-                    f"{_format_keys(replayed.lost)}."
+                    f"{format_keys(replayed.lost)}."
                 )
             if any(len(DATA + key) == LINK_SIZE_BYTES - ROOT_SIZE_BYTES for key in replayed.lost):
                 yield (
@@ -219,62 +182,13 @@ class Salvage:
             "Strong writes acknowledged after these times are lost, as are earlier ones that had not reached "
             "these nodes yet. Writes that were never acknowledged may appear."
         )
-        partial = list(self._partial_transactions())
-        yield from partial[:LISTED_MAX]
-        if len(partial) > LISTED_MAX:
-            yield f"{len(partial) - LISTED_MAX} more transactions are partially applied."
-        yield (
-            "If a shard is lost or lags far behind the others, there may be more partially applied "
-            "transactions that no log records."
-        )
+        yield from transaction_losses(self._shards)
         yield "Eventual writes that had not taken effect in these logs are lost."
         names = ", ".join(member.name for member in self._map.members)
         yield f"Never start {names} with their old data directories again."
-
-    def _partial_transactions(self) -> Iterator[str]:
-        votes: dict[Txn, dict[Shard, PrepareCommand]] = {}
-        for shard, replayed in self._shards.items():
-            for txn, vote in replayed.votes.items():
-                votes.setdefault(txn, {})[shard] = vote
-        for txn, parts in votes.items():
-            outcome = self._commits.get(txn)
-            missing = [
-                shard
-                for shard in next(iter(parts.values())).participants
-                if not self._has_transaction(shard, txn)
-            ]
-            parts = {shard: vote for shard, vote in parts.items() if shard not in missing}
-            if outcome is not None and missing:
-                branches = (
-                    vote.part.then if outcome.succeeded else vote.part.otherwise
-                    for vote in parts.values()
-                    if vote.part
-                )
-                keys = _format_keys([key for branch in branches for key in written_keys(branch)])
-                applied_in, missing_in = (", ".join(map(str, shards)) for shards in (parts, missing))
-                yield (
-                    f"Transaction {txn} is applied in shard {applied_in} (keys: {keys}) "
-                    f"and missing in shard {missing_in}."
-                )
-
-    def _has_transaction(self, shard: Shard, txn: Txn) -> bool:
-        """Return True if the shard has prepared or committed the transaction.
-
-        An abort counts as missing, because a log may end with an uncommitted decision that the other replicas
-        overruled.
-        """
-        replayed = self._shards.get(shard)
-        if replayed is None or txn in replayed.outcomes:
-            return replayed is not None and replayed.outcomes[txn].committed
-        return replayed.machine.transactions.state_of(txn) is not State.INIT
 
 
 def _format_time(unix_ms: int) -> str:
     return (
         time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(unix_ms / 1000)) if unix_ms else "an unknown time"
     )
-
-
-def _format_keys(keys: list[bytes]) -> str:
-    more = f" and {len(keys) - LISTED_MAX} more" if len(keys) > LISTED_MAX else ""
-    return (", ".join(quote_key(key)[1:] for key in keys[:LISTED_MAX]) or "none") + more

@@ -4,28 +4,35 @@ This breaks Raft's guarantees, so only an operator may run it, and only on a sto
 node's logs is treated as committed, and the node becomes the only voter of every shard. The cluster gets a
 new generation id, so that the lost nodes are rejected if they return. Other nodes then join with empty data
 directories.
+
+A transaction that one shard has committed is committed in every shard that has a vote for it, as in a
+salvage. The running node's pushes end all other transactions.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 from kvapi.v1 import members_pb2, replication_pb2
+from kvnode.codec.messages import Command, DecideCommand, ForgetCommand, ResolveCommand
 from kvnode.errors import UnusableDirectory
 from kvnode.membership import generation
+from kvnode.membership.replayed_log import ReplayedLog, recorded_commits, transaction_losses
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_of, names_in, successor
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuration
 from kvnode.protocol.raft.role import ENTRY_COMMAND
+from kvnode.protocol.two_phase_commit.messages import id_of
 from kvnode.runtime.wal_replay import MAP_RECORD, Recovered, replay
 from kvnode.shard.placement import CLUSTER_MAP
 from kvnode.shard.row_layout import META
 from kvnode.shard.state_machine import StateMachine
+from kvnode.shard.transaction_table import TransactionTable, TxnOutcome
 from kvnode.storage.memtable import Change, Table
 from kvnode.storage.records import EntryRecord, HardStateRecord, NodeRecord, Record
 from kvnode.storage.store import Store
 from kvnode.storage.wal import Wal
-from kvnode.types import Entry, Index, NodeName, Shard, Term
+from kvnode.types import Entry, Hlc, Index, NodeName, Shard, Term, Txn
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +45,10 @@ class Survivor:
     recovered: Recovered
     ends: dict[Shard, tuple[Term, Index]]
     """The term and index of the last log entry of each shard that the node hosts."""
+    shards: dict[Shard, ReplayedLog]
+    """The state of each of those shards after that entry. `force_new_cluster` changes it."""
+    transaction_losses: list[str]
+    """The transactions that the new cluster has only in part, as sentences for the operator."""
 
     @property
     def others(self) -> list[NodeName]:
@@ -55,7 +66,7 @@ def read_survivor(wal: Wal, store: Store, path: str) -> Survivor:
 
     Raises:
         UnusableDirectory: The directory at `path` does not belong to a cluster.
-        Corrupt: The WAL or the store cannot be read.
+        Corrupt: The WAL or the store cannot be read, or a log cannot be applied.
     """
     recovered = replay(wal.recover())
     if recovered.identity is None or recovered.cluster_map is None:
@@ -65,6 +76,7 @@ def read_survivor(wal: Wal, store: Store, path: str) -> Survivor:
     latest = max(maps, key=lambda candidate: candidate.epoch)
     me = recovered.identity.node
     ends = {}
+    shards = {}
     for shard, placement in enumerate(latest.shards):
         # Ignore shards that are still moving to this node, because their data may be incomplete.
         if me in names_in(placement.now):
@@ -72,13 +84,17 @@ def read_survivor(wal: Wal, store: Store, path: str) -> Survivor:
             entries = recovered.shard(shard).log(shard, position.index, position.term, 1 << 62)
             if entries.last_index:
                 ends[shard] = (entries.last_term, entries.last_index)
-    return Survivor(me, recovered.identity.cluster_id, latest, recovered, ends)
+                shards[shard] = ReplayedLog(Table(shard, store), entries)
+    losses = transaction_losses(shards)
+    return Survivor(me, recovered.identity.cluster_id, latest, recovered, ends, shards, losses)
 
 
 def force_new_cluster(
     survivor: Survivor, wal: Wal, store: Store, generation_id: int, now_ms: int, trust_users: bool
 ) -> None:
-    """Make this node the only member of the cluster. The call can be repeated after a crash or an error.
+    """Make this node the only member of the cluster.
+
+    After a crash or an error, the call can be repeated with a new result of `read_survivor`.
 
     Args:
         survivor: The result of `read_survivor`.
@@ -89,18 +105,19 @@ def force_new_cluster(
         trust_users: If False, all users are suspended.
 
     Raises:
-        Corrupt: A shard's log cannot be applied. Nothing has been written.
+        Corrupt: A row that a transaction writes is corrupt. Nothing has been written.
     """
     new_map = _single_member_map(survivor, generation_id)
     if new_map.HasField("access"):
         new_map.access.CopyFrom(generation.inherited_rules(new_map.access, trust_users))
     records: list[Record] = [NodeRecord(MAP_RECORD, new_map.SerializeToString())]
     rows: dict[Shard, Iterable[Change]] = {}
+    commits = recorded_commits(survivor.shards)
     for shard in survivor.ends:
         entries = _last_entries(survivor, shard, new_map)
         records += [EntryRecord(shard, entry.index, entry.term, entry.kind, entry.data) for entry in entries]
         records.append(HardStateRecord(shard, entries[-1].term, survivor.me, entries[-1].index))
-        rows[shard] = _recovered_rows(survivor, shard, store, entries, now_ms)
+        rows[shard] = _recovered_rows(survivor, shard, entries, commits, now_ms)
     # One WAL batch switches to the new generation. The store then skips the indexes and the keyspaces'
     # revisions that the lost nodes may have used.
     wal.write(records)
@@ -126,22 +143,53 @@ def _last_entries(survivor: Survivor, shard: Shard, new_map: ClusterMap) -> list
 
 
 def _recovered_rows(
-    survivor: Survivor, shard: Shard, store: Store, last_entries: list[Entry], now_ms: int
+    survivor: Survivor,
+    shard: Shard,
+    last_entries: list[Entry],
+    commits: Mapping[Txn, TxnOutcome],
+    now_ms: int,
 ) -> Iterable[Change]:
-    """Apply the shard's whole log in memory. Return the changed rows, with all counters moved ahead."""
-    table = Table(shard, store)
-    machine = StateMachine(table)
-    raft_log = survivor.recovered.shard(shard).log(shard, machine.applied, machine.applied_term, 1 << 62)
-    unapplied = [raft_log.entry(at) for at in range(machine.applied + 1, raft_log.last_index + 1)]
-    for entry in unapplied + last_entries:
-        machine.apply(entry)
-        machine.events.reset(entry.index)
+    """Return the rows that the shard's whole log and `commits` change, with all counters moved ahead."""
+    replayed = survivor.shards[shard]
+    machine = replayed.machine
+    for entry in last_entries:
+        replayed.apply(entry)
     alive_ms = survivor.recovered.alive_ms
     machine.applied = generation.first_index(last_entries[-1].index, alive_ms, now_ms)
     for keyspace in machine.keyspaces.by_name.values():
         keyspace.begin_generation(generation.first_index(keyspace.info.revision, alive_ms, now_ms))
+    # These writes come after the jump, so that they reuse no revision of a keyspace (invariant 25).
+    for command in _completions(shard, machine.transactions, commits, survivor.recovered.clock_bound):
+        replayed.apply(Entry(machine.applied + 1, machine.applied_term, ENTRY_COMMAND, command.encode()))
     machine.before_freeze()
-    return table.freeze().items()
+    return replayed.table.freeze().items()
+
+
+def _completions(
+    shard: Shard, transactions: TransactionTable, commits: Mapping[Txn, TxnOutcome], hlc: Hlc
+) -> Iterator[Command]:
+    """Yield the commands that complete `commits` in a shard. Apply each before taking the next.
+
+    The running node cannot do this. A push aborts a transaction whose anchor has lost the decision, even if
+    a participant has applied the commit. An anchor resends a commit forever to a shard that lost its vote.
+    """
+    for txn, vote in list(transactions.prepared.items()):
+        end = commits.get(txn)
+        if end is None:
+            continue
+        name = id_of(txn)
+        if vote.command.anchor == shard:
+            # Only a decision records the client's request id, which keeps a retry from executing again.
+            decide = DecideCommand(transaction=name, commit=True, succeeded=end.succeeded)
+            yield Command(hlc=hlc, decide=decide)
+        else:
+            resolve = ResolveCommand(
+                transaction=name, commit=True, succeeded=end.succeeded, committed_at=end.committed_at
+            )
+            yield Command(hlc=hlc, resolve=resolve)
+    if transactions.unresolved_commits:
+        names = [id_of(txn) for txn in transactions.unresolved_commits]
+        yield Command(hlc=hlc, forget=ForgetCommand(transactions=names))
 
 
 def _single_member_map(survivor: Survivor, generation_id: int) -> ClusterMap:

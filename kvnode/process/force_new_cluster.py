@@ -92,6 +92,7 @@ def _describe_losses(survivor: Survivor, trust_users: bool) -> str:
     lines += [
         f"- It last ran at {last_ran}. Strong writes acknowledged after that time are lost,",
         "  as are earlier ones that it had not received yet. Unacknowledged writes may appear.",
+        *(f"- {loss}" for loss in survivor.transaction_losses),
         f"- Eventual writes that were stored only on {others} are lost.",
         f"- {others} will no longer be members. Never start them with their old data directories again.",
         f"- {LOST_LOCKS_ADVICE}",

@@ -26,11 +26,16 @@ def _skip_directory_lock(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(command, "lock_data_dir", lambda directory: None)
 
 
-def node_with(directory: Path, shards: int) -> Config:
-    """Create a stopped node with entries for the first `shards` shards, and return its configuration."""
+def node_with(directory: Path, shards: int, *commands: Command) -> Config:
+    """Create a stopped node with entries for the first `shards` shards, and return its configuration.
+
+    The log of shard 0 ends with `commands`.
+    """
     config = make_config(directory)
     term_start = Command(hlc=1, term_start={}).SerializeToString()
     entries = [EntryRecord(shard, 1, 1, ENTRY_COMMAND, term_start) for shard in range(shards)]
+    for index, added in enumerate(commands, 2):
+        entries.append(EntryRecord(0, index, 1, ENTRY_COMMAND, added.SerializeToString()))
     stopped_node(directory, [NodeRecord(MAP_RECORD, bootstrap_map(config).SerializeToString()), *entries])
     return config
 
@@ -55,6 +60,19 @@ def test_recover_changes_nothing_unless_confirmed_with_the_cluster_id(
     assert run_force_new_cluster(config, "orders", False) == OK
     assert "Done. Start n1 as usual" in capsys.readouterr().out
     assert log_of(tmp_path) != before
+
+
+def test_recover_lists_partial_transactions_before_the_confirmation(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    transaction = {"start": 1, "id": b"t" * 16}
+    part = {"then": [{"put": {"key": b"debit", "value": b"90"}}]}
+    vote = Command(hlc=2, prepare={"transaction": transaction, "participants": [0, 5], "part": part})
+    commit = Command(hlc=3, decide={"transaction": transaction, "commit": True, "succeeded": True})
+    assert run_force_new_cluster(node_with(tmp_path, SHARDS, vote, commit), "", False) == OK
+    output = capsys.readouterr().out
+    assert "is applied in shard 0 (keys: 'debit') and missing in shard 5." in output
+    assert "there may be more partially applied transactions" in output
 
 
 def test_recover_refuses_to_lose_a_whole_shard(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

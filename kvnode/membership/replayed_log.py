@@ -1,0 +1,125 @@
+"""Applies surviving Raft logs offline, and finds the transactions that they contain only in part.
+
+`kvnode salvage` and `kvnode force-new-cluster` treat every entry of a surviving log as committed. The logs of
+different shards may end at different times, so one shard can have a transaction that another one lacks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from kvcommon.key_text import quote_key
+from kvnode.codec.messages import Command, PrepareCommand
+from kvnode.protocol.raft.log import RaftLog
+from kvnode.protocol.two_phase_commit.messages import txn_of
+from kvnode.protocol.two_phase_commit.participant import State
+from kvnode.shard.evaluate import written_keys
+from kvnode.shard.state_machine import StateMachine
+from kvnode.shard.transaction_table import TxnOutcome
+from kvnode.storage.memtable import Table
+from kvnode.types import Entry, Hlc, Shard, Txn
+
+LISTED_MAX = 20
+"""The maximum number of keys, and of transactions, that a loss report lists."""
+
+
+class ReplayedLog:
+    """The state of a shard after a log has been applied to its end, in memory only."""
+
+    def __init__(self, table: Table, log: RaftLog) -> None:
+        """Apply the entries that `table` does not contain yet. Raises `Corrupt`."""
+        self.table = table
+        self.machine = StateMachine(table)
+        transactions = self.machine.transactions
+        self.votes = {txn: vote.command for txn, vote in transactions.prepared.items()}
+        self.outcomes: dict[Txn, TxnOutcome] = {**transactions.ended, **transactions.unresolved_commits}
+        self.hlc: Hlc = 0
+        for index in range(log.first_index, log.last_index + 1):
+            self._replay(log.entry(index))
+
+    def _replay(self, entry: Entry) -> None:
+        command = Command.decode(entry.data)
+        self.hlc = max(self.hlc, command.hlc)
+        if command.prepare is not None:
+            self.votes[txn_of(command.prepare.transaction)] = command.prepare
+        if entry.index <= self.machine.applied:
+            return
+        self.apply(entry)
+        ending = command.decide or command.resolve
+        if ending is not None:
+            txn = txn_of(ending.transaction)
+            transactions = self.machine.transactions
+            if not transactions.is_forgotten(txn) and (outcome := transactions.outcome_of(txn)):
+                self.outcomes[txn] = outcome
+
+    def apply(self, entry: Entry) -> None:
+        """Apply the next entry, and drop its watch events."""
+        self.machine.apply(entry)
+        self.machine.events.reset(entry.index)
+
+    def has_transaction(self, txn: Txn) -> bool:
+        """Return True if the shard has prepared or committed the transaction.
+
+        An abort counts as missing, because a log may end with an uncommitted decision that the other replicas
+        overruled.
+        """
+        if txn in self.outcomes:
+            return self.outcomes[txn].committed
+        return self.machine.transactions.state_of(txn) is not State.INIT
+
+
+def recorded_commits(shards: Mapping[Shard, ReplayedLog]) -> dict[Txn, TxnOutcome]:
+    """Return the transactions that at least one shard has committed."""
+    return {
+        txn: outcome
+        for replayed in shards.values()
+        for txn, outcome in replayed.outcomes.items()
+        if outcome.committed
+    }
+
+
+def transaction_losses(shards: Mapping[Shard, ReplayedLog]) -> list[str]:
+    """Describe the transactions that are partially applied once every shard with a vote has the commit."""
+    partial = list(_partial_transactions(shards))
+    losses = partial[:LISTED_MAX]
+    if len(partial) > LISTED_MAX:
+        losses.append(f"{len(partial) - LISTED_MAX} more transactions are partially applied.")
+    losses.append(
+        "If a shard is lost or lags far behind the others, there may be more partially applied "
+        "transactions that no log records."
+    )
+    return losses
+
+
+def _partial_transactions(shards: Mapping[Shard, ReplayedLog]) -> Iterator[str]:
+    commits = recorded_commits(shards)
+    votes: dict[Txn, dict[Shard, PrepareCommand]] = {}
+    for shard, replayed in shards.items():
+        for txn, vote in replayed.votes.items():
+            votes.setdefault(txn, {})[shard] = vote
+    for txn, parts in votes.items():
+        outcome = commits.get(txn)
+        missing = [
+            shard
+            for shard in next(iter(parts.values())).participants
+            if shard not in shards or not shards[shard].has_transaction(txn)
+        ]
+        parts = {shard: vote for shard, vote in parts.items() if shard not in missing}
+        if outcome is not None and missing:
+            branches = (
+                vote.part.then if outcome.succeeded else vote.part.otherwise
+                for vote in parts.values()
+                if vote.part
+            )
+            keys = format_keys([key for branch in branches for key in written_keys(branch)])
+            applied_in, missing_in = (", ".join(map(str, numbers)) for numbers in (parts, missing))
+            yield (
+                f"Transaction {txn} is applied in shard {applied_in} (keys: {keys}) "
+                f"and missing in shard {missing_in}."
+            )
+
+
+def format_keys(keys: list[bytes]) -> str:
+    """Return the first keys as text for a loss report."""
+    more = f" and {len(keys) - LISTED_MAX} more" if len(keys) > LISTED_MAX else ""
+    return (", ".join(quote_key(key)[1:] for key in keys[:LISTED_MAX]) or "none") + more

@@ -1,0 +1,80 @@
+"""Tests `kvnode force-new-cluster` on a survivor whose logs end at different steps of one transaction."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+
+import pytest
+
+from kvclient import AsyncClient, Put
+from kvcommon.hashing import shard_of
+from kvnode.backup.salvage import Salvage, SurvivingDataDir
+from kvnode.codec.messages import Command
+from kvnode.membership.unsafe_recovery import force_new_cluster, read_survivor
+from kvnode.storage.records import EntryRecord
+from kvnode.storage.wal import Wal
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.machine import EPOCH_MS
+from tests.sim.trace_hash import checker_disabled
+from tests.sim.workloads.backups import contents
+from tests.sim.workloads.txn import spread
+
+KEYS = sorted(spread(b"k", 3, 3), key=lambda key: shard_of(key, 3))
+STEPS = ("unknown", "voted", "committed")
+"""How far a shard's log has got. Each step adds one entry."""
+
+
+def cut_logs(cluster: SimulatedCluster, anchor_step: str, other_steps: tuple[str, str]) -> dict[int, str]:
+    """Shorten the logs of n3, which is down, to the given steps. Return the step of each shard."""
+    machine = cluster.nodes["n3"]
+    wal = Wal(machine.disk, cluster.config.storage.segment_size_bytes)
+    recovered = read_survivor(wal, machine.store, "data").recovered
+    others = list(other_steps)
+    steps = {}
+    for shard in range(len(KEYS)):
+        entries = recovered.shard(shard).entries
+        votes = [Command.decode(entry.data).prepare for entry in entries]
+        position, vote = next((position, vote) for position, vote in enumerate(votes) if vote)
+        steps[shard] = anchor_step if shard == vote.anchor else others.pop()
+        # A repeated record replaces all entries after it.
+        last = entries[position - 1 + STEPS.index(steps[shard])]
+        wal.write([EntryRecord(shard, last.index, last.term, last.kind, last.data)])
+    wal.close()
+    return steps
+
+
+@pytest.mark.parametrize("anchor", STEPS)
+@pytest.mark.parametrize("others", list(itertools.combinations_with_replacement(STEPS, 2)), ids="-".join)
+def test_forced_cluster_ends_the_transaction_and_reports_it_as_a_salvage_does(
+    anchor: str, others: tuple[str, str]
+) -> None:
+    """Every shard with a vote applies a known commit, and no lock or resent decision remains."""
+
+    @on_simulated_cluster(shards=3)
+    async def test(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+        await kv.txn().then(*(Put(key, "v") for key in KEYS)).commit()
+        await asyncio.sleep(0.5)
+        for machine in cluster.nodes.values():
+            machine.kill()
+        steps = cut_logs(cluster, anchor, others)
+        is_committed = "committed" in steps.values() or "unknown" not in steps.values()
+        expected = [KEYS[shard] for shard, step in steps.items() if is_committed and step != "unknown"]
+        machine = cluster.nodes["n3"]
+        wal = Wal(machine.disk, cluster.config.storage.segment_size_bytes)
+        survivor = read_survivor(wal, machine.store, "data")
+        found = survivor.recovered
+        salvage = Salvage([SurvivingDataDir(found.identity, found.cluster_map, found, machine.store, {})])
+        assert list(contents(salvage.chunks())) == expected
+        force_new_cluster(survivor, wal, machine.store, 8, EPOCH_MS + int(cluster.loop.now * 1000), False)
+        wal.close()
+        machine.start()
+        tables = [replica.machine.transactions for replica in cluster.node("n3").replicas.values()]
+        await cluster.until(lambda: not any(t.prepared or t.unresolved_commits for t in tables), within=10)
+        async with await cluster.client("after") as after:
+            assert [key for key in KEYS if await after.get(key)] == expected
+        assert "\n".join(survivor.transaction_losses) in "\n".join(salvage.header.losses)
+        assert ("missing in shard" in survivor.transaction_losses[0]) == (0 < len(expected) < len(KEYS))
+
+    with checker_disabled():  # The recovery loses committed entries on purpose.
+        test()
