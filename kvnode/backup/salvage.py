@@ -4,12 +4,16 @@ For each shard, the most up-to-date log in Raft's order (last term, then length)
 whether or not its entries were committed. A transaction counts as committed if any of its shards says so, or
 if all of them have voted and none knows an outcome. The result is not a consistent snapshot, so the `losses`
 in its header describe what may be wrong.
+
+If an entry cannot be applied, the operator ends the log before it. Skipping only that entry would not do: the
+client's retries may follow it, and later entries may depend on it, as a decision depends on a vote.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -24,13 +28,14 @@ from kvnode.protocol.clock import BOUND_AHEAD_MS
 from kvnode.protocol.raft.log import RaftLog
 from kvnode.runtime.wal_replay import Identity, Recovered
 from kvnode.shard.expiry import EXPIRING, LEASED
+from kvnode.shard.failed_entry import MarkEntry, command_name, describe_entry, failure_in
 from kvnode.shard.row_layout import DATA, META
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.transaction_table import Prepared, TxnOutcome
 from kvnode.storage.long_keys import LINK_SIZE_BYTES, ROOT_SIZE_BYTES
 from kvnode.storage.memtable import Table
 from kvnode.storage.store import Store, successor
-from kvnode.types import Hlc, Shard, Txn
+from kvnode.types import Hlc, Index, Shard, Txn
 
 
 class SurvivingDataDir(NamedTuple):
@@ -49,7 +54,9 @@ class SurvivingDataDir(NamedTuple):
 class _Replayed(ReplayedLog):
     """A shard that was replayed from one data directory, without its corrupt rows."""
 
-    def __init__(self, shard: Shard, source: SurvivingDataDir, log: RaftLog) -> None:
+    def __init__(
+        self, shard: Shard, source: SurvivingDataDir, log: RaftLog, mark: MarkEntry | None = None
+    ) -> None:
         self.source = source
         table = Table(shard, source.store)
         self.lost = [row[1:] for row in source.corrupt_rows.get(shard, ()) if row.startswith(DATA)]
@@ -57,14 +64,30 @@ class _Replayed(ReplayedLog):
             for row, _ in source.store.scan(shard, space, successor(space)):
                 if table.get(DATA + row[9:]) is None:  # Drop the expiry index entries of lost keys.
                     table.delete(row)
-        super().__init__(table, log)
+        super().__init__(shard, table, log, mark)
 
 
 class Salvage:
     """A backup salvaged from data directories. Show `header.losses` to the operator, then read `chunks`."""
 
-    def __init__(self, sources: Sequence[SurvivingDataDir]) -> None:
-        """Replay the best log of each shard. Raises `UnusableDirectory` if the clusters differ."""
+    def __init__(
+        self,
+        sources: Sequence[SurvivingDataDir],
+        stop_before: Mapping[Shard, Index] | None = None,
+        mark: MarkEntry | None = None,
+    ) -> None:
+        """Replay the best log of each shard.
+
+        Args:
+            sources: The data directories.
+            stop_before: For some shards, the index of the first entry to leave out.
+            mark: Receives each entry before it is applied.
+
+        Raises:
+            UnusableDirectory: The directories belong to different clusters.
+        """
+        self._stop_before = stop_before or {}
+        self._mark = mark
         if len({(source.identity.cluster_id, source.cluster_map.history) for source in sources}) > 1:
             nodes = ", ".join(f"{source.identity.node} of {source.identity.cluster_id}" for source in sources)
             raise UnusableDirectory(
@@ -123,9 +146,9 @@ class Salvage:
         for log, source in logs:
             try:
                 if log.last_index:
-                    return _Replayed(shard, source, log)
-            except (Corrupt, InvariantViolated):
-                self._report_corrupt(shard, source)
+                    return self._replay(shard, source, log)
+            except (Corrupt, InvariantViolated) as error:
+                self._report_corrupt(shard, source, failure_in(error))
         stores: list[_Replayed] = []
         for source in sources:
             with suppress(Corrupt):
@@ -137,8 +160,24 @@ class Salvage:
             )
         return max(stores, key=lambda store: store.machine.applied, default=None)
 
-    def _report_corrupt(self, shard: Shard, source: SurvivingDataDir) -> None:
-        self._problems.append(f"Shard {shard} of {source.identity.node} cannot be replayed: it is corrupt.")
+    def _replay(self, shard: Shard, source: SurvivingDataDir, log: RaftLog) -> _Replayed:
+        stop = self._stop_before.get(shard, 0)
+        # A node whose store contains the entry has survived it, and may have acknowledged later writes.
+        if not StateMachine.position(source.store.get(shard, META)).index < stop <= log.last_index:
+            return _Replayed(shard, source, log, self._mark)
+        left_out = [log.entry(index) for index in range(stop, log.last_index + 1)]
+        log.truncate(stop)
+        replayed = _Replayed(shard, source, log, self._mark)
+        counts = ", ".join(f"{count} {name}" for name, count in Counter(map(command_name, left_out)).items())
+        self._problems.append(
+            f"The salvage stopped before {describe_entry(shard, left_out[0])}. That entry and all later ones "
+            f"are lost ({counts}). No strong write among them was acknowledged, unless a replica applied it."
+        )
+        return replayed
+
+    def _report_corrupt(self, shard: Shard, source: SurvivingDataDir, failure: str = "") -> None:
+        reason = failure or "it is corrupt"
+        self._problems.append(f"Shard {shard} of {source.identity.node} cannot be replayed: {reason}.")
 
     def chunks(self) -> Iterator[BackupChunk]:
         """Yield the keys of all shards."""

@@ -10,10 +10,13 @@ from collections.abc import Iterator, Mapping
 
 from kvcommon.key_text import quote_key
 from kvnode.codec.messages import Command, PrepareCommand
+from kvnode.errors import Corrupt
+from kvnode.invariant import InvariantViolated
 from kvnode.protocol.raft.log import RaftLog
 from kvnode.protocol.two_phase_commit.messages import txn_of
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.shard.evaluate import written_keys
+from kvnode.shard.failed_entry import MarkEntry, describe_failure
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.transaction_table import TxnOutcome
 from kvnode.storage.memtable import Table
@@ -26,8 +29,11 @@ LISTED_MAX = 20
 class ReplayedLog:
     """The state of a shard after a log has been applied to its end, in memory only."""
 
-    def __init__(self, table: Table, log: RaftLog) -> None:
-        """Apply the entries that `table` does not contain yet. Raises `Corrupt`."""
+    def __init__(self, shard: Shard, table: Table, log: RaftLog, mark: MarkEntry | None = None) -> None:
+        """Apply the entries that `table` does not contain yet, and pass each to `mark` first.
+
+        Raises `Corrupt`. Any other exception from an entry has a note that names the entry.
+        """
         self.table = table
         self.machine = StateMachine(table)
         transactions = self.machine.transactions
@@ -35,7 +41,17 @@ class ReplayedLog:
         self.outcomes: dict[Txn, TxnOutcome] = {**transactions.ended, **transactions.unresolved_commits}
         self.hlc: Hlc = 0
         for index in range(log.first_index, log.last_index + 1):
-            self._replay(log.entry(index))
+            if mark is not None:
+                mark(shard, index)
+            try:
+                self._replay(log.entry(index))
+            except Corrupt:
+                raise
+            except (Exception, InvariantViolated) as error:
+                error.add_note(describe_failure(shard, log.entry(index)))
+                raise
+        if mark is not None:
+            mark(shard, 0)
 
     def _replay(self, entry: Entry) -> None:
         command = Command.decode(entry.data)

@@ -84,7 +84,7 @@ def read_survivor(wal: Wal, store: Store, path: str) -> Survivor:
             entries = recovered.shard(shard).log(shard, position.index, position.term, 1 << 62)
             if entries.last_index:
                 ends[shard] = (entries.last_term, entries.last_index)
-                shards[shard] = ReplayedLog(Table(shard, store), entries)
+                shards[shard] = ReplayedLog(shard, Table(shard, store), entries)
     losses = transaction_losses(shards)
     return Survivor(me, recovered.identity.cluster_id, latest, recovered, ends, shards, losses)
 

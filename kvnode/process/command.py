@@ -46,7 +46,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if options.command == "salvage":
             from kvnode.process.restore import salvage
 
-            return salvage(options.directories, options.yes)
+            earliest = dict(sorted(options.stop_before, reverse=True))
+            return salvage(options.directories, options.yes, earliest)
         if options.command == "doctor":
             from kvnode.doctor.command import run_doctor
 
@@ -139,6 +140,12 @@ def _uid(user: str) -> int:
         raise argparse.ArgumentTypeError(f"there is no user {user!r} on this host") from None
 
 
+def _log_position(text: str) -> tuple[int, int]:
+    if not (match := re.fullmatch(r"(\d+):([1-9]\d*)", text)):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a shard and a log index, such as 3:1742")
+    return int(match[1]), int(match[2])
+
+
 class _Parser(argparse.ArgumentParser):
     """An argument parser that redacts passwords from its error messages."""
 
@@ -201,6 +208,14 @@ def build_parser() -> argparse.ArgumentParser:
         nargs="+",
         metavar="DIR",
         help="the data directory of a stopped node; it is not modified",
+    )
+    salvage.add_argument(
+        "--stop-before",
+        action="append",
+        default=[],
+        type=_log_position,
+        metavar="SHARD:INDEX",
+        help="leave out a log entry that crashes every replica, and the shard's later entries; repeatable",
     )
     _add_confirmation(salvage, "what may be lost")
     config = commands.add_parser("config", help="check or print the settings")

@@ -47,6 +47,7 @@ from kvnode.observability.loop_lag import LoopLag
 from kvnode.observability.tracing import Tracing
 from kvnode.peer.grpc_transport import GrpcTransport
 from kvnode.process import reload
+from kvnode.process.apply_marker import ApplyMarker
 from kvnode.process.cert_reloader import CertificateReloader
 from kvnode.process.exit_codes import EXPECTED_ERRORS, OK, UNUSABLE_CONFIG, exit_code
 from kvnode.process.memory import collect_periodically, use_one_heap
@@ -60,6 +61,7 @@ from kvnode.runtime.worker import ThreadWorker
 from kvnode.security.audit import Audit
 from kvnode.security.authenticator import Authenticator
 from kvnode.server import Server, build_metrics
+from kvnode.shard.failed_entry import failure_in
 from kvnode.startup_errors import cannot_start
 from kvnode.storage.directory import (
     STORE_NAME,
@@ -169,8 +171,12 @@ class Process:
     def _on_fatal(self, error: BaseException) -> None:
         if not self._fatal.done():
             self._fatal.set_result(error)
+        fields = {"entry": entry} if (entry := failure_in(error)) else {}
         logger.critical(
-            "fatal error; the node stops and acknowledges no more requests", error=repr(error), exc_info=error
+            "fatal error; the node stops and acknowledges no more requests",
+            error=repr(error),
+            **fields,
+            exc_info=error,
         )
         self._end(exit_code(error))
 
@@ -195,6 +201,7 @@ class Process:
         self._node: Node = node
         if member_with(node.map, node.core.identity.uid) is None:
             self._exit_as_removed(has_replicas=not node.core.replica_set.is_empty)
+        ApplyMarker(Path(config.node.data_dir)).attach(node.replicas)
         node.add_map_listener(self._on_map)
         listener = self._new_listener()
         metrics = self._build_metrics(listener)

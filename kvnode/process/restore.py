@@ -9,7 +9,7 @@ import sys
 import time
 import uuid
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, nullcontext
 from pathlib import Path
 
@@ -39,6 +39,7 @@ from kvnode.storage.disk import ReadOnlyDisk, RealDisk, lock_directory
 from kvnode.storage.records import NodeRecord, Record
 from kvnode.storage.store import LmdbStore
 from kvnode.storage.wal import Wal
+from kvnode.types import Index, Shard
 
 FindPeers = Callable[[Config], list[str]]
 """A function that returns the other configured nodes that are running as members of this cluster."""
@@ -165,13 +166,14 @@ def _restore(config: Config, backup: BackupFile, cluster_map: ClusterMap, now_ms
             raise
 
 
-def salvage(directories: Sequence[str], confirmed: str) -> int:
+def salvage(directories: Sequence[str], confirmed: str, stop_before: Mapping[Shard, Index]) -> int:
     """Run `kvnode salvage` and return its exit code. `confirmed` is the cluster id passed to --yes."""
     try:
         with ExitStack() as stack:
-            found = Salvage(
-                [_open_data_dir(path, stack) for path in dict.fromkeys(map(os.path.realpath, directories))]
-            )
+            sources = [
+                _open_data_dir(path, stack) for path in dict.fromkeys(map(os.path.realpath, directories))
+            ]
+            found = Salvage(sources, stop_before, _show_entry if sys.stderr.isatty() else None)
             print(*found.header.losses, sep="\n", file=sys.stderr)
             if confirmed != found.header.cluster_id or sys.stdout.isatty():
                 command = f"kvnode salvage … --yes {found.header.cluster_id} > FILE"
@@ -210,6 +212,12 @@ def _until_corruption(records: Iterator[Record], path: str, losses: list[str]) -
         yield from records
     except Corrupt as error:
         losses.append(f"{path}: {error.message.partition(': ')[0]}; the rest of its WAL is lost.")
+
+
+def _show_entry(shard: Shard, index: Index) -> None:
+    """Show the entry that is being applied. If the entry gets the process killed, the line remains."""
+    text = f"applying entry {shard}:{index} … " if index else ""
+    print(f"\r{text}\x1b[K", end="", file=sys.stderr, flush=True)
 
 
 def _with_progress(chunks: Iterable[BackupChunk]) -> Iterator[BackupChunk]:

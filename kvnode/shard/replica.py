@@ -23,7 +23,7 @@ from kvnode.codec.messages import (
     ShardHeartbeat,
 )
 from kvnode.errors import CorruptRow, KvnodeError, NoLeader, OutcomeUnknown
-from kvnode.invariant import invariant
+from kvnode.invariant import InvariantViolated, invariant
 from kvnode.protocol.eventual.pending import UNLIMITED, PendingWrites
 from kvnode.protocol.eventual.watermarks import EVERYTHING
 from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
@@ -37,6 +37,7 @@ from kvnode.protocol.raft.role import Role
 from kvnode.shard import gc
 from kvnode.shard.apply_result import ApplyResult, Retired, Sequenced
 from kvnode.shard.budget import Budget, WorkMeter
+from kvnode.shard.failed_entry import MarkEntry, describe_failure
 from kvnode.shard.pending_rows import PendingWriteRows
 from kvnode.shard.placement import Table
 from kvnode.shard.proposals import PendingProposal, ProposalBytes, Proposals
@@ -136,6 +137,8 @@ class Replica:
         self._all_applied: tuple[Term, Seconds] = (0, 0.0)
         """The term and time at which this replica, as leader, had last applied every committed entry."""
         self._pending_rows = PendingWriteRows()
+        self._mark: MarkEntry | None = None
+        self._marked_up_to: Index = 0
         self.room: Room | None = None
         """Limits the entries and eventual writes that the replica accepts and sequences. None means no limit.
         """
@@ -445,6 +448,11 @@ class Replica:
         for write in sorted(writes, key=lambda w: (w.origin, w.sequence)):
             self.pending_writes.restore(write, self.machine.sequenced[write.origin], now)
 
+    def mark_recovered_entries(self, mark: MarkEntry) -> None:
+        """Pass the entries that are in the log now to `mark` while they are being applied."""
+        self._mark = mark
+        self._marked_up_to = self.raft.log.last_index
+
     def local_rows(self) -> list[tuple[bytes, bytes | None]]:
         """Return the changes to the rows of pending eventual writes for the next flush."""
         return self._pending_rows.due(self.pending_writes.writes())
@@ -602,7 +610,7 @@ class Replica:
         for index in range(machine.applied + 1, last + 1):
             entry = raft.log.entry(index)
             try:
-                self._after_apply(entry, machine.apply(entry))
+                self._apply_entry(entry)
             except CorruptRow as damaged:
                 machine.mark_corrupt(damaged)
                 break
@@ -610,6 +618,22 @@ class Replica:
                 break
         self.staleness_tracker.on_applied(self.applied)
         return machine.applied < last
+
+    def _apply_entry(self, entry: Entry) -> None:
+        """Apply an entry so that it can be named after an exception, or after a kill if it was recovered."""
+        mark = self._mark if entry.index <= self._marked_up_to else None
+        if mark is not None:
+            mark(self.shard, entry.index)
+        try:
+            self._after_apply(entry, self.machine.apply(entry))
+        except CorruptRow:
+            raise
+        except (Exception, InvariantViolated) as error:
+            error.add_note(describe_failure(self.shard, entry))
+            raise
+        finally:
+            if mark is not None:
+                mark(self.shard, 0)
 
     def _after_apply(self, entry: Entry, result: ApplyResult) -> None:
         if isinstance(result, Sequenced):

@@ -18,7 +18,11 @@ from kvnode.storage.disk import BALLAST_NAME, RealDisk, fsync_directory, lock_di
 
 STORE_NAME = "store"
 """The subdirectory that holds the LMDB environment."""
-_OWN_FILE = re.compile(rf"log-.+|snapshot-.+|{BALLAST_NAME}|{data_format.FORMAT_NAME}(\.new)?|{STORE_NAME}")
+APPLY_MARKER_NAME = "applying"
+"""The file of `kvnode.process.apply_marker`."""
+_OWN_FILE = re.compile(
+    rf"log-.+|snapshot-.+|{BALLAST_NAME}|{data_format.FORMAT_NAME}(\.new)?|{STORE_NAME}|{APPLY_MARKER_NAME}"
+)
 """The names of the entries that a node creates. Other entries, such as `lost+found`, are ignored."""
 
 

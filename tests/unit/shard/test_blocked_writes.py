@@ -34,8 +34,8 @@ def test_write_to_locked_key_is_sequenced_but_blocked() -> None:
     assert machine.sequence(eventual(1)) == Sequenced({B: 1})
     assert (machine.sequenced[B], machine.value(), len(machine.blocked_writes)) == (1, None, 1)
     assert (
-        machine.blocked_writes.has(B, 1),
-        machine.blocked_writes.has(B, 2),
+        bool(machine.blocked_writes.key_of(B, 1)),
+        bool(machine.blocked_writes.key_of(B, 2)),
         len(machine.recent_eventual),
     ) == (True, False, 0)
     machine.decide(ONE, commit=False)

@@ -95,14 +95,17 @@ def test_eventual_write_to_locked_key_is_blocked_on_every_replica(cluster: PureC
     settle(cluster)
     for name in cluster.names:
         replica = cluster.nodes[name].replica
-        assert (replica.pending_writes.size, replica.machine.blocked_writes.has(Origin("2", 1), 1)) == (
+        assert (
+            replica.pending_writes.size,
+            bool(replica.machine.blocked_writes.key_of(Origin("2", 1), 1)),
+        ) == (
             0,
             True,
         )
     cluster.flush("3")
     cluster.crash("3")
     cluster.start("3")
-    assert cluster.nodes["3"].replica.machine.blocked_writes.has(Origin("2", 1), 1)
+    assert cluster.nodes["3"].replica.machine.blocked_writes.key_of(Origin("2", 1), 1)
     settle(cluster)
     resolve(cluster)
     for name in cluster.names:

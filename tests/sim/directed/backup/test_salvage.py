@@ -13,6 +13,7 @@ from kvnode.backup.salvage import Salvage, SurvivingDataDir
 from kvnode.errors import UnusableDirectory
 from kvnode.runtime.wal_replay import replay
 from kvnode.storage.wal import Wal
+from kvnode.types import Entry
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.decisions import withhold_decisions
 from tests.sim.workloads.backups import contents
@@ -123,3 +124,55 @@ async def test_salvage_reports_that_a_corrupt_link_loses_several_keys(
         losses = Salvage([data_dir._replace(corrupt_rows={0: {row: None}})]).header.losses
         assert any("several long keys" in loss for loss in losses) == is_link
         assert max(map(len, losses)) < 500
+
+
+@on_simulated_cluster(shards=2)
+async def test_salvage_that_stops_before_an_entry_equals_that_of_a_shorter_log(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The test stops before each entry of a transaction, and checks the report of what was left out."""
+    await kv.txn().then(*(Put(key, "v") for key in KEYS)).commit()
+    later = await kv.put(KEYS[1], "later")
+    await asyncio.sleep(2)
+    data_dir = kill_and_recover(cluster, "n2")
+    log = data_dir.recovered.shard(1)
+    whole = log.entries
+    for length, entry in list(enumerate(whole))[1:]:
+        log.entries = whole
+        stopped = Salvage([data_dir], {1: entry.index})
+        log.entries = whole[:length]
+        shorter = Salvage([data_dir])
+        assert contents(stopped.chunks()) == contents(shorter.chunks())
+        (loss,) = set(stopped.header.losses) - set(shorter.header.losses)
+        assert f"stopped before entry {entry.index} of shard 1 (term {entry.term}, command " in loss
+        assert ("1 put" in loss) == (entry.index <= later.revision)
+
+
+@on_simulated_cluster()
+async def test_salvage_does_not_stop_before_an_entry_that_the_store_contains(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """That node has survived the entry, so it may have acknowledged later writes."""
+    revision = (await kv.put("k", "old")).revision
+    await asyncio.sleep(0.5)
+    assert await cluster.node("n2").storage.flusher.flush()
+    await kv.put("k", "new")
+    await asyncio.sleep(0.5)
+    assert contents(Salvage([kill_and_recover(cluster, "n2")], {0: revision}).chunks())[b"k"].value == b"new"
+
+
+@on_simulated_cluster()
+async def test_salvage_names_an_entry_that_violates_an_invariant(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The marker receives the entry too, which names it if the process is killed."""
+    await kv.put("k", "v")
+    await asyncio.sleep(0.5)
+    data_dir = kill_and_recover(cluster, "n2")
+    entries = data_dir.recovered.shard(0).entries
+    entries.append(failing := Entry(entries[-1].index + 1, entries[-1].term, entries[-1].kind, b""))
+    marked: list[tuple[int, int]] = []
+    report = Salvage([data_dir], mark=lambda shard, index: marked.append((shard, index))).header.losses[0]
+    assert f"entry {failing.index} of shard 0 (term {failing.term}, command unknown)" in report
+    assert (0, failing.index) in marked
+    assert contents(Salvage([data_dir], {0: failing.index}).chunks())[b"k"].value == b"v"

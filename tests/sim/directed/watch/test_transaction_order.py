@@ -1,4 +1,4 @@
-"""Tests that no write overtakes an acknowledged transaction in a watch or a keyspace (invariants 17 and 32)."""
+"""Tests that no write overtakes an acknowledged transaction in a watch or a keyspace (invariants 17, 32)."""
 
 from __future__ import annotations
 
