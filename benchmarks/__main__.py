@@ -16,6 +16,7 @@ BENCHMARKS = {
     "curves": "scaling with callers, value size, shards, nodes and keys",
     "django-cache": "Django's cache on kvnode compared with Valkey",
     "etcd-api": "etcd's API on kvnode compared with etcd",
+    "expensive": "a search for the valid requests that take the most time and memory",
     "failover": "the outage of strong writes after a leader is killed",
     "generator": "the CPU time of the load generator of kvctl bench",
     "idle": "the CPU time and memory of idle nodes",

@@ -61,7 +61,7 @@ class TxnInvariants:
         """For each transaction, the shards that have voted, each with the number of participants."""
         self._ended: dict[tuple[int, bytes], dict[Shard, None]] = {}
         """For each transaction, the shards that have logged an outcome or refused their vote."""
-        self._executed: dict[tuple[Shard, bytes, int], Index] = {}
+        self._executed: dict[tuple[Shard, int, bytes, int], Index] = {}
         self._written: dict[tuple[Shard, bytes, bytes], Index] = {}
         self.values_are_unique = True
         """True if no client writes the same value to a key twice, except for `REPEATABLE_VALUE`."""
@@ -124,7 +124,9 @@ class TxnInvariants:
             resolve(index, now, name, end, prepared)
 
         def record_and_check(index: Index, request: RequestId, result: Any) -> None:
-            first = self._executed.setdefault((shard, request.session, request.sequence), index)
+            first = self._executed.setdefault(
+                (shard, request.owner, request.session, request.sequence), index
+            )
             if first != index:
                 which = f"request {request.sequence} of {request.session.hex()[:8]}"
                 message = f"{sim.name}, shard {shard}: {which} was executed by entries {first} and {index}"

@@ -46,8 +46,8 @@ MUTANTS = (
         "expiry-ignores-locks",
         "A key expires while a transaction has it locked.",
         EXPIRY,
-        "if not is_locked(key):",
-        "if True:",
+        "if self._is_locked(key):",
+        "if False:",
     ),
     _mutant(
         "age-from-wall-clock",

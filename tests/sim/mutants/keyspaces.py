@@ -85,8 +85,8 @@ MUTANTS = (
         "etcd-lease-ends-in-batches",
         "The keys of a keyspace's lease are deleted in batches, like those of a native lease.",
         "kvnode.shard.expiry",
-        "count_max = limits.KEYSPACE_WRITE_ROWS_MAX",
-        "count_max = limits.EXPIRE_MAX",
+        "if self._budget.left < least or self._is_out_of_space:",
+        "if self.is_full:",
     ),
     _mutant(
         "etcd-lock-ignores-the-queue",
@@ -245,9 +245,9 @@ MUTANTS = (
     _mutant(
         "full-store-rejects-etcd-deletes",
         "An etcd delete counts as a write that adds data.",
-        "kvnode.shard.growth",
-        "for item in operations) else Growth.FREES",
-        "for item in operations) else Growth.ADDS",
+        "kvnode.shard.keyspace.kinds",
+        '"delete_range": Kind(Access.READ_ANY, Growth.FREES)',
+        '"delete_range": Kind(Access.READ_ANY, Growth.ADDS)',
         "keyspace-space",
     ),
 )

@@ -16,8 +16,8 @@ MUTANTS = (
         (
             Change(
                 SESSIONS,
-                "        if result is not None:\n            return result\n",
-                "        if result is not None:\n            return None\n",
+                'use a new id")\n        return result\n',
+                'use a new id")\n        return None\n',
             ),
         ),
     ),
@@ -42,9 +42,8 @@ MUTANTS = (
         (
             Change(
                 SESSIONS,
-                "        if request.sequence > session.forgotten and session.after < "
-                "request.started <= latest:\n",
-                "        if session.after < request.started <= latest:\n",
+                "request.sequence > session.forgotten and request.started",
+                "request.started",
             ),
         ),
     ),
@@ -56,8 +55,13 @@ MUTANTS = (
         (
             Change(
                 SESSIONS,
-                "        self.horizon = max(self.horizon, session.active_at)\n",
-                "",
+                "self.horizon = max(self.horizon, self._drop(next(iter(self._sessions))).active_at)",
+                "self._drop(next(iter(self._sessions)))",
+            ),
+            Change(
+                SESSIONS,
+                "user.horizon = max(user.horizon, self._drop(next(iter(user.sessions))).active_at)",
+                "self._drop(next(iter(user.sessions)))",
             ),
         ),
     ),

@@ -26,15 +26,15 @@ MUTANTS = (
         "mark-overtakes-events",
         "A progress notification reports the replica's position instead of the watch's (etcd issue 15220).",
         WATCHER,
-        "position = self.position\n        pages =",
-        "position = position_after(self._watchers.applied)\n        pages =",
+        "cursor = self._cursor\n        pages =",
+        "cursor = (position_after(self._watchers.applied), 0)\n        pages =",
     ),
     _mutant(
         "no-mark-while-quiet",
         "The progress notifications of a watch without events do not advance (etcd issue 17507).",
         WATCHER,
-        "position = self.position\n        pages =",
-        "position = self._position\n        pages =",
+        "cursor = self._cursor\n        pages =",
+        "cursor = (self._position, self._voted)\n        pages =",
     ),
     _mutant(
         "event-at-the-floor-lost",
@@ -56,7 +56,7 @@ MUTANTS = (
         "A watch that moves to another node misses the events that occur in the meantime (etcd pull request "
         "4564).",
         WATCHER,
-        "self._move_to(position_of(token))",
+        "self._move_to((position_of(token), _voted_of(token)))",
         "pass",
     ),
     _mutant(
@@ -71,14 +71,14 @@ MUTANTS = (
         "scan-shows-newer-rows",
         "A watch's snapshot includes rows that were written during the scan.",
         SCAN,
-        " and version.effective_index <= self.index:",
+        " and self._contains(version):",
         ":",
     ),
     _mutant(
         "scan-loses-overwritten-rows",
         "A watch's snapshot omits rows that were overwritten before the scan reached them.",
         SCAN,
-        "events.event(offset).old if key >= self._next and",
+        "self._replaced_by(offset) if key >= self._next and",
         "None if",
     ),
     _mutant(

@@ -84,7 +84,7 @@ async def test_tokens_of_a_reader_of_all_keys_show_a_guest_only_its_own(
     await stub.DeletePrefix(
         kv_pb2.DeletePrefixRequest(prefix=b"guest/", page_token=b"\0\0a", paged=True), **guest
     )
-    assert await kv.get("a") == await kv.get("z") == b"v"
+    assert [item.key async for item in kv.range(prefix="")] == [b"a", b"z"]
 
 
 @on_simulated_cluster()
