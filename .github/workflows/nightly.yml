@@ -48,7 +48,10 @@ jobs:
           - etcd-differential SEEDS=200
     steps:
       - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # The history has the previous protos.
       - uses: mamba-org/setup-micromamba@v2
+      - run: git config --global --add safe.directory "$PWD"
       - run: make tools
       - run: apt-get install --yes postgresql golang-go golang-etcd-server-dev
       - run: make ${{ matrix.target }}

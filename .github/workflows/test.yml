@@ -25,7 +25,11 @@ jobs:
           python-version: ${{ matrix.python }}
       - run: make test PYTHON=python
       - run: make demo
-      - run: make test ONLY="wire fuzz unit-compiled simulator"
+      - run: make test ONLY="wire fuzz unit-slow unit-compiled simulator"
+      - name: Run real clusters on the compiled wheel
+        run: |
+          export PYTHONSAFEPATH=1 PATH="$PWD/.venv-wheel/bin:$PWD/.venv/bin:$PATH"
+          python -m pytest -q -o pythonpath= -m smoke tests/integration tests/packaging/test_compiled.py
 
   all-groups:
     runs-on: ubuntu-latest

@@ -102,8 +102,8 @@ def test_changes_include_all_recent_commits_and_the_working_tree(tmp_path: Path)
     assert changed_files(tmp_path, None) is None
     commit("old", GIT_COMMITTER_DATE="2020-01-02T00:00:00Z")
     assert changed_files(tmp_path, None) == ["old"]
-    commit("new")
-    commit("newest")
+    commit("new", GIT_COMMITTER_DATE="2020-01-03T00:00:00Z")
+    commit("newest", GIT_COMMITTER_DATE="2020-01-03T03:00:00Z")
     (tmp_path / "untracked").touch()
     assert changed_files(tmp_path, None) == ["new", "newest", "untracked"]
     assert changed_files(tmp_path, "HEAD~") == ["newest", "untracked"]
@@ -119,6 +119,15 @@ def test_groups_need_only_earlier_groups() -> None:
 
 def test_own_files_of_each_group_exist() -> None:
     assert [name for group in GROUPS for name in group.own_files if not any(ROOT.glob(name))] == []
+
+
+def test_files_that_the_groups_name_exist() -> None:
+    """A group that most commits reduce to its smoke test would otherwise fail a later commit."""
+    commands = [command for group in GROUPS for command in (group.command, group.smoke)]
+    words = [word.partition("::")[0] for word in " ".join(commands).split() if word.startswith("tests/")]
+    subprocess.run(
+        ["bash", "-c", f"ls -d {' '.join(words)}"], cwd=ROOT, stdout=subprocess.DEVNULL, check=True
+    )
 
 
 def test_every_test_file_belongs_to_a_group() -> None:

@@ -26,7 +26,6 @@ from tests.support.secured import SETTINGS, as_admin, certify, kvctl
 ACCOUNTS = [f"account/{number}" for number in range(12)]
 
 
-@pytest.mark.smoke
 async def test_backup_under_load_restores_to_different_shard_count_and_replicates(tmp_path: Path) -> None:
     """The restore keeps the bank's total, acknowledged writes, revisions, TTLs and users, but no tokens."""
     file = tmp_path / "backup"

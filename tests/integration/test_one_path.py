@@ -33,7 +33,7 @@ from tests.support.cluster import STABLE_LEADERS, create_cluster
 from tests.support.hypothesis_profile import fuzz
 from tests.support.secured import SETTINGS, as_admin, certify
 
-pytestmark = [pytest.mark.any_transport, pytest.mark.smoke]
+pytestmark = pytest.mark.any_transport
 
 NODES = {"n1": "kvwire", "n2": "grpcio"}
 SHARDS = 2

@@ -238,7 +238,6 @@ def test_every_method_and_batch_operation_has_a_policy() -> None:
     }
 
 
-@pytest.mark.smoke
 def test_each_method_admits_exactly_its_allowed_callers(secure: SecureCluster) -> None:
     """Every caller of a peer service claims to be n2."""
     expected = {name: who for names, who in MAY_CALL.items() for name in names.split()}

@@ -9,6 +9,7 @@ the unpacked package run only where its /opt is mounted at /opt. Elsewhere, use 
 from __future__ import annotations
 
 import functools
+import os
 import sys
 import sysconfig
 from pathlib import Path
@@ -62,4 +63,8 @@ def python_of(stage: Path) -> Path:
 
 
 if __name__ == "__main__":
+    if not can_compile():
+        print(f"The wheel is not compiled: {NO_COMPILER}", file=sys.stderr)
+        if os.environ.get("NO_SKIPS"):
+            sys.exit(1)
     make_venv()

@@ -85,6 +85,7 @@ def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return python
 
 
+@pytest.mark.smoke
 def test_client_environment_lacks_the_server_and_its_dependencies(python: Path) -> None:
     """The client needs little more than grpcio and protobuf."""
     script = (
@@ -97,6 +98,7 @@ def test_client_environment_lacks_the_server_and_its_dependencies(python: Path) 
     assert len(found) <= 12, sorted(found)
 
 
+@pytest.mark.smoke
 def test_client_modules_without_extras_can_all_be_imported(python: Path) -> None:
     """The exceptions are the adapters, the exporter for OpenTelemetry's SDK, and a module for nodes."""
     failed = json.loads(_run(python, ALL_MODULES))

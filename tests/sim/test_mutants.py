@@ -134,7 +134,7 @@ def test_canary_is_killed_by_a_seed_that_passes_without_it(name: str) -> None:
 async def test_named_invariant_kills_its_canary(
     name: str, seed: mutants_seeds.Seed, rule: str, text: str
 ) -> None:
-    """Each named invariant's check can fail. The saved seeds show that it accepts the unchanged product."""
+    """Each named invariant's check can fail. Other simulations show that it accepts the product."""
     others = [mutants_seeds.Seed(seed.scenario, f"canary.{number}") for number in range(1, SEEDS_MAX)]
     rules = []
     async with worker_process(name) as run_seed:

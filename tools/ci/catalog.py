@@ -19,6 +19,8 @@ DEPLOYMENT = "deployment"
 
 PYTEST = 'python -m pytest -q --junitxml="$JUNIT"'
 WHEEL_PYTEST = f"{PYTEST} -o pythonpath="
+THOROUGH = "slow or thorough or hypothesis"
+"""The unit and component tests that `make test` leaves to `.ci/run`."""
 BY_TEST = "--dist worksteal -n"
 BY_FILE = "--dist loadfile -n"
 """Tests that start clusters share them within a file."""
@@ -54,7 +56,7 @@ FAST = (
     Group(
         "unit",
         COMPUTING,
-        f"{PYTEST} {BY_TEST} 2 -m 'not slow' tests/unit tests/golden tests/component",
+        f"{PYTEST} {BY_TEST} 2 -m 'not ({THOROUGH})' tests/unit tests/golden tests/component",
         variables=SOURCES,
     ),
     Group(
@@ -136,7 +138,7 @@ REMAINING = (
     Group(
         "unit-slow",
         COMPUTING,
-        f"{PYTEST} -m slow tests/unit tests/golden tests/component",
+        f"{PYTEST} -m '{THOROUGH}' tests/unit tests/golden tests/component",
         variables=SOURCES,
     ),
     # mypyc gives some Python code another meaning, so the tests of compiled packages run on both builds.
@@ -171,6 +173,7 @@ REMAINING = (
         COMPUTING,
         f"{IN_BACKGROUND} python -m tests.sim.mutants --turn {turn_of(ROOT)}",
         variables=SOURCES,
+        scope="15 mutants, of which 4 may survive; the log names them",
     ),
     Group(
         "frameworks",
@@ -248,4 +251,6 @@ REMAINING = (
 )
 """The groups that `.ci/run` runs after `make test`."""
 
-NEVER_RUN = "Not run: `make etcd-compat`, and the randomized targets that tests/README.md lists."
+NEVER_RUN = (
+    "Not run: `make etcd-compat`, the other mutants, and the randomized targets that tests/README.md lists."
+)

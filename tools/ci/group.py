@@ -8,8 +8,10 @@ from dataclasses import dataclass, field, replace
 from fnmatch import fnmatch
 from pathlib import Path
 
-RECENT = "4 hours ago"
-"""Without a base commit, the commits since this time count as changes, because a push may hold several."""
+RECENT_S = 4 * 3600
+"""Without a base commit, the commits this long before the last one count as changes too, because a push may
+hold several.
+"""
 
 
 @dataclass(frozen=True)
@@ -70,7 +72,8 @@ def changed_files(root: Path, base: str | None) -> list[str] | None:
 
     By default, the changes are those of the last commit, of all recent commits, and of the working tree.
     """
-    base = base or _git(root, "rev-list", "-1", "--first-parent", f"--before={RECENT}", "HEAD~")
+    since = int(_git(root, "log", "-1", "--format=%ct") or 0) - RECENT_S
+    base = base or _git(root, "rev-list", "-1", "--first-parent", f"--before=@{since}", "HEAD~")
     tracked = _git(root, "diff", "--name-only", "--no-renames", "-z", base, "--") if base else None
     if tracked is None:
         return None

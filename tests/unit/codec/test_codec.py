@@ -142,6 +142,7 @@ def check_parts_max(name: str, message: Any) -> None:
                 ours.decode(data, parts - 1)
 
 
+@pytest.mark.thorough
 @every_class
 def test_every_field_round_trips_with_its_edge_cases(name: str) -> None:
     """Compiled code takes a different path for integers that do not fit a machine word."""
@@ -155,6 +156,7 @@ def test_every_nested_message_and_list_item_counts_as_a_part(name: str) -> None:
         check_parts_max(name, message)
 
 
+@pytest.mark.thorough
 @every_class
 def test_decoder_agrees_with_the_library_on_mutations_and_pairs_of_fields(name: str) -> None:
     """A pair covers a field that occurs twice, and two members of a oneof."""

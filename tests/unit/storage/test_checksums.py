@@ -62,6 +62,7 @@ def test_corrupt_value_is_rejected_and_its_neighbours_are_served(directory: Path
         assert scrubbed(store) == {1}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("row", [0, 9, 10, 15, 19, 20, 299])
 def test_count_with_a_corrupt_key_is_exact_or_fails(directory: Path, row: int) -> None:
     """The key is at a bound, next to one or inside the range, and the memtable may have it as well."""

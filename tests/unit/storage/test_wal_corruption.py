@@ -291,6 +291,7 @@ def test_recovery_makes_name_of_new_segment_durable() -> None:
         assert recover(disk) == [*found, entry(1000)]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(12))
 def test_power_failures_lose_no_acknowledged_record(seed: int) -> None:
     """Power may fail in any sync of a write, a segment rollover or a compaction.

@@ -232,6 +232,7 @@ def test_page_names_unreachable_nodes() -> None:
     assert "missing: n3connection refused" in parsed.all(id="about")[0].text
 
 
+@pytest.mark.thorough
 def test_page_with_a_hundred_long_traces_is_below_three_megabytes() -> None:
     """The traces have long names and the maximum number of rows."""
     each = gather.TOTAL_ROWS_MAX // 100
