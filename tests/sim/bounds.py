@@ -1,14 +1,15 @@
 """Shrinks the server's limits, so that a short run reaches states that normally take days or many clients.
 
-All nodes of a run get the same limits, because replicas must agree on what they evict. A limit that
-is listed here must not be `Final`, because mypyc copies the value of a `Final` into the compiled code.
+FoundationDB calls this buggify. Every limit of `kvnode.limits` is either in `SMALL` or in `EXEMPT`. All nodes
+of a run get the same limits, because replicas must agree on what they evict.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from typing import NamedTuple
 
 from kvclient._async import subscription
 from kvnode import limits
@@ -20,63 +21,197 @@ from kvnode.shard import client_sessions
 from kvnode.shard.keyspace import evaluate, view
 from kvnode.watch import scan, watcher
 
-Bounds = tuple[tuple[object, str, tuple[float, ...]], ...]
-"""Limits, each with its module, its name and the values to choose from."""
+KIB = 1024
+SHARED = "shared"
+SHARED_PROBABILITY = 0.5
+OWN_PROBABILITY = 0.25
+"""The probabilities that a run which shrinks limits shrinks one of the stream `SHARED`, or another one."""
+
+
+class Bound(NamedTuple):
+    """A limit, and the small values from which a run chooses."""
+
+    name: str
+    values: tuple[float, ...]
+    module: object = limits
+    stream: str = ""
+    """The random stream that decides about the limit. By default, each limit has its own.
+
+    Limits that must keep their proportions name the same stream, and are then shrunk together. The limits of
+    `SHARED` draw from one stream in turn, so adding one there would change the runs of all saved seeds.
+    """
+
+
+Bounds = tuple[Bound, ...]
 
 SMALL: Bounds = (
-    (limits, "TRANSACTION_OUTCOMES_PER_SHARD_MAX", (4, 32)),
-    (limits, "TRANSACTIONS_PREPARED_PER_SHARD_MAX", (2, 4)),
-    (limits, "TRANSACTION_WAITING_EVENTUAL_MAX", (1, 4)),
-    (limits, "CLIENT_SESSIONS_PER_SHARD_MAX", (6, 12)),
-    (limits, "CLIENT_RESULTS_PER_SESSION_MAX", (2, 8)),
-    (client_sessions, "IDLE", (1000 << 16, 5000 << 16)),
-    (limits, "PROPOSALS_PER_SHARD_MAX", (4, 16)),
-    (limits, "PROPOSED_SIZE_BYTES_MAX", (16 * 1024, 64 * 1024)),
-    (limits, "READS_PER_SHARD_MAX", (2, 8)),
-    (limits, "LOCK_WAITERS_PER_SHARD_MAX", (1, 4)),
-    (limits, "PENDING_EVENTUAL_PER_SHARD_MAX", (8, 32)),
-    (limits, "FORWARDS_IN_FLIGHT_MAX", (2, 8)),
-    (limits, "TRANSACTIONS_COORDINATED_MAX", (4, 16)),
-    (limits, "WATCH_PAGE_EVENTS_MAX", (1, 1, 3)),
-    (subscription, "CREDIT", (4 * 1024, 32 * 1024)),
-    (watcher, "EXAMINED_PER_BATCH_MAX", (1, 8)),
-    (scan, "EXAMINED_PER_BATCH_MAX", (2, 8)),
-    (limits, "EXPIRE_MAX", (2, 4)),
-    (limits, "FORWARDS_PER_PEER_MAX", (1, 4)),
-    (limits, "RELAY_MESSAGE_SIZE_BYTES", (1, 512)),
-    (kv_service, "STARTS_PER_ITERATION", (1, 2)),
+    Bound("TRANSACTION_OUTCOMES_PER_SHARD_MAX", (4, 32), stream=SHARED),
+    Bound("TRANSACTIONS_PREPARED_PER_SHARD_MAX", (2, 4), stream=SHARED),
+    Bound("TRANSACTION_WAITING_EVENTUAL_MAX", (1, 4), stream=SHARED),
+    Bound("CLIENT_SESSIONS_PER_SHARD_MAX", (6, 12), stream=SHARED),
+    Bound("CLIENT_RESULTS_PER_SESSION_MAX", (2, 8), stream=SHARED),
+    Bound("IDLE", (1000 << 16, 5000 << 16), client_sessions, stream=SHARED),
+    Bound("PROPOSALS_PER_SHARD_MAX", (4, 16), stream=SHARED),
+    Bound("PROPOSED_SIZE_BYTES_MAX", (16 * 1024, 64 * 1024), stream=SHARED),
+    Bound("READS_PER_SHARD_MAX", (2, 8), stream=SHARED),
+    Bound("LOCK_WAITERS_PER_SHARD_MAX", (1, 4), stream=SHARED),
+    Bound("PENDING_EVENTUAL_PER_SHARD_MAX", (8, 32), stream=SHARED),
+    Bound("FORWARDS_IN_FLIGHT_MAX", (2, 8), stream=SHARED),
+    Bound("TRANSACTIONS_COORDINATED_MAX", (4, 16), stream=SHARED),
+    Bound("WATCH_PAGE_EVENTS_MAX", (1, 1, 3), stream=SHARED),
+    Bound("CREDIT", (4 * 1024, 32 * 1024), subscription, stream=SHARED),
+    Bound("EXAMINED_PER_BATCH_MAX", (1, 8), watcher, stream=SHARED),
+    Bound("EXAMINED_PER_BATCH_MAX", (2, 8), scan, stream=SHARED),
+    Bound("EXPIRE_MAX", (2, 4), stream=SHARED),
+    Bound("FORWARDS_PER_PEER_MAX", (1, 4), stream=SHARED),
+    Bound("RELAY_MESSAGE_SIZE_BYTES", (1, 512), stream=SHARED),
+    Bound("STARTS_PER_ITERATION", (1, 2), kv_service, stream=SHARED),
+    Bound("TRANSACTION_RESULTS_SIZE_BYTES_MAX", (8 * KIB,), stream="results"),
+    Bound("TRANSACTION_RESPONSE_SIZE_BYTES_MAX", (14 * KIB,), stream="results"),
+    Bound("KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX", (8 * KIB,), stream="results"),
+    Bound("CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX", (16 * KIB,), stream="results"),
+    Bound("CLIENT_RESULTS_SIZE_BYTES_MAX", (16 * KIB, 24 * KIB), stream="results"),
+    Bound("TRANSACTIONS_PREPARED_SIZE_BYTES_MAX", (2 * KIB, 16 * KIB)),
+    Bound("TRANSACTION_RANGES_PER_SHARD_MAX", (2, 4)),
+    Bound("TRANSACTION_WAITING_EVENTUAL_SIZE_BYTES_MAX", (64, 512)),
+    Bound("RESERVATIONS_PER_KEY_MAX", (1, 2)),
+    Bound("PARKED_MAX", (2, 8)),
+    Bound("PARKED_SIZE_BYTES_MAX", (1, 16 * KIB)),
+    Bound("FORWARDS_UNQUEUED_PER_USER", (0, 1)),
+    Bound("RELAY_BACKLOG_SIZE_BYTES_MAX", (KIB, 16 * KIB)),
+    Bound("APPENDS_IN_FLIGHT_MAX", (1, 2)),
+    Bound("EVENTUAL_BATCH_WRITES_MAX", (2, 8)),
+    Bound("EVENTUAL_BATCH_SIZE_BYTES_MAX", (256, 4 * KIB)),
+    Bound("SNAPSHOT_CHUNK_SIZE_BYTES", (KIB, 4 * KIB)),
+    Bound("SNAPSHOTS_SENT_AT_ONCE_MAX", (1,)),
+    # The workloads' transactions read their ranges in one page.
+    Bound("STEP_WORK_MAX", (64, 256)),
+    Bound("ENTRY_WORK_MAX", (400,)),
+    Bound("APPLY_WORK_MAX", (1, 50)),
+    Bound("REQUESTS_WORK_MAX", (20, 200)),
+    Bound("SUPERSEDED_WRITES_PER_SHARD_MAX", (2, 16)),
+    Bound("SEQUENCED_WRITES_PER_SHARD_MAX", (4, 32)),
+    Bound("EVENTS_KEPT", (4, 16)),
+    Bound("GC_TOMBSTONES_MAX", (3, 16)),
+    Bound("DELETE_PREFIX_KEYS_MAX", (1, 3)),
+    # All watches of the workloads must fit in the end, but not together with the abandoned ones.
+    Bound("WATCHES_MAX", (40,)),
+    Bound("WATCH_REQUESTS_SIZE_BYTES_MAX", (8 * KIB,)),
+    Bound("WATCHES_RESERVED_PER_USER", (1, 4)),
+    Bound("WATCH_FILTERS_PER_PREFIX_MAX", (6,)),
+    Bound("RENEWALS_PER_CALLER_MAX", (500, 1_000)),
+    Bound("LEASES_PAGE_MAX", (1, 3)),
+    Bound("KEYSPACE_RESPONSES_SIZE_BYTES_MAX", (1024 * KIB,)),
 )
+"""The limits of which a run shrinks a random subset."""
 
+COMPILED = "It is `Final`, so compiled code has a copy of its value, and the two builds would differ."
+EXEMPT: dict[str, tuple[str, ...]] = {
+    "It defines which requests are valid, so the clients rely on its value.": (
+        "KEY_SIZE_BYTES_MAX",
+        "VALUE_SIZE_BYTES_MAX",
+        "REQUEST_SIZE_BYTES_MAX",
+        "REQUEST_PARTS_MAX",
+        "BATCH_OPERATIONS_MAX",
+        "TRANSACTION_OPERATIONS_MAX",
+        "RANGE_LIMIT_MAX",
+        "ACKS_MAX",
+        "SESSION_TOKEN_SIZE_BYTES_MAX",
+        "DEADLINE_S_MAX",
+        "WATCH_STALENESS_MS_MIN",
+        "WATCH_PROGRESS_INTERVAL_MS_MIN",
+        "KEY_TTL_MS_MIN",
+        "KEY_TTL_MS_MAX",
+        "LEASE_TTL_MS_MIN",
+        "LEASE_TTL_MS_MAX",
+        "RENEW_LEASES_MAX",
+        "KEYSPACE_OPERATIONS_MAX",
+        "KEYSPACE_LEASE_TTL_S_MAX",
+    ),
+    "It is a default or a weight, and not a limit.": (
+        "RANGE_LIMIT_DEFAULT",
+        "REQUEST_TIMEOUT_S_DEFAULT",
+        "WATCH_STALENESS_MS_DEFAULT",
+        "LEASE_TTL_MS_DEFAULT",
+        "RELAY_CALL_OVERHEAD_BYTES",
+        "RENEW_CALL_WEIGHT",
+    ),
+    "It restricts the configuration, which the seed chooses.": ("SHARDS_MAX", "NODES_MAX", "NODE_NAME"),
+    "It belongs to a part that is not simulated.": (
+        "PEER_MESSAGE_SIZE_BYTES_MAX",
+        "METRICS_CONNECTIONS_MAX",
+        "FAULTS_MAX",
+    ),
+    "It is read once, and `SMALL` has the derived `IDLE`.": ("CLIENT_SESSION_IDLE_MS_MAX",),
+    "The clock faults exceed it already.": ("CLOCK_SKEW_MS_MAX",),
+    "The checker compares a lease's list with all its keys.": ("KEYSPACE_LEASE_KEYS_LISTED_MAX",),
+    COMPILED: (
+        "RANGE_RESPONSE_SIZE_BYTES_MAX",
+        "BATCH_RESPONSE_SIZE_BYTES_MAX",
+        "BATCH_RANGES_MAX",
+        "BATCH_FORWARDED_GETS_MAX",
+        "REQUEST_WAIT_S_MAX",
+        "PARKED_SIZE_BYTES_FREE",
+        "APPEND_SIZE_BYTES_MAX",
+        "LOG_TAIL_SIZE_BYTES_MAX",
+        "LOG_TAIL_SIZE_BYTES_MAX_FOR_SNAPSHOT",
+        "SEQUENCE_ENTRY_WRITES_MAX",
+        "SEQUENCE_ENTRY_SIZE_BYTES_MAX",
+        "SEQUENCE_ENTRIES_IN_FLIGHT_MAX",
+        "WATCH_PAGE_SIZE_BYTES_MAX",
+        "LEASES_PER_SHARD_MAX",
+    ),
+}
+"""The limits that no run shrinks, by the reason."""
 
 SMALL_FOR_KEYSPACES: Bounds = (
-    (view, "SLICE_COST", (1, 3)),
-    (evaluate, "SLICE_COST", (1, 2, 5)),
-    (etcd_watcher, "EXAMINED_PER_BATCH_MAX", (1, 4, 2_000)),
-    (etcd_watch, "FRAGMENT_SIZE_BYTES", (100, 1_000)),
-    (etcd_watch, "PROGRESS_NOTIFY_INTERVAL", (0.1, 1.0)),
-    (validation, "HISTORY_SIZE_BYTES_MIN", (1,)),
-    (limits, "WATCH_PAGE_EVENTS_MAX", (1, 3, 100)),
-    (limits, "GC_TOMBSTONES_MAX", (3, 1_000)),
-    (limits, "ENTRY_WORK_MAX", (400, 120_000)),
+    Bound("SLICE_COST", (1, 3), view),
+    Bound("SLICE_COST", (1, 2, 5), evaluate),
+    Bound("EXAMINED_PER_BATCH_MAX", (1, 4, 2_000), etcd_watcher),
+    Bound("FRAGMENT_SIZE_BYTES", (100, 1_000), etcd_watch),
+    Bound("PROGRESS_NOTIFY_INTERVAL", (0.1, 1.0), etcd_watch),
+    Bound("HISTORY_SIZE_BYTES_MIN", (1,), validation),
+    Bound("WATCH_PAGE_EVENTS_MAX", (1, 3, 100)),
+    Bound("GC_TOMBSTONES_MAX", (3, 1_000)),
+    Bound("ENTRY_WORK_MAX", (400, 120_000)),
     # The response is stored for retries, so it must fit the reserve of the simulator's small disks.
-    (limits, "KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX", (8 * 1024,)),
-    (limits, "EXPIRE_MAX", (1, 2, 3, 256)),
+    Bound("KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX", (8 * KIB,)),
+    Bound("EXPIRE_MAX", (1, 2, 3, 256)),
 )
 """The limits that every run with a keyspace sets."""
 
+SMALL_RESULTS: Bounds = tuple(bound for bound in SMALL if bound.stream == "results")
+"""The limits that every run with a hostile tenant sets, so that a few pops evict the stored results."""
+
+
+def choose_bounds(seed: str, always: Bounds = ()) -> list[tuple[Bound, float]]:
+    """Return the values of the limits in `always`, and in half of the runs also of some in `SMALL`.
+
+    If a limit occurs twice, the later value applies.
+    """
+    shared = random.Random(f"{seed}/bounds")
+    is_shrinking = shared.choice((False, True))
+    chosen = []
+    for bound in SMALL:
+        if bound.stream == SHARED:
+            rng = shared
+            probability = SHARED_PROBABILITY
+        else:
+            rng = random.Random(f"{seed}/bounds/{bound.stream or bound.name}")
+            probability = OWN_PROBABILITY
+        if rng.random() < probability and is_shrinking:
+            chosen.append((bound, rng.choice(bound.values)))
+    return chosen + [(bound, shared.choice(bound.values)) for bound in always]
+
 
 @contextmanager
-def small_bounds(rng: random.Random, always: Bounds = ()) -> Iterator[None]:
-    """Shrink the limits in `always` for the duration of the block, and in half of the runs some others."""
-    share = rng.choice((0.0, 0.5))
-    before = [(module, name, getattr(module, name)) for module, name, _ in (*SMALL, *always)]
+def small_bounds(chosen: Sequence[tuple[Bound, float]]) -> Iterator[None]:
+    """Set the limits for the duration of the block."""
+    before = [(bound, getattr(bound.module, bound.name)) for bound, _ in chosen]
     try:
-        for module, name, values in SMALL:
-            if rng.random() < share:
-                setattr(module, name, rng.choice(values))
-        for module, name, values in always:
-            setattr(module, name, rng.choice(values))
+        for bound, value in chosen:
+            setattr(bound.module, bound.name, value)
         yield
     finally:
-        for module, name, value in before:
-            setattr(module, name, value)
+        for bound, value in before:
+            setattr(bound.module, bound.name, value)

@@ -52,6 +52,10 @@ class Client:
         self.home = self.rng.choice(list(self.world.nodes))
         return self.home
 
+    def restart(self) -> None:
+        """Take a new client id, as a new process does. The old id's last result is never acknowledged."""
+        self._request_ids = _RequestIds(self.rng.randbytes(16))
+
     async def ask(self, request: Any, timeout: float, attempts: int = 1) -> Any:
         """Send a request without a request id. Use more than one attempt only for idempotent requests."""
         for attempt in range(attempts):

@@ -101,6 +101,8 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "keyspace-drops": (*MEMBERS[:3], *PROCESS, *NETWORK),
     "keyspace-restore": (*PROCESS, *NETWORK),
     "keyspace-space": (*PROCESS, *NETWORK),
+    "hostile-tenant": (*PROCESS, *NETWORK),
+    "write-order": (*PROCESS, *NETWORK, "disk slow"),
     "failover": (BUSY_LEADER_DIES,),
     "lost-acks": (LEADER_LOSES_ACKS,),
     "divergence": (LEADER_DIVERGES,),

@@ -148,6 +148,10 @@ def report(result: Result, tail: int) -> str:
     """Format a failure with the end of its trace and the replay command."""
     lines = [f"FAILED: {result.scenario} {result.seed}"]
     lines += [f"  {str(violation)[:2500]}" for violation in result.violations[:5]]
+    if result.limits:
+        lines.append(
+            "  shrunk limits: " + ", ".join(f"{name}={value}" for name, value in result.limits.items())
+        )
     head, *events = result.tail.splitlines() or [""]
     lines += [head, *events[window(events, tail)]] if tail and events else []
     return "\n".join([*lines, f"replay: {command(result)}"])

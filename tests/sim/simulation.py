@@ -22,7 +22,7 @@ from kvclient import Change, KvError
 from kvnode.protocol.raft import leader
 from tests.support.loggers import reset_loggers
 
-from .bounds import SMALL_FOR_KEYSPACES, small_bounds
+from .bounds import SMALL_FOR_KEYSPACES, SMALL_RESULTS, choose_bounds, small_bounds
 from .convergence import disagreement, require_progress
 from .faults import KEYSPACES, Faults
 from .history import (
@@ -55,6 +55,7 @@ from .workloads.deletes import Deletes
 from .workloads.disk_filler import DiskFiller
 from .workloads.full_keyspace import FullKeyspaceScenario
 from .workloads.full_store import FullStoreScenario
+from .workloads.hostile_tenant import HostileTenant
 from .workloads.hot_key import check_hot_key
 from .workloads.keyspace_tenants import KeyspaceTenants
 from .workloads.keyspaces import KeyspaceWorkload
@@ -66,6 +67,7 @@ from .workloads.sdk import SdkWorkload
 from .workloads.tenants import Tenants
 from .workloads.upgrade import UpgradeWorkload
 from .workloads.watches import Watchers
+from .workloads.write_order import WriteOrder
 from .world import World, log_to
 
 STEPS_MAX = 6_000_000
@@ -90,6 +92,8 @@ class Mix(NamedTuple):
     deletes: bool = False
     small_disks: bool = False
     keyspace: bool = False
+    hostile_tenant: bool = False
+    write_order: bool = False
     is_light: bool = False
     """True if the ordinary clients are few and slow. Half of them then use the SDK in every run."""
     think_time_factor: float = 1.0
@@ -120,6 +124,8 @@ MIXES = {
     "keyspace-access": _KEYSPACE,
     "keyspace-drops": _KEYSPACE,
     "keyspace-restore": _KEYSPACE._replace(backup_pause_s_mean=0.5),
+    "hostile-tenant": Mix(hostile_tenant=True, is_light=True, think_time_factor=5.0, fault_time_s_max=8.0),
+    "write-order": Mix(write_order=True, is_light=True, think_time_factor=5.0, fault_time_s_max=8.0),
     "failover": Mix(fault_time_s_max=8.0),
     "lost-acks": Mix(is_light=True, fault_time_s_max=8.0),
     "divergence": Mix(is_light=True, think_time_factor=5.0, fault_time_s_max=8.0),
@@ -129,6 +135,10 @@ MIXES = {
         holders=3, holder_pause_probability=0.3, is_light=True, think_time_factor=5.0, fault_time_s_max=12.0
     ),
 }
+CROSS_SHARD = ("transactions", "backup", "contention", "hostile-tenant", "write-order")
+"""The scenarios that need several shards."""
+BOUNDS = {**dict.fromkeys(KEYSPACES, SMALL_FOR_KEYSPACES), "hostile-tenant": SMALL_RESULTS}
+"""The limits that a scenario shrinks in every run."""
 MIGRATIONS = ("restore", "import")
 """The ways in which a second cluster takes over a lost one's data. It then goes through all phases."""
 
@@ -174,6 +184,8 @@ class Result:
     """The number of crashes at each crash point."""
     violations: list[Violation] = field(default_factory=list)
     tail: str = ""
+    limits: dict[str, float] = field(default_factory=dict)
+    """The limits that the run has shrunk."""
 
     @property
     def ok(self) -> bool:
@@ -203,7 +215,7 @@ class Simulation:
         self.legacy: Legacy | None = None
         """The data and tokens that survive the first cluster of a migration."""
         nodes, factor = rng.choice(((3, 3), (3, 3), (4, 3), (5, 3), (5, 5)))
-        shards = rng.choice((2, 3, 4) if scenario in ("transactions", "backup", "contention") else (1, 2, 4))
+        shards = rng.choice((2, 3, 4) if scenario in CROSS_SHARD else (1, 2, 4))
         leases = True if scenario == "leases" else None
         spares = (
             rng.choice((2, 3, 4))
@@ -268,8 +280,11 @@ class Simulation:
             (mix.queues, self.queues),
             (mix.deletes, Deletes(self.world)),
             (mix.small_disks, DiskFiller(self.world)),
+            (mix.write_order, WriteOrder(self.world)),
         )
         self._background = [workload for is_wanted, workload in optional if is_wanted]
+        if mix.hostile_tenant:
+            self._background.append(HostileTenant(self.world))
         self._successor = legacy and Successor(
             self.world, legacy, migration == "import", self.holders, self.queues
         )
@@ -653,11 +668,11 @@ def _run_cluster(
             simulation.world.over = True
 
     fuzz = _fuzz(result.seed)
-    always = SMALL_FOR_KEYSPACES if result.scenario in KEYSPACES else ()
-    bounds = small_bounds(random.Random(f"{name}/bounds"), always)
+    # When all clients use one key, small limits would reject most of their requests.
+    bounds = [] if result.scenario == "hot-key" else choose_bounds(name, BOUNDS.get(result.scenario, ()))
+    result.limits.update({bound.name: value for bound, value in bounds})
     try:
-        # When all clients use one key, small limits would reject most of their requests.
-        with nullcontext() if result.scenario == "hot-key" else bounds:
+        with small_bounds(bounds):
             run(lambda loop: main(loop), seed=name, until=600.0, steps_max=STEPS_MAX, strict=False, fuzz=fuzz)
     except SimulationError as error:
         result.violations.append(Violation("the run terminates", str(error)[:3000]))

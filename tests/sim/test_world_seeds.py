@@ -78,6 +78,13 @@ PURPOSES: dict[tuple[str, str], tuple[str, ...]] = {
     ("keyspace-drops", "2"): ("keyspaces created again", "etcd watches ended by a drop"),
     ("keyspace-restore", "2"): ("keys restored into a keyspace",),
     ("keyspace-space", "1"): ("writes rejected by a full store", "keyspace history collected"),
+    ("hostile-tenant", "1"): (
+        "request ids replayed",
+        "retries after an eviction",
+        "reservations that outlived a replay",
+        "requests at a limit",
+    ),
+    ("write-order", "1"): ("watch events checked against real time",),
     ("addresses", "8"): ("inbound calls blocked", "addresses change"),
 }
 """A seed for each scenario, and the events and faults that it should produce, since a workload that always

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from itertools import accumulate
+from operator import itemgetter
 from typing import Any
 
 from kvapi.v1 import etcd_pb2 as pb
@@ -20,7 +21,7 @@ from kvnode.shard.keyspace.evaluate import HASH_SEED
 from tests.sim.history import Outcome, Violation
 
 from .calls import EVENTUAL, STRONG, WATCH, Call
-from .model import Execution, KeyspaceHistory, MissingRevision, covers, parts, show
+from .model import Execution, KeyspaceHistory, MissingRevision, parts, show
 from .watches import check_watches
 
 AGREES = "a keyspace's response agrees with its history"
@@ -223,19 +224,27 @@ class _Checker:
         )
 
     def _check_native_writes_are_seen(self) -> Iterator[Violation]:
-        """Check that requests wait for a transaction over shards, which is acknowledged before it applies."""
-        revisions = [revision for revision, _ in self._strong_writes]
-        for call in self._calls:
-            if call.method in ("Range", "Put", "DeleteRange") and call.response and _is_linearizable(call):
-                if getattr(call.request, "revision", 0):
-                    continue
-                later = bisect_left(revisions, call.response.header.revision + 1)
-                for revision, write in self._strong_writes[later : later + 10]:
-                    keys = map(_key_of, self._history.events[revision])
-                    if (write.answered or 0) < call.invoked and any(
-                        covers(call.request, key) for key in keys
-                    ):
-                        yield Violation(LINEARIZABLE, f"{write} has revision {revision}, but preceded {call}")
+        """Check that requests wait for a transaction over shards, which is acknowledged before it applies.
+
+        This also holds for requests with other keys, because revisions order all keys of the keyspace.
+        """
+        writes = sorted(self._strong_writes, key=lambda write: write[1].answered or 0)
+        answered = [write.answered or 0 for _, write in writes]
+        newest = list(accumulate(writes, lambda *pair: max(pair, key=itemgetter(0))))
+        responses = [
+            (call.response.header.revision, call)
+            for call in self._calls
+            if call.method in _MODELLED and call.response and _is_linearizable(call)
+            if not getattr(call.request, "revision", 0)
+        ]
+        for seen, call in (*responses, *writes):
+            if earlier := bisect_left(answered, call.invoked):
+                revision, write = newest[earlier - 1]
+                if seen < revision:
+                    yield Violation(
+                        LINEARIZABLE,
+                        f"{write} has revision {revision}, but preceded {call}, which has {seen}",
+                    )
 
 
 def lock_key(request: pb.EtcdLockRequest) -> bytes:

@@ -346,6 +346,12 @@ class Requester:
         else:
             write = kv.put(prefix + keys[0], puts[0].value, ttl=1.0 if kind == "ttl" else None, **options)
         await self._record(EVENTUAL if is_eventual else STRONG, equivalent, write)
+        if kind == "txn":  # The keyspace's shard may not have applied the acknowledged transaction yet.
+            key = rng.choice(KEYS)
+            await (self._call("Put", self._put(key)) if self._maybe(0.5) else self._get(key))
+
+    async def _get(self, key: bytes) -> None:
+        await self._call("Range", pb.EtcdRangeRequest(key=key))
 
     async def _record(self, method: str, equivalent: pb.EtcdTxnRequest, write: Awaitable[Any]) -> None:
         log = self._clients.log

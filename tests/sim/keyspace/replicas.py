@@ -8,11 +8,12 @@ from typing import Any
 from kvapi.v1 import etcd_pb2 as pb
 from kvcommon.hashing import shard_of
 from kvcommon.keyspaces import prefix_of
+from kvnode.shard.event_buffer import position_after
 from kvnode.shard.keyspace.history import DROPPING, Keyspace
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import CHANGE
 from kvnode.shard.state_machine import StateMachine
-from kvnode.shard.version import Version
+from kvnode.shard.version import Version, decode_version
 from kvnode.types import Entry, Index, Term
 from tests.sim.history import Violation
 from tests.sim.world import World
@@ -121,6 +122,10 @@ class Replicas:
         info = keyspace.info
         if info.compacted > (history.compactions[-1][1] if history.compactions else 0):
             history.compactions.append((self._log.tick, info.compacted))
+        for revision in range(history.revision + 1, min(info.compacted, info.revision + 1)):
+            # Near a full store, an entry compacts its own revision instead of storing it.
+            self._world.counts["keyspace revisions without history"] += 1
+            yield from history.append(revision, _applied_events(machine, keyspace, revision))
         for revision in range(
             max(first_revision, info.compacted, history.first_revision + 1), info.revision + 1
         ):
@@ -158,16 +163,29 @@ def _keys(machine: StateMachine, keyspace: Keyspace) -> list[pb.EtcdKeyValue]:
     return [_key_value(keyspace, key, version) for key, version in rows if version.value is not None]
 
 
+def _event(keyspace: Keyspace, key: bytes, new: Version, old: Version | None) -> pb.EtcdEvent:
+    return pb.EtcdEvent(
+        type=pb.EtcdEvent.DELETE if new.value is None else pb.EtcdEvent.PUT,
+        kv=_key_value(keyspace, key, new),
+        prev_kv=None if old is None else _key_value(keyspace, key, old),
+    )
+
+
+def _applied_events(machine: StateMachine, keyspace: Keyspace, revision: int) -> list[pb.EtcdEvent]:
+    """Return the events of a revision of the last applied entry, from the buffer of the native watches."""
+    buffer = machine.events
+    events = []
+    for offset in range(buffer.after(position_after(machine.applied - 1)), len(buffer.keys)):
+        event = buffer.event(offset)
+        if event.superseded is None and event.key.startswith(keyspace.prefix):
+            new = decode_version(event.row)
+            if new.keyspace_revision == revision and (new.value is not None or event.old is not None):
+                events.append(_event(keyspace, event.key, new, event.old))
+    return events
+
+
 def _stored_events(keyspace: Keyspace, revision: int) -> list[pb.EtcdEvent]:
     events: list[pb.EtcdEvent] = []
     while (change := keyspace.change(revision, len(events))) is not None:
-        new = change.new()
-        old = change.old()
-        events.append(
-            pb.EtcdEvent(
-                type=pb.EtcdEvent.DELETE if new.value is None else pb.EtcdEvent.PUT,
-                kv=_key_value(keyspace, change.key, new),
-                prev_kv=None if old is None else _key_value(keyspace, change.key, old),
-            )
-        )
+        events.append(_event(keyspace, change.key, change.new(), change.old()))
     return events

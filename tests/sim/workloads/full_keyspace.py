@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Collection
 from typing import Any
 
 from kvapi.v1 import etcd_pb2 as pb
 from kvapi.v1 import kv_pb2
 from kvnode.errors import NoSpace, Unavailable
-from tests.sim.keyspace.checker import COMPACTED
+from tests.sim.keyspace.checker import COMPACTED, LONG_TTL_S
 from tests.sim.loop import SimulatedLoop
 from tests.sim.trace import Trace
 
@@ -20,6 +21,9 @@ RETRY_S = 0.2
 """The writers must outlast the deletion of the history, or the keys alone would never fill the store."""
 PREFIX = b"z/"
 """The keyspace's other clients delete no keys with this prefix."""
+LEASES = 16
+KEYS_PER_LEASE_MAX = 5
+"""The checker expects that a lease ends in one revision, so its keys must fit the smallest work limit."""
 
 
 class FullKeyspaceScenario(FullStoreScenario):
@@ -36,10 +40,29 @@ class FullKeyspaceScenario(FullStoreScenario):
         # Only the lack of space deletes history.
         self._keyspace.retention.Clear()
         self._keyspace.clients.compactable = lambda: 1
+        self._bulk_delete = loop.random("bulk delete").choice(("", "range", "txn", "leases"))
+        self._leases: list[int] = []
+        self._puts = 0
 
     async def _prepare(self) -> None:
         await self._keyspace.create()
         self._keyspace.start()
+        # A full store grants no lease.
+        while self._bulk_delete == "leases" and len(self._leases) < LEASES and not self.world.violations:
+            lease = self._keyspace.clients.unique()
+            if not await self._call("LeaseGrant", pb.EtcdLeaseGrantRequest(ID=lease, TTL=LONG_TTL_S)):
+                self._leases.append(lease)
+
+    async def _delete_in_bulk(self) -> None:
+        """Delete many keys in one revision, whose history would hold all their values."""
+        delete = pb.EtcdDeleteRangeRequest(key=PREFIX, range_end=PREFIX + b"\xff")
+        calls: list[tuple[str, Any]] = [("LeaseRevoke", pb.EtcdLeaseRequest(ID=one)) for one in self._leases]
+        if self._bulk_delete == "range":
+            calls = [("DeleteRange", delete)]
+        elif self._bulk_delete == "txn":
+            calls = [("Txn", pb.EtcdTxnRequest(success=[{"request_delete_range": delete}]))]
+        errors = await asyncio.gather(*(self._call(*call) for call in calls))
+        self.world.counts["bulk deletes from a full store"] += errors.count("")
 
     async def _finish(self) -> None:
         """Compact the history, which is kept while a majority has room, so that a full replica recovers."""
@@ -58,7 +81,10 @@ class FullKeyspaceScenario(FullStoreScenario):
         """Send the equivalent of a native put or delete through etcd's API."""
         key = PREFIX + request.key
         if isinstance(request, kv_pb2.PutRequest):
-            error = await self._call("Put", pb.EtcdPutRequest(key=key, value=request.value))
+            self._puts += 1
+            has_lease = self._puts <= len(self._leases) * KEYS_PER_LEASE_MAX
+            lease = self._leases[self._puts % LEASES] if has_lease else 0
+            error = await self._call("Put", pb.EtcdPutRequest(key=key, value=request.value, lease=lease))
         else:
             error = await self._call("DeleteRange", pb.EtcdDeleteRangeRequest(key=key))
         if not error:

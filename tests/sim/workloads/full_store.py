@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
+from contextlib import suppress
 from typing import Any
 
 from kvapi.v1 import kv_pb2
 from kvnode.errors import KvnodeError, NoSpace
 from kvnode.peer.transport import PeerUnreachable
+from tests.sim.client import Client
 from tests.sim.convergence import disagreement, require_progress
 from tests.sim.faults import Faults
 from tests.sim.loop import SimulatedLoop
@@ -48,6 +50,8 @@ class FullStoreScenario:
         self._keys: list[bytes] = []
         self._eventual_writers = rng.choice((0, 1, 2))
         """The number of writers that send eventual puts, which even a partitioned node accepts."""
+        self._pops = loop.random("pops").random() < 0.4
+        """True if the keys are deleted by pops of short-lived clients, whose results hold the values."""
 
     async def run(self) -> None:
         """Fill the disks, heal the faults, delete all keys, and check liveness and convergence."""
@@ -65,6 +69,7 @@ class FullStoreScenario:
         self.faults.heal()
         self._limit_disks()
         await writers
+        await self._delete_in_bulk()
         await asyncio.gather(*(self._empty(self._keys[writer::WRITERS]) for writer in range(WRITERS)))
         await require_progress(world, "after the store was emptied", list(world.nodes), self._bound)
         await self._finish()
@@ -76,6 +81,20 @@ class FullStoreScenario:
 
     async def _prepare(self) -> None:
         """Let a subclass set up its workload before the faults begin."""
+
+    async def _delete_in_bulk(self) -> None:
+        """Delete keys with requests that may store their values again. `_empty` deletes those that remain."""
+        if self._pops:
+            await asyncio.gather(*(self._pop(writer) for writer in range(WRITERS)))
+
+    async def _pop(self, writer: int) -> None:
+        name = f"popper {writer}"
+        client = Client(self.world, name, self.loop.random(name))
+        for key in self._keys[writer::WRITERS]:
+            client.restart()
+            with suppress(KvnodeError):
+                await client.write(kv_pb2.DeleteRequest(key=key, previous=True), 2.0, 3)
+                self.world.counts["pops from a full store"] += 1
 
     async def _finish(self) -> None:
         """Let a subclass stop its workload before the replicas are compared."""

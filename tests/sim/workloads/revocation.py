@@ -36,18 +36,20 @@ def _secret(token_id: str) -> str:
     return f"kvt_{token_id}_{'5' * 64}"
 
 
+def add_first_user(world: World, name: str, prefix: bytes, token_id: str) -> Token:
+    """Bootstrap the cluster with another user, who may write the keys with the prefix. Return its token."""
+    rules = world.first_rules = world.first_rules or access_pb2.AccessRules(epoch=1)
+    rules.last_number += 1
+    rules.roles.add(name=name, write=[prefix])
+    rules.users.add(name=name, roles=[name], number=rules.last_number)
+    digest = hashlib.sha256(_secret(token_id).encode()).digest()
+    rules.tokens.add(id=token_id, user=name, sha256=digest, expires_ms=2 * world.epoch_ms)
+    return Token(token_id, (("authorization", f"Bearer {_secret(token_id)}"),))
+
+
 def authenticate_sdk_clients(world: World) -> None:
     """Bootstrap the cluster with a user who may write all keys, and give SDK clients that user's token."""
-    token_id = "f" * 12
-    world.sdk_token = _secret(token_id)
-    digest = hashlib.sha256(world.sdk_token.encode()).digest()
-    world.first_rules = access_pb2.AccessRules(
-        epoch=1,
-        last_number=1,
-        roles=[{"name": "service", "write": [b""]}],
-        users=[{"name": "service", "roles": ["service"], "number": 1}],
-        tokens=[{"id": token_id, "user": "service", "sha256": digest, "expires_ms": 2 * world.epoch_ms}],
-    )
+    world.sdk_token = _secret(add_first_user(world, "service", b"", "f" * 12).id)
 
 
 class Admin:
