@@ -5,6 +5,7 @@ from __future__ import annotations
 from .mutant import Change, Mutant
 
 KV_GUARD = "kvnode.api.auth.kv_guard"
+OWNERSHIP = "kvnode.api.auth.ownership"
 
 MUTANTS = (
     Mutant(
@@ -114,5 +115,29 @@ MUTANTS = (
         "The expiry of a token is not checked.",
         ("access",),
         (Change("kvnode.security.authenticator", "if now >= caller.expires:", "if False:"),),
+    ),
+    Mutant(
+        "request-ids-shared-by-users",
+        "A request id is bound neither to its user nor to its keys, so another user gets its stored result.",
+        ("hostile-tenant",),
+        (Change(OWNERSHIP, "    if request_id is not None:\n", "    if False:\n"),),
+    ),
+    Mutant(
+        "reservation-ids-shared-by-users",
+        "A reservation id is not bound to its user, so another user can release the reservation.",
+        ("hostile-tenant",),
+        (Change(OWNERSHIP, "% (owner, chosen)", "% (0, chosen)"),),
+    ),
+    Mutant(
+        "results-evicted-across-users",
+        "A full shard evicts the longest idle session of any user, so one user can evict all results.",
+        ("hostile-tenant",),
+        (
+            Change(
+                "kvnode.shard.client_sessions",
+                "self._evict(max(self._users.values(), key=_by_size))",
+                "self._evict(next(iter(self._sessions.values())).user)",
+            ),
+        ),
     ),
 )

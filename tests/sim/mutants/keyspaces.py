@@ -250,4 +250,19 @@ MUTANTS = (
         '"delete_range": Kind(Access.READ_ANY, Growth.ADDS)',
         "keyspace-space",
     ),
+    _mutant(
+        "history-uses-up-the-reserve",
+        "A large delete on a full store copies all its values into the history, so that no flush fits.",
+        HISTORY,
+        "if old is not None and not self._space.take(",
+        "if False and not self._space.take(",
+        "keyspace-space",
+    ),
+    _mutant(
+        "revision-overtakes-transaction",
+        "A transaction over shards locks only its keys, so later requests for other keys overtake it.",
+        "kvnode.shard.evaluate",
+        "writes[revision_lock] = None",
+        "pass",
+    ),
 )

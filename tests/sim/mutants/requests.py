@@ -130,4 +130,18 @@ MUTANTS = (
             ),
         ),
     ),
+    Mutant(
+        "retry-reports-mismatch",
+        "A coordinator takes a request whose result was evicted for a new one, and reports that its "
+        "comparison has failed.",
+        ("hostile-tenant",),
+        (
+            Change(
+                "kvnode.transactions.coordinators",
+                "replica.machine.clients.look_up(request.request or RequestId()) is None",
+                "isinstance(replica.machine.clients.look_up(request.request or RequestId()), "
+                "KvnodeError | None)",
+            ),
+        ),
+    ),
 )

@@ -30,4 +30,15 @@ MUTANTS = (
             ),
         ),
     ),
+    Mutant(
+        "pops-fill-the-store",
+        "The results of pops are stored and kept regardless of the space, so a full store stays full.",
+        ("space",),
+        (
+            Change(
+                "kvnode.shard.state_machine", "if not self.space.take(len(result.response)):", "if False:"
+            ),
+            Change("kvnode.shard.state_machine", "if command.responses:", "if False:"),
+        ),
+    ),
 )

@@ -102,4 +102,18 @@ MUTANTS = (
         "        if self._group.filter.tentative:\n",
         "        if False:\n",
     ),
+    Mutant(
+        "write-overtakes-transaction",
+        "A watch delivers a transaction over shards when it is applied, after writes that followed its "
+        "acknowledgement.",
+        ("write-order", "watches"),
+        (
+            Change(WATCHER, "moved = history.vote_positions(first, end)", "moved = {}"),
+            Change(
+                WATCHER,
+                "before_vote = position_after(vote - 1) if vote else applied",
+                "before_vote = applied",
+            ),
+        ),
+    ),
 )
