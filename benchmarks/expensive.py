@@ -35,6 +35,9 @@ from kvnode import limits
 HOLD_MS_MAX = 100
 MEMORY_MIB_MAX = 100
 PREFIX = prefix_of(KEYSPACE)
+TIMEOUT_S = 3.0
+"""A request that takes longer proceeds in steps, and has shown their cost by then."""
+REFUSED = ("INVALID_ARGUMENT", "FAILED_PRECONDITION")
 NESTED_OPERATIONS = 63
 """etcd's API accepts 64 nested transactions of this size, which is its limit of operations in all."""
 
@@ -135,6 +138,9 @@ class Cost(NamedTuple):
     memory_mib: float
     request: str
 
+    def __str__(self) -> str:
+        return f"{self.hold_ms:6.0f} ms {self.memory_mib:5.0f} MiB  {self.request}"
+
 
 class Search:
     """A cluster that is filled with keys of all shapes, and the costs of the requests so far."""
@@ -152,9 +158,9 @@ class Search:
         self._revision = 0
         self.costs: list[Cost] = []
 
-    def _etcd(self, **fields: Any) -> Any:
+    def _etcd(self, timeout: float, **fields: Any) -> Any:
         return self._keyspaces.Keyspace(
-            keyspaces_pb2.KeyspaceRequest(keyspace=KEYSPACE, **fields), timeout=30
+            keyspaces_pb2.KeyspaceRequest(keyspace=KEYSPACE, **fields), timeout=timeout
         )
 
     def fill(self, shape: str, count: int) -> None:
@@ -167,7 +173,7 @@ class Search:
                 {"request_put": {"key": key_of(shape, at), "value": bytes(value_size_bytes)}}
                 for at in numbers
             ]
-            self._revision = self._etcd(txn={"success": puts}).txn.header.revision
+            self._revision = self._etcd(30, txn={"success": puts}).txn.header.revision
 
     def _request(self, api: str, parts: list[Operations]) -> Callable[[], object]:
         numbered = [(part, number) for part in parts for number in range(part.repeats)]
@@ -175,14 +181,16 @@ class Search:
             flat = [etcd_operation(part, number, max(1, self._revision - 20)) for part, number in numbered]
             flat = flat[: 64 * NESTED_OPERATIONS - 1]
             groups = [flat[at : at + NESTED_OPERATIONS] for at in range(0, len(flat), NESTED_OPERATIONS)]
-            return lambda: self._etcd(txn={"success": [{"request_txn": {"success": one}} for one in groups]})
+            return lambda: self._etcd(
+                TIMEOUT_S, txn={"success": [{"request_txn": {"success": one}} for one in groups]}
+            )
         operations = [native_operation(part, number) for part, number in numbered]
         if api == "batch":
             batch = kv_pb2.BatchRequest(operations=operations[: limits.BATCH_OPERATIONS_MAX])
-            return lambda: self._kv.Batch(batch, timeout=30)
+            return lambda: self._kv.Batch(batch, timeout=TIMEOUT_S)
         other = [{"put": {"key": self._elsewhere}}] if api == "txn across shards" else []
         txn = kv_pb2.TxnRequest(then=operations[: limits.TRANSACTION_OPERATIONS_MAX - 1] + other)
-        return lambda: self._kv.Txn(txn, timeout=30)
+        return lambda: self._kv.Txn(txn, timeout=TIMEOUT_S)
 
     def _cpu_ms(self) -> float:
         return int((self._process / "schedstat").read_text().split()[0]) / 1e6
@@ -217,7 +225,7 @@ class Search:
             hold_ms = max(hold_ms, self._cpu_ms() - began_ms)
         cost = Cost(hold_ms, peak - before, f"{api}: {', '.join(map(str, parts))} ({outcome[0]})")
         self.costs.append(cost)
-        for kind, shape, repeats, percent in parts if outcome[0] == "served" else ():
+        for kind, shape, repeats, percent in () if outcome[0] in REFUSED else parts:
             if kind in ("put", "delete", "pop"):
                 is_range = api == "etcd" and kind != "put"
                 self.fill(shape, SHAPES[shape].keys * percent // 100 + 1 if is_range else repeats)
@@ -253,17 +261,17 @@ def main(options: argparse.Namespace) -> int:
             cost = search.measure(api, parts)
             target(cost.hold_ms, label="time")
             target(cost.memory_mib, label="memory")
-            print(f"\r{len(search.costs)} requests", end="", flush=True)
+            print(cost, flush=True)
 
         explore()
         elections = kvnode.terms() - terms
-    print(f"\r{machine()}")
+    print(f"\n{machine()}")
     slowest = sorted(search.costs, key=lambda cost: -cost.hold_ms)[:5]
     largest = sorted(search.costs, key=lambda cost: -cost.memory_mib)[:5]
     for title, costs in (("The longest holds of the event loop", slowest), ("The most memory", largest)):
         print(f"{title}, of {len(search.costs)} requests:")
         for cost in costs:
-            print(f"{cost.hold_ms:6.0f} ms {cost.memory_mib:5.0f} MiB  {cost.request}")
+            print(cost)
     return verdict(
         {
             f"no request holds the event loop for {HOLD_MS_MAX} ms": slowest[0].hold_ms < HOLD_MS_MAX,

@@ -312,6 +312,8 @@ KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX = 3 * 1024 * 1024
 KEYSPACE_LEASE_KEYS_LISTED_MAX = 100_000
 KEYSPACE_RESPONSES_SIZE_BYTES_MAX = 512 * 1024 * 1024
 """The size of a response to a read of a keyspace. Reads wait while unfinished ones exceed it together."""
+KEYSPACE_FURTHER_RANGES_SIZE_BYTES_MAX = 8 * 1024 * 1024
+"""The results of an etcd transaction without its largest one. It may read the same keys many times."""
 KEYSPACE_OPERATIONS_MAX: Final = 4_096
 """The operations of an etcd transaction in all its branches, at any depth."""
 KEYSPACE_LEASE_TTL_S_MAX: Final = 9_000_000_000

@@ -5753,14 +5753,17 @@ class RevokeCommand(protobuf.Message):
 class ExpireCommand(protobuf.Message):
     """The message `kvapi.v1.ExpireCommand`."""
 
-    __slots__ = ("renew",)
+    __slots__ = ("renew", "resume_at")
 
-    def __init__(self, *, renew: list[int] | None = None) -> None:
+    def __init__(self, *, renew: list[int] | None = None, resume_at: bytes = b"") -> None:
         self.renew: list[int] = [] if renew is None else renew
+        self.resume_at = resume_at
 
     def encode(self) -> bytes:
         out = BytesWriter()
         protobuf.write_packed(out, 1, self.renew)
+        if len(self.resume_at):
+            protobuf.write_blob(out, 2, self.resume_at)
         return out.getvalue()
 
     @staticmethod
@@ -5780,6 +5783,8 @@ class ExpireCommand(protobuf.Message):
             tag = reader.uint64()
             if tag == 10:
                 reader.packed(decoded.renew, protobuf.UINT64_MAX)
+            elif tag == 18:
+                decoded.resume_at = reader.blob()
             else:
                 raise UnusualEncoding
         reader.leave(end)

@@ -34,6 +34,7 @@ class RenewalBatch:
         self.leases: dict[int, None] = {}
         self.waiting: list[asyncio.Future[Expired]] = []
         self.is_done = False
+        self.resume_at = b""
         self._on_full = on_full
 
     def done(self) -> bool:
@@ -43,6 +44,7 @@ class RenewalBatch:
     def set_result(self, outcome: Expired | KvnodeError, /) -> None:
         """Pass the entry's result or error to all waiting renewals."""
         self.is_done = True
+        self.resume_at = outcome.resume_at if isinstance(outcome, Expired) else b""
         for future in self.waiting:
             resolve(future, outcome)
         if isinstance(outcome, Expired) and outcome.is_full:
@@ -138,8 +140,9 @@ class Lessor(Subsystem):
                 or expiry.has_due(lease_time_ms)
             )
         ):
+            resume_at = self._last[shard].resume_at if shard in self._last else b""
             self._last[shard] = self._next.pop(shard, self._new_batch(shard))
-            self._propose(replica, self._last[shard], lease_time_ms)
+            self._propose(replica, self._last[shard], lease_time_ms, resume_at)
 
     def _maybe_start_clock(self, replica: Replica) -> None:
         expiry = replica.machine.expiry
@@ -151,8 +154,10 @@ class Lessor(Subsystem):
         ):
             replica.lease_clock.start(raft.term, expiry.lease_time_ms, self.monotonic)
 
-    def _propose(self, replica: Replica, batch: RenewalBatch, lease_time_ms: int) -> None:
-        expire = replication_pb2.ExpireCommand(renew=list(batch.leases))
+    def _propose(
+        self, replica: Replica, batch: RenewalBatch, lease_time_ms: int, resume_at: bytes = b""
+    ) -> None:
+        expire = replication_pb2.ExpireCommand(renew=list(batch.leases), resume_at=resume_at)
         command = replication_pb2.Command(hlc=replica.clock(), age_ms=lease_time_ms, expire=expire)
         command.space_allowance = replica.space_allowance
         replica.propose([(batch, command.SerializeToString())])

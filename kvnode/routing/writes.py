@@ -88,6 +88,9 @@ class StrongWrite(Operation):
             self.wait(until_free, partial(self._on_turn, plan.replica))
 
     def _on_turn(self, replica: Replica, _: object) -> None:
+        if not self.services.work_queue.has_room:  # One release may wake all the writes of a keyspace.
+            self.defer("StrongWrite", partial(self._on_turn, replica))
+            return
         # Do not plan again. A younger transaction that was woken together with this write has already claimed
         # the keys, and a series of those would starve it.
         self.services.local.check_hosted(replica)

@@ -52,6 +52,6 @@ class WorkQueue:
             resume = queue.popleft()
             if queue:
                 self._queues[name] = queue
-            self._meter.total += 1
             resume()
+            self._meter.total += 1
         self._schedule()

@@ -32,6 +32,8 @@ class Expired(NamedTuple):
     """The leases named in the entry that had already ended."""
     is_full: bool
     """True if the entry deleted the maximum number of keys, so more keys may be due."""
+    resume_at: bytes = b""
+    """The `ExpireCommand.resume_at` for the next entry."""
 
 
 class Granted(NamedTuple):

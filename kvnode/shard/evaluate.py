@@ -177,10 +177,12 @@ def locks_of(part: TransactionPart | None, sequence_suffix: bytes = b"") -> Lock
 def can_never_match(state: State, part: TransactionPart) -> bool:
     """Return True if one of the part's revision comparisons can never succeed again.
 
-    A key's revision only grows, even when the key is deleted and created again.
+    A key's revision only grows, even when the key is deleted and created again. This is only a shortcut, so
+    it gives up after one step of work.
     """
+    budget = Budget(state.meter, limits.STEP_WORK_MAX)
     for compare in part.compare:
-        if compare.revision and (compare.operator or EQUAL) == EQUAL:
+        if budget.left > 0 and compare.revision and (compare.operator or EQUAL) == EQUAL:
             version = state.version(compare.key)
             if version is not None and version.revision > compare.revision:
                 return True

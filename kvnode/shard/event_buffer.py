@@ -9,7 +9,7 @@ Invariant: the buffer holds every event of every entry above `floor`, in order.
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
+from bisect import bisect_right
 from collections import Counter
 from typing import Any, Final
 
@@ -136,16 +136,18 @@ class EventBuffer:
             self._commit_ends.append(self._last)
             self._commit_votes.append(vote)
 
-    def vote_positions(self, first: int, up_to: Position) -> dict[int, Position]:
-        """Return the events from offset `first` on whose transactions have voted before `up_to`.
+    def commits_between(self, after: Position, up_to: Position) -> range:
+        """Return the numbers of the transactions across shards whose last event is in (after, up_to]."""
+        return range(bisect_right(self._commit_ends, after), bisect_right(self._commit_ends, up_to))
+
+    def vote_positions(self, commits: range, first: int, up_to: Position) -> dict[int, Position]:
+        """Return the events from offset `first` on of those `commits` that have voted before `up_to`.
 
         The result maps the offset of each event to its position within the entry of the vote.
         """
         moved: dict[int, Position] = {}
         ends = self._commit_ends
-        if not ends or first == len(self.keys):
-            return moved
-        for number in range(bisect_left(ends, self.positions[first]), len(ends)):
+        for number in commits:
             vote = position_after(self._commit_votes[number], 0)
             if vote < up_to:
                 stop = self.after(ends[number])

@@ -59,6 +59,8 @@ class Due:
         self.keys: list[tuple[bytes, Version, int]] = []
         """Each key with its version and its `EventCause`."""
         self.space_bytes = 0
+        self.skipped_work = 0
+        """The work on keys that must stay. It is limited separately, so that it does not block other keys."""
         self._version = version
         self._is_locked = is_locked
         self._meter = meter
@@ -68,21 +70,26 @@ class Due:
     @property
     def is_full(self) -> bool:
         """True if further keys must wait for the next entry."""
-        return len(self.keys) >= limits.EXPIRE_MAX or self._budget.left < 0 or self._is_out_of_space
+        count = len(self.keys)
+        return count >= limits.EXPIRE_MAX or self._budget.left < 0 or self._is_out_of_space(count)
+
+    @property
+    def has_skipped_too_much(self) -> bool:
+        """True if the entry must stop looking for unlocked keys of leases."""
+        return self.skipped_work >= limits.STEP_WORK_MAX + limits.ENTRY_WORK_MAX
 
     @property
     def is_half_full(self) -> bool:
         """True if half of the keys or half of the work is used."""
         return len(self.keys) >= limits.EXPIRE_MAX // 2 or self._budget.left < limits.STEP_WORK_MAX // 2
 
-    @property
-    def _is_out_of_space(self) -> bool:
-        return len(self.keys) >= DELETES_WITHOUT_SPACE and not self._space.fits(self.space_bytes)
+    def _is_out_of_space(self, count: int) -> bool:
+        return count >= DELETES_WITHOUT_SPACE and not self._space.fits(self.space_bytes)
 
     def add(self, key: bytes, cause: int) -> bool:
         """Add a key. Return False if it is locked, and must therefore stay."""
         if self._is_locked(key):
-            self._meter.total += read_cost(key, 0)
+            self._skip(read_cost(key, 0))
             return False
         old = self._version(key)
         invariant(old is not None and old.value is not None, "an expiring key does not exist")
@@ -92,22 +99,32 @@ class Due:
         self.space_bytes += delete_space(key, False)
         return True
 
+    def _skip(self, work: int) -> None:
+        self.skipped_work += work
+        self._meter.total += work
+        self._budget.reserve(-work)
+
     def add_at_once(self, keys: Iterator[bytes], cause: int) -> bool:
         """Add as many keys as one write may delete, or none if one of them is locked.
 
         Return True if all keys were added.
         """
-        count = len(self.keys)
-        space_bytes = self.space_bytes
-        least = self._budget.left - limits.ENTRY_WORK_MAX
+        listed: list[bytes] = []
+        work = 0
         for key in keys:
-            if self._budget.left < least or self._is_out_of_space:
+            work += read_cost(key, 0)
+            if self._is_locked(key):
+                self._skip(work)
                 return False
-            if not self.add(key, cause):
-                del self.keys[count:]
-                self.space_bytes = space_bytes
+            listed.append(key)
+            if work > limits.ENTRY_WORK_MAX:
+                break
+        least = self._budget.left - limits.ENTRY_WORK_MAX
+        for count, key in enumerate(listed):
+            if self._budget.left < least or self._is_out_of_space(count):
                 return False
-        return True
+            self.add(key, cause)
+        return work <= limits.ENTRY_WORK_MAX
 
 
 class Expiry:
@@ -201,20 +218,25 @@ class Expiry:
         yield from islice(leased_keys, limits.EXPIRE_MAX)
 
     def _due_keys(self, lease_time_ms: int) -> Iterator[bytes]:
+        for row_key in self._due_rows(lease_time_ms, b""):
+            yield row_key[9:]
+
+    def _due_rows(self, lease_time_ms: int, resume_at: bytes) -> Iterator[bytes]:
         if not self.keys or lease_time_ms < self._none_before:
             return
         end = lease_time_ms + LOOKAHEAD_MS
-        is_first = True
-        for row_key, _ in self._table.scan(
-            EXPIRING + _U64.pack(self._none_before), EXPIRING + _U64.pack(end)
-        ):
+        start = max(resume_at, EXPIRING + _U64.pack(self._none_before))
+        if start >= EXPIRING + _U64.pack(end):
+            return
+        is_first = not len(resume_at)
+        for row_key, _ in self._table.scan(start, EXPIRING + _U64.pack(end)):
             expires: int = _U64.unpack_from(row_key, 1)[0]
             if is_first:
                 self._none_before = expires
                 is_first = False
             if expires > lease_time_ms:
                 return
-            yield row_key[9:]
+            yield row_key
         if is_first:  # Advance only after the scan, because the scan may fail on a corrupt row.
             self._none_before = end
 
@@ -242,23 +264,28 @@ class Expiry:
         self.leases.grant(lease, ttl_ms, self.lease_time_ms)
         self.names.add(lease, name, ttl_ms)
 
-    def expire(self, due: Due) -> None:
+    def expire(self, due: Due, resume_at: bytes) -> bytes:
         """End a batch of expired leases, and fill `due` with keys to delete. Locked keys are skipped.
 
         While leases are ending, keys with a TTL get at most half of the batch. Keys of leases fill the rest.
+        Return the `resume_at` for the next entry, which is empty unless this one stops after locked keys.
         """
         for _ in range(limits.EXPIRE_MAX):
             if not (lease := self.leases.first_due(self.lease_time_ms)):
                 break
             self.leases.end(lease, EXPIRED)
-        for key in self._due_keys(self.lease_time_ms):
-            if due.is_full or (self.leases.ending and due.is_half_full):
+        stopped_at = b""
+        for row_key in self._due_rows(self.lease_time_ms, resume_at):
+            is_full = due.is_full or (len(self.leases.ending) > 0 and due.is_half_full)
+            if is_full or due.skipped_work >= limits.STEP_WORK_MAX:
+                stopped_at = row_key if due.skipped_work else b""
                 break
-            due.add(key, EXPIRED)
+            due.add(row_key[9:], EXPIRED)
         for ending in sorted(self.leases.ending):
-            if due.is_full:
+            if due.is_full or due.has_skipped_too_much:
                 break
             self._drain(ending, due)
+        return stopped_at
 
     def revoke(self, lease: int, due: Due) -> None:
         """End a lease, and fill `due` with the first batch of its keys."""
@@ -274,7 +301,7 @@ class Expiry:
             return
         is_empty = True
         for key in self.keys_of(lease):
-            if due.is_full:
+            if due.is_full or due.has_skipped_too_much:
                 return
             is_empty = due.add(key, cause) and is_empty
         if is_empty:

@@ -691,9 +691,9 @@ class StateMachine:
         for lease in renewed:
             self.expiry.leases.renew(lease, self.expiry.lease_time_ms)
         due = self._new_due()
-        self.expiry.expire(due)
+        resume_at = self.expiry.expire(due, command.resume_at)
         is_full = self._delete_due(index, due)
-        return Expired(self._unknown_of(renewed), is_full)
+        return Expired(self._unknown_of(renewed), is_full, resume_at)
 
     def _unknown_of(self, leases: list[int]) -> frozenset[int]:
         return frozenset([lease for lease in leases if lease not in self.expiry.leases.active])

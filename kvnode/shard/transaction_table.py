@@ -172,8 +172,6 @@ class TransactionTable:
 
     def first_vote_within(self, interval: Interval) -> Index:
         """Return the index of the oldest unresolved vote that may write a key in the interval, or 0."""
-        if not self.prepared:
-            return 0
         return min([self.prepared[txn].index for txn in self.locks.writers_within(interval)], default=0)
 
     @property

@@ -297,6 +297,7 @@ class Coordinate(Operation):
             raise Unavailable("the node is stopping; use another node")
         if (
             not request.otherwise
+            and self.services.work_queue.has_room
             and can_never_match(replica.machine, self._parts.parts[self._parts.anchor])
             and replica.machine.clients.look_up(request.request or RequestId()) is None
         ):

@@ -15,6 +15,7 @@ from google.protobuf.message import DecodeError
 from kvnode.codec.messages import (
     CollectRequest,
     CollectResponse,
+    Command,
     DecideRequest,
     DecideResponse,
     PrepareRequest,
@@ -194,6 +195,9 @@ class _Step(_ShardRequest):
 
     def _begin(self, _: object) -> None:
         request = self._request
+        if isinstance(request, TransactionStatusRequest) and not self.services.work_queue.has_room:
+            self.defer("TransactionStatus", self._begin)  # The response repeats the reads of the vote.
+            return
         replica = self.leader_replica(request.anchor if isinstance(request, DecideRequest) else request.shard)
         self._leader = replica
         self._steps = STEPS[type(request)](request, replica.machine)
@@ -214,7 +218,15 @@ class _Step(_ShardRequest):
         else:
             if step.decide is not None:
                 step.decide.forget = self.owner.decisions.take_forgettable(replica.shard)
-            self.propose(replica, step)
+            self._propose(replica, step, None)
+
+    def _propose(self, replica: Replica, command: Command, _: object) -> None:
+        if command.prepare is not None and not self.services.work_queue.has_room:
+            self.defer("Prepare", partial(self._propose, replica, command))
+            return
+        if command.prepare is not None:
+            self.services.local.check_hosted(replica)
+        self.propose(replica, command)
 
     def _claim(self, replica: Replica, wanted: Locks) -> None:
         locks = self.services.locks

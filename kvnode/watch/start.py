@@ -77,7 +77,8 @@ class WatcherOpener:
         watched = Interval(watch_filter.start, watch_filter.end)
         if token is not None:
             # Another replica has resolved these transactions, and the watch has received their events.
-            await self.locks.until_readable(replica, watched, min(token.voted, token.revision), context)
+            voted = index if is_linearizable else min(token.voted, token.revision)
+            await self.locks.until_readable(replica, watched, voted, context)
         else:
             if request.consistency == BOUNDED and request.snapshot:
                 index = replica.applied

@@ -20,7 +20,6 @@ from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.codec.messages import SessionPosition
 from kvnode.errors import Compacted, KvnodeError, Overloaded, StaleShardMap, Unavailable
-from kvnode.protocol.two_phase_commit.locks import Interval
 from kvnode.routing.responses import ROLES
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
@@ -156,7 +155,7 @@ class Watcher:
         `Unavailable` if the event buffer does not reach back to that vote.
         """
         replica = self._replica
-        vote = 0 if self._group.filter.tentative else self._first_vote()
+        vote = 0 if self._group.filter.tentative else self._watchers.first_vote(self._group, Budget())
         if 0 < vote <= self._watchers.events.floor:
             raise Unavailable(
                 f"shard {replica.shard}: the watch needs a snapshot, but the transaction that voted at index "
@@ -169,12 +168,6 @@ class Watcher:
         self._watchers.scanning[self] = None
         self._watchers.resyncs += is_resync
         self._move_to(self._scan.cursor)
-
-    def _first_vote(self) -> Index:
-        """Return the index of the first unresolved vote that may write a watched key, or 0."""
-        watch_filter = self._group.filter
-        interval = Interval(watch_filter.start, watch_filter.end)
-        return self._replica.machine.transactions.first_vote_within(interval)
 
     @property
     def position(self) -> Position:
@@ -334,13 +327,15 @@ class Watcher:
         if stop - first > EXAMINED_PER_BATCH_MAX:
             end = history.positions[first + EXAMINED_PER_BATCH_MAX - 1] | ORDINAL_MAX
             stop = history.after(end)
-        moved = history.vote_positions(first, end)
+        commits = history.commits_between(self._position, self._group.last | ORDINAL_MAX)
+        budget.left_us -= SKIP_US * len(commits)
+        moved = history.vote_positions(commits, first, end)
         offsets: Sequence[int] = range(first, stop)
         if moved:
             positions = {at: history.positions[at] for at in range(first, stop)} | moved
             offsets = sorted(positions, key=positions.__getitem__)
             budget.left_us -= SKIP_US * len(positions)
-        vote = self._first_vote()
+        vote = self._watchers.first_vote(self._group, budget)
         before_vote = position_after(vote - 1) if vote else applied
         selection = _Selection(self._position, len(moved) > 0)
         size = 0

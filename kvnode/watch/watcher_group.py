@@ -15,10 +15,11 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from kvnode import limits
 from kvnode.errors import KvnodeError
+from kvnode.protocol.two_phase_commit.locks import Interval
 from kvnode.shard.event_buffer import Position, last_complete_index, position_after
 from kvnode.shard.replica import Replica
 from kvnode.types import Hlc, Index, Origin, Seconds
-from kvnode.watch.event_batch import EventBatch
+from kvnode.watch.event_batch import SKIP_US, Budget, EventBatch
 from kvnode.watch.filter import Filter
 
 if TYPE_CHECKING:
@@ -53,11 +54,13 @@ class Member(Protocol):
 class FilterGroup:
     """The watchers that share a filter."""
 
-    __slots__ = ("filter", "last", "members", "synced", "user")
+    __slots__ = ("filter", "first_vote", "last", "members", "synced", "user")
 
     def __init__(self, watch_filter: Filter, last: Position, user: str) -> None:
         self.filter = watch_filter
         self.last = last
+        self.first_vote: tuple[Index, Index] = (0, 0)
+        """An applied index, and the result of `WatcherGroup.first_vote` at that index."""
         self.user = user
         """The user whose watch created the group, and against whose limit it counts."""
         self.members: dict[Member, None] = {}
@@ -179,6 +182,17 @@ class WatcherGroup:
             self._notify_pending()
         if self._keyspaces or self.replica.machine.keyspaces.by_name:
             self._advance_keyspaces(since)
+
+    def first_vote(self, group: FilterGroup, budget: Budget) -> Index:
+        """Return the index of the first unresolved vote that may write one of the group's keys, or 0."""
+        transactions = self.replica.machine.transactions
+        if not transactions.prepared:
+            return 0
+        if group.first_vote[0] != self.replica.applied:
+            budget.left_us -= SKIP_US * transactions.locks.write_locks
+            vote = transactions.first_vote_within(Interval(group.filter.start, group.filter.end))
+            group.first_vote = (self.replica.applied, vote)
+        return group.first_vote[1]
 
     def revision_of(self, keyspace: str, created: Hlc) -> int:
         """Return the revision up to which a keyspace's synced watchers are complete, or 0 if it is gone.

@@ -88,7 +88,7 @@ SMALL: Bounds = (
     Bound("STEP_WORK_MAX", (64, 256)),
     Bound("ENTRY_WORK_MAX", (400,)),
     Bound("APPLY_WORK_MAX", (1, 50)),
-    Bound("REQUESTS_WORK_MAX", (20, 200)),
+    Bound("REQUESTS_WORK_MAX", (1, 20, 200)),
     Bound("SUPERSEDED_WRITES_PER_SHARD_MAX", (2, 16)),
     Bound("SEQUENCED_WRITES_PER_SHARD_MAX", (4, 32)),
     Bound("EVENTS_KEPT", (4, 16)),
@@ -102,6 +102,7 @@ SMALL: Bounds = (
     Bound("RENEWALS_PER_CALLER_MAX", (500, 1_000)),
     Bound("LEASES_PAGE_MAX", (1, 3)),
     Bound("KEYSPACE_RESPONSES_SIZE_BYTES_MAX", (1024 * KIB,)),
+    Bound("KEYSPACE_FURTHER_RANGES_SIZE_BYTES_MAX", (512 * KIB,)),
 )
 """The limits of which a run shrinks a random subset."""
 

@@ -186,7 +186,7 @@ class KVServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Watch(self, request_iterator, context):
-        """Streams changes of keys. Each change is delivered once, and the changes of a shard arrive in log order.
+        """Streams changes of keys. Each change is delivered once, and the changes of a shard arrive in order.
 
         One stream carries any number of watches. Half-closing the stream does not cancel them. A half-closed
         stream ends when its last watch ends, with that watch's error. A watch fails with COMPACTED

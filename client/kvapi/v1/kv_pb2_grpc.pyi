@@ -90,7 +90,7 @@ class KVStub:
     Operation: _grpc.UnaryUnaryMultiCallable[_kv_pb2.OperationRequest, _kv_pb2.OperationResponse]
     """Returns the status of an eventual write."""
     Watch: _grpc.StreamStreamMultiCallable[_kv_pb2.WatchRequest, _kv_pb2.WatchResponse]
-    """Streams changes of keys. Each change is delivered once, and the changes of a shard arrive in log order.
+    """Streams changes of keys. Each change is delivered once, and the changes of a shard arrive in order.
 
     One stream carries any number of watches. Half-closing the stream does not cancel them. A half-closed
     stream ends when its last watch ends, with that watch's error. A watch fails with COMPACTED
@@ -159,7 +159,7 @@ class KVAsyncStub(KVStub):
     Operation: _aio.UnaryUnaryMultiCallable[_kv_pb2.OperationRequest, _kv_pb2.OperationResponse]  # type: ignore[assignment]
     """Returns the status of an eventual write."""
     Watch: _aio.StreamStreamMultiCallable[_kv_pb2.WatchRequest, _kv_pb2.WatchResponse]  # type: ignore[assignment]
-    """Streams changes of keys. Each change is delivered once, and the changes of a shard arrive in log order.
+    """Streams changes of keys. Each change is delivered once, and the changes of a shard arrive in order.
 
     One stream carries any number of watches. Half-closing the stream does not cancel them. A half-closed
     stream ends when its last watch ends, with that watch's error. A watch fails with COMPACTED
@@ -285,7 +285,7 @@ class KVServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_kv_pb2.WatchRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_kv_pb2.WatchResponse], _abc.AsyncIterator[_kv_pb2.WatchResponse]]:
-        """Streams changes of keys. Each change is delivered once, and the changes of a shard arrive in log order.
+        """Streams changes of keys. Each change is delivered once, and the changes of a shard arrive in order.
 
         One stream carries any number of watches. Half-closing the stream does not cancel them. A half-closed
         stream ends when its last watch ends, with that watch's error. A watch fails with COMPACTED

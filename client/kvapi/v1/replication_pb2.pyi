@@ -263,10 +263,12 @@ class RevokeCommand(_message.Message):
     def __init__(self, lease: _Optional[int] = ...) -> None: ...
 
 class ExpireCommand(_message.Message):
-    __slots__ = ("renew",)
+    __slots__ = ("renew", "resume_at")
     RENEW_FIELD_NUMBER: _ClassVar[int]
+    RESUME_AT_FIELD_NUMBER: _ClassVar[int]
     renew: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, renew: _Optional[_Iterable[int]] = ...) -> None: ...
+    resume_at: bytes
+    def __init__(self, renew: _Optional[_Iterable[int]] = ..., resume_at: _Optional[bytes] = ...) -> None: ...
 
 class TermStartCommand(_message.Message):
     __slots__ = ()

@@ -85,6 +85,11 @@ class LockTable:
         return len(self._writers) + sum(map(len, self._readers.values())) + self.ranges
 
     @property
+    def write_locks(self) -> int:
+        """The number of exclusive locks held."""
+        return len(self._writers)
+
+    @property
     def ranges(self) -> int:
         """The number of range locks held."""
         return sum([len(intervals) for intervals in self._ranges.values()]) if self._ranges else 0

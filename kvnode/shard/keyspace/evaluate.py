@@ -149,8 +149,10 @@ class Evaluation:
         for operation, _ in self._selected:
             if operation.request_range is not None:
                 self._check_revision(operation.request_range.revision)
+        largest_bytes = 0
         for operation, result in self._selected:
             header = EtcdResponseHeader()
+            bytes_before = self.size_bytes
             if operation.request_put is not None:
                 result.response_put = EtcdPutResponse(header=header)
                 self._put(operation.request_put, result.response_put)
@@ -161,6 +163,14 @@ class Evaluation:
                 result.response_delete_range = EtcdDeleteRangeResponse(header=header)
                 yield from self._delete(operation.request_delete_range, result.response_delete_range)
             header.revision = self.revision + (1 if self.writes else 0)
+            largest_bytes = max(largest_bytes, self.size_bytes - bytes_before)
+            if self.size_bytes - largest_bytes > limits.KEYSPACE_FURTHER_RANGES_SIZE_BYTES_MAX:
+                raise KeyspaceError(
+                    "the results of the transaction, apart from the largest, exceed "
+                    f"{limits.KEYSPACE_FURTHER_RANGES_SIZE_BYTES_MAX} bytes; nothing was written. Read the "
+                    "ranges in separate requests at one revision",
+                    kind="too_much_work",
+                )
             self._rows.meter.total += _OPERATION_COST
             if self._budget.left < 0:
                 yield from self._on_budget_spent()

@@ -90,14 +90,15 @@ class View:
         replaced = self._replaced
         until = self.end
         budget = Budget(self._rows.meter, SLICE_COST)
-        is_first = True
         for key, version in self._rows.scan(self.next, self.end):
-            if (budget.left < 0 and not is_first) or len(items) >= count_max:
+            if len(items) >= count_max:
                 until = key
                 break
-            is_first = False
             if version.value is not None and key not in replaced:
                 items.append((key, version))
+            if budget.left <= 0:
+                until = key + b"\0"
+                break
         if replaced:
             for key in self._replaced_before(until):
                 if (earlier := replaced[key]) is not None:

@@ -85,7 +85,7 @@ MUTANTS = (
         "etcd-lease-ends-in-batches",
         "The keys of a keyspace's lease are deleted in batches, like those of a native lease.",
         "kvnode.shard.expiry",
-        "if self._budget.left < least or self._is_out_of_space:",
+        "if self._budget.left < least or self._is_out_of_space(count):",
         "if self.is_full:",
     ),
     _mutant(

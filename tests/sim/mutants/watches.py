@@ -108,7 +108,7 @@ MUTANTS = (
         "acknowledgement.",
         ("write-order", "watches"),
         (
-            Change(WATCHER, "moved = history.vote_positions(first, end)", "moved = {}"),
+            Change(WATCHER, "moved = history.vote_positions(commits, first, end)", "moved = {}"),
             Change(
                 WATCHER,
                 "before_vote = position_after(vote - 1) if vote else applied",

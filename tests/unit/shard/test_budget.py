@@ -12,9 +12,11 @@ from kvnode import limits
 from kvnode.errors import InvalidRequest, KeyspaceError, OutcomeUnknown
 from kvnode.shard.budget import DELETES_WITHOUT_SPACE
 from kvnode.shard.client_sessions import TxnResult
+from kvnode.shard.evaluate import can_never_match
 from kvnode.shard.growth import COMMANDS
 from kvnode.shard.keyspace.kinds import KINDS
 from tests.support.keyspaces import ALL, NAME, PREFIX, KeyspaceMachine, delete_op, put_op, range_op
+from tests.support.messages import to_generated
 from tests.support.state_machine import Command, Compare, delete, get, part, put, ranged, request, txn
 
 WORK_MAX = 1_000
@@ -88,6 +90,15 @@ def test_expensive_etcd_transaction_is_refused(m: KeyspaceMachine, operations: l
     assert m.revision == revision
 
 
+def test_read_only_transaction_cannot_multiply_a_large_range(
+    m: KeyspaceMachine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "KEYSPACE_FURTHER_RANGES_SIZE_BYTES_MAX", 2 * len(VALUE))
+    list(m.begin_read(txn={"success": [range_op(key=KEYS[0]), range_op(**ALL)]}).run())
+    with pytest.raises(KeyspaceError, match="apart from the largest"):
+        list(m.begin_read(txn={"success": [range_op(**ALL)] * 2}).run())
+
+
 def test_replicas_refuse_the_same_entries_whatever_their_memtables_hold(m: KeyspaceMachine) -> None:
     flushed = m.reloaded()
     for count in range(1, 8):
@@ -110,6 +121,46 @@ def test_large_deletion_continues_in_later_entries(m: KeyspaceMachine, job: str)
     for _ in range(20):
         assert work_of(m, step) < 2 * WORK_MAX
     assert m.keys == 0
+
+
+def test_locked_keys_do_not_keep_other_keys_from_expiring(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One prepared transaction locks a whole keyspace."""
+    m = KeyspaceMachine()
+    for key, ttl_ms in (*((key, 100) for key in NATIVE_KEYS), (b"other tenant", 200)):
+        m.do(Command(put=replication_pb2.PutCommand(key=key, value=b"v", ttl_ms=ttl_ms)))
+    m.prepare(txn(1), part(put(PREFIX + b"unrelated")))
+    monkeypatch.setattr(limits, "STEP_WORK_MAX", 12)
+    resume_at = b""
+    for _ in range(3):
+        expire = replication_pb2.ExpireCommand(resume_at=resume_at)
+        resume_at = m.do(Command(expire=expire, age_ms=1_000)).resume_at  # type: ignore[attr-defined]
+    assert (m.value(b"other tenant"), m.keys, resume_at) == (None, len(KEYS), b"")
+
+
+def test_large_lease_with_a_locked_key_does_not_block_other_leases(monkeypatch: pytest.MonkeyPatch) -> None:
+    m = KeyspaceMachine()
+    for lease, keys in ((1, KEYS), (2, [b"lock"])):
+        m.change(lease_grant={"ID": lease, "TTL": 2})
+        m.change(txn={"success": [put_op(key, lease=lease) for key in keys]})
+    m.prepare(txn(1), part(get(NATIVE_KEYS[-1])))
+    monkeypatch.setattr(limits, "STEP_WORK_MAX", 12)
+    m.expire(10_000)
+    assert (m.value(PREFIX + b"lock"), m.keys) == (None, len(KEYS))
+
+
+def test_small_leases_end_in_one_revision_on_a_full_store() -> None:
+    m = KeyspaceMachine()
+    for lease in range(1, 7):
+        m.change(lease_grant={"ID": lease, "TTL": 2})
+        m.change(txn={"success": [put_op(key, lease=lease) for key in KEYS[5 * lease - 5 : 5 * lease]]})
+    m.do(Command(expire=replication_pb2.ExpireCommand(), age_ms=10_000, space_allowance=1))
+    assert m.keys == 10
+
+
+def test_shortcut_for_stale_comparisons_gives_up_after_one_step(m: KeyspaceMachine) -> None:
+    current = Compare(key=NATIVE_KEYS[0], revision=m.version(NATIVE_KEYS[0]).revision)
+    stale = to_generated(part(put(), compare=[*[current] * 100, Compare(key=NATIVE_KEYS[1], revision=1)]))
+    assert work_of(m, lambda: can_never_match(m.core, stale)) < WORK_MAX
 
 
 def test_garbage_collection_continues_in_later_entries(m: KeyspaceMachine) -> None:

@@ -1,0 +1,89 @@
+"""Tests that expensive requests and entries take turns with the node's other work (invariant 15)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from functools import partial
+from typing import Any
+
+import pytest
+
+from kvapi.v1 import kv_pb2
+from kvclient import AsyncClient, Put
+from kvcommon.hashing import shard_of
+from kvnode import limits
+from kvnode.runtime import flusher
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.directed.decisions import withhold_decisions
+from tests.sim.directed.etcd.caller import ALL, PREFIX, create
+from tests.sim.workloads.txn import spread
+from tests.support.keyspaces import put_op, range_op
+
+VALUE = bytes(100_000)
+READ_ALL = 500
+"""The approximate work of reading the five values."""
+
+
+@pytest.fixture(autouse=True)
+def small_budgets(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "APPLY_WORK_MAX", 100)
+    monkeypatch.setattr(limits, "REQUESTS_WORK_MAX", 100)
+
+
+async def most_work_in_one_iteration(cluster: SimulatedCluster, calls: Awaitable[Any]) -> int:
+    """Return the most work that n1 has done between the start of a scan and the next iteration."""
+    node = cluster.node("n1")
+    meter = node.core.replica_set.meter
+    works = []
+
+    def scan_and_measure(scan: Any, *bounds: Any) -> Any:
+        before = meter.total
+        node.loop.call_soon(lambda: works.append(meter.total - before))
+        return scan(*bounds)
+
+    for replica in node.replicas.values():
+        replica.machine.scan_rows = partial(scan_and_measure, replica.machine.scan_rows)  # type: ignore[method-assign]
+    await calls
+    return max(works)
+
+
+@pytest.mark.interpreted
+@on_simulated_cluster(nodes=1, shards=2)
+async def test_writes_that_one_release_wakes_take_turns(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """A single node evaluates each write before it proposes it, and again when it applies it."""
+    etcd = await create(cluster)
+    for number in range(5):
+        await etcd.put(b"%d" % number, VALUE)
+    elsewhere = next(key for key in spread(b"k", 2, 2) if shard_of(key, 2) != shard_of(PREFIX, 2))
+    withhold_decisions(cluster)
+    await kv.txn().then(Put(elsewhere, "v"), Put(PREFIX + b"k", "v")).commit()
+    expensive = [put_op(b"x"), range_op(**ALL, count_only=True)]
+    calls = asyncio.gather(*(etcd.call("Txn", success=expensive) for _ in range(20)))
+    assert await most_work_in_one_iteration(cluster, calls) < 5 * READ_ALL
+
+
+@pytest.mark.interpreted
+@on_simulated_cluster(nodes=1)
+async def test_ranges_of_a_batch_take_turns(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    await kv.put_many({str(number): VALUE for number in range(5)})
+    batch = kv_pb2.BatchRequest(operations=[{"range": {"keys_only": True}}] * 16)
+    assert (
+        await most_work_in_one_iteration(cluster, cluster.stub("n1").Batch(batch, timeout=5)) < 5 * READ_ALL
+    )
+
+
+@on_simulated_cluster(nodes=1)
+async def test_applying_pauses_until_a_flush_has_taken_the_memtable(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(flusher, "PAUSE_SIZE_BYTES_MIN", 0)
+    flushes = cluster.node("n1").storage.flusher
+    flushes.memtable_size_bytes = len(VALUE) // 4
+    async with flushes.lock:
+        await kv.put("large", VALUE)
+        await asyncio.sleep(0.1)
+        put = asyncio.ensure_future(kv.put("next", "v"))
+        await asyncio.sleep(1)
+        assert not put.done()
+    await put
