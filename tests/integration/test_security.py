@@ -324,7 +324,6 @@ async def relay_of(secure: SecureCluster, who: str) -> AsyncIterator[RelayStream
         yield RelayStream(channel, header, [("authorization", f"Bearer {token}")] if token else [])
 
 
-@pytest.mark.smoke
 async def test_only_member_can_relay_calls_and_only_under_its_own_name(secure: SecureCluster) -> None:
     """A relayed request is not authorized again, so this check is all that protects the keys."""
     put = kv_pb2.PutRequest(key=b"relayed/forged")

@@ -17,6 +17,8 @@ from kvapi.v1.failure_detection_pb2 import Progress
 from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE, NODE_STATE_FAILED
 from kvnode.protocol.failure_detection import FailureDetectionSettings, FailureDetector, Transition
 
+pytestmark = pytest.mark.thorough
+
 HEARTBEAT_S = 0.1
 PROBE_TIMEOUT_S = 0.3
 RECONNECT_S = 0.1

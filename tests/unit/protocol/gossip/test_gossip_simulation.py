@@ -12,6 +12,8 @@ from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE
 from kvnode.protocol.gossip import Gossip, GossipSettings
 from tests.support.gossip import known_record
 
+pytestmark = pytest.mark.thorough
+
 LOSS = 0.3
 ROUND_S = 1.1
 """Slightly longer than the gossip interval, so that every node runs one round per step despite jitter."""
