@@ -217,7 +217,6 @@ REMAINING = (
         "deploy/helm/*",
         "docs/kubernetes.md",
         "tests/systemd/sandbox/*",
-        ".ci/install-tools",
         "tools/etcd.py",
         lane=CLUSTERS,
     ),
@@ -230,7 +229,6 @@ REMAINING = (
         "docs/containers.md",
         "monitoring/*",
         "constraints.txt",
-        ".ci/install-tools",
     ),
     _deployment(
         "packaging",

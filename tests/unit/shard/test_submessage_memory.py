@@ -65,11 +65,8 @@ def blocked_writes() -> Callable[[int], None]:
         entry = replication_pb2.Command()
         entry.sequence.writes.add(key=b"locked")
         entry.sequence.writes.add(key=b"free", value=bytes(SIZE_BYTES))
-        blocked.add(
-            write_of(
-                to_generated(replication_pb2.Command.FromString(entry.SerializeToString()).sequence.writes[0])
-            )
-        )
+        parsed = replication_pb2.Command.FromString(entry.SerializeToString())
+        blocked.add(write_of(to_generated(parsed.sequence.writes[0])), work=0)
         assert len(blocked) == number
 
     return receive
