@@ -206,10 +206,19 @@ class Keyspace:
         if old is not None and not self._space.take(
             len(key) + len(old.value or b"") + _CHANGE_OVERHEAD_BYTES
         ):
-            info.compacted = info.revision + 1
+            self._compact_open_revision()
             return
         self.store(info.revision, self._ordinal, time, key, row, old)
         self._ordinal += 1
+
+    def _compact_open_revision(self) -> None:
+        """Compact the history, and delete the changes that this step has added before they are flushed."""
+        info = self.info
+        info.compacted = info.revision + 1
+        for ordinal in range(self._ordinal):
+            key = self._change_key(info.revision, ordinal)
+            info.history_size_bytes -= len(key) + len(self._table.get(key) or b"") + ROW_OVERHEAD_BYTES
+            self._table.delete(key)
 
     def store(
         self, revision: int, ordinal: int, time: Hlc, key: bytes, row: bytes, old: Version | None
