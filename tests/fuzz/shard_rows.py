@@ -75,7 +75,7 @@ def rows() -> tuple[tuple[bytes, bytes], ...]:
         machine.apply(Entry(index, 1, int(replication_pb2.ENTRY_KIND_COMMAND), command.SerializeToString()))
     machine.before_freeze()
     found = tuple(table.scan(b"", None))
-    assert {key[0] for key, _ in found} == set(b"cdehjkmnpqstuwz"), "a kind of row is missing"
+    assert {key[0] for key, _ in found} == set(b"bcdehjkmnpqstuwz"), "a kind of row is missing"
     assert len(found) < limits.STEP_WORK_MAX
     return found
 
