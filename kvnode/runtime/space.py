@@ -192,7 +192,8 @@ class Space:
         if now <= self._full_since + SETTLE_TIME:
             self._used_when_settled = self.used_bytes
         self._burst_room_bytes = max(0, self._flush_slack_bytes())
-        growth_bytes = max(reserve_bytes // 2, min(self._burst_room_bytes, self.headroom_bytes))
+        # Writes in flight may exceed the limit by half of the reserve, and their flush must still fit.
+        growth_bytes = max(0, min(self._burst_room_bytes, self.headroom_bytes)) + reserve_bytes // 2
         store_bytes = max(self.usage.file_bytes, self.used_bytes + growth_bytes)
         self._log.allowance_bytes = self.capacity.directory_bytes - store_bytes
         is_stuck = self._driver.out_of_space or now < self._stuck_until
