@@ -132,7 +132,7 @@ def native_operation(operations: Operations, number: int) -> dict[str, Any]:
 
 
 class Cost(NamedTuple):
-    """What one request has cost its leader."""
+    """The cost of one request to its leader."""
 
     hold_ms: float
     memory_mib: float

@@ -178,7 +178,7 @@ def can_never_match(state: State, part: TransactionPart) -> bool:
     """Return True if one of the part's revision comparisons can never succeed again.
 
     A key's revision only grows, even when the key is deleted and created again. This is only a shortcut, so
-    it gives up after one step of work.
+    it stops after one step of work.
     """
     budget = Budget(state.meter, limits.STEP_WORK_MAX)
     for compare in part.compare:

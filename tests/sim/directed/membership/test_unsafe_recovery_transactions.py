@@ -22,7 +22,7 @@ from tests.sim.workloads.txn import spread
 
 KEYS = sorted(spread(b"k", 3, 3), key=lambda key: shard_of(key, 3))
 STEPS = ("unknown", "voted", "committed")
-"""How far a shard's log has got. Each step adds one entry."""
+"""The stages of a shard's log. Each step adds one entry."""
 
 
 def cut_logs(cluster: SimulatedCluster, anchor_step: str, other_steps: tuple[str, str]) -> dict[int, str]:
