@@ -72,7 +72,7 @@ class Operations(NamedTuple):
         return f"{self.repeats} x {self.kind}{extent} on {self.shape} keys"
 
 
-KINDS = ("put", "keep", "delete", "pop", "get", "range", "names", "count", "sorted", "past", "compare")
+KINDS = ("put", "keep", "delete", "pop", "get", "range", "all", "names", "count", "sorted", "past", "compare")
 APIS = ("etcd", "txn", "txn across shards", "batch")
 OPERATIONS = st.builds(
     Operations,
@@ -105,6 +105,7 @@ def etcd_operation(operations: Operations, number: int, revision: int) -> dict[s
     options: dict[str, dict[str, Any]] = {
         "get": {"key": key, "range_end": b""},
         "range": {"limit": 1_000},
+        "all": {},
         "names": {"keys_only": True},
         "count": {"count_only": True},
         "sorted": {"sort_target": "MOD", "sort_order": "DESCEND", "limit": 1},
@@ -128,7 +129,7 @@ def native_operation(operations: Operations, number: int) -> dict[str, Any]:
     if operations.kind in ("get", "compare"):
         return {"get": {"key": key}}
     prefix = PREFIX + f"{operations.shape}/".encode()
-    return {"range": {"prefix": prefix, "limit": 1_000, "keys_only": operations.kind != "range"}}
+    return {"range": {"prefix": prefix, "limit": 1_000, "keys_only": operations.kind not in ("range", "all")}}
 
 
 class Cost(NamedTuple):
@@ -150,8 +151,11 @@ class Search:
         leader = next(node for node in kvnode.playground.nodes if node.etcd_address == address)
         self._process = Path("/proc") / str(leader.pid)
         self._kv = kv_pb2_grpc.KVStub(kvnode.channel(leader.address))
-        self._keyspaces = keyspaces_pb2_grpc.KeyspacesStub(kvnode.channel(leader.address))
-        self._probe = kv_pb2_grpc.KVStub(kvnode.channel(leader.address))
+        unlimited = grpc.insecure_channel(leader.address, [("grpc.max_receive_message_length", -1)])
+        self._keyspaces = keyspaces_pb2_grpc.KeyspacesStub(unlimited)
+        # On a shared connection, the probe's response would queue behind a large one.
+        options = [("grpc.use_local_subchannel_pool", 1)]
+        self._probe = kv_pb2_grpc.KVStub(grpc.insecure_channel(leader.address, options))
         self._elsewhere = next(
             key for key in (b"%d" % number for number in range(99)) if shard_of(key, 8) != shard_of(PREFIX, 8)
         )
@@ -256,6 +260,8 @@ def main(options: argparse.Namespace) -> int:
         @example("etcd", [Operations("delete", "large", 1, 50)])
         @example("etcd", [Operations("put", "missing", 2_000, 1), Operations("names", "missing", 2_000, 100)])
         @example("txn", [Operations("put", "missing", 1, 1), Operations("names", "large", 127, 100)])
+        @example("etcd", [Operations("all", "large", 1, 100)])
+        @example("etcd", [Operations("all", "small", 1, 100)])
         @example("batch", [Operations("put", "large", 1_024, 1)])
         def explore(api: str, parts: list[Operations]) -> None:
             cost = search.measure(api, parts)

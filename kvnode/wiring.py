@@ -516,7 +516,10 @@ def build_serving(
     admission = AdmissionController(me, waiting_per_user_max)
     lease_handlers = LeaseHandlers(leases, core.shard_map, proposer, admission)
     keyspaces = KeyspaceOperations(
-        services, Handlers(router, lease_handlers, watches, storage.space), now, env.secrets
+        services,
+        Handlers(router, lease_handlers, watches, storage.space, services.work_queue),
+        now,
+        env.secrets,
     )
     pacer = _pacer(core.telemetry, BACKUP_SHARE)
     participant = BackupParticipant(

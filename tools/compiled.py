@@ -86,6 +86,7 @@ SERVER = (
     "kvnode/concurrency/lock_claims.py",
     "kvnode/etcd/calls.py",
     "kvnode/etcd/dispatch.py",
+    "kvnode/etcd/encoding.py",
     "kvnode/etcd/operations.py",
     "kvnode/etcd/validation.py",
     "kvnode/etcd/watcher.py",

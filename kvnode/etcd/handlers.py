@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import islice
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
@@ -21,14 +21,16 @@ from kvnode.codec.messages import (
     KeyspaceStatus,
 )
 from kvnode.errors import KeyspaceError
+from kvnode.etcd.calls import embed
 from kvnode.etcd.operations import header_of, keyspace_of
 from kvnode.etcd.watcher import KeyspaceWatcher, filter_of
 from kvnode.routing.router import Router
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.space import Space
 from kvnode.runtime.timeouts import wait_for_event
+from kvnode.runtime.work_queue import WorkQueue
 from kvnode.shard.keyspace.history import Keyspace
-from kvnode.shard.keyspace.leases import etcd_id_of, find_lease, leases_of
+from kvnode.shard.keyspace.leases import etcd_id_of, find_lease
 from kvnode.shard.replica import Replica
 from kvnode.types import Seconds
 from kvnode.watch.event_batch import Budget
@@ -38,6 +40,8 @@ CHANGES_WAIT: Seconds = 1.0
 """The longest time that a request for changes waits or searches before it reports how far it has come."""
 CHANGES_WAIT_MIN: Seconds = 0.05
 """A request waits for half of the time until its deadline. Without a minimum, a lock's waiter would spin."""
+LISTED_PER_TURN = 2_000
+"""The leases, or the keys of a lease, that a request lists before other work gets a turn."""
 
 
 @dataclass(frozen=True)
@@ -48,6 +52,7 @@ class Handlers:
     lease_handlers: LeaseHandlers
     watches: WatchManager
     space: Space
+    work_queue: WorkQueue
 
     async def keep_alive(self, replica: Replica, request: KeyspaceRequest, context: RequestContext) -> bytes:
         """Renew a lease with the lessor's next entry. An unknown lease gets the TTL 0."""
@@ -89,19 +94,45 @@ class Handlers:
             response.TTL = max(0, left_ms // 1000)
             response.grantedTTL = state.ttl_ms // 1000
             if asked.keys:
-                response.keys = _keys_of(replica, keyspace, lease)
+                response.keys = await self._keys_of(replica, keyspace, lease, context)
         return KeyspaceResponse(lease_time_to_live=response).encode()
 
+    async def _keys_of(
+        self, replica: Replica, keyspace: Keyspace, lease: int, context: RequestContext
+    ) -> list[bytes]:
+        keys: list[bytes] = []
+        start: bytes | None = keyspace.prefix
+        while start is not None:
+            await self.work_queue.reserve(context.user, "leases", LISTED_PER_TURN)
+            self.router.local.check_hosted(replica)
+            start = _add_keys(keys, replica.machine.expiry.keys_of(lease, start), keyspace)
+            if len(keys) > limits.KEYSPACE_LEASE_KEYS_LISTED_MAX:
+                raise KeyspaceError(
+                    f"the lease has more than {limits.KEYSPACE_LEASE_KEYS_LISTED_MAX} keys; ask for its TTL "
+                    "without the keys",
+                    kind="too_much_work",
+                )
+        return keys
+
     async def leases(self, replica: Replica, request: KeyspaceRequest, context: RequestContext) -> bytes:
-        """List the keyspace's leases."""
+        """List the keyspace's leases. A lease that is granted or that ends meanwhile may be missing."""
+        await self.work_queue.reserve(context.user, "leases", LISTED_PER_TURN)
         self.router.local.check_hosted(replica)
         keyspace = keyspace_of(replica, request)
         expiry = replica.machine.expiry
-        leases = [
-            EtcdLeaseRequest(ID=etcd_id_of(expiry, keyspace, lease)) for lease in leases_of(expiry, keyspace)
-        ]
-        response = EtcdLeaseLeasesResponse(header=header_of(replica, keyspace, request.member), leases=leases)
-        return KeyspaceResponse(lease_leases=response).encode()
+        parts = [EtcdLeaseLeasesResponse(header=header_of(replica, keyspace, request.member)).encode()]
+        named = list(expiry.names.by_lease)
+        for first in range(0, len(named), LISTED_PER_TURN):
+            if first:
+                await self.work_queue.reserve(context.user, "leases", LISTED_PER_TURN)
+            active = (
+                lease for lease in named[first : first + LISTED_PER_TURN] if lease in expiry.leases.active
+            )
+            ids = (etcd_id_of(expiry, keyspace, lease) for lease in active)
+            parts.append(
+                EtcdLeaseLeasesResponse(leases=[EtcdLeaseRequest(ID=id_) for id_ in ids if id_]).encode()
+            )
+        return embed(b"", KeyspaceResponse.LEASE_LEASES_FIELD, b"".join(parts))
 
     async def describe(self, replica: Replica, request: KeyspaceRequest, context: RequestContext) -> bytes:
         """Return the state of the keyspace, whatever its phase."""
@@ -175,12 +206,14 @@ class Handlers:
                     await wait_for_event(is_woken, until)
 
 
-def _keys_of(replica: Replica, keyspace: Keyspace, lease: int) -> list[bytes]:
-    count_max = limits.KEYSPACE_LEASE_KEYS_LISTED_MAX
-    keys = list(islice(replica.machine.expiry.keys_of(lease), count_max + 1))
-    if len(keys) > count_max:
-        raise KeyspaceError(
-            f"the lease has more than {count_max} keys; ask for its TTL without the keys",
-            kind="too_much_work",
-        )
-    return [key[len(keyspace.prefix) :] for key in keys if key.startswith(keyspace.prefix)]
+def _add_keys(keys: list[bytes], attached: Iterator[bytes], keyspace: Keyspace) -> bytes | None:
+    """Add the attached keys of one turn. Return the native key at which the next turn starts, if any."""
+    work = 0
+    for key in attached:
+        if key >= keyspace.end:
+            break
+        if work >= LISTED_PER_TURN:
+            return key
+        work += limits.scan_cost(key)
+        keys.append(key[len(keyspace.prefix) :])
+    return None

@@ -18,6 +18,7 @@ from kvnode import limits
 from kvnode.codec.messages import Command, EtcdResponseHeader, KeyspaceRequest, RequestId
 from kvnode.codec.protobuf import UNLIMITED, Reader
 from kvnode.errors import CorruptRow, KeyspaceError, KvnodeError, NoLeader, OutcomeUnknown, SessionExpired
+from kvnode.etcd import encoding
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing.operation import Operation, Services
 from kvnode.routing.planner import Forward, Read, Serve, WaitForLeader
@@ -346,7 +347,8 @@ class ReadKeys(KeyspaceRead):
         is_replaced = replica.machine.keyspaces.by_name.get(self.request.keyspace) is not run.keyspace
         is_hosted = self.services.local.replicas.get(replica.shard) is replica and not replica.installing
         info = run.keyspace.info
-        if is_replaced or not is_hosted or info.state != run.state or run.is_overtaken:
+        is_lost = is_replaced or not is_hosted or info.state != run.state or run.is_overtaken
+        if is_lost and run.encoder is None:
             self.advance()  # The rows or the history that the read depends on are gone, so it starts again.
             return
         self._run = run
@@ -366,15 +368,23 @@ class ReadKeys(KeyspaceRead):
                 "read the range in pages with a limit",
                 kind="too_much_work",
             )
-        if not has_more:
-            replica = run.replica
-            header = evaluation.header
-            commands.fill_header(
-                header, run.keyspace, replica.machine.generation, replica.raft.term, self.request.member
-            )
-            header.revision = evaluation.revision
+        if has_more:
+            return True
+        if run.encoder is not None:
+            self.finish(run.encoder.take())
+            return False
+        replica = run.replica
+        header = evaluation.header
+        commands.fill_header(
+            header, run.keyspace, replica.machine.generation, replica.raft.term, self.request.member
+        )
+        header.revision = evaluation.revision
+        if evaluation.size_bytes <= encoding.SLICE_SIZE_BYTES:
             self.finish(evaluation.response.encode())
-        return has_more
+            return False
+        run.encoder = encoding.SlicedEncoder()
+        run.slices = run.encoder.run(evaluation.response)
+        return True
 
     def on_end(self, error: BaseException | None) -> None:
         """Free the unfinished response."""
@@ -391,6 +401,8 @@ class _Run:
         self.state = keyspace.info.state
         self.evaluation = Evaluation(replica.machine, replica.machine.expiry, keyspace, request, False)
         self.slices: Iterator[None] = self.evaluation.run()
+        self.encoder: encoding.SlicedEncoder | None = None
+        """It is set once all rows are read. The remaining slices then serialize the response."""
 
     @property
     def is_overtaken(self) -> bool:

@@ -38,6 +38,18 @@ class WorkQueue:
         self._queues.setdefault((user, kind), deque()).append(resume)
         self._schedule()
 
+    async def reserve(self, user: str, kind: str, work: int) -> None:
+        """Wait for a turn, and count `work` for it. The caller then does that much work without waiting."""
+        turn: asyncio.Future[None] = self._loop.create_future()
+
+        def grant() -> None:
+            if not turn.done():
+                self._meter.total += work
+                turn.set_result(None)
+
+        self.defer(user, kind, grant)
+        await turn
+
     def _schedule(self) -> None:
         if self._queues and not self._is_scheduled:
             self._is_scheduled = True

@@ -195,6 +195,8 @@ class ReadSet:
     def __init__(self, state: State) -> None:
         self._state = state
         self._budget = Budget(state.meter, limits.ENTRY_WORK_MAX)
+        self._field = "compare"
+        """The part of the request that an error about the budget names."""
         self.versions: Versions = {}
         """The versions of the single keys that were read. They stay current while the keys are locked.
 
@@ -247,7 +249,7 @@ class ReadSet:
 
     def _check_budget(self) -> None:
         if self._budget.left < 0:
-            raise InvalidRequest("then", too_much_work())
+            raise InvalidRequest(self._field, too_much_work())
 
     def matches(self, compares: list[Compare], then: Operations) -> bool:
         """Return True if all comparisons hold and the increments in `then` stay within their bounds.
@@ -261,6 +263,7 @@ class ReadSet:
         for compare in compares:
             if not _holds(compare, self._version(compare.key)):
                 matched = False
+        self._field = "then"
         for operation in then:
             if (increment := operation.increment) is not None:
                 total = added(increment, number_of(increment.key, self._version(increment.key)))
@@ -273,6 +276,7 @@ class ReadSet:
         Raises:
             InvalidRequest: The results are too large, or the operations are too much work.
         """
+        self._field = "then"
         results: Results = []
         size = 0
         kept_bytes = 0

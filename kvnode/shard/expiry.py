@@ -176,9 +176,9 @@ class Expiry:
             expires = lease.expires if lease is not None else 1
         return max(0, expires - 1 - max(lease_time_ms, self.lease_time_ms)) if expires else None
 
-    def keys_of(self, lease: int) -> Iterator[bytes]:
-        """Yield the keys that are attached to a lease, in order."""
-        for row_key, _ in self._table.scan(LEASED + _U64.pack(lease), LEASED + _U64.pack(lease + 1)):
+    def keys_of(self, lease: int, start: bytes = b"") -> Iterator[bytes]:
+        """Yield the keys that are attached to a lease, in order, from the key `start` on."""
+        for row_key, _ in self._table.scan(LEASED + _U64.pack(lease) + start, LEASED + _U64.pack(lease + 1)):
             yield row_key[9:]
 
     def check_lease(self, key: bytes, lease: int) -> None:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from kvclient._async import subscription
 from kvnode import limits
 from kvnode.api import kv_service
-from kvnode.etcd import validation
+from kvnode.etcd import encoding, validation
 from kvnode.etcd import watch as etcd_watch
 from kvnode.etcd import watcher as etcd_watcher
 from kvnode.shard import client_sessions
@@ -168,6 +168,7 @@ EXEMPT: dict[str, tuple[str, ...]] = {
 SMALL_FOR_KEYSPACES: Bounds = (
     Bound("SLICE_COST", (1, 3), view),
     Bound("SLICE_COST", (1, 2, 5), evaluate),
+    Bound("SLICE_SIZE_BYTES", (1, 200), encoding),
     Bound("EXAMINED_PER_BATCH_MAX", (1, 4, 2_000), etcd_watcher),
     Bound("FRAGMENT_SIZE_BYTES", (100, 1_000), etcd_watch),
     Bound("PROGRESS_NOTIFY_INTERVAL", (0.1, 1.0), etcd_watch),

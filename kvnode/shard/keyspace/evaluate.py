@@ -304,7 +304,7 @@ class Evaluation:
         kvs.sort(key=partial(_sort_field, request.sort_target), reverse=request.sort_order == DESCEND)
         if len(kvs) > limit:
             response.more = True
-            self.size_bytes -= sum([_size_of(kv) for kv in kvs[limit:]])
+            self.size_bytes -= sum([size_of(kv) for kv in kvs[limit:]])
             del kvs[limit:]
 
     def _count_rest(self, view: View, request: EtcdRangeRequest, response: EtcdRangeResponse) -> Slices:
@@ -363,13 +363,14 @@ class Evaluation:
 
     def _returned(self, key: bytes, version: Version, keys_only: bool) -> EtcdKeyValue:
         kv = self._keyspace.key_value(key, version, keys_only)
-        size_bytes = _size_of(kv)
+        size_bytes = size_of(kv)
         self.size_bytes += size_bytes
         self._rows.meter.total += 1 + copy_cost(size_bytes)
         return kv
 
 
-def _size_of(kv: EtcdKeyValue) -> int:
+def size_of(kv: EtcdKeyValue) -> int:
+    """Return the bytes that a key counts for in the limits of a response."""
     return ITEM_OVERHEAD_BYTES + len(kv.key) + len(kv.value)
 
 

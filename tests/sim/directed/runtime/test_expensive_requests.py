@@ -13,10 +13,11 @@ from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, Put
 from kvcommon.hashing import shard_of
 from kvnode import limits
+from kvnode.etcd import encoding, handlers
 from kvnode.runtime import flusher
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.decisions import withhold_decisions
-from tests.sim.directed.etcd.caller import ALL, PREFIX, create
+from tests.sim.directed.etcd.caller import ALL, PREFIX, EtcdError, create
 from tests.sim.workloads.txn import spread
 from tests.support.keyspaces import put_op, range_op
 
@@ -87,3 +88,40 @@ async def test_applying_pauses_until_a_flush_has_taken_the_memtable(
         await asyncio.sleep(1)
         assert not put.done()
     await put
+
+
+@on_simulated_cluster(nodes=1)
+async def test_responses_that_are_serialized_in_slices_are_unchanged(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    etcd = await create(cluster)
+    for number in range(20):
+        await etcd.put(b"%02d" % number, bytes(10 * number))
+    nested = {"request_txn": {"success": [range_op(**ALL, limit=7), range_op(key=b"missing")]}}
+
+    async def read() -> list[Any]:
+        return [await etcd.list(limit=19), await etcd.call("Txn", success=[range_op(**ALL), nested])]
+
+    whole = await read()
+    monkeypatch.setattr(encoding, "SLICE_SIZE_BYTES", 150)
+    assert await read() == whole
+
+
+@on_simulated_cluster(nodes=1)
+async def test_long_lists_of_leases_and_their_keys_take_turns(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(handlers, "LISTED_PER_TURN", 3)
+    etcd = await create(cluster)
+    keys = [b"%02d" % number for number in range(10)]
+    for lease, key in enumerate(keys, 1):
+        await etcd.call("LeaseGrant", ID=lease, TTL=600)
+        await etcd.put(key, lease=1)
+    meter = cluster.node("n1").core.replica_set.meter
+    before = meter.total
+    assert [lease.ID for lease in (await etcd.call("LeaseLeases")).leases] == list(range(1, 11))
+    assert (await etcd.call("LeaseTimeToLive", ID=1, keys=True)).keys == keys
+    assert meter.total - before >= 20
+    monkeypatch.setattr(limits, "KEYSPACE_LEASE_KEYS_LISTED_MAX", 9)
+    with pytest.raises(EtcdError, match="more than 9 keys"):
+        await etcd.call("LeaseTimeToLive", ID=1, keys=True)
