@@ -224,6 +224,7 @@ class Authenticator:
             token,
             user.number,
             tuple(expiries),
+            user.first_number or user.number,
         )
 
     def _require_current_rules(self) -> None:

@@ -59,6 +59,8 @@ class Principal:
     expiries: tuple[Expiry, ...] = ()
     """The expiry of a user's token, or those of its certificate and its issuers. `expires` is the earliest.
     """
+    first_number: int = 0
+    """The number that owns the user's request ids. It never changes, or a retry would execute again."""
 
     @property
     def user(self) -> str:

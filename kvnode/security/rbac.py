@@ -96,6 +96,7 @@ def apply_change(rules: AccessRules, request: ChangeAccessRequest, now_ms: int) 
             writes = permissions_of(updated, user).write
             if not all(prefix.startswith(writes) for prefix in permissions_of(rules, before).write):
                 # Detach the user from its leases, which may have keys that it can no longer write.
+                user.first_number = user.first_number or user.number
                 user.number = _next_number(updated)
     updated.epoch += 1
     return updated
@@ -129,6 +130,7 @@ def _set_user(rules: AccessRules, user: AccessUser) -> None:
     known = user_of(rules, user.name)
     number = _next_number(rules) if known is None else known.number
     updated = AccessUser(name=user.name, roles=sorted(set(user.roles)), number=number)
+    updated.first_number = 0 if known is None else known.first_number
     # Keep the suspension, so that a provisioning script cannot resume the user by accident.
     updated.suspended = known is not None and known.suspended
     _replace(rules.users, "name", user.name, updated)
@@ -142,7 +144,10 @@ def _resume_users(rules: AccessRules, users: UserNames) -> None:
 
 def _next_number(rules: AccessRules) -> int:
     """Allocate a user number. Numbers are reused as late as possible, because old leases may still exist."""
-    taken = {rules.last_number, *(other.number for other in rules.users)}
+    taken = {
+        rules.last_number,
+        *(number for other in rules.users for number in (other.number, other.first_number)),
+    }
     while rules.last_number in taken:
         rules.last_number = rules.last_number % OWNER_MAX + 1
     return rules.last_number

@@ -20,16 +20,18 @@ class AccessRole(_message.Message):
     def __init__(self, name: _Optional[str] = ..., read: _Optional[_Iterable[bytes]] = ..., write: _Optional[_Iterable[bytes]] = ..., operate: bool = ..., admin: bool = ...) -> None: ...
 
 class AccessUser(_message.Message):
-    __slots__ = ("name", "roles", "number", "suspended")
+    __slots__ = ("name", "roles", "number", "suspended", "first_number")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ROLES_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     SUSPENDED_FIELD_NUMBER: _ClassVar[int]
+    FIRST_NUMBER_FIELD_NUMBER: _ClassVar[int]
     name: str
     roles: _containers.RepeatedScalarFieldContainer[str]
     number: int
     suspended: bool
-    def __init__(self, name: _Optional[str] = ..., roles: _Optional[_Iterable[str]] = ..., number: _Optional[int] = ..., suspended: bool = ...) -> None: ...
+    first_number: int
+    def __init__(self, name: _Optional[str] = ..., roles: _Optional[_Iterable[str]] = ..., number: _Optional[int] = ..., suspended: bool = ..., first_number: _Optional[int] = ...) -> None: ...
 
 class AccessToken(_message.Message):
     __slots__ = ("id", "user", "sha256", "expires_ms", "created_ms")

@@ -104,7 +104,7 @@ class _AuthorizedCall(Call):
         self._description = describe(request) if is_audited else None
         call.on_cancel = self._on_cancelled
         if caller is not ANONYMOUS:
-            ownership.bind(request, caller.number)
+            ownership.bind(request, caller.first_number)
             call.last_check = self._check_outcome
             authenticator.active_calls.add(self)
 

@@ -96,3 +96,22 @@ async def test_backup_is_read_and_ended_only_by_its_user(cluster: SimulatedClust
     await stub.EndBackup(backup_pb2.EndBackupRequest(backup=backup), **guest)
     assert await outcome(stub.ReadBackup(read, **guest)) == "INVALID_ARGUMENT"
     assert await outcome(stub.ReadBackup(read, **owner)) == "OK"
+
+
+@on_simulated_cluster()
+async def test_retry_executes_once_after_its_user_has_lost_another_permission(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """Each such loss gives the user a new number, which detaches its leases."""
+    admin = Admin(cluster)
+    token = await admin.add_user("app", write=[b"app/", b"old/", b"older/"])
+    name = kv_pb2.RequestId(session=b"s" * 16, sequence=1, started=cluster.node("n1").core.clock.now())
+    request = kv_pb2.IncrementRequest(key=b"app/n", request=name)
+    for change in (
+        {"set_role": {"name": "app", "write": [b"app/", b"old/"]}},
+        {"set_user": {"name": "app", "roles": ["app"]}},
+        {"set_role": {"name": "app", "write": [b"app/"]}},
+    ):
+        await cluster.stub("n2").Increment(request, metadata=token.metadata, timeout=5)
+        await admin.change(**change)
+    assert (await cluster.stub("n2").Increment(request, metadata=token.metadata, timeout=5)).value == 1
