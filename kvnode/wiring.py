@@ -122,6 +122,7 @@ def recover(
     """
     remove_leftovers(env.disk)
     wal = Wal(env.disk, config.storage.segment_size_bytes, env.stage_clock)
+    wal.allowance_bytes = 0  # Until `Space` has measured, a third segment might take the room of a flush.
     recovered = replay(env.watch_replay(wal.recover()))
     cluster_map = load_cluster_map(config, recovered, first_map, wal, env.disk, env.new_uid)
     identity = next_incarnation(config, recovered, cluster_map, wal, env.rng.getrandbits(63) or 1)
@@ -512,7 +513,7 @@ def build_serving(
         core.tracer.on_delivered,
     )
     lessor = Lessor(driver, replicas, proposer, storage.space, env.monotonic or env.loop.time)
-    leases = LeaseRouter(router, local, lessor, storage.space, config.clock.drift_max)
+    leases = LeaseRouter(router, local, lessor, storage.space, config.clock.drift_max, services.work_queue)
     admission = AdmissionController(me, waiting_per_user_max)
     lease_handlers = LeaseHandlers(leases, core.shard_map, proposer, admission)
     keyspaces = KeyspaceOperations(

@@ -21,11 +21,14 @@ from kvnode.routing.router import Router
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.space import Space
 from kvnode.runtime.timeouts import wait_for_outcome
+from kvnode.runtime.work_queue import WorkQueue
 from kvnode.shard.apply_result import Granted
 from kvnode.shard.replica import Replica
 from kvnode.types import STRONG, Seconds, Shard
 
 KEYS_LISTED = 4
+SORTED_PER_UNIT = 10
+"""Sorting this many lease ids takes about as long as reading one row."""
 FLUSH_POLL_INTERVAL: Seconds = 0.05
 T = TypeVar("T")
 Serve = Callable[[Replica, Any, RequestContext], Awaitable[T]]
@@ -40,6 +43,7 @@ class LeaseRouter:
     lessor: Lessor
     space: Space
     clock_drift_max: float
+    work_queue: WorkQueue
 
     async def _at_leader(self, shard: Shard, serve: Serve[T], request: Any, context: RequestContext) -> T:
         leader = await self.router.leader(shard, context, for_write=True)
@@ -181,6 +185,12 @@ class LeaseRouter:
         self, replica: Replica, request: kv_pb2.LeasesRequest, context: RequestContext
     ) -> kv_pb2.LeasesResponse:
         await self.router.read_index(replica, context)
+        work = (
+            len(replica.machine.expiry.leases.active) // SORTED_PER_UNIT
+            + limits.LEASES_PAGE_MAX * KEYS_LISTED
+        )
+        await self.work_queue.reserve(context.user, "leases", work)
+        self.local.check_hosted(replica)
         expiry = replica.machine.expiry
         ids = sorted(expiry.leases.active)
         lease_time_ms = max(replica.lease_time_ms(), expiry.lease_time_ms)

@@ -126,6 +126,9 @@ class Space:
         """The bytes that writes may add before the next tick."""
         self._burst_room_bytes = 0
         """The bytes that writes may add before the next tick without making the next flush too large."""
+        self.apply_room_bytes = 0
+        self.page_bytes = 0
+        """See `shard.space_budget.Room` for these two."""
         self.is_restricted = False
         """False if `admit` would accept any write within the headroom, so the proposer can skip it."""
         self.disk_usage = self._disk.usage()
@@ -192,8 +195,10 @@ class Space:
         if now <= self._full_since + SETTLE_TIME:
             self._used_when_settled = self.used_bytes
         self._burst_room_bytes = max(0, self._flush_slack_bytes())
+        unapplied_bytes = sum(replica.raft.log.size_bytes_after(replica.applied) for replica in replicas)
         # Writes in flight may exceed the limit by half of the reserve, and their flush must still fit.
         growth_bytes = max(0, min(self._burst_room_bytes, self.headroom_bytes)) + reserve_bytes // 2
+        growth_bytes += unapplied_bytes + self._copied_bytes()
         store_bytes = max(self.usage.file_bytes, self.used_bytes + growth_bytes)
         self._log.allowance_bytes = self.capacity.directory_bytes - store_bytes
         is_stuck = self._driver.out_of_space or now < self._stuck_until
@@ -203,7 +208,7 @@ class Space:
             )
         self._step_eventual()
         self._grant_allowances()
-        unapplied_bytes = sum(replica.raft.log.size_bytes_after(replica.applied) for replica in replicas)
+        self._grant_apply_room()
         self._growth_room_bytes = limit_bytes + 3 * reserve_bytes // 8 - self.used_bytes - unapplied_bytes
         self._backlog_room_bytes = max(1, self._step_room_bytes - unapplied_bytes)
         room_bytes = min(self.headroom_bytes + reserve_bytes // 4, self._step_room_bytes)
@@ -235,6 +240,18 @@ class Space:
             if replica.machine.keyspaces.by_name:
                 share_bytes += room_bytes // (2 * with_keyspaces)
             replica.space_allowance = replica.machine.space.total + max(1, share_bytes)
+
+    def _grant_apply_room(self) -> None:
+        """Let entries be applied until the next flush would be too large. The others wait for that flush."""
+        was_exhausted = self.apply_room_bytes <= 0
+        self.page_bytes = self.usage.page_bytes
+        self.apply_room_bytes = self._flush_slack_bytes() + self._flush_size_bytes_max() // 2
+        if self.has_flush_failed:  # Only the entries that delete can make room for the next one.
+            self.apply_room_bytes = UNLIMITED
+        if was_exhausted and self.apply_room_bytes > 0:
+            for shard, replica in self._driver.replicas.items():
+                if replica.applied < replica.raft.applicable:
+                    self._driver.wake(shard)
 
     def has_too_many_responses(self, replica: Replica) -> bool:
         """Return True if the shard is full, and the responses that it stores for retries are a cause."""
@@ -606,12 +623,16 @@ class Space:
 
     def _flush_cost_bytes(self) -> int:
         """Estimate the free space that a flush needs. LMDB copies each page it changes, even to delete."""
-        rows = 0
         size_bytes = self._unflushed_pending_bytes + self._unflushed_response_bytes
         for table in self._tables.values():
-            rows += len(table)
             size_bytes += table.size_bytes
-        return size_bytes + min(self.usage.used_bytes, self.usage.page_bytes * rows)
+        return size_bytes + self._copied_bytes()
+
+    def _copied_bytes(self) -> int:
+        rows = 0
+        for table in self._tables.values():
+            rows += len(table)
+        return min(self.usage.used_bytes, self.usage.page_bytes * rows)
 
     def _flush_size_bytes_max(self) -> int:
         room_bytes = max(self.capacity.size_bytes - self.usage.used_bytes, self.capacity.reserve_bytes)

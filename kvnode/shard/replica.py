@@ -607,7 +607,17 @@ class Replica:
         if not self.may_apply:
             return True
         budget = Budget(machine.meter, limits.APPLY_WORK_MAX)
+        room = self.room
+        page_bytes = 0 if room is None else room.page_bytes
+        flush_bytes_max = self._flush_bytes(page_bytes) + (
+            UNLIMITED if room is None else room.apply_room_bytes
+        )
+        has_room = True
         for index in range(machine.applied + 1, last + 1):
+            # Admission cannot bound a flush: it does not see a backlog, or the pages that deletes will copy.
+            has_room = self._flush_bytes(page_bytes) < flush_bytes_max
+            if not has_room:
+                break
             entry = raft.log.entry(index)
             try:
                 self._apply_entry(entry)
@@ -616,8 +626,14 @@ class Replica:
                 break
             if budget.left <= 0:
                 break
+        if room is not None:
+            room.apply_room_bytes = flush_bytes_max - self._flush_bytes(page_bytes)
         self.staleness_tracker.on_applied(self.applied)
-        return machine.applied < last
+        return has_room and machine.applied < last
+
+    def _flush_bytes(self, page_bytes: int) -> int:
+        table = self.machine.table
+        return table.size_bytes + page_bytes * len(table) + self.machine.clients.unflushed_bytes
 
     def _apply_entry(self, entry: Entry) -> None:
         """Apply an entry so that it can be named after an exception, or after a kill if it was recovered."""

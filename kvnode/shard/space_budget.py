@@ -25,7 +25,12 @@ class Growth(Enum):
 
 
 class Room(Protocol):
-    """Limits what a node takes from its peers and puts into the log. `runtime.space` implements it."""
+    """Limits what a node takes from its peers, logs and applies. `runtime.space` implements it."""
+
+    apply_room_bytes: int
+    """The bytes by which applying entries may still enlarge the next flush. Replicas subtract from it."""
+    page_bytes: int
+    """The bytes that a flush needs for each changed row, because it copies the row's page."""
 
     def entries_to_take(self, shard: Shard, entries: list[LogEntry], committed: int) -> int: ...
     def bytes_to_hold(self, shard: Shard) -> int: ...

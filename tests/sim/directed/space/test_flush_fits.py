@@ -1,0 +1,96 @@
+"""Tests that neither a backlog nor a restart leaves a node with a flush that never fits (invariant 31)."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from kvapi.v1 import kv_pb2
+from kvclient import AsyncClient
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.directed.etcd.caller import create
+from tests.sim.directed.space.test_large_deletes import DISK_SIZE_BYTES, KIB, VALUE, shrink
+
+pytestmark = pytest.mark.slow
+
+
+@on_simulated_cluster()
+async def test_follower_applies_a_backlog_of_small_deletes_with_large_history_in_steps(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    follower = cluster.nodes["n3"]
+    follower.limit_disk(DISK_SIZE_BYTES)
+    cluster.node("n3").storage.flusher.memtable_size_bytes = 256 * KIB
+    cluster.node("n1").storage.flusher._entries_retained = 10_000
+    etcd = await create(cluster)
+    keys = [b"%02d" % number for number in range(22)]
+    for key in keys:
+        await etcd.call("Compact", revision=await etcd.put(key, VALUE))
+        await asyncio.sleep(1.1)
+    cluster.cut_off("n3")
+    for key in keys:
+        await etcd.call("DeleteRange", key=key)
+        await asyncio.sleep(0.2)
+    cluster.network.heal()
+    await asyncio.sleep(5)
+    assert cluster.node("n3").replicas[0].applied == cluster.node("n1").replicas[0].applied
+    assert not follower.store.refused_commits
+
+
+@on_simulated_cluster(nodes=1)
+async def test_restart_between_a_roll_and_its_truncation_allocates_no_third_segment(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await shrink(cluster)
+    machine = cluster.nodes["n1"]
+    wal = cluster.node("n1").core.wal
+    for number in range(52):
+        await kv.put(f"old/{number}", bytes(20_000))
+        await asyncio.sleep(0.05)
+    while wal._active.size_bytes - wal._active.used_bytes > 350_000:  # type: ignore[union-attr]
+        await kv.put("old/0", bytes(20_000))
+        await asyncio.sleep(0.1)
+    assert await cluster.node("n1").storage.flusher.flush()
+    # A third segment fits, but then the flush of the next two puts does not.
+    machine.limit_disk(machine.store.size_bytes + 3 * KIB * KIB + 420_000)
+    await asyncio.sleep(2)
+    machine.store_worker.slow_s_mean = 0.3
+    for key in ("a", "b"):
+        await kv.put(key, bytes(290_000))
+    machine.kill("the test")
+    machine.start()
+    await asyncio.sleep(5)
+    assert not machine.store.refused_commits
+    assert await cluster.node("n1").storage.flusher.flush()
+
+
+@on_simulated_cluster(nodes=1)
+async def test_burst_of_deletes_is_applied_in_steps_whose_page_copies_fit(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The simulated store has no pages, so the test reports those of LMDB and counts each flush's rows."""
+    await shrink(cluster)
+    keys = [f"key/{number}" for number in range(1_000)]
+    for first in range(0, len(keys), 100):
+        await kv.put_many(dict.fromkeys(keys[first : first + 100], bytes(1_800)))
+        await asyncio.sleep(0.5)
+    store = cluster.nodes["n1"].store
+    usage, commit = store.usage, store.commit
+    capacity_bytes = cluster.node("n1").storage.space.capacity.size_bytes
+    peaks = []
+
+    def count_rows(rows: Any) -> None:
+        listed = {shard: list(changes) for shard, changes in rows.items()}
+        peaks.append(store.size_bytes + min(store.size_bytes, 4 * KIB * len(listed.get(0, ()))))
+        commit(listed)
+
+    monkeypatch.setattr(store, "usage", lambda: usage()._replace(page_bytes=4 * KIB))
+    monkeypatch.setattr(store, "commit", count_rows)
+    await asyncio.sleep(0.5)
+    batch = kv_pb2.BatchRequest(operations=[{"delete": {"key": key.encode()}} for key in keys])
+    await cluster.stub("n1").Batch(batch, timeout=20)
+    assert await cluster.node("n1").storage.flusher.flush()
+    assert await kv.count(prefix="key/") == 0
+    assert max(peaks) < capacity_bytes
