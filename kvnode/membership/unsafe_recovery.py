@@ -161,6 +161,9 @@ def _recovered_rows(
     # These writes come after the jump, so that they reuse no revision of a keyspace (invariant 25).
     for command in _completions(shard, machine.transactions, commits, survivor.recovered.clock_bound):
         replayed.apply(Entry(machine.applied + 1, machine.applied_term, ENTRY_COMMAND, command.encode()))
+    # A stored result may report writes that another shard has lost. And a transaction that this shard has
+    # lost may have taken effect in another, so its retry must not execute either (invariant 12).
+    machine.clients.forget_all(survivor.recovered.clock_bound)
     machine.before_freeze()
     return replayed.table.freeze().items()
 
@@ -179,7 +182,6 @@ def _completions(
             continue
         name = id_of(txn)
         if vote.command.anchor == shard:
-            # Only a decision records the client's request id, which keeps a retry from executing again.
             decide = DecideCommand(transaction=name, commit=True, succeeded=end.succeeded)
             yield Command(hlc=hlc, decide=decide)
         else:

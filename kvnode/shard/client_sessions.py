@@ -262,6 +262,12 @@ class ClientSessions:
                         self._store(session, sequence, LOST, session.keys_digests.get(sequence, 0))
                 self._on_changed(name, 0)
 
+    def forget_all(self, now: Hlc) -> None:
+        """Drop all results, so that the shard cannot tell the outcome of any request started by `now`."""
+        self.horizon = max(self.horizon, now)
+        for name in list(self._sessions):
+            self.horizon = max(self.horizon, self._drop(name).active_at)
+
     def _forget_up_to(self, session: _Session, sequence: int) -> None:
         session.forgotten = max(session.forgotten, sequence)
         for old in [number for number in session.results if number <= session.forgotten]:

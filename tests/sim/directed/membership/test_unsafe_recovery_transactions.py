@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import itertools
 
+import grpc
 import pytest
 
-from kvclient import AsyncClient, Put
+from kvapi.v1 import kv_pb2
+from kvclient import AsyncClient
 from kvcommon.hashing import shard_of
 from kvnode.backup.salvage import Salvage, SurvivingDataDir
 from kvnode.codec.messages import Command
@@ -53,7 +55,15 @@ def test_forced_cluster_ends_the_transaction_and_reports_it_as_a_salvage_does(
 
     @on_simulated_cluster(shards=3)
     async def test(cluster: SimulatedCluster, kv: AsyncClient) -> None:
-        await kv.txn().then(*(Put(key, "v") for key in KEYS)).commit()
+        request = kv_pb2.TxnRequest(
+            then=[{"put": {"key": key, "value": b"v"}} for key in KEYS],
+            request={
+                "session": bytes(range(16)),
+                "sequence": 1,
+                "started": cluster.node("n1").core.clock.now(),
+            },
+        )
+        await cluster.stub("n1").Txn(request, timeout=5)
         await asyncio.sleep(0.5)
         for machine in cluster.nodes.values():
             machine.kill()
@@ -71,6 +81,9 @@ def test_forced_cluster_ends_the_transaction_and_reports_it_as_a_salvage_does(
         machine.start()
         tables = [replica.machine.transactions for replica in cluster.node("n3").replicas.values()]
         await cluster.until(lambda: not any(t.prepared or t.unresolved_commits for t in tables), within=10)
+        if set(steps.values()) != {"voted"}:  # Otherwise a push has committed it, and has stored its result.
+            with pytest.raises(grpc.RpcError, match="cannot tell"):
+                await cluster.stub("n3").Txn(request, timeout=5)
         async with await cluster.client("after") as after:
             assert [key for key in KEYS if await after.get(key)] == expected
         assert "\n".join(survivor.transaction_losses) in "\n".join(salvage.header.losses)
