@@ -84,7 +84,8 @@ class Salvage:
             mark: Receives each entry before it is applied.
 
         Raises:
-            UnusableDirectory: The directories belong to different clusters.
+            UnusableDirectory: The directories belong to different clusters, or `stop_before` names a shard
+                that does not exist.
         """
         self._stop_before = stop_before or {}
         self._mark = mark
@@ -96,6 +97,10 @@ class Salvage:
         self._map = max((source.cluster_map for source in sources), key=lambda cluster_map: cluster_map.epoch)
         self._problems = [problem for source in sources for problem in source.problems]
         numbers = range(len(self._map.shards))
+        if unknown := [shard for shard in self._stop_before if shard not in numbers]:
+            raise UnusableDirectory(
+                f"--stop-before names shard {unknown[0]}, but the cluster has the shards 0 to {numbers[-1]}"
+            )
         self._shards = {
             shard: best for shard in numbers if (best := self._replay_best_log(shard, sources)) is not None
         }
@@ -163,7 +168,17 @@ class Salvage:
     def _replay(self, shard: Shard, source: SurvivingDataDir, log: RaftLog) -> _Replayed:
         stop = self._stop_before.get(shard, 0)
         # A node whose store contains the entry has survived it, and may have acknowledged later writes.
-        if not StateMachine.position(source.store.get(shard, META)).index < stop <= log.last_index:
+        flushed = StateMachine.position(source.store.get(shard, META)).index
+        if not flushed < stop <= log.last_index:
+            if shard in self._stop_before:
+                reason = (
+                    f"its store contains all entries up to {flushed}"
+                    if stop <= flushed
+                    else f"its log ends at entry {log.last_index}"
+                )
+                self._problems.append(
+                    f"--stop-before {shard}:{stop} has no effect on {source.identity.node}, because {reason}."
+                )
             return _Replayed(shard, source, log, self._mark)
         left_out = [log.entry(index) for index in range(stop, log.last_index + 1)]
         log.truncate(stop)
@@ -171,7 +186,8 @@ class Salvage:
         counts = ", ".join(f"{count} {name}" for name, count in Counter(map(command_name, left_out)).items())
         self._problems.append(
             f"The salvage stopped before {describe_entry(shard, left_out[0])}. That entry and all later ones "
-            f"are lost ({counts}). No strong write among them was acknowledged, unless a replica applied it."
+            f"are lost ({counts}). No strong write among them was acknowledged, unless a replica applied it. "
+            "A transaction that has all its votes is kept with all its values, even if its end is lost."
         )
         return replayed
 

@@ -80,7 +80,8 @@ def too_much_work() -> str:
     return (
         f"the request is too much work for one step: in one shard, it may read about {work_max} small keys "
         f"or {work_max >> 10} MiB, or replace or delete about {work_max // (1 + _WRITE_ROWS)} small keys or "
-        f"{work_max // 5 >> 10} MiB; nothing was written. Split it into smaller requests"
+        f"{work_max // 5 >> 10} MiB, and a key counts four more times for every 512 bytes of its "
+        "length; nothing was written. Split it into smaller requests"
     )
 
 

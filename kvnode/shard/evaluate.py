@@ -270,13 +270,15 @@ class ReadSet:
                 matched = matched and total is not None
         return matched
 
-    def results(self, operations: Operations, revision: Index) -> Results:
+    def results(self, operations: Operations, revision: Index, field: str = "then") -> Results:
         """Return the results that the operations have if they take effect at `revision`.
+
+        `field` is the name of their branch, for errors.
 
         Raises:
             InvalidRequest: The results are too large, or the operations are too much work.
         """
-        self._field = "then"
+        self._field = field
         results: Results = []
         size = 0
         kept_bytes = 0
@@ -290,7 +292,7 @@ class ReadSet:
                     written.found = kept is not None
                     written.revision = 0 if kept is None else revision
                     kept_bytes += len(kept or b"")
-                    _check_kept_bytes(kept_bytes)
+                    _check_kept_bytes(kept_bytes, field)
                 result = BatchResult(put=written)
             elif operation.delete is not None:
                 version = self._version(operation.delete.key)
@@ -311,7 +313,7 @@ class ReadSet:
                 self._state.meter.total += copy_cost(result_bytes)
             if size > limits.TRANSACTION_RESULTS_SIZE_BYTES_MAX:
                 raise InvalidRequest(
-                    "then",
+                    field,
                     f"the reads return more than {limits.TRANSACTION_RESULTS_SIZE_BYTES_MAX} bytes from "
                     "one shard; read less in one transaction",
                 )
@@ -371,11 +373,11 @@ class ReadSet:
         return response
 
 
-def _check_kept_bytes(size_bytes: int) -> None:
+def _check_kept_bytes(size_bytes: int, field: str) -> None:
     """Bound the space that a small request takes, because changing a key's TTL writes its whole row again."""
     if size_bytes > limits.TRANSACTION_RESULTS_SIZE_BYTES_MAX:
         raise InvalidRequest(
-            "then",
+            field,
             f"the values whose TTL is changed have more than {limits.TRANSACTION_RESULTS_SIZE_BYTES_MAX} "
             "bytes in one shard; change fewer keys in one transaction",
         )

@@ -725,7 +725,7 @@ class StateMachine:
             succeeded = reads.matches(part.compare, part.then)
             branch = part.then if succeeded else part.otherwise
             check_puts(branch, self)
-            results = reads.results(branch, index)
+            results = reads.results(branch, index, "then" if succeeded else "otherwise")
         except (InvalidRequest, NotANumber, LeaseEnded) as error:
             return error
         self._apply_branch(branch, reads.versions, index, index, now)
@@ -940,7 +940,9 @@ class StateMachine:
 def _evaluate(prepared: Prepared, reads: ReadSet) -> Vote:
     part = prepared.part
     then = reads.results(part.then, prepared.index) if prepared.matched else []
-    return Vote(prepared.index, prepared.matched, then, reads.results(part.otherwise, prepared.index))
+    return Vote(
+        prepared.index, prepared.matched, then, reads.results(part.otherwise, prepared.index, "otherwise")
+    )
 
 
 def _after(prefix: bytes) -> bytes:

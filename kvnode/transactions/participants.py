@@ -296,7 +296,7 @@ class _Collect(_ShardRequest):
         part = self._part
         matched = read_set.matches(part.compare, [])
         then = read_set.results(part.then, 0) if matched else []
-        otherwise = read_set.results(part.otherwise, 0)
+        otherwise = read_set.results(part.otherwise, 0, "otherwise")
         served = self.services.responses.served(replica, STRONG, b"")
         self.finish(
             CollectResponse(

@@ -176,7 +176,9 @@ class _ReadOneShard(ShardRead):
         part = self._part
         read_set = ReadSet(replica.machine)
         succeeded = read_set.matches(part.compare, [])
-        results = read_set.results(part.then if succeeded else part.otherwise, 0)
+        results = (
+            read_set.results(part.then, 0) if succeeded else read_set.results(part.otherwise, 0, "otherwise")
+        )
         prepare_index = self.services.locks.lowest_prepare_index(replica, self._wanted)
         self._reads += 1
         if prepare_index is None or read_set.newest < prepare_index:

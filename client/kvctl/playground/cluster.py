@@ -230,10 +230,8 @@ class Playground:
 
     def non_members(self) -> list[str]:
         """Return the nodes that were removed from the cluster or never added, according to running nodes."""
-        from kvctl.remote.probe import non_members
-
         with self._probe() as probe:
-            return non_members(self.names, probe.topology(self._running_names()))
+            return probe.non_members(self.names, probe.topology(self._running_names()))
 
     # Operations on the whole cluster.
 
@@ -321,12 +319,12 @@ class Playground:
         Raises:
             PlaygroundError: A node died, or the timeout expired.
         """
-        from kvctl.remote.probe import non_members, readiness_problems
+        from kvctl.remote.probe import readiness_problems
 
         def check(probe: ClusterProbe) -> list[str]:
             running = self._running_names()
             views = probe.topology(running)
-            ignored = non_members(self.names, views)
+            ignored = probe.non_members(self.names, views)
             members = [node for node in self.nodes if node.name not in ignored]
             # A removed node exits when it starts. Only the other nodes' views tell that from a crash.
             if not any(map(probe.is_silent, running)):

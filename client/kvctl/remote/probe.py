@@ -41,6 +41,26 @@ class ClusterProbe(Channels):
             names, lambda stub: stub.Topology.future(cluster_pb2.TopologyRequest(), timeout=timeout_s)
         )
 
+    def non_members(
+        self, names: Iterable[str], views: Mapping[str, cluster_pb2.TopologyResponse]
+    ) -> list[str]:
+        """Work like the function `non_members`, but leave out invited nodes, which the views do not list."""
+        unlisted = non_members(names, views)
+        if not unlisted:
+            return []
+        newest = max(views, key=lambda name: views[name].epoch)
+        lists = self._call_all(
+            [newest], lambda stub: stub.Nodes.future(cluster_pb2.NodesRequest(), timeout=1.0)
+        )
+        # A node that only asks to join has both a uid and a reason to wait.
+        members = [
+            node.member.name.partition("~")[0]
+            for response in lists.values()
+            for node in response.nodes
+            if not (node.member.uid and node.waits_for)
+        ]
+        return [name for name in unlisted if name not in members]
+
     def waiting(self, names: Iterable[str], timeout_s: float = 1.0) -> dict[str, str]:
         """Return the nodes that are running but have not joined a cluster, each with the reason."""
         found = {}

@@ -256,7 +256,7 @@ class Evaluation:
         if self._deletes > DELETES_WITHOUT_SPACE and not self._rows.space.fits(self.space_bytes):
             raise KeyspaceError(
                 f"the store is too full to delete more than {self._deletes - 1} keys in one request; nothing "
-                "was written. Split the range, or delete it with: kvctl del --prefix",
+                f"was written. Split the range{self._delete_advice()}",
                 kind="too_much_work",
             )
 
@@ -355,11 +355,14 @@ class Evaluation:
     def _on_budget_spent(self) -> Slices:
         """Refuse an entry, or let other work run before the next slice of a read."""
         if self._is_applying:
-            raise KeyspaceError(
-                f"{too_much_work()}, or delete a large range with: kvctl del --prefix", kind="too_much_work"
-            )
+            raise KeyspaceError(too_much_work() + self._delete_advice(), kind="too_much_work")
         yield None
         self._budget = Budget(self._rows.meter, SLICE_COST)
+
+    def _delete_advice(self) -> str:
+        """Name the command that deletes in steps. Without the keyspace's prefix, it deletes other keys."""
+        command = f"kvctl del --prefix '{self._keyspace.prefix.decode()}PREFIX'"
+        return f", or delete all keys that start with PREFIX with: {command}" if self._deletes else ""
 
     def _returned(self, key: bytes, version: Version, keys_only: bool) -> EtcdKeyValue:
         kv = self._keyspace.key_value(key, version, keys_only)

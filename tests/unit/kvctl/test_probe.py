@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvapi.v1 import cluster_pb2, kv_pb2
-from kvctl.remote.probe import lagging_shards, non_members, readiness_problems
+from kvctl.remote.probe import ClusterProbe, lagging_shards, non_members, readiness_problems
 
 
 def view(*leaders: str, replicas: tuple[str, ...] = ("n1", "n2")) -> cluster_pb2.TopologyResponse:
@@ -64,3 +64,14 @@ def test_node_that_reuses_a_name_is_a_member() -> None:
     older = cluster_pb2.TopologyResponse(epoch=1, members=[{"name": "n1"}, {"name": "n5"}])
     newer = cluster_pb2.TopologyResponse(epoch=2, members=[{"name": "n1"}, {"name": "n4~2"}])
     assert non_members(["n1", "n4", "n5"], {"n5": older, "n1": newer}) == ["n5"]
+
+
+def test_invited_node_is_a_member_before_it_has_joined(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a restore, `kvctl cluster up` must not advise to remove the nodes that are still joining."""
+    view = cluster_pb2.TopologyResponse(epoch=1, members=[{"name": "n1"}])
+    invited = {"member": {"name": "n2"}, "waits_for": "start it"}
+    asking = {"member": {"name": "n3", "uid": "u"}, "waits_for": "add it"}
+    with ClusterProbe({}) as probe:
+        listed = cluster_pb2.NodesResponse(nodes=[invited, asking])
+        monkeypatch.setattr(probe, "_call_all", lambda names, call: {"n1": listed})
+        assert probe.non_members(["n1", "n2", "n3"], {"n1": view}) == ["n3"]

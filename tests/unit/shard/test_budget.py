@@ -66,6 +66,8 @@ def test_expensive_native_transaction_is_refused(m: KeyspaceMachine, expensive: 
     for result in (m.transact(expensive), m.prepare(txn(1), expensive)):
         assert isinstance(result, InvalidRequest)
         assert "too much work" in result.message
+        is_comparing = len(expensive.compare) > 1
+        assert result.field == ("compare" if is_comparing else "otherwise" if expensive.otherwise else "then")
     assert work_of(m, lambda: m.transact(expensive)) < 2 * WORK_MAX
     assert (m.revision, m.value()) == (revision, None)
 
@@ -85,8 +87,9 @@ def test_expensive_native_transaction_is_refused(m: KeyspaceMachine, expensive: 
 )
 def test_expensive_etcd_transaction_is_refused(m: KeyspaceMachine, operations: list[Any]) -> None:
     revision = m.revision
-    with pytest.raises(KeyspaceError, match="too much work"):
+    with pytest.raises(KeyspaceError, match="too much work") as refused:
         m.change(txn={"success": operations})
+    assert ("del --prefix 'etcd/{" in refused.value.message) == ("delete_range" in str(operations))
     assert m.revision == revision
 
 

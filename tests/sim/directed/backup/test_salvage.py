@@ -158,7 +158,13 @@ async def test_salvage_does_not_stop_before_an_entry_that_the_store_contains(
     assert await cluster.node("n2").storage.flusher.flush()
     await kv.put("k", "new")
     await asyncio.sleep(0.5)
-    assert contents(Salvage([kill_and_recover(cluster, "n2")], {0: revision}).chunks())[b"k"].value == b"new"
+    data_dir = kill_and_recover(cluster, "n2")
+    salvage = Salvage([data_dir], {0: revision})
+    assert contents(salvage.chunks())[b"k"].value == b"new"
+    assert "has no effect on n2, because its store contains" in salvage.header.losses[0]
+    assert "because its log ends at" in Salvage([data_dir], {0: 999}).header.losses[0]
+    with pytest.raises(UnusableDirectory, match="names shard 9, but"):
+        Salvage([data_dir], {9: revision})
 
 
 @on_simulated_cluster()
