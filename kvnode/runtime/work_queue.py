@@ -38,8 +38,8 @@ class WorkQueue:
         self._queues.setdefault((user, kind), deque()).append(resume)
         self._schedule()
 
-    async def reserve(self, user: str, kind: str, work: int) -> None:
-        """Wait for a turn, and count `work` for it. The caller then does that much work without waiting."""
+    def reserve(self, user: str, kind: str, work: int) -> asyncio.Future[None]:
+        """Return a future for a turn, which counts as `work`. The caller does that much without waiting."""
         turn: asyncio.Future[None] = self._loop.create_future()
 
         def grant() -> None:
@@ -48,7 +48,7 @@ class WorkQueue:
                 turn.set_result(None)
 
         self.defer(user, kind, grant)
-        await turn
+        return turn
 
     def _schedule(self) -> None:
         if self._queues and not self._is_scheduled:

@@ -36,7 +36,7 @@ async def test_expensive_requests_run_one_per_iteration_and_users_take_turns() -
 
 async def test_coroutines_do_not_reserve_more_than_one_iteration_allows() -> None:
     queue = WorkQueue(asyncio.get_running_loop(), WorkMeter())
-    tasks = [asyncio.create_task(queue.reserve("", "list", limits.REQUESTS_WORK_MAX // 2)) for _ in range(6)]
-    await asyncio.wait(tasks[:1])
+    tasks = [queue.reserve("", "list", limits.REQUESTS_WORK_MAX // 2) for _ in range(6)]
+    await tasks[0]
     assert not tasks[-1].done()
     await asyncio.gather(*tasks)
