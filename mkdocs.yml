@@ -40,7 +40,9 @@ nav:
           - Containers: containers.md
           - Kubernetes: kubernetes.md
           - Security: security.md
+          - Load balancers: proxies.md
       - Maintain:
+          - Slow nodes: partial_failures.md
           - Membership: members.md
           - Backup and restore: backup.md
           - Migrate from etcd: etcd_migration.md

@@ -57,3 +57,5 @@ class Environment:
     """Wraps the records of the WAL during recovery, so that the process can report its progress."""
     monotonic: Callable[[], Seconds] | None = None
     """Returns the exact monotonic time, if the event loop caches its own time for a whole iteration."""
+    cpu_time: Clock = lambda: 0.0
+    """Returns the CPU seconds that the calling thread has used."""

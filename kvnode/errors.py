@@ -20,6 +20,8 @@ class KvnodeError(Exception):
     """The numeric `grpc.StatusCode`. 13 is INTERNAL."""
     reason: ClassVar[str] = "INTERNAL"
     definite: ClassVar[bool] = False
+    transient: bool = False
+    """True if the same request may succeed shortly, here or at a new leader. See `routing.retries`."""
     retry_after_ms: int | None = None
     """The delay for google.rpc.RetryInfo, or None if a plain retry will not help.
 
@@ -54,6 +56,7 @@ class NotLeader(KvnodeError):
     code = 9
     reason = "NOT_LEADER"
     definite = True
+    transient = True
     retry_after_ms = 0
 
 
@@ -63,14 +66,22 @@ class NoLeader(KvnodeError):
     code = 14
     reason = "NO_LEADER"
     definite = True
+    transient = True
     retry_after_ms = 50
 
 
 class OutcomeUnknown(KvnodeError):
-    """The leader was lost after the write was proposed. The write may or may not take effect."""
+    """The leader was lost after the write was proposed. The write may or may not take effect.
+
+    With the metadata `executed`, the write has been executed but its response is lost permanently.
+    """
 
     code = 14
     reason = "OUTCOME_UNKNOWN"
+
+    def __init__(self, message: str, **metadata: object) -> None:
+        super().__init__(message, **metadata)
+        self.transient = "executed" not in metadata
 
 
 class Conflict(KvnodeError):
@@ -200,6 +211,7 @@ class Unavailable(KvnodeError):
     code = 14
     reason = "UNAVAILABLE"
     definite = True
+    transient = True
     retry_after_ms = 100
 
 
@@ -248,6 +260,7 @@ class StaleShardMap(KvnodeError):
     code = 9
     reason = "WRONG_SHARD"
     definite = True
+    transient = True
     retry_after_ms = 0
 
 

@@ -118,7 +118,9 @@ class Node:
             OnTick(partial(storage.driver.check_disk_stall, self.config.election.timeout_ms_min / 1000)),
             storage.clock_bound,
             storage.flusher,
+            peers.delay_monitor,
             peers.balancer,
+            serving.replaced_leaders,
             # The first heartbeats need the node's state and the peers' addresses, and a new replica needs
             # the connections to its peers.
             peers.connections,

@@ -113,6 +113,7 @@ def build_cluster_service(node: Node, authenticator: Authenticator, metrics: Met
         detector=core.detector,
         headers=node.peers.headers,
         status=storage.status,
+        cluster_map=lambda: node.map,
     )
     return ClusterService(
         instrumentation=serving.instrumentation,
@@ -174,6 +175,8 @@ def _shard_admin(node: Node) -> ShardAdmin:
         driver=node.storage.driver,
         detector=node.core.detector,
         addresses=node.membership.addresses,
+        cluster_map=lambda: node.map,
+        ranks=node.peers.balancer.ranks,
     )
 
 

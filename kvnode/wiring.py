@@ -40,6 +40,7 @@ from kvnode.observability.telemetry import Telemetry
 from kvnode.peer.append_pipeline import APPEND_TIMEOUT_MIN
 from kvnode.peer.client import PeerClient
 from kvnode.peer.connections import PeerConnections
+from kvnode.peer.delay_monitor import DelayMonitor
 from kvnode.peer.handler import PeerHandler
 from kvnode.peer.header import PeerHeaders
 from kvnode.peer.heartbeats import Heartbeats
@@ -62,6 +63,7 @@ from kvnode.routing.planner import Planner
 from kvnode.routing.proposer import Proposer
 from kvnode.routing.read_index import ReadIndexes
 from kvnode.routing.responses import Responses
+from kvnode.routing.retries import ReplacedLeaders
 from kvnode.routing.router import Router
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.clock import NodeClock
@@ -229,7 +231,7 @@ def build_storage(
         compaction=Compaction(driver, env.disk, env.store, env.store_worker, space, flusher, pacer),
         shard_gc=ShardGc(driver, core.detector, space),
         clock_bound=ClockBoundWriter(core.clock, driver, event_log),
-        status=NodeStatus(replica_set.serving, env.store, driver, space, ticks),
+        status=NodeStatus(replica_set.serving, env.store, driver, space, ticks, core.detector.degradation),
     )
 
 
@@ -250,6 +252,7 @@ class Peers:
     connections: PeerConnections
     transfer: LeadershipTransfer
     balancer: LeaderBalancer
+    delay_monitor: DelayMonitor
     scrubber: Scrubber
 
 
@@ -321,7 +324,15 @@ def build_peers(
         on_replicated=core.tracer.on_replicated,
     )
     outbox = PeerOutbox(make_client, peers, heartbeats, snapshots, env.loop)
-    transfer = LeadershipTransfer(driver, replicas, core.detector, heartbeats)
+    transfer = LeadershipTransfer(driver, replicas, core.detector, heartbeats, lambda: balancer.ranks())
+    balancer: LeaderBalancer = LeaderBalancer(
+        me=me,
+        driver=driver,
+        detector=core.detector,
+        space=storage.space,
+        transfer=transfer,
+        cluster_map=lambda: membership().controller.map,
+    )
     return Peers(
         headers=headers,
         validator=validator,
@@ -337,13 +348,9 @@ def build_peers(
         outbox=outbox,
         connections=PeerConnections(me, heartbeats, outbox, snapshots, times),
         transfer=transfer,
-        balancer=LeaderBalancer(
-            me=me,
-            driver=driver,
-            detector=core.detector,
-            space=storage.space,
-            transfer=transfer,
-            cluster_map=lambda: membership().controller.map,
+        balancer=balancer,
+        delay_monitor=DelayMonitor(
+            driver=driver, degradation=core.detector.degradation, heartbeats=heartbeats, cpu_time=env.cpu_time
         ),
         scrubber=Scrubber(
             me=me,
@@ -411,6 +418,7 @@ class Serving:
     proposer: Proposer
     local: LocalReplicas
     router: Router
+    replaced_leaders: ReplacedLeaders
     contention: ContentionQueue
     two_phase: TwoPhaseCommit
     watches: WatchManager
@@ -441,7 +449,7 @@ def _build_routing(
         core.env.store.corrupt_shards,
     )
     locks = LockWaitQueue(driver.loop, now, proposer.check_serving, push)
-    responses = Responses(me, shard_map, now, driver.time)
+    responses = Responses(me, shard_map, now, driver.time, detector.degradation)
     read_indexes = ReadIndexes(me, replicas, driver, peers.relay, proposer)
     planner = Planner(me, shard_map, replicas, locks, detector.routable, driver.time)
     forwarder = Forwarder(me, shard_map, peers.relay, peers.deadlines, driver.time)
@@ -513,7 +521,7 @@ def build_serving(
         core.tracer.on_delivered,
     )
     lessor = Lessor(driver, replicas, proposer, storage.space, env.monotonic or env.loop.time)
-    leases = LeaseRouter(router, local, lessor, storage.space, config.clock.drift_max, services.work_queue)
+    leases = LeaseRouter(services, lessor, storage.space, config.clock.drift_max)
     admission = AdmissionController(me, waiting_per_user_max)
     lease_handlers = LeaseHandlers(leases, core.shard_map, proposer, admission)
     keyspaces = KeyspaceOperations(
@@ -530,6 +538,7 @@ def build_serving(
         proposer=proposer,
         local=local,
         router=router,
+        replaced_leaders=ReplacedLeaders(peers.relay, core.shard_map, replicas, detector.is_silent),
         contention=services.contention,
         two_phase=two_phase,
         watches=watches,

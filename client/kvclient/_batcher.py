@@ -9,7 +9,7 @@ Invariants:
 - At most `max_inflight` RPCs are in flight, apart from those that began before a `release_all`. Operations
   with `Call.skips_queue` never reach the batcher and do not count.
 - All slots are taken while an operation is queued.
-- A batch stays within `OPERATIONS_MAX` and `SIZE_BYTES_MAX`.
+- A batch stays within `OPERATIONS_MAX` and the limits on its request and its response.
 
 A signal handler may raise an exception between any two steps. A slot therefore belongs to the first call of
 its batch, and releasing it is idempotent. An interrupted caller may have left any slot without an RPC, so it
@@ -27,8 +27,10 @@ from kvclient.errors import KvError
 
 OPERATIONS_MAX: Final = 1_024
 """The protocol's limit on the operations of one batch."""
-SIZE_BYTES_MAX: Final = 3 * 1024 * 1024
-"""The limit on a batch's request and on its expected response. The protocol allows 4 MiB."""
+REQUEST_SIZE_BYTES_MAX: Final = 960 * 1024
+"""The first limit on a batch's request. By default, nginx rejects requests of more than 1 MiB."""
+RESPONSE_SIZE_BYTES_MAX: Final = 3 * 1024 * 1024
+"""The limit on a batch's expected response. The protocol allows 4 MiB."""
 
 RECLAIM_S: Final = 1.0
 """The time after its deadline at which an RPC's slot counts as leaked."""
@@ -62,6 +64,7 @@ class Batcher:
         self._max_inflight = max_inflight
         self._queue: deque[QueuedCall] = deque()
         self._live = 0
+        self._request_size_bytes_max = REQUEST_SIZE_BYTES_MAX
         self._value_size_bytes = 16 * 1024.0
         """The expected size of a value that is read: a decaying maximum, which keeps responses small."""
         self._slots: dict[QueuedCall, None] = {}
@@ -131,6 +134,11 @@ class Batcher:
         """Record the size of a value that a get has returned."""
         self._value_size_bytes = max(float(size_bytes), max(self._value_size_bytes * 0.98, 256.0))
 
+    def on_too_large(self, batch: list[QueuedCall]) -> None:
+        """Keep later batches below half the size of one that a proxy has rejected."""
+        size_bytes = sum([queued.call.size_bytes for queued in batch])
+        self._request_size_bytes_max = min(self._request_size_bytes_max, size_bytes // 2)
+
     def _fill(self) -> list[list[QueuedCall]]:
         batches: list[list[QueuedCall]] = []
         while self._queue and len(self._slots) < self._max_inflight:
@@ -152,7 +160,7 @@ class Batcher:
             if queued.state == QUEUED:
                 size += queued.call.size_bytes
                 response_size += self._value_size_bytes if queued.call.method is GET else 64.0
-                if batch and (size > SIZE_BYTES_MAX or response_size > SIZE_BYTES_MAX):
+                if batch and (size > self._request_size_bytes_max or response_size > RESPONSE_SIZE_BYTES_MAX):
                     break
                 queued.state = SENT
                 self._live -= 1

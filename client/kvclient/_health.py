@@ -12,6 +12,8 @@ import random
 from collections.abc import Sequence
 from typing import Final
 
+from kvclient.errors import KvError, Unavailable
+
 SMOOTHING: Final = 0.2
 """The weight of a new sample in the exponentially weighted moving average of the latency."""
 EXPLORATION: Final = 1 / 64
@@ -29,7 +31,16 @@ A client that has been idle for longer tries the nodes again, because they may h
 class NodeHealth:
     """The health of one node."""
 
-    __slots__ = ("failures", "is_usable", "latency_s", "probe_at", "unreachable_because", "unreachable_until")
+    __slots__ = (
+        "failures",
+        "has_responded",
+        "is_usable",
+        "latency_s",
+        "probe_at",
+        "unreachable_error",
+        "unreachable_since",
+        "unreachable_until",
+    )
 
     def __init__(self) -> None:
         self.is_usable = True
@@ -40,11 +51,23 @@ class NodeHealth:
         self.probe_at = 0.0
         """The time at which an unusable node is due for a probe."""
         self.unreachable_until = 0.0
-        self.unreachable_because = ""
+        self.unreachable_since = 0.0
+        self.unreachable_error: KvError | None = None
+        self.has_responded = False
 
-    def on_unreachable(self, now: float, message: str) -> None:
+    @property
+    def unreachable_because(self) -> str:
+        """The message of the last failure to reach the node."""
+        return "" if self.unreachable_error is None else self.unreachable_error.message
+
+    def on_unreachable(self, now: float, error: KvError) -> None:
         """Record that the node accepted no connection or did not respond to a probe."""
-        self.unreachable_because = message
+        if now >= self.unreachable_until:
+            self.unreachable_since = now
+        # The error's traceback would keep the client alive.
+        self.unreachable_error = Unavailable(
+            error.message, reason=error.reason, definite=True, metadata=error.metadata, node=error.node
+        )
         self.unreachable_until = now + UNREACHABLE_S
 
     def on_response(self) -> None:
@@ -55,6 +78,7 @@ class NodeHealth:
 
     def on_probe_succeeded(self) -> None:
         """Mark the node as usable. Operations may still fail there, so the failure count is kept."""
+        self.has_responded = True
         self.is_usable = True
         self.unreachable_until = 0.0
 

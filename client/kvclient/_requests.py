@@ -315,7 +315,12 @@ def txn_call(
             f"has {request.ByteSize()} bytes; a transaction has at most {REQUEST_SIZE_BYTES_MAX}: split it",
         )
     call = Call(
-        TXN if any(written) else TXN_READ_ONLY, request, None, Consistency.STRONG, anchor=anchor_key(request)
+        TXN if any(written) else TXN_READ_ONLY,
+        request,
+        None,
+        Consistency.STRONG,
+        request.ByteSize(),
+        anchor=anchor_key(request),
     )
     call.continues_txn = bool(turn)
     return call

@@ -19,13 +19,17 @@ from kvcommon.status import CONNECT_FAILED, CONNECTION_LOST, unknown
 BACKOFF_S_MIN = 0.02
 BACKOFF_S_MAX = 1.0
 CORRUPT_ATTEMPTS_MAX = 6
+LARGE_REQUEST_BYTES = 128 * 1024
+"""On a slow link, a request of this size may need most of its timeout for one attempt."""
+BATCH_TOO_LARGE = "BATCH_TOO_LARGE"
+"""The reason for an operation whose batch a proxy has rejected. Its retry travels in a smaller batch."""
 
-AT_ONCE = frozenset(("NOT_LEADER", "WRONG_SHARD", CONNECT_FAILED, CONNECTION_LOST))
+AT_ONCE = frozenset(("NOT_LEADER", "WRONG_SHARD", CONNECT_FAILED, CONNECTION_LOST, BATCH_TOO_LARGE))
 """The errors after which the first retry needs no backoff, because it goes to another node."""
-SAME_NODE = frozenset(("OVERLOADED", "CONFLICT", "SESSION_EXPIRED"))
+SAME_NODE = frozenset(("OVERLOADED", "CONFLICT", "SESSION_EXPIRED", BATCH_TOO_LARGE))
 """The errors after which a retry does not avoid the node, because it was the right one."""
 DEFINITE_RETRYABLE = frozenset(
-    ("NO_LEADER", "OVERLOADED", "UNAVAILABLE", "NOT_LEADER", "WRONG_SHARD", CONNECT_FAILED)
+    ("NO_LEADER", "OVERLOADED", "UNAVAILABLE", "NOT_LEADER", "WRONG_SHARD", CONNECT_FAILED, BATCH_TOO_LARGE)
 )
 REPEATABLE_RETRYABLE = DEFINITE_RETRYABLE | frozenset(
     (CONNECTION_LOST, "OUTCOME_UNKNOWN", "DEADLINE_EXCEEDED", "UNKNOWN", "CANCELLED")
@@ -36,12 +40,12 @@ Nodes never send UNKNOWN or CANCELLED. gRPC reports them when a stream is torn d
 """
 
 
-def may_retry(error: KvError, *, is_repeatable: bool, in_doubt: bool = False) -> bool:
-    """Return True if `error` may be retried. `in_doubt` is True if any attempt has an unknown outcome."""
+def may_retry(error: KvError, *, is_repeatable: bool, retries_conflict: bool = False) -> bool:
+    """Return True if `error` may be retried. `retries_conflict` is False if the caller must read again."""
     if not is_repeatable:
         return error.definite and error.reason in DEFINITE_RETRYABLE
     reason = reason_of(error)
-    return reason in REPEATABLE_RETRYABLE or (in_doubt and reason == "CONFLICT")
+    return reason in REPEATABLE_RETRYABLE or (retries_conflict and reason == "CONFLICT")
 
 
 def may_retry_corruption(error: KvError, attempt: int) -> bool:
@@ -87,11 +91,11 @@ def backoff_after(error: KvError, attempt: int, rng: random.Random) -> float:
     return max(backoff * rng.uniform(0.5, 1.0), (error.retry_after or 0.0) * rng.uniform(1.0, 1.25))
 
 
-def attempt_share(attempt: int, *, is_repeatable: bool) -> float:
+def attempt_share(attempt: int, *, is_repeatable: bool, size_bytes: int = 0) -> float:
     """Return the share of the remaining time that attempt number `attempt` may take.
 
     The shares are a third, a half, and then all, so that an operation that hangs on a stalled node is tried
     elsewhere. A write that cannot be repeated gets all of the time, because an early timeout would only make
-    its outcome unknown.
+    its outcome unknown. So does a large request, because each attempt would have to send all of it again.
     """
-    return 1.0 / max(1, 4 - attempt) if is_repeatable else 1.0
+    return 1.0 / max(1, 4 - attempt) if is_repeatable and size_bytes < LARGE_REQUEST_BYTES else 1.0

@@ -33,6 +33,15 @@ REFRESH_REASONS: Final = UNHEALTHY_REASONS | frozenset(
 """The failures that indicate that the map may be outdated."""
 STALLED_S_MIN: Final = 0.25
 """A timeout shorter than this does not count against the node."""
+BACKEND_REASONS: Final = frozenset(
+    ("NO_LEADER", "UNAVAILABLE", "NOT_A_MEMBER", "DEADLINE_EXCEEDED", "OUTCOME_UNKNOWN", "CORRUPT")
+)
+"""The failures that leave the connection open, although another node might have served the operation."""
+BALANCER_S: Final = 8.0
+"""The time for which all connections through a load balancer must fail before all nodes count as down.
+
+Until then they may all have gone to one stopped node. HAProxy's default health check takes six seconds.
+"""
 _DOWN: Final = (message_pb2.NODE_STATE_FAILED, message_pb2.NODE_STATE_INACTIVE)
 _ROLE_LEADER: Final[int] = kv_pb2.ROLE_LEADER
 
@@ -55,8 +64,11 @@ class ShardMap:
         self.directories = frozenset(member.uid for member in topology.members if member.uid)
         """The unique ids of the members' data directories."""
         # A member that is being replaced shares its address with its successor.
-        up = {member.address for member in topology.members if member.state not in _DOWN}
+        up = {
+            member.address for member in topology.members if member.state not in _DOWN and not member.degraded
+        }
         self.down = tuple(address for address in self.nodes if address not in up)
+        """The addresses of the members that are down or degraded."""
         known = sorted(topology.shards, key=lambda placement: placement.shard)
         is_complete = all(placement.shard == number for number, placement in enumerate(known))
         if topology.key_hash != KEY_HASH or not is_complete:
@@ -122,13 +134,45 @@ class Router:
     def nearest(self, now: float, avoid: str | None = None) -> str:
         """Return the nearest usable node, or else the failed node that is due for a probe first."""
         nodes = self.nodes
-        return self.health.nearest(nodes, now, avoid) or self.health.next_to_probe(
-            [node for node in nodes if node not in self._foreign], avoid
-        )
+        usable = self.health.nearest(nodes, now, avoid)
+        if usable is not None:
+            return usable
+        return self.health.next_to_probe([node for node in nodes if not self.is_dead_end(node)], avoid)
+
+    def is_dead_end(self, node: str) -> bool:
+        """Return True for a learned address that has only ever failed, as behind a balancer."""
+        record = self.health.of(node)
+        has_only_failed = record.failures > 0 and not record.has_responded
+        return node not in self.endpoints and (has_only_failed or node in self._foreign)
 
     def are_all_unreachable(self, now: float) -> bool:
         """Return True if recent attempts to reach each of the known nodes have failed."""
-        return all(now < self.health.of(node).unreachable_until for node in self.nodes)
+        return all(self._is_unreachable(node, now) for node in self.nodes)
+
+    def _is_unreachable(self, node: str, now: float) -> bool:
+        record = self.health.of(node)
+        if now >= record.unreachable_until:
+            return False
+        shard_map = self.map
+        if shard_map is None or not self.may_be_balancer(node):
+            return True
+        # A refusal comes from the balancer itself. With a route to the members, their own state is evidence.
+        return (
+            "connection refused" in record.unreachable_because.lower()
+            or any(self.health.of(member).has_responded for member in shard_map.nodes)
+            or now >= record.unreachable_since + BALANCER_S
+        )
+
+    def may_be_balancer(self, node: str) -> bool:
+        """Return True if connections to this address may end at different nodes."""
+        shard_map = self.map
+        return shard_map is not None and len(shard_map.nodes) > 1 and node not in shard_map.nodes
+
+    def wants_other_backend(self, node: str, error: KvError, waited_s: float) -> bool:
+        """Return True if a new connection to `node` might avoid a failure after `waited_s` seconds."""
+        reason = reason_of(error)
+        is_hasty = reason == "DEADLINE_EXCEEDED" and waited_s < STALLED_S_MIN
+        return reason in BACKEND_REASONS and not is_hasty and self.may_be_balancer(node)
 
     def shard_for(self, call: Call) -> int | None:
         """Return the shard of `call`, or None if it has none or the shard is unknown."""
@@ -186,6 +230,12 @@ class Router:
             return True
         return bool(served.epoch > shard_map.epoch)
 
+    def on_degraded(self, name: str, now: float) -> None:
+        """Avoid the node with this name until its map no longer lists it as degraded."""
+        address = None if self.map is None else self.map.address_of.get(name)
+        if address is not None:
+            self.health.on_failure(address, now)
+
     def on_error(self, call: Call, node: str, error: KvError, now: float, waited_s: float) -> bool:
         """Record a failure after `waited_s` seconds. Return True if the map should be refreshed."""
         reason = reason_of(error)
@@ -194,7 +244,7 @@ class Router:
         if reason in UNHEALTHY_REASONS:
             self.health.on_failure(node, now)
         if reason == CONNECT_FAILED:
-            self.health.of(node).on_unreachable(now, error.message)
+            self.health.of(node).on_unreachable(now, error)
         shard_map = self.map
         shard = self.shard_for(call) if reason in ("NOT_LEADER", "NO_LEADER") else None
         if shard is not None and shard_map is not None:

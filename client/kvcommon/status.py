@@ -34,6 +34,10 @@ CONNECT_FAILED = "CONNECT_FAILED"
 """The reason for an RPC that was not sent, because no connection could be made."""
 CONNECTION_LOST = "CONNECTION_LOST"
 """The reason for an RPC whose connection broke while it was in flight."""
+REQUEST_TOO_LARGE = "REQUEST_TOO_LARGE"
+"""The reason for an RPC that a proxy has rejected with the HTTP status 413, before a node had all of it."""
+PING_TIMEOUT = re.compile(r"ping timeout|keepalive watchdog timeout")
+"""gRPC's messages for a connection that the keepalive has closed."""
 REFUSAL_S_MAX = 0.9
 """An attempt to reach a node that fails later than this has timed out, whichever layer reports it.
 
@@ -66,6 +70,7 @@ _BY_REASON: dict[str, type[KvError]] = {
 } | {
     "NOT_A_MEMBER": errors.Unavailable,
     "UNSUPPORTED": errors.Unsupported,
+    REQUEST_TOO_LARGE: errors.InvalidArgument,
     "CHANGE_REFUSED": KvError,
     "KEYSPACE_ERROR": KvError,
     "STALE_DATA_DIR": errors.WrongCluster,
@@ -108,6 +113,11 @@ _NEVER_CONNECTED = re.compile(
 
 _HUNG_UP = re.compile(r"Failed parsing HTTP/2|Socket closed|[Cc]onnection reset")
 """gRPC's messages for a port that accepts connections but does not speak plaintext HTTP/2."""
+_HTTP_413 = re.compile(r"Received http2 header with status: 413\b")
+_TOO_LARGE = (
+    "a proxy has rejected the request as too large (HTTP status 413), and nothing was written; raise its "
+    "limit, which is client_max_body_size in nginx"
+)
 _MAY_EXPECT_TLS = (
     "check the address; if the node requires TLS, give credentials as ?credentials=DIR or in "
     "KVCLIENT_CREDENTIALS"
@@ -141,6 +151,8 @@ def failure_of_call(
     for name, value in trailing:
         if name == DETAILS_KEY and isinstance(value, bytes):
             return _failure_of_details(code, message, value)
+    if _HTTP_413.search(message):
+        return Failure(grpc.StatusCode.INVALID_ARGUMENT, _TOO_LARGE, REQUEST_TOO_LARGE, {}, None)
     reason = ""
     advice: dict[str, str] = {}
     if code is grpc.StatusCode.UNAVAILABLE:

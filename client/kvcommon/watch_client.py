@@ -33,6 +33,8 @@ SPREAD_S = 0.2
 """Watches fail over at a random time within this interval, because all clients of a node do so at once."""
 FINAL = (errors.InvalidArgument, errors.SessionInvalid)
 """The errors that every other node would return too."""
+UNHEALTHY = (errors.Unavailable, errors.DeadlineExceeded)
+"""The errors that another node behind the same address might not return."""
 
 OnResponse = Callable[[kv_pb2.WatchResponse], None]
 OnEnd = Callable[[KvError], None]
@@ -94,8 +96,10 @@ class _Link:
 
     stream: WatchStream
 
-    def __init__(self, node: str) -> None:
+    def __init__(self, node: str, is_replica: bool) -> None:
         self.node = node
+        self.is_replica = is_replica
+        """False for an address that may be a load balancer."""
         self.watches: dict[int, ShardWatch] = {}
         self.silent_s = 0.0
         self.last_number = 0
@@ -121,7 +125,9 @@ class WatchMultiplexer:
         self._clock = clock
         self._rng = rng
         self._on_failure = on_failure
-        self._links: dict[str, _Link] = {}
+        self._links: dict[_Link, None] = {}
+        self._current: dict[str, _Link] = {}
+        """The link that takes new watches, by node. Other links only keep the watches that they have."""
         self._waiting: dict[ShardWatch, float] = {}
         """The watches without a node, each with the time of its next attempt."""
         self._stepped_at = clock()
@@ -170,7 +176,7 @@ class WatchMultiplexer:
         # A pause of this process must not count as silence of the nodes.
         passed = min(now - self._stepped_at, 2 * STEP_S)
         self._stepped_at = now
-        for link in list(self._links.values()):
+        for link in list(self._links):
             link.silent_s += passed
             if link.silent_s > SILENCE_S_MAX:
                 message = f"the node sent nothing for {SILENCE_S_MAX:.0f} s"
@@ -183,7 +189,7 @@ class WatchMultiplexer:
     def close(self, reason: str = "the client was closed") -> None:
         """End all watches with `ClientClosed`."""
         watches = list(self._waiting)
-        for link in list(self._links.values()):
+        for link in list(self._links):
             watches += self._drop(link)
         self._waiting.clear()
         for watch in watches:
@@ -195,9 +201,9 @@ class WatchMultiplexer:
         if node is None:
             self._on_all_failed(watch)
             return
-        link = self._links.get(node)
+        link = self._current.get(node)
         if link is None:
-            link = _Link(node)
+            link = _Link(node, nodes[node])
             try:
                 link.stream = self._connect(
                     node, partial(self._on_response, link), partial(self._on_end, link)
@@ -205,7 +211,8 @@ class WatchMultiplexer:
             except KvError as error:
                 self._on_failed(watch, node, error)
                 return
-            self._links[node] = link
+            self._links[link] = None
+            self._current[node] = link
         if not link.watches:
             link.silent_s = 0.0
         link.last_number += 1
@@ -232,6 +239,8 @@ class WatchMultiplexer:
                 error = error_from(
                     failure_of_operation(response.error), is_write=False, key=None, node=link.node
                 )
+                if isinstance(error, UNHEALTHY) and not link.is_replica:
+                    self._retire(link)
                 self._on_failed(ended, link.node, error)
             return
         served = response.served
@@ -254,8 +263,14 @@ class WatchMultiplexer:
                     watch.denied_since = math.inf
                 watch.sink.on_response(response)
 
+    def _retire(self, link: _Link) -> None:
+        """Give later watches a new connection, which a load balancer may lead to another node."""
+        if self._current.get(link.node) is link:
+            del self._current[link.node]
+
     def _drop(self, link: _Link) -> list[ShardWatch]:
-        del self._links[link.node]
+        del self._links[link]
+        self._retire(link)
         link.stream.cancel()
         watches = list(link.watches.values())
         link.watches = {}
@@ -264,7 +279,7 @@ class WatchMultiplexer:
         return watches
 
     def _on_end(self, link: _Link, error: KvError) -> None:
-        if self._links.get(link.node) is link:
+        if link in self._links:
             for watch in self._drop(link):
                 self._on_failed(watch, link.node, error)
 

@@ -16,7 +16,7 @@ import grpc
 
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
 from kvcommon.errors import KvError, Unavailable
-from kvcommon.status import error_from, failure_of_rpc_error
+from kvcommon.status import REQUEST_TOO_LARGE, error_from, failure_of_rpc_error
 from kvcommon.watch_client import OnEnd, OnResponse
 
 
@@ -103,4 +103,6 @@ def _error_of(caught: Any, address: str, channel: Any) -> KvError:
     if caught is None:
         return Unavailable("the watch stream has ended", node=address)
     failure = failure_of_rpc_error(caught, address, channel)
+    if failure.reason == REQUEST_TOO_LARGE:  # A proxy's limit applies to the sum of a stream's requests.
+        return Unavailable(failure.message, node=address)
     return error_from(failure, is_write=False, key=None, node=address)

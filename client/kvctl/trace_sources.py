@@ -99,9 +99,11 @@ def build_filter(
     """
     found = Filter()
     found.add("background" if background else "not background")
-    for column, value in (("operation", operation.lower()), ("sampled_by", sampled_by), ("node", node)):
+    for column, value in (("operation", operation.lower()), ("sampled_by", sampled_by)):
         if value:
             found.add(f"{column} = ?", value)
+    if node:  # The name of a node also selects its later members, such as n3~2.
+        found.add("instr(node || '~', ?) = 1", f"{node}~")
     if min_ms:
         found.add("duration_ns >= ?", int(min_ms * 1e6))
     if since:

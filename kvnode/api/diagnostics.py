@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from kvapi.v1 import cluster_pb2, observability_pb2
+from kvcommon.member_names import is_named
 from kvnode.errors import InvalidRequest
 from kvnode.metrics.registry import Metrics
 from kvnode.observability.telemetry import Telemetry
@@ -35,14 +36,14 @@ class DiagnosticsHandlers:
     async def events(self, request: cluster_pb2.EventsRequest) -> cluster_pb2.EventsResponse:
         """Return the recorded changes of node states, newest first."""
         members = self.shard_map.members
-        if request.node and request.node not in members:
+        if request.node and not any(is_named(member, request.node) for member in members):
             raise InvalidRequest(
                 "node", f"{request.node[:64]!r} is not a member; the members are {', '.join(members)}"
             )
         events = [
             event
             for event in reversed(self.event_log.events)
-            if not request.node or event.node == request.node
+            if not request.node or is_named(event.node, request.node)
         ]
         return cluster_pb2.EventsResponse(events=events[: request.limit or 100])
 

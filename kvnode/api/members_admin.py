@@ -7,12 +7,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from kvapi.v1 import cluster_pb2, members_pb2, message_pb2
+from kvcommon.member_names import node_of
 from kvnode import cluster_version
 from kvnode.errors import NoLeader, OutcomeUnknown
 from kvnode.membership.controller import ClusterMapController
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.placement.cluster_map import held_by, names_in, wanted
 from kvnode.protocol.placement.rebalancer import next_moves
+from kvnode.protocol.placement.zones import zone_warnings
 from kvnode.protocol.two_phase_commit.messages import InDoubt, NotSent
 from kvnode.routing.router import Router
 from kvnode.security.principal import CALLER
@@ -89,6 +91,8 @@ class MembersAdmin:
             waits_for=self.controller.wait_reason(),
             level=cluster_map.level,
             level_max=cluster_version.newest(),
+            leader_zone=cluster_map.leader_zone,
+            warnings=zone_warnings(cluster_map),
         )
         leaders = [self.router.leader_of(shard) for shard in range(len(cluster_map.shards))]
         for member in cluster_map.members:
@@ -108,7 +112,9 @@ class MembersAdmin:
         for name, candidate in self.controller.join_candidates().items():
             state = message_pb2.NODE_STATE_INACTIVE
             info = cluster_pb2.Member(name=name, address=candidate.address, uid=candidate.uid, state=state)
-            is_replacement = any(member.name == name and member.uid for member in cluster_map.members)
+            is_replacement = any(
+                node_of(member.name) == name and member.uid for member in cluster_map.members
+            )
             command = (
                 f"kvctl node replace {name}"
                 if is_replacement

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from itertools import accumulate
 
@@ -12,6 +12,8 @@ from kvnode.api.validation.kv import check_shard
 from kvnode.errors import InvalidRequest, NoLeader, NotLeader
 from kvnode.membership.addresses import Addresses
 from kvnode.protocol.failure_detection import FailureDetector
+from kvnode.protocol.placement.cluster_map import ClusterMap, member_of
+from kvnode.protocol.placement.leaders import Rank
 from kvnode.protocol.raft import leader
 from kvnode.routing.router import Router
 from kvnode.routing.shard_map import ShardMap
@@ -20,7 +22,7 @@ from kvnode.runtime.timeouts import wait_for_change
 from kvnode.shard.replica import Replica
 from kvnode.shard.superseded import operation_id
 from kvnode.shard.waiters import ShardWaiters
-from kvnode.types import Origin, Seconds, Shard
+from kvnode.types import NodeName, Origin, Seconds, Shard
 
 TRANSFER_WAIT_MAX: Seconds = 5.0
 SUPERSEDED_SIZE_BYTES_MAX = 3 * 1024 * 1024
@@ -39,6 +41,8 @@ class ShardAdmin:
     driver: Driver
     detector: FailureDetector
     addresses: Addresses
+    cluster_map: Callable[[], ClusterMap]
+    ranks: Callable[[], Mapping[NodeName, Rank]]
 
     async def transfer_leadership(
         self, request: cluster_pb2.TransferLeadershipRequest
@@ -59,10 +63,9 @@ class ShardAdmin:
                 f"send the request to {known} at {address}"
             )
             raise NotLeader(message, shard=request.shard, leader=address)
-        if request.to == self.me.node:
+        to = self._target(replica, request.to)
+        if to == self.me.node:
             return cluster_pb2.TransferLeadershipResponse(leader=self.me.node, term=replica.raft.term)
-        healthy = [peer for peer in replica.raft.progress if self.detector.healthy(peer)]
-        to = request.to or leader.most_advanced_follower(replica.raft, healthy) or ""
         now = self.loop.time()
         reachability = self.detector.reachability
         if to in reachability.links and (
@@ -92,6 +95,23 @@ class ShardAdmin:
                     shard=request.shard,
                 )
         return cluster_pb2.TransferLeadershipResponse(leader=replica.raft.leader, term=replica.raft.term)
+
+    def _target(self, replica: Replica, wanted: str) -> NodeName:
+        """Return the member that `wanted` names, or else the best follower. Refuse an avoided node."""
+        ranks = self.ranks()
+        if not wanted:
+            healthy = [peer for peer in replica.raft.progress if self.detector.healthy(peer)]
+            fit = [peer for peer in healthy if not ranks.get(peer, Rank()).is_avoided]
+            return leader.most_advanced_follower(replica.raft, fit or healthy) or ""
+        member = member_of(self.cluster_map(), wanted)
+        to = wanted if member is None else member.name
+        rank = ranks.get(to, Rank())
+        if to != self.me.node and rank.is_avoided and ranks.get(self.me.node, Rank()) < rank:
+            reason = f"is cordoned; run kvctl node uncordon {wanted}"
+            if not rank.is_cordoned:
+                reason = "is degraded or was so recently, and would hand it back; see kvctl health"
+            raise InvalidRequest("to", f"cannot transfer shard {replica.shard} to {to}, which {reason}")
+        return to
 
     async def superseded(self, request: cluster_pb2.SupersededRequest) -> cluster_pb2.SupersededResponse:
         """List the superseded eventual writes in this node's shards, newest first."""

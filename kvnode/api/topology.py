@@ -5,13 +5,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from typing import Any
 
 from kvapi.v1 import cluster_pb2
+from kvapi.v1.message_pb2 import NODE_STATE_FAILED, NODE_STATE_INACTIVE
 from kvcommon.hashing import KEY_HASH
 from kvnode import limits
 from kvnode.errors import InvalidRequest
 from kvnode.peer.header import PeerHeaders
 from kvnode.protocol.failure_detection import FailureDetector
+from kvnode.protocol.placement.cluster_map import ClusterMap
+from kvnode.protocol.placement.zones import zone_warnings
 from kvnode.routing.router import Router
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.node_status import NodeStatus
@@ -33,6 +37,7 @@ class TopologyHandlers:
     detector: FailureDetector
     headers: PeerHeaders
     status: NodeStatus
+    cluster_map: Callable[[], ClusterMap]
 
     async def locate(self, request: cluster_pb2.LocateRequest) -> cluster_pb2.LocateResponse:
         """Return the shard, leader and replicas of a key.
@@ -66,6 +71,7 @@ class TopologyHandlers:
             members=self.list_members(),
             key_hash=KEY_HASH,
             hlc=self.hlc_now(),
+            warnings=zone_warnings(self.cluster_map()),
         )
         for shard, replicas in enumerate(shard_map.replicas):
             replica = self.replicas.get(shard)
@@ -88,9 +94,8 @@ class TopologyHandlers:
         links = self.detector.reachability.links
         for view in self.detector.snapshot(now):
             if view.node != self.me.node:
-                members[view.node] = cluster_pb2.Member(
-                    name=view.node,
-                    address=self.shard_map.address(view.node),
+                members[view.node] = self._member(
+                    view.node,
                     advertised_address=self._if_not_mapped(view.node, links[view.node].advertised),
                     state=view.state,
                     incarnation=view.incarnation,
@@ -102,14 +107,22 @@ class TopologyHandlers:
 
     def own_member(self) -> cluster_pb2.Member:
         """Return the description of this node."""
-        return cluster_pb2.Member(
-            name=self.me.node,
-            address=self.shard_map.address(self.me.node),
+        return self._member(
+            self.me.node,
             advertised_address=self._if_not_mapped(self.me.node, self.advertise),
             state=self.status.state(),
             incarnation=self.me.incarnation,
             uid=self.headers.uid,
         )
+
+    def _member(self, name: NodeName, **fields: Any) -> cluster_pb2.Member:
+        member = cluster_pb2.Member(name=name, address=self.shard_map.address(name), **fields)
+        member.cordoned = any(other.cordoned and other.name == name for other in self.cluster_map().members)
+        if member.state not in (NODE_STATE_FAILED, NODE_STATE_INACTIVE):
+            report = self.detector.degradation.report_of(name)
+            member.degraded = report.degraded
+            member.recently_degraded = report.recently_degraded
+        return member
 
     def _if_not_mapped(self, name: NodeName, address: str) -> str:
         return "" if address == self.shard_map.address(name) else address

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from kvapi.v1 import backup_pb2, backup_peer_pb2
+from kvcommon.member_names import node_of
 from kvnode import __version__, limits
 from kvnode.backup.participant import (
     CONFIRM_TIMEOUT,
@@ -32,7 +33,7 @@ from kvnode.codec.messages import DecideResponse
 from kvnode.errors import InvalidRequest, KvnodeError, NoSpace, Unavailable
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.failure_detection import FailureDetector
-from kvnode.protocol.placement.cluster_map import REMOVE, ClusterMap, node_of
+from kvnode.protocol.placement.cluster_map import REMOVE, ClusterMap
 from kvnode.protocol.two_phase_commit.messages import COMMITTED, FAILED
 from kvnode.routing.proposer import Proposer
 from kvnode.runtime.lifecycle import Subsystem

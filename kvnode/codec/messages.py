@@ -2774,6 +2774,7 @@ class Served(protobuf.Message):
 
     __slots__ = (
         "consistency",
+        "degraded",
         "epoch",
         "hlc",
         "node",
@@ -2796,6 +2797,7 @@ class Served(protobuf.Message):
         staleness_ms: int | None = None,
         session: bytes = b"",
         epoch: int = 0,
+        degraded: bool = False,
     ) -> None:
         self.node = node
         self.role = role
@@ -2806,6 +2808,7 @@ class Served(protobuf.Message):
         self.staleness_ms = staleness_ms
         self.session = session
         self.epoch = epoch
+        self.degraded = degraded
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -2827,6 +2830,8 @@ class Served(protobuf.Message):
             protobuf.write_blob(out, 8, self.session)
         if self.epoch:
             protobuf.write_uint64(out, 9, self.epoch)
+        if self.degraded:
+            protobuf.write_boolean(out, 10, self.degraded)
         return out.getvalue()
 
     @staticmethod
@@ -2862,6 +2867,8 @@ class Served(protobuf.Message):
                 decoded.session = reader.blob()
             elif tag == 72:
                 decoded.epoch = reader.uint64()
+            elif tag == 80:
+                decoded.degraded = reader.boolean()
             else:
                 raise UnusualEncoding
         reader.leave(end)

@@ -284,6 +284,18 @@ class FailureDetection(Section):
 
     With 0, a single broken link can make a healthy peer appear to have failed.
     """
+    degraded_disk_ms: int = Field(default=10, ge=0, le=60_000)
+    """A node is degraded if its disk writes take this much longer than twice those of its peers.
+
+    A degraded node gives up its leaderships. 0 disables this check.
+    """
+    degraded_event_loop_ms: int = Field(default=10, ge=0, le=60_000)
+    """The same threshold for the time by which a node's timers are late while it gets little CPU time."""
+    degraded_network_ms: int = Field(default=10, ge=0, le=60_000)
+    """The same threshold for a node's round trip to a majority.
+
+    Raise it on a node that is far from the others on purpose.
+    """
 
 
 class Gossip(Section):

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from kvcommon.member_names import node_of
 from kvnode.config.settings import Config
 from kvnode.doctor.finding import Finding, problem, warning
 from kvnode.doctor.peers import is_member, responding_members
 from kvnode.doctor.probe import ProbeFailure, ProbeOutcome, ProbeResult
 from kvnode.doctor.target import Target
 from kvnode.membership.bootstrap import unconfigured_peers
-from kvnode.protocol.placement.cluster_map import ClusterMap, node_of
+from kvnode.protocol.placement.cluster_map import ClusterMap
 
 MEMBERSHIP = "membership"
 ADDRESSES = "addresses"

@@ -15,18 +15,21 @@ import grpc
 
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc, observability_pb2
 from kvcommon.credentials import NO_CREDENTIALS, Credentials
+from kvcommon.member_names import node_of
 from kvcommon.tls_errors import explain_tls_failure
 from kvcommon.transport import async_channel
 from kvnode.errors import NotAMember, PermissionDenied, Unauthenticated
 from kvnode.grpc_status import from_rpc_error
-from kvnode.protocol.placement.cluster_map import REMOVE, node_of
+from kvnode.protocol.placement.cluster_map import REMOVE
 from kvnode.types import Seconds
 
 PROBE_TIMEOUT: Seconds = 2.0
 NEXT_ADDRESS_AFTER: Seconds = 0.15
 """The delay before trying a host name's next address (Happy Eyeballs). Nodes and clients do the same."""
 TEXT_MAX = 64
-"""The maximum length of a name, address or version from the probed server, which is untrusted."""
+"""The maximum length of a name or version from the probed server, which is untrusted."""
+ADDRESS_MAX = 260
+"""A DNS name has up to 254 characters, and those of Kubernetes are long."""
 ERROR_TEXT_MAX = 200
 """The maximum length of an error message from the probed server."""
 REPORT_MAX = 1_000
@@ -141,14 +144,14 @@ async def _query_node(
         topology.cluster_id[:TEXT_MAX],
         node_of(status.node.name)[:TEXT_MAX],
         status.version[:TEXT_MAX],
-        {node_of(node.member.name)[:TEXT_MAX]: node.member.address[:TEXT_MAX] for node in members},
+        {node_of(node.member.name)[:TEXT_MAX]: node.member.address[:ADDRESS_MAX] for node in members},
         len(topology.shards),
         status.uptime_ms / 1000,
         received - sent,
         (latency.at_ms + 0.5) / 1000 - (sent + received) / 2,
         frozenset(node_of(node.member.name)[:TEXT_MAX] for node in members if node.waits_for),
         tuple(
-            (node_of(name)[:TEXT_MAX], address[:TEXT_MAX])
+            (node_of(name)[:TEXT_MAX], address[:ADDRESS_MAX])
             for name, address in sorted(status.unreachable_peers.items())
         ),
         status.split_restore[:REPORT_MAX],

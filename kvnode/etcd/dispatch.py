@@ -10,7 +10,7 @@ from kvnode.codec.messages import KeyspaceRequest
 from kvnode.errors import InvalidRequest
 from kvnode.etcd import validation
 from kvnode.etcd.handlers import Handlers
-from kvnode.etcd.operations import AtLeader, AtReplica, KeyspaceWrite, LargeReads, NodeWrites, ReadKeys
+from kvnode.etcd.operations import AtReplica, KeyspaceWrite, LargeReads, NodeWrites, ReadKeys, at_leader
 from kvnode.routing.operation import Operation, Services
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.keyspace.kinds import is_logged
@@ -41,7 +41,7 @@ class KeyspaceOperations:
         validation.check_request(request, services.shard_map.shards)
         services.proposer.check_no_split_restore()
         if request.lease_keep_alive is not None:
-            return AtLeader(services, context, request, handlers.keep_alive)
+            return at_leader(services, context, request, handlers.keep_alive)
         if context.is_renewal:
             raise InvalidRequest("operation", "the method KeepAlive serves only lease_keep_alive")
         if is_logged(request):
@@ -52,7 +52,7 @@ class KeyspaceOperations:
         if request.range is not None or request.txn is not None or request.hash is not None:
             return ReadKeys(services, context, request, _is_linearizable(request), writes, self._large_reads)
         if request.lease_time_to_live is not None:
-            return AtLeader(services, context, request, handlers.time_to_live)
+            return at_leader(services, context, request, handlers.time_to_live)
         if request.lease_leases is not None:
             return AtReplica(services, context, request, True, writes, handlers.leases)
         if request.changes is not None:

@@ -17,11 +17,11 @@ from kvcommon.lease_ids import OWNER_MAX
 from kvnode import limits
 from kvnode.codec.messages import Command, EtcdResponseHeader, KeyspaceRequest, RequestId
 from kvnode.codec.protobuf import UNLIMITED, Reader
-from kvnode.errors import CorruptRow, KeyspaceError, KvnodeError, NoLeader, OutcomeUnknown, SessionExpired
+from kvnode.errors import KeyspaceError, KvnodeError, SessionExpired
 from kvnode.etcd import encoding
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
-from kvnode.routing.operation import Operation, Services
-from kvnode.routing.planner import Forward, Read, Serve, WaitForLeader
+from kvnode.routing.operation import AtLeader, Operation, Services
+from kvnode.routing.planner import Read
 from kvnode.routing.reads import ShardRead
 from kvnode.routing.writes import StrongWrite, reused_request_id
 from kvnode.runtime.request_context import RequestContext
@@ -35,13 +35,6 @@ from kvnode.types import EVENTUAL, STRONG, Hlc, NodeName, Seconds, Shard
 
 METHOD: Final = "Keyspace"
 """The method under which requests are forwarded."""
-RETRY_FOR: Final[Seconds] = 7.0
-"""The time for which a request is retried. It is etcd's default timeout."""
-RETRY_DELAY: Final[Seconds] = 0.05
-LEADER_CHECK_INTERVAL: Final[Seconds] = 0.25
-RETRIED: Final = frozenset(
-    {"NO_LEADER", "NOT_LEADER", "WRONG_SHARD", "UNAVAILABLE", "OUTCOME_UNKNOWN", "SESSION_EXPIRED"}
-)
 OWN_WRITES_VISIBLE_FOR: Final[Seconds] = 1.0
 
 Handler = Callable[[Replica, KeyspaceRequest, RequestContext], Awaitable[bytes]]
@@ -65,62 +58,6 @@ def header_of(replica: Replica, keyspace: Keyspace, member: int) -> EtcdResponse
     return commands.fill_header(
         EtcdResponseHeader(), keyspace, replica.machine.generation, replica.raft.term, member
     )
-
-
-class _Retries:
-    """Retries an operation on the node that has received it from the client.
-
-    A node whose host has failed does not close its connections, so a request that was forwarded to it would
-    wait for its deadline. Such a request is therefore abandoned once the planner chooses another node.
-    The methods take the operation as an argument, because a reference to it would be a cycle.
-    """
-
-    def __init__(self, services: Services, shard: Shard) -> None:
-        self._services = services
-        self._shard = shard
-        self._until = services.driver.time() + RETRY_FOR
-        self._timer: asyncio.TimerHandle | None = None
-
-    def watch(self, operation: Operation, to: NodeName, is_write: bool) -> None:
-        """Start checking whether the operation has been forwarded to the right node."""
-        if not operation.context.hops and not operation.done():
-            check = partial(self._check, operation, to, is_write)
-            self._timer = self._services.driver.loop.call_later(LEADER_CHECK_INTERVAL, check)
-
-    def _check(self, operation: Operation, to: NodeName, is_write: bool) -> None:
-        try:
-            plan = self._services.planner.plan_write(self._shard)
-            is_replaced = isinstance(plan, Serve) or (isinstance(plan, Forward) and plan.to != to)
-        except KvnodeError:
-            is_replaced = False
-        if is_replaced:
-            message = f"another node took over shard {self._shard} before {to} responded"
-            operation.abandon_step(OutcomeUnknown(message) if is_write else NoLeader(message))
-        else:
-            self.watch(operation, to, is_write)
-
-    def stop_watching(self) -> None:
-        """Stop checking, because the forwarded request has ended."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-
-    def maybe_retry(self, operation: Operation, error: KvnodeError) -> bool:
-        """Plan the operation again after a delay if the error is transient. Return True in that case."""
-        self.stop_watching()
-        services = self._services
-        if (
-            operation.done()
-            or operation.context.hops
-            or not services.proposer.serving
-            or services.driver.time() + RETRY_DELAY >= min(self._until, operation.deadline)
-        ):
-            return False
-        # A repair or a flush ends by itself, and etcd's clients would not retry after either error.
-        if error.reason in RETRIED or isinstance(error, CorruptRow) or error.metadata.get("kind") == "flush":
-            operation.wait(partial(asyncio.sleep, RETRY_DELAY))
-            return True
-        return False
 
 
 class NodeWrites:
@@ -187,14 +124,13 @@ class KeyspaceWrite(StrongWrite):
         self, services: Services, context: RequestContext, request: KeyspaceRequest, writes: NodeWrites
     ) -> None:
         request.shard = shard_of(services, request)
-        super().__init__(services, context, METHOD, request, request.shard)
+        super().__init__(services, context, METHOD, request, request.shard, request.request)
         self._write = request
         self._writes = writes
-        self._retries = _Retries(services, request.shard)
-        self._is_in_doubt = False
         self._own_id: RequestId | None = None
         if request.request is None:
             self._own_id = request.request = writes.begin(request.owner)
+            self.is_repeatable = self.is_patient = True
 
     def locks_in(self, replica: Replica) -> Locks:
         """Return the locks on everything that the request may touch. The state machine checks them again."""
@@ -213,14 +149,6 @@ class KeyspaceWrite(StrongWrite):
         else:
             raise reused_request_id()
 
-    def forward(
-        self, to: NodeName, method: str, request: bytes, *, is_write: bool, is_parked: bool = False
-    ) -> None:
-        """Forward the write. If this node retries it, also watch for a new leader."""
-        super().forward(to, method, request, is_write=is_write, is_parked=is_parked)
-        if self._own_id is not None:
-            self._retries.watch(self, to, True)
-
     def on_forwarded(self, response: bytes) -> None:
         """Respond with the leader's response."""
         if self._own_id is not None:
@@ -228,32 +156,26 @@ class KeyspaceWrite(StrongWrite):
         self.finish(response)
 
     def fail(self, error: KvnodeError) -> None:
-        """Retry the write if the leader may have changed, and otherwise end it with the error."""
+        """End the write with the error, unless its id was too old and no attempt has taken effect."""
         own_id = self._own_id
-        is_expired = isinstance(error, SessionExpired)
+        retries = self.retries
         if (
             own_id is not None
-            and not (is_expired and self._is_in_doubt)
-            and self._retries.maybe_retry(self, error)
+            and retries is not None
+            and isinstance(error, SessionExpired)
+            and not retries.is_in_doubt
+            and not self.done()
+            and (delay := retries.on_failure(error, True, self.services.driver.time())) is not None
         ):
-            self._is_in_doubt = self._is_in_doubt or not error.definite
-            if is_expired:  # No attempt has taken effect, so the write may start again with a new id.
-                self._writes.end(own_id)
-                self._own_id = self._writes.begin(own_id.owner, int(error.metadata.get("clock", 0)))
-                self._write.request = self._own_id
-        elif self._is_in_doubt and error.definite:
-            super().fail(
-                OutcomeUnknown(
-                    "the leader changed during the write, which may or may not have taken effect. "
-                    f"The retry failed: {error.message}"
-                )
-            )
+            self._writes.end(own_id)
+            self._own_id = self._writes.begin(own_id.owner, int(error.metadata.get("clock", 0)))
+            self._write.request = self._own_id
+            self.wait(partial(asyncio.sleep, delay))
         else:
             super().fail(error)
 
     def on_end(self, error: BaseException | None) -> None:
         """Release the request id."""
-        self._retries.stop_watching()
         if self._own_id is not None:
             self._writes.end(self._own_id)
 
@@ -283,23 +205,12 @@ class KeyspaceRead(ShardRead):
                 read.consistency = EVENTUAL
         super().__init__(services, context, read)
         self.request = request
-        self._retries = _Retries(services, read.shard)
+        self.is_patient = True
 
     def forward_to(self, node: NodeName) -> None:
-        """Forward the request. A node without a replica also watches for the failure of that node."""
+        """Forward the request."""
         may_wait = self.request.changes is not None and self.request.changes.wait
-        self.forward(node, METHOD, self.request.encode(), is_write=False, is_parked=may_wait)
-        if self.read.shard not in self.services.local.replicas:
-            self._retries.watch(self, node, False)
-
-    def fail(self, error: KvnodeError) -> None:
-        """Retry the read if the leader may have changed, and otherwise end it with the error."""
-        if not self._retries.maybe_retry(self, error):
-            super().fail(error)
-
-    def on_end(self, error: BaseException | None) -> None:
-        """Stop watching the node that the read was forwarded to."""
-        self._retries.stop_watching()
+        self.forward(self.read.shard, node, METHOD, self.request.encode(), is_write=False, is_parked=may_wait)
 
 
 class ReadKeys(KeyspaceRead):
@@ -388,7 +299,6 @@ class ReadKeys(KeyspaceRead):
 
     def on_end(self, error: BaseException | None) -> None:
         """Free the unfinished response."""
-        super().on_end(error)
         self._run = None
 
 
@@ -467,40 +377,18 @@ class AtReplica(KeyspaceRead):
         self.wait(partial(self._handler, replica, self.request, self.context), self.finish)
 
 
-class AtLeader(Operation):
-    """A request that a coroutine serves on the shard's leader, which alone knows the current lease time.
+def at_leader(
+    services: Services, context: RequestContext, request: KeyspaceRequest, handler: Handler
+) -> Operation:
+    """Return the operation for a repeatable request about a lease. Only the leader knows the lease time."""
+    method = "KeepAlive" if context.is_renewal else METHOD
+    serve = partial(_call, handler, request, context)
+    operation = AtLeader(services, context, shard_of(services, request), method, request.encode(), serve)
+    operation.is_patient = True
+    return operation
 
-    It must be safe to repeat.
-    """
 
-    def __init__(
-        self, services: Services, context: RequestContext, request: KeyspaceRequest, handler: Handler
-    ) -> None:
-        super().__init__(services, context)
-        self._request = request
-        self._handler = handler
-        self._shard = shard_of(services, request)
-        self._retries = _Retries(services, self._shard)
-
-    def advance(self) -> None:
-        """Start the coroutine, forward the request, or wait for a leader."""
-        request = self._request
-        plan = self.services.planner.plan_write(self._shard)
-        if isinstance(plan, Serve):
-            self.wait(partial(self._handler, plan.replica, request, self.context), self.finish)
-        elif isinstance(plan, Forward):
-            method = "KeepAlive" if self.context.is_renewal else METHOD
-            self.forward(plan.to, method, request.encode(), is_write=False)
-            self._retries.watch(self, plan.to, False)
-        else:
-            assert isinstance(plan, WaitForLeader)
-            self.wait_for_leader(plan)
-
-    def on_end(self, error: BaseException | None) -> None:
-        """Stop watching for a new leader."""
-        self._retries.stop_watching()
-
-    def fail(self, error: KvnodeError) -> None:
-        """Retry the request if the leader may have changed, and otherwise end it with the error."""
-        if not self._retries.maybe_retry(self, error):
-            super().fail(error)
+def _call(
+    handler: Handler, request: KeyspaceRequest, context: RequestContext, replica: Replica
+) -> Awaitable[bytes]:
+    return handler(replica, request, context)

@@ -26,10 +26,9 @@ from kvnode.codec.messages import (
     KeyspaceResponse,
     KeyspaceStatus,
 )
-from kvnode.errors import KeyspaceError, KvnodeError, Overloaded, Unavailable
+from kvnode.errors import DeadlineExpired, KeyspaceError, KvnodeError, Overloaded, Unavailable
 from kvnode.etcd.calls import with_bearer_token
 from kvnode.etcd.errors import NO_LEADER, etcd_status
-from kvnode.etcd.operations import RETRIED
 from kvnode.routing.operation import Callback
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.tasks import BackgroundTasks
@@ -188,7 +187,7 @@ class Session:
             try:
                 return await self.call(request)
             except KvnodeError as error:
-                is_outage = error.reason in (*RETRIED, "DEADLINE_EXCEEDED")
+                is_outage = error.transient or isinstance(error, DeadlineExpired)
                 may_wait = isinstance(error, Overloaded) or (is_outage and not self.requires_leader)
                 if not may_wait or self.time_remaining() == 0 or not self.backend.watches.proposer.serving:
                     raise

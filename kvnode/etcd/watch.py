@@ -30,6 +30,7 @@ from kvnode.codec.messages import (
 )
 from kvnode.errors import (
     CorruptRow,
+    DeadlineExpired,
     InvalidRequest,
     KeyspaceError,
     KvnodeError,
@@ -40,7 +41,6 @@ from kvnode.errors import (
 )
 from kvnode.etcd import validation
 from kvnode.etcd.errors import etcd_status
-from kvnode.etcd.operations import RETRIED
 from kvnode.etcd.remote_watcher import RemoteWatcher
 from kvnode.etcd.session import Session
 from kvnode.etcd.watcher import Changes, KeyspaceWatcher, filter_of
@@ -181,7 +181,7 @@ class WatchStream:
         try:
             status = await self._session.status(is_linearizable)
         except KvnodeError as error:
-            is_transient = error.reason in (*RETRIED, "DEADLINE_EXCEEDED")
+            is_transient = error.transient or isinstance(error, DeadlineExpired)
             if not (is_linearizable and is_transient) or self._session.requires_leader:
                 raise
         status = status or await self._session.status(False)

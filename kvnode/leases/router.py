@@ -16,12 +16,10 @@ from kvnode.codec.messages import Command, GrantCommand, RevokeCommand
 from kvnode.errors import KvnodeError, OutcomeUnknown, Overloaded
 from kvnode.leases.lessor import Lessor
 from kvnode.observability.stages import REPLY, SHARD_READS, WAL_QUEUE
-from kvnode.routing.local_replicas import LocalReplicas
-from kvnode.routing.router import Router
+from kvnode.routing.operation import AtLeader, Services
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.space import Space
 from kvnode.runtime.timeouts import wait_for_outcome
-from kvnode.runtime.work_queue import WorkQueue
 from kvnode.shard.apply_result import Granted
 from kvnode.shard.replica import Replica
 from kvnode.types import STRONG, Seconds, Shard
@@ -38,21 +36,32 @@ Serve = Callable[[Replica, Any, RequestContext], Awaitable[T]]
 class LeaseRouter:
     """Serves validated lease requests. All of them are safe to retry after any outcome."""
 
-    router: Router
-    local: LocalReplicas
+    services: Services
     lessor: Lessor
     space: Space
     clock_drift_max: float
-    work_queue: WorkQueue
+
+    def __post_init__(self) -> None:
+        self.router = self.services.router
+        self.local = self.services.local
 
     async def _at_leader(self, shard: Shard, serve: Serve[T], request: Any, context: RequestContext) -> T:
-        leader = await self.router.leader(shard, context, for_write=True)
-        if leader != self.router.me:
-            forwarded: T = await self.router.forward(
-                leader, request, context, not isinstance(request, kv_pb2.LeasesRequest)
-            )
-            return forwarded
-        return await serve(self.local.replica(shard), request, context)
+        method = type(request).__name__.removesuffix("Request")
+        operation = AtLeader(self.services, context, shard, method, request.SerializeToString())
+        operation.is_write = not isinstance(request, kv_pb2.LeasesRequest)
+        found: asyncio.Future[Replica | bytes] = self.local.driver.loop.create_future()
+        operation.start(found)
+        try:
+            outcome = await found
+            if isinstance(outcome, bytes):
+                response: T = getattr(kv_pb2, f"{method}Response").FromString(outcome)
+                return response
+            return await serve(outcome, request, context)
+        except KvnodeError as error:
+            raise operation.final_error(error) from None
+        finally:
+            operation.cancel()
+            del found  # Its error's traceback refers to this frame, which would be a reference cycle.
 
     async def _at_leaders(
         self, requests: Mapping[Shard, Any], serve: Serve[T], context: RequestContext
@@ -189,7 +198,7 @@ class LeaseRouter:
             len(replica.machine.expiry.leases.active) // SORTED_PER_UNIT
             + limits.LEASES_PAGE_MAX * KEYS_LISTED
         )
-        await self.work_queue.reserve(context.user, "leases", work)
+        await self.services.work_queue.reserve(context.user, "leases", work)
         self.local.check_hosted(replica)
         expiry = replica.machine.expiry
         ids = sorted(expiry.leases.active)

@@ -1,4 +1,4 @@
-"""Chooses the address of each peer, and corrects this node's own address in the cluster map (ADR 23).
+"""Chooses the address of each peer, and corrects this node's address and zone in the cluster map (ADR 23).
 
 A node's `node.advertise` setting is authoritative, and every heartbeat carries it. A peer is first called at
 the address that it advertises. While that fails, the addresses in the cluster map and in `cluster.members`
@@ -14,6 +14,7 @@ from dataclasses import dataclass
 import structlog
 
 from kvapi.v1 import members_pb2, message_pb2
+from kvcommon.member_names import node_of
 from kvnode.config.settings import Config
 from kvnode.errors import StaleDataDir, Unavailable
 from kvnode.membership.controller import ClusterMapController
@@ -21,7 +22,7 @@ from kvnode.membership.split_restore import awaited_members
 from kvnode.peer.transport import CheckedTransport
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.failure_detection.reachability import Link
-from kvnode.protocol.placement.cluster_map import ClusterMap, node_of, peers_in
+from kvnode.protocol.placement.cluster_map import ClusterMap, member_with, peers_in
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.lifecycle import Subsystem
 from kvnode.types import NodeName, Seconds
@@ -65,10 +66,13 @@ class Addresses(Subsystem):
         self._own = self._reachability.address = self.config.node.advertise
         self._routes: dict[NodeName, _Route] = {}
         self._mismatches: dict[str, tuple[str, str]] = {}
+        self._mapped = members_pb2.MapMember(address=self._own, zone=self.config.node.zone)
+        """This node's entry in the cluster map."""
         self.on_cluster_map(self.controller.map)
 
     def on_cluster_map(self, cluster_map: ClusterMap) -> None:
         """Adopt the members and addresses of the map."""
+        self._mapped = member_with(cluster_map, self.uid) or self._mapped
         routes = {}
         for name, mapped in peers_in(cluster_map, self.me).items():
             known = self._routes.get(name)
@@ -84,7 +88,7 @@ class Addresses(Subsystem):
         return self._routes[peer].address
 
     def tick(self) -> None:
-        """Try other addresses of peers that do not answer, and report this node's new address."""
+        """Try other addresses of peers that do not answer, and report this node's new address or zone."""
         now = self.loop.time()
         for name, route in self._routes.items():
             link = self._reachability.links[name]
@@ -102,9 +106,11 @@ class Addresses(Subsystem):
             self._log_reachability(name, route, now)
         self.transport.unconfirmed_peers = [name for name in self._routes if self._is_guess(name)]
         is_confirmed = self._reachability.is_address_confirmed or not self._routes
-        if is_confirmed and self.shard_map.address(self.me) != self._own:
+        address = self._own if is_confirmed else self._mapped.address
+        zone = self.config.node.zone
+        if (address, zone) != (self._mapped.address, self._mapped.zone):
             self.controller.report_address(
-                members_pb2.Admission(name=self.me, uid=self.uid, address=self._own)
+                members_pb2.Admission(name=self.me, uid=self.uid, address=address, zone=zone)
             )
 
     def _next_address(self, name: NodeName, route: _Route, link: Link) -> str:

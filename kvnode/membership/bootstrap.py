@@ -18,6 +18,7 @@ from typing import Any
 import structlog
 
 from kvapi.v1 import members_pb2, message_pb2
+from kvcommon.member_names import node_of
 from kvnode import cluster_version
 from kvnode.config.settings import Config
 from kvnode.errors import KvnodeError, WrongCluster
@@ -28,7 +29,6 @@ from kvnode.protocol.placement.cluster_map import (
     initial_map,
     member_of,
     member_with,
-    node_of,
 )
 from kvnode.types import NodeName, Seconds
 

@@ -23,6 +23,7 @@ from typing import Any
 import structlog
 
 from kvapi.v1 import access_pb2, cluster_pb2, members_pb2, message_pb2
+from kvcommon.member_names import node_of
 from kvnode import cluster_version
 from kvnode.codec.messages import Command, HeartbeatResponse
 from kvnode.errors import ChangeRefused, KvnodeError, NoLeader, NotLeader, Unavailable
@@ -37,7 +38,6 @@ from kvnode.protocol.placement.cluster_map import (
     member_of,
     member_with,
     names_in,
-    node_of,
     successor,
 )
 from kvnode.protocol.placement.rebalancer import next_moves

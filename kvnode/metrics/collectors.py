@@ -29,6 +29,7 @@ from kvnode.peer.scrubber import Scrubber
 from kvnode.peer.snapshots import Snapshots
 from kvnode.protocol.clock import HybridLogicalClock, physical_ms
 from kvnode.protocol.failure_detection import FailureDetector
+from kvnode.protocol.failure_detection.degradation import Cause, delay_in
 from kvnode.routing.router import Router
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import Flusher
@@ -206,8 +207,12 @@ def collect_shards(driver: Driver, snapshots: Snapshots) -> Iterator[Sample]:
 
 
 def collect_peers(detector: FailureDetector, loop: asyncio.AbstractEventLoop) -> Iterator[Sample]:
-    """Yield the failure detector's view of each peer."""
+    """Yield the failure detector's view of this node and of each peer."""
     now = loop.time()
+    degradation = detector.degradation
+    for cause in Cause:
+        yield Sample(families.DEGRADED, (cause.value,), degradation.cause is cause)
+        yield Sample(families.DELAY, (cause.value,), delay_in(degradation.report, cause))
     for peer in detector.snapshot(now):
         for number, name in STATES.items():
             yield Sample(families.PEER_STATE, (peer.node, name), peer.state == number)

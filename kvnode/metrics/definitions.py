@@ -174,6 +174,14 @@ SNAPSHOTS_INSTALLED = _counter(
 )
 
 _section("Peers and clocks")
+DEGRADED = _gauge(
+    "kvnode_degraded",
+    '1 if the node is much slower than its peers, else 0. The cause is "disk", "event_loop" or "network".',
+    "cause",
+)
+DELAY = _gauge(
+    "kvnode_delay_seconds", "The recent delay that the node compares with those of its peers.", "cause"
+)
 PEER_STATE = _gauge(
     "kvnode_peer_state", "1 for the peer's current state, 0 for the other states.", "peer", "state"
 )

@@ -22,6 +22,7 @@ import kvwire
 from kvapi.v1 import members_pb2, replication_pb2
 from kvcommon.credentials import NO_CREDENTIALS, Credentials
 from kvcommon.errors import Unavailable
+from kvcommon.member_names import node_of
 from kvcommon.transport import async_channel
 from kvcommon.watch_client import OnEnd, OnResponse, WatchStream
 from kvcommon.watch_stream import AsyncWatchStream
@@ -31,7 +32,6 @@ from kvnode.errors import Unauthenticated
 from kvnode.grpc_status import from_rpc_error
 from kvnode.peer.rpcs import DATA, PEER_RPCS
 from kvnode.peer.transport import OnRelayEnd, OnRelayResponse, PeerUnreachable, RelayStream, ResponseCallback
-from kvnode.protocol.placement.cluster_map import node_of
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.types import NodeName, Seconds
 

@@ -317,6 +317,13 @@ class Heartbeats:
             if schedule.is_reached or schedule.is_in_flight:
                 self._on_due(schedule)
 
+    def probe(self, peers: Iterable[NodeName]) -> None:
+        """Send these peers a full heartbeat now if they are reachable, to measure the round trip."""
+        for peer in peers:
+            schedule = self._schedules.get(peer)
+            if schedule is not None and schedule.is_reached:
+                self._on_due(schedule)
+
     def _on_due(self, schedule: _Schedule) -> None:
         schedule.is_full_due = True
         self._maybe_send(schedule)
@@ -396,6 +403,7 @@ class Heartbeats:
         now = self._driver.time()
         took = self._precise_clock() - schedule.timed_from
         schedule.round_trip = min(took, schedule.round_trip + (took - schedule.round_trip) * ROUND_TRIP_RISE)
+        self._detector.degradation.on_round_trip(schedule.peer, took)
         schedule.echo = response.stamp
         if schedule.sent_state is not None:
             self._on_full_response(schedule, response, now)

@@ -24,6 +24,7 @@ import structlog
 from kvapi.v1 import message_pb2
 from kvnode.peer.heartbeats import Heartbeats
 from kvnode.protocol.failure_detection import FailureDetector
+from kvnode.protocol.placement.leaders import Rank
 from kvnode.protocol.raft import leader
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.timeouts import wait_for_change
@@ -53,6 +54,7 @@ class LeadershipTransfer:
     replicas: Mapping[Shard, Replica]
     detector: FailureDetector
     heartbeats: Heartbeats
+    ranks: Callable[[], Mapping[NodeName, Rank]]
 
     def __post_init__(self) -> None:
         self._loop = self.driver.loop
@@ -66,8 +68,8 @@ class LeadershipTransfer:
     ) -> bool:
         """Start to transfer a shard's leadership to the most up-to-date healthy follower.
 
-        ACTIVE followers are preferred to RECOVERING ones. If a follower other than the last choice is caught
-        up, that follower is preferred.
+        ACTIVE followers are preferred to RECOVERING ones, and then those of the best rank. If a follower
+        other than the last choice is caught up, that follower is preferred.
 
         Args:
             replica: The leader.
@@ -80,12 +82,16 @@ class LeadershipTransfer:
         raft = replica.raft
         eligible = [peer for peer in raft.progress if among is None or peer in among]
         candidates = self._healthy(eligible, ACTIVE) or self._healthy(eligible, RECOVERING)
+        ranks = self.ranks()
+        candidates.sort(key=lambda peer: ranks.get(peer, Rank()))
         others = [
             peer
             for peer in candidates
             if peer != self._offered.get(replica.shard) and leader.is_caught_up(raft, peer)
         ]
-        successor = leader.most_advanced_follower(raft, others or candidates)
+        chosen = [peer for peer in others or candidates if peer in raft.configuration.voters]
+        best = [peer for peer in chosen if ranks.get(peer) == ranks.get(chosen[0])]
+        successor = leader.most_advanced_follower(raft, best)
         if successor is None or not leader.start_transfer(raft, successor, self._loop.time(), within):
             return False
         self._offered[replica.shard] = successor

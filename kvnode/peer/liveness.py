@@ -54,6 +54,9 @@ class Liveness(Subsystem):
     def on_cluster_map(self, cluster_map: ClusterMap) -> None:
         """Monitor new members and forget removed ones."""
         peers = peers_in(cluster_map, self.headers.me)
+        for view in self.detector.snapshot(self.driver.time()):
+            if view.node not in peers:
+                self.event_log.on_removed(view.node, view.state)
         self.detector.set_peers(list(peers))
         self.gossip.set_peers(list(peers))
 

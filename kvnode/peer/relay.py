@@ -27,12 +27,13 @@ from kvnode.peer.header import PeerHeaders, header_of
 from kvnode.peer.transport import PeerUnreachable, RelayStream, Transport
 from kvnode.runtime.deadlines import Deadlines, Expiring
 from kvnode.runtime.tasks import deliver
-from kvnode.types import NodeName, Seconds
+from kvnode.types import NodeName, Seconds, Shard
 
 CONTROL_METHODS: Final = frozenset({"ReadIndex", "TransactionStatus", "Renew", "KeepAlive"})
 """The small calls that use the control connection, so that they never queue behind data (invariant 21)."""
 READ_METHODS: Final = frozenset({"ReadIndex", "Collect"})
 """The calls from whose responses this node serves a client's read."""
+NO_SHARD: Final = -1
 
 OnOutcome = Callable[[Any], None]
 """A callback that receives the serialized response, the peer's `KvnodeError`, or `PeerUnreachable`."""
@@ -46,6 +47,10 @@ class PeerCall(Expiring):
         self.lane = lane
         self.message = message
         self.is_sent = False
+        self.shard: Shard = NO_SHARD
+        """The shard for which the peer is called. The caller sets it if another node could take over."""
+        self.replaced_at: Seconds = -1.0
+        """The time since which another node has served that shard, or a negative number."""
         self.fetch: asyncio.Task[None] | None = None
         """The task that fetches a newer cluster map, while the response waits for it."""
         self._callback: OnOutcome | None = callback
@@ -89,6 +94,8 @@ class Relay:
         self.loop = loop
         self._fetch_map = fetch_map
         self._lanes: dict[tuple[NodeName, bool], _Lane] = {}
+        self._open: dict[_Lane, None] = {}
+        """Also has the lanes that take no more calls."""
         self.is_stopped = False
 
     def stop(self) -> None:
@@ -125,6 +132,7 @@ class Relay:
                 lane.schedule()  # It closes its stream once it has no calls.
             lane = _Lane(self, to, is_control)
             self._lanes[to, is_control] = lane
+            self._open[lane] = None
         message = RelayCall(method=method, request=request, hops=hops)
         if span is not None:
             message.traceparent = traceparent_of(span)
@@ -133,6 +141,24 @@ class Relay:
         lane.add(call)
         return call
 
+    def abandon_calls(self, patience: Callable[[Shard, NodeName], Seconds | None]) -> None:
+        """Fail the calls whose peer was replaced `patience(shard, peer)` seconds ago. None means never."""
+        now: Seconds = self.loop.time()
+        for lane in list(self._open):
+            known: dict[Shard, Seconds | None] = {NO_SHARD: None}
+            for call in lane.calls():
+                if call.shard not in known:
+                    known[call.shard] = patience(call.shard, lane.peer)
+                wait = known[call.shard]
+                if wait is None:
+                    call.replaced_at = -1.0
+                    continue
+                if call.replaced_at < 0:
+                    call.replaced_at = now
+                if now >= call.replaced_at + wait:
+                    reason = f"another node took over shard {call.shard} before {lane.peer} responded"
+                    call.finish(PeerUnreachable(reason, refused=not call.is_sent))
+
     def fetch_map_for(self, call: PeerCall, epoch: int, outcome: object) -> None:
         """Finish a call once this node has the peer's map. If the call ends first, the fetch is cancelled."""
         fetch = partial(self._fetch_map, call.lane.peer, epoch)
@@ -140,6 +166,7 @@ class Relay:
 
     def on_lane_ended(self, lane: _Lane) -> None:
         """Forget a lane whose stream has ended."""
+        self._open.pop(lane, None)
         if self._lanes.get((lane.peer, lane.is_control)) is lane:
             del self._lanes[lane.peer, lane.is_control]
 
@@ -167,6 +194,10 @@ class _Lane:
     def takes_calls(self) -> bool:
         """False if the stream's connection is being replaced. Calls that are waiting still use it."""
         return self._stream is None or not self._stream.is_retired
+
+    def calls(self) -> list[PeerCall]:
+        """Return the calls that have no result yet."""
+        return [*self._sent.values(), *self._unsent.values()]
 
     def add(self, call: PeerCall) -> None:
         """Send the call with the next message."""
@@ -285,7 +316,7 @@ class _Lane:
         if self._stream is not None:
             self._stream.close()
         reason = f"{self.peer} is stopping" if error is None else str(error)
-        for call in [*self._sent.values(), *self._unsent.values()]:
+        for call in self.calls():
             is_refused = error is None or not call.is_sent
             call.finish(PeerUnreachable(reason, refused=is_refused, lost=not is_refused))
 

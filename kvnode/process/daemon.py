@@ -381,6 +381,7 @@ class Process:
             call_later=loop.call_later,
             watch_replay=partial(report_replay_progress, notifier=self._notifier),
             monotonic=time.monotonic,
+            cpu_time=time.thread_time,
         )
 
     def _build_metrics(self, listener: Listener) -> Metrics:

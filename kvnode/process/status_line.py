@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from kvapi.v1 import message_pb2
-from kvnode.protocol.placement.cluster_map import ClusterMap, node_of
+from kvcommon.member_names import node_of
+from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.shard.replica import Replica
 from kvnode.types import NodeName, Seconds, Shard
 

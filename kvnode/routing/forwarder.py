@@ -9,12 +9,12 @@ from typing import Any
 from kvnode import limits
 from kvnode.errors import DeadlineExpired, KvnodeError, NoLeader, NotLeader, OutcomeUnknown
 from kvnode.observability.stages import FORWARD, REPLY
-from kvnode.peer.relay import PeerCall, Relay
+from kvnode.peer.relay import NO_SHARD, PeerCall, Relay
 from kvnode.peer.transport import PeerUnreachable
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.deadlines import Deadlines, Expiring
 from kvnode.runtime.request_context import RequestContext
-from kvnode.types import NodeName, Seconds
+from kvnode.types import NodeName, Seconds, Shard
 
 
 class _Window:
@@ -44,6 +44,7 @@ class ForwardedRequest(Expiring):
         self.request = request
         self.context = context
         self.is_write = is_write
+        self.shard: Shard = NO_SHARD
         self.is_parked = False
         self.window: _Window | None = None
         self.call: PeerCall | None = None
@@ -75,7 +76,7 @@ class ForwardedRequest(Expiring):
         me = self._forwarder.me
         if self.is_write and not error.refused:
             return OutcomeUnknown(
-                f"{me} forwarded the write to {self.to} and then lost the connection; "
+                f"{me} forwarded the write to {self.to} and got no response ({error}); "
                 "the write may or may not take effect, so read the key before you retry",
                 node=self.to,
             )
@@ -116,11 +117,12 @@ class Forwarder:
         *,
         is_write: bool,
         is_parked: bool = False,
+        shard: Shard = NO_SHARD,
     ) -> ForwardedRequest:
         """Forward a serialized request. `callback` later gets the serialized response or a `KvnodeError`.
 
         `is_parked` is for a read that may wait on the peer for a session or a reservation. It counts as
-        parked, not as forwarded.
+        parked, not as forwarded. With a `shard`, the request fails when another node takes over that shard.
 
         Raises:
             NotLeader: The request may not be forwarded again.
@@ -136,6 +138,7 @@ class Forwarder:
         if self._time() >= context.deadline:
             raise DeadlineExpired("the deadline expired before the request was forwarded; nothing was stored")
         forwarded = ForwardedRequest(self, to, method, request, context, callback, is_write)
+        forwarded.shard = shard
         if is_parked:
             context.long_wait.park()
             forwarded.is_parked = True
@@ -167,6 +170,7 @@ class Forwarder:
             span or context.traced_by.parent_for_calls(),
             context.hops + 1,
         )
+        forwarded.call.shard = forwarded.shard
 
     def release(self, forwarded: ForwardedRequest) -> None:
         """Free what a request has held. `ForwardedRequest` calls this once, when it ends."""

@@ -11,29 +11,27 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
-from kvnode.errors import DeadlineExpired, KvnodeError, NotLeader, StaleShardMap
+from kvnode.errors import (
+    DeadlineExpired,
+    KvnodeError,
+    NoLeader,
+    NotLeader,
+    OutcomeUnknown,
+    Overloaded,
+    StaleShardMap,
+)
 from kvnode.observability.span_context import CURRENT_SPAN, SpanContext, traceparent_of
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.two_phase_commit.messages import InDoubt, NotSent
+from kvnode.routing.retries import Retries
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.tasks import deliver
 from kvnode.types import NodeName, Seconds, Shard
 
-BACKOFF_MIN: Seconds = 0.01
-BACKOFF_MAX: Seconds = 0.2
 ATTEMPT_TIMEOUT: Seconds = 2.0
 """The timeout of one attempt. A leader that takes longer may be frozen and may already have a successor."""
-RETRYABLE: Final = (
-    "NO_LEADER",
-    "NOT_LEADER",
-    "WRONG_SHARD",
-    "UNAVAILABLE",
-    "OUTCOME_UNKNOWN",
-    "OVERLOADED",
-    "DEADLINE_EXCEEDED",
-)
 
 
 Send = Callable[[NodeName, Any, Seconds, SpanContext | None, Callable[[Any], None]], Any]
@@ -108,10 +106,6 @@ class LeaderClient:
         elif isinstance(error, (PeerUnreachable, NotLeader, StaleShardMap, DeadlineExpired)):
             self._hints.pop(shard, None)
 
-    def backoff(self, failures: int) -> Seconds:
-        """Return the random delay before the next attempt."""
-        return min(BACKOFF_MAX, BACKOFF_MIN * (1 << min(failures, 6))) * self._rng.uniform(0.5, 1.0)
-
 
 class LeaderCall:
     """One request, through all of its attempts."""
@@ -135,14 +129,13 @@ class LeaderCall:
         """The attempt or the timer in progress."""
         self._is_sending = False
         self._node: NodeName = ""
-        self._failures = 0
-        self._is_in_doubt = False
+        self._retries = Retries(until, True)
         self._has_changed_node = False
         self._last_error = "the deadline expired before the first attempt"
 
     def was_certain_on(self, node: NodeName) -> bool:
         """Return True if no attempt went to any other node, and none has an unknown outcome."""
-        return not self._is_in_doubt and not self._has_changed_node and self._node in ("", node)
+        return not self._retries.is_in_doubt and not self._has_changed_node and self._node in ("", node)
 
     def cancel(self) -> None:
         """Stop without an outcome. The request may still take effect."""
@@ -161,7 +154,7 @@ class LeaderCall:
 
     def abandon(self, reason: str) -> None:
         """End the call with `InDoubt`, because an attempt may be in progress."""
-        self._is_in_doubt = True
+        self._retries.is_in_doubt = True
         self.finish(InDoubt(reason))
 
     def attempt(self) -> None:
@@ -171,7 +164,7 @@ class LeaderCall:
         if now >= self._until:
             reason = f"shard {self._shard}: {self._last_error}"
             self._step = client.loop.call_soon(
-                self.finish, InDoubt(reason) if self._is_in_doubt else NotSent(reason)
+                self.finish, InDoubt(reason) if self._retries.is_in_doubt else NotSent(reason)
             )
             return
         node = client.target(self._shard, self._node)
@@ -192,28 +185,26 @@ class LeaderCall:
         self._step = None
         if self._callback is None:
             return
+        if not isinstance(outcome, (PeerUnreachable, KvnodeError)):
+            self.finish(outcome)
+            return
+        client = self._client
+        client.on_failure(self._shard, outcome)
+        self._last_error = str(outcome)
         if isinstance(outcome, PeerUnreachable):
-            self._is_in_doubt = self._is_in_doubt or not outcome.refused
-            self._retry(outcome)
-        elif isinstance(outcome, KvnodeError):
-            # The handler's deadline can expire before or after it appends the entry.
-            self._is_in_doubt = self._is_in_doubt or not outcome.definite
-            if outcome.reason in RETRYABLE:
-                self._retry(outcome)
-            else:
-                self.finish(
-                    InDoubt(f"shard {self._shard}: {outcome.message}") if self._is_in_doubt else outcome
-                )
+            outcome = NoLeader(self._last_error) if outcome.refused else OutcomeUnknown(self._last_error)
+        delay = self._retries.on_failure(outcome, is_retried(outcome), client.loop.time())
+        if delay is not None or is_retried(outcome):  # Without time left, `attempt` reports the last error.
+            self._step = client.loop.call_later(delay or 0.0, self.attempt)
+        elif self._retries.is_in_doubt:
+            self.finish(InDoubt(f"shard {self._shard}: {outcome.message}"))
         else:
             self.finish(outcome)
 
-    def _retry(self, error: Exception) -> None:
-        client = self._client
-        client.on_failure(self._shard, error)
-        self._last_error = str(error)
-        self._failures += 1
-        delay = min(client.backoff(self._failures), max(0.0, self._until - client.loop.time()))
-        self._step = client.loop.call_later(delay, self.attempt)
+
+def is_retried(error: KvnodeError) -> bool:
+    """Return True if a call is repeated after the error. No client could slow down or retry in its place."""
+    return error.transient or isinstance(error, (Overloaded, DeadlineExpired))
 
 
 def _complete(future: asyncio.Future[Any], outcome: Any) -> None:

@@ -8,6 +8,8 @@ else, and the operation plans again when it ends.
 Invariants:
 
 - An operation has at most one step in progress, and every step ends by the operation's deadline.
+- A step that depends on a leader is repeated by the rule in `routing.retries`, on the node that has received
+  the request from its client.
 - An operation ends exactly once: with a result or an error for its responder, or by `cancel`.
 - An unexpected exception fails only its operation. A violated invariant halts the node.
 """
@@ -24,17 +26,18 @@ import structlog
 from kvnode.codec.messages import Command
 from kvnode.concurrency.contention_queue import ContentionQueue
 from kvnode.concurrency.lock_wait_queue import LockWaitQueue
-from kvnode.errors import DeadlineExpired, KvnodeError
+from kvnode.errors import CompareFailed, CorruptRow, DeadlineExpired, KvnodeError, NotLeader, OutcomeUnknown
 from kvnode.invariant import InvariantViolated
 from kvnode.observability.stages import READ_INDEX, REPLY
 from kvnode.protocol.eventual.write import Ttl
 from kvnode.routing.forwarder import Forwarder
 from kvnode.routing.local_replicas import LocalReplicas
-from kvnode.routing.planner import Planner, WaitForLeader
+from kvnode.routing.planner import Forward, Planner, Serve, WaitForLeader
 from kvnode.routing.proposer import Proposer
 from kvnode.routing.read_index import ReadIndexes
 from kvnode.routing.responses import Responses
-from kvnode.routing.router import Router
+from kvnode.routing.retries import Retries
+from kvnode.routing.router import LEADER_WAIT_MAX, Router
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.deadlines import Deadlines, Expiring
 from kvnode.runtime.driver import Driver
@@ -43,12 +46,16 @@ from kvnode.runtime.tasks import deliver
 from kvnode.runtime.waiters import resolve
 from kvnode.runtime.work_queue import WorkQueue
 from kvnode.shard.replica import Replica
-from kvnode.types import Change, Index, NodeName, Seconds
+from kvnode.types import Change, Index, NodeName, Seconds, Shard
 
 logger = structlog.get_logger(__name__)
 
 DEADLINE_TOLERANCE: Final[Seconds] = 0.05
 """A cancellation this close to the deadline counts as a timeout, because timers are imprecise."""
+PATIENCE: Final[Seconds] = 7.0
+"""The time for which a request is retried if its client never retries. It is etcd's default timeout."""
+LAST_ATTEMPT: Final[Seconds] = 0.1
+"""The time that a retry needs at least. With less, it would only turn a definite error into a timeout."""
 
 _PROPOSAL: Final = 1
 _EVENTUAL_WRITE: Final = 2
@@ -109,6 +116,13 @@ class Operation(Expiring):
         """The replica from which a reply is expected."""
         self._awaited = 0
         self._index: Index = 0
+        self.is_write = False
+        self.is_repeatable = False
+        """True if the request may be sent again after an attempt with an unknown outcome."""
+        self.is_patient = False
+        """True if the client cannot retry, so that the operation also waits out this node's own troubles."""
+        self.retries: Retries | None = None
+        """The failed attempts, if there are any."""
 
     # ---- for the owner -------------------------------------------------------------------------------------
 
@@ -136,7 +150,8 @@ class Operation(Expiring):
 
     def on_error(self, replica: Replica, error: KvnodeError) -> None:
         """Handle the error of one of those steps."""
-        self.fail(error)
+        if not self._maybe_retry(error):
+            self.fail(error)
 
     def on_forwarded(self, response: bytes) -> None:
         """Handle the serialized response to `forward`."""
@@ -172,11 +187,25 @@ class Operation(Expiring):
         self._expect(replica, _READ_INDEX)
 
     def forward(
-        self, to: NodeName, method: str, request: bytes, *, is_write: bool, is_parked: bool = False
+        self,
+        shard: Shard,
+        to: NodeName,
+        method: str,
+        request: bytes,
+        *,
+        is_write: bool,
+        is_parked: bool = False,
     ) -> None:
         """Forward a serialized request. See `Forwarder.forward`."""
         self._step = self.services.forwarder.forward(
-            to, method, request, self.context, self._on_forward_ended, is_write=is_write, is_parked=is_parked
+            to,
+            method,
+            request,
+            self.context,
+            self._on_forward_ended,
+            is_write=is_write,
+            is_parked=is_parked,
+            shard=shard,
         )
 
     def wait(self, wait: Callable[[], Awaitable[Any]], then: Callable[[Any], None] | None = None) -> None:
@@ -222,12 +251,6 @@ class Operation(Expiring):
         except (Exception, InvariantViolated) as error:
             self._crash(error)
 
-    def abandon_step(self, error: KvnodeError) -> None:
-        """Cancel the forwarded request or the task in progress, and continue as if it had raised `error`."""
-        if self._step is not None:
-            self._step.cancel()
-            self.resume(None, error)
-
     def finish(self, result: object) -> None:
         """End the operation with its result, which for a request is the serialized response."""
         responder = self._responder
@@ -236,9 +259,21 @@ class Operation(Expiring):
 
     def fail(self, error: KvnodeError) -> None:
         """End the operation with an error."""
+        error = self.final_error(error)
         responder = self._responder
         if self._end(error):
             resolve(responder, error)
+
+    def final_error(self, error: KvnodeError) -> KvnodeError:
+        """Return the error for the client, which is not definite if an earlier attempt may take effect."""
+        is_in_doubt = self.is_write and self.retries is not None and self.retries.is_in_doubt
+        # The shard stores a failed comparison as the result of the request itself.
+        if not is_in_doubt or not error.definite or isinstance(error, CompareFailed):
+            return error
+        return OutcomeUnknown(
+            "the leader changed during the write, which may or may not have taken effect. "
+            f"The retry failed: {error.message}"
+        )
 
     # ---- the `Waiter` interface, and the deadline ----------------------------------------------------------
 
@@ -300,7 +335,28 @@ class Operation(Expiring):
                 self.context.timeline.record_proposal(self.services.driver.times, replica.shard, self._index)
 
     def _on_forward_ended(self, outcome: Any) -> None:
-        self.resume(self.on_forwarded, outcome)
+        if not (isinstance(outcome, KvnodeError) and self._maybe_retry(outcome)):
+            self.resume(self.on_forwarded, outcome)
+
+    def _maybe_retry(self, error: KvnodeError) -> bool:
+        """Plan again after a delay if `routing.retries` allows it. Return True in that case."""
+        services = self.services
+        if self._is_done or self.context.hops or not services.proposer.serving:
+            return False
+        now = services.driver.time()
+        until = min(now + (PATIENCE if self.is_patient else LEADER_WAIT_MAX), self.deadline - LAST_ATTEMPT)
+        if self.retries is None:
+            self.retries = Retries(until, self.is_repeatable)
+        elif not error.definite and not self.retries.is_in_doubt:
+            self.retries.until = until  # The request had found a leader, so this is a new outage.
+        # A repair or a flush also ends by itself.
+        ends_soon = self.is_patient and (
+            isinstance(error, CorruptRow) or error.metadata.get("kind") == "flush"
+        )
+        delay = self.retries.on_failure(error, error.transient or ends_soon, now)
+        if delay is not None:
+            self.wait(partial(asyncio.sleep, delay))
+        return delay is not None
 
     def _end(self, error: BaseException | None) -> bool:
         if self._is_done:
@@ -325,9 +381,49 @@ class Operation(Expiring):
             self.services.driver.fatal(error)
         elif isinstance(error, KvnodeError):
             error.__traceback__ = None  # Its frames refer to the request, which may in turn keep the error.
-            self.fail(error)
+            # If the wait for a leader times out, the request ends, so that its client tries elsewhere.
+            if not ((self.is_patient or isinstance(error, NotLeader)) and self._maybe_retry(error)):
+                self.fail(error)
         else:
             self.fail(unexpected(error))
+
+
+class AtLeader(Operation):
+    """A repeatable request that a coroutine serves on the shard's leader.
+
+    The result is the serialized response. Without a `handler`, the result on the leader is its replica, so
+    that a caller which is a coroutine already can serve the request without another task.
+    """
+
+    def __init__(
+        self,
+        services: Services,
+        context: RequestContext,
+        shard: Shard,
+        method: str,
+        request: bytes,
+        handler: Callable[[Replica], Awaitable[bytes]] | None = None,
+    ) -> None:
+        super().__init__(services, context)
+        self.is_repeatable = True
+        self._shard = shard
+        self._method = method
+        self._request = request
+        self._handler = handler
+
+    def advance(self) -> None:
+        """Serve the request, forward it, or wait for a leader."""
+        plan = self.services.planner.plan_write(self._shard)
+        if isinstance(plan, Serve):
+            if self._handler is None:
+                self.finish(plan.replica)
+            else:
+                self.wait(partial(self._handler, plan.replica), self.finish)
+        elif isinstance(plan, Forward):
+            self.forward(self._shard, plan.to, self._method, self._request, is_write=self.is_write)
+        else:
+            assert isinstance(plan, WaitForLeader)
+            self.wait_for_leader(plan)
 
 
 class Callback:

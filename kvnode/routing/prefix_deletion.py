@@ -33,7 +33,7 @@ class DeletePrefixPage(StrongWrite):
             raise InvalidRequest(
                 "page_token", "not a valid page token; pass the next_page_token of the previous page"
             )
-        super().__init__(services, context, "DeletePrefix", request, shard)
+        super().__init__(services, context, "DeletePrefix", request, shard, request.request)
         self._deletion = request
         self._later_shards = shards[shards.index(shard) + 1 :]
         self._command = DeletePrefixCommand(

@@ -240,7 +240,9 @@ class _Part(ShardRead):
         if request.count_only:
             self.context = context.with_deadline(max(context.deadline, context.caller_deadline))
         part = _for_shard(request, self.read.shard)
-        self.forward(node, "Range", part, is_write=False, is_parked=request.consistency == SESSION)
+        self.forward(
+            self.read.shard, node, "Range", part, is_write=False, is_parked=request.consistency == SESSION
+        )
 
     def on_forwarded(self, response: bytes) -> None:
         """Report the other node's rows."""
@@ -266,6 +268,7 @@ class _QueuedPart(Operation):
         self._request = request
         self._wanted = wanted
         self._shard = shard
+        self.is_repeatable = True
         self._claim: tuple[Replica, Txn] | None = None
 
     def advance(self) -> None:
@@ -279,7 +282,9 @@ class _QueuedPart(Operation):
             until_free = partial(locks.until_free, plan.replica, wanted, self.context, priority, priority)
             self.wait(until_free, partial(self._read, plan.replica))
         elif isinstance(plan, Forward):
-            self.forward(plan.to, "Range", _for_shard(self._request, self._shard), is_write=False)
+            self.forward(
+                self._shard, plan.to, "Range", _for_shard(self._request, self._shard), is_write=False
+            )
         else:
             assert isinstance(plan, WaitForLeader)
             self.wait_for_leader(plan)

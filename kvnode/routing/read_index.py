@@ -78,6 +78,7 @@ class ReadIndexes:
             shared = _SharedCall(self, replica, leader)
             request = ReadIndexRequest(shard=shard, term=shared.term).encode()
             shared.call = self._relay.call(leader, "ReadIndex", request, deadline, shared.on_outcome)
+            shared.call.shard = shard
             self._latest[shard] = shared
         else:
             call.deadline = max(call.deadline, deadline)

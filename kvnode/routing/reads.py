@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any, Final
 
 from kvnode.codec.messages import GetRequest, GetResponse, ReadIndexRequest, ReadIndexResponse, Turn
-from kvnode.errors import KvnodeError, NoLeader, NotLeader, StaleShardMap
+from kvnode.errors import KvnodeError, NotLeader, StaleShardMap
 from kvnode.protocol.raft import leader
 from kvnode.routing.operation import Operation, Services
 from kvnode.routing.planner import Forward, GetReadIndex, Read, Serve, WaitForLeader, WaitForWriter
@@ -24,8 +24,8 @@ class ShardRead(Operation):
 
     def __init__(self, services: Services, context: RequestContext, read: Read) -> None:
         super().__init__(services, context)
+        self.is_repeatable = True
         self.read = read
-        self._leader: NodeName = ""
 
     def serve(self, replica: Replica) -> None:
         """Read from the replica, which satisfies the requested consistency at this moment."""
@@ -44,7 +44,6 @@ class ShardRead(Operation):
         elif isinstance(plan, Serve):
             self.serve(plan.replica)
         elif isinstance(plan, GetReadIndex):
-            self._leader = plan.leader
             self.get_read_index(plan.replica, plan.leader)
         elif isinstance(plan, Forward):
             self.forward_to(plan.to)
@@ -80,16 +79,6 @@ class ShardRead(Operation):
         """Plan again with the read index."""
         self.read.allow(replica, result)
         self.advance()
-
-    def on_error(self, replica: Replica, error: KvnodeError) -> None:
-        """Plan again if the leader has changed.
-
-        Otherwise clients that do not use the SDK would see an error at every leadership transfer.
-        """
-        if isinstance(error, NoLeader) and replica.raft.leader != self._leader:
-            self.advance()
-        else:
-            self.fail(error)
 
 
 class Get(ShardRead):
@@ -148,7 +137,7 @@ class Get(ShardRead):
         """Forward the get."""
         request = self._request
         may_wait = request.consistency == SESSION or (request.turn is not None and request.turn.wait)
-        self.forward(node, "Get", request.encode(), is_write=False, is_parked=may_wait)
+        self.forward(self.read.shard, node, "Get", request.encode(), is_write=False, is_parked=may_wait)
 
     def on_end(self, error: BaseException | None) -> None:
         """Release the reservation if the read has failed."""
@@ -186,3 +175,7 @@ class ConfirmReadIndex(Operation):
     def on_result(self, replica: Replica, result: Any) -> None:
         """Respond with the index."""
         self.finish(ReadIndexResponse(index=result, term=replica.raft.term))
+
+    def on_error(self, replica: Replica, error: KvnodeError) -> None:
+        """Pass the error to the follower, which retries."""
+        self.fail(error)

@@ -7,6 +7,7 @@ from typing import Final
 
 from kvapi.v1 import kv_pb2
 from kvnode.codec.messages import GetResponse, KeyValue, Served
+from kvnode.protocol.failure_detection.degradation import Degradation
 from kvnode.protocol.raft.role import Role
 from kvnode.routing import session
 from kvnode.routing.shard_map import ShardMap
@@ -28,8 +29,14 @@ class Responses:
     """Builds a node's responses. The `token` argument of each method is the request's session token."""
 
     def __init__(
-        self, me: NodeName, shard_map: ShardMap, clock: Callable[[], Hlc], time: Callable[[], Seconds]
+        self,
+        me: NodeName,
+        shard_map: ShardMap,
+        clock: Callable[[], Hlc],
+        time: Callable[[], Seconds],
+        degradation: Degradation,
     ) -> None:
+        self._degradation = degradation
         self._me = me
         self._map = shard_map
         self._clock = clock
@@ -65,6 +72,7 @@ class Responses:
             staleness_ms=staleness_ms,
             session=session.advance(token, replica, self._map.generation, seen, writes, hlc),
             epoch=self._map.epoch,
+            degraded=self._degradation.cause is not None,
         )
 
     def operation_id(self, replica: Replica, sequence: int) -> str:

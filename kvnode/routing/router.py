@@ -1,6 +1,6 @@
 """Waits for leaders, and routes the requests that are served by coroutines.
 
-These are the rare requests: leases, the start of a watch, and the status of an eventual write. They use the
+These are the rare requests: the start of a watch, and the status of an eventual write. They use the
 same `Planner` and `Forwarder` as the operations in `routing.operation`.
 """
 
@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
@@ -116,15 +115,15 @@ class Router:
                 context.timeline.enter(ADMISSION)
         return known
 
-    async def forward(self, to: NodeName, request: Any, context: RequestContext, is_write: bool) -> Any:
-        """Forward a request that is a library message, and return the response. See `Forwarder.forward`."""
-        method = type(request).__name__.removesuffix("Request")
+    async def _ask(
+        self, to: NodeName, request: kv_pb2.OperationRequest, context: RequestContext
+    ) -> kv_pb2.OperationResponse:
         future: asyncio.Future[bytes] = self._loop.create_future()
         forwarded = self._forwarder.forward(
-            to, method, request.SerializeToString(), context, partial(resolve, future), is_write=is_write
+            to, "Operation", request.SerializeToString(), context, partial(resolve, future), is_write=False
         )
         try:
-            return getattr(kv_pb2, f"{method}Response").FromString(await future)
+            return kv_pb2.OperationResponse.FromString(await future)
         finally:
             forwarded.cancel()
             del future  # Its error's traceback refers to this frame, which would be a reference cycle.
@@ -168,10 +167,7 @@ class Router:
             )
         replica = self.local.replicas.get(shard)
         if replica is None:
-            response: kv_pb2.OperationResponse = await self.forward(
-                self._planner.other_replica(shard), request, context, is_write=False
-            )
-            return response
+            return await self._ask(self._planner.other_replica(shard), request, context)
         known = self._operation(replica, origin, sequence)
         if (
             known.state in (kv_pb2.OPERATION_STATE_APPLIED, kv_pb2.OPERATION_STATE_SUPERSEDED)
@@ -189,7 +185,7 @@ class Router:
             min(context.deadline, self._loop.time() + OPERATION_WAIT_MAX), context.hops
         )
         try:
-            remote: kv_pb2.OperationResponse = await self.forward(peer, request, peer_context, is_write=False)
+            remote = await self._ask(peer, request, peer_context)
         except KvnodeError:
             return known
         return known if remote.state == kv_pb2.OPERATION_STATE_UNKNOWN else remote

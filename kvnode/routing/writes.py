@@ -49,9 +49,17 @@ class StrongWrite(Operation):
     """
 
     def __init__(
-        self, services: Services, context: RequestContext, method: str, request: Message, shard: Shard
+        self,
+        services: Services,
+        context: RequestContext,
+        method: str,
+        request: Message,
+        shard: Shard,
+        request_id: RequestId | None,
     ) -> None:
         super().__init__(services, context)
+        self.is_write = True
+        self.is_repeatable = request_id is not None
         self._method = method
         self._request = request
         self._shard = shard
@@ -78,7 +86,7 @@ class StrongWrite(Operation):
         if isinstance(plan, Serve):
             self.propose(plan.replica, self.command())
         elif isinstance(plan, Forward):
-            self.forward(plan.to, self._method, self._request.encode(), is_write=True)
+            self.forward(self._shard, plan.to, self._method, self._request.encode(), is_write=True)
         elif isinstance(plan, WaitForLeader):
             self.wait_for_leader(plan)
         else:
@@ -108,7 +116,9 @@ class Put(StrongWrite):
     """A strong put."""
 
     def __init__(self, services: Services, context: RequestContext, request: PutRequest) -> None:
-        super().__init__(services, context, "Put", request, services.shard_map.shard_of(request.key))
+        super().__init__(
+            services, context, "Put", request, services.shard_map.shard_of(request.key), request.request
+        )
         self._put = request
 
     def locks_in(self, replica: Replica) -> Locks:
@@ -146,7 +156,9 @@ class Delete(StrongWrite):
     """A strong delete."""
 
     def __init__(self, services: Services, context: RequestContext, request: DeleteRequest) -> None:
-        super().__init__(services, context, "Delete", request, services.shard_map.shard_of(request.key))
+        super().__init__(
+            services, context, "Delete", request, services.shard_map.shard_of(request.key), request.request
+        )
         self._delete = request
 
     def locks_in(self, replica: Replica) -> Locks:
@@ -221,7 +233,9 @@ class Increment(StrongWrite):
     """A strong increment. It is a transaction of one log entry, so it leaves no locks behind."""
 
     def __init__(self, services: Services, context: RequestContext, request: IncrementRequest) -> None:
-        super().__init__(services, context, "Increment", request, services.shard_map.shard_of(request.key))
+        super().__init__(
+            services, context, "Increment", request, services.shard_map.shard_of(request.key), request.request
+        )
         self._increment = request
 
     def locks_in(self, replica: Replica) -> Locks:
@@ -301,6 +315,7 @@ class EventualWrite(Operation):
     ) -> None:
         super().__init__(services, context)
         self._request = request
+        self.is_write = True
         self._has_waited = False
 
     def advance(self) -> None:
@@ -309,7 +324,8 @@ class EventualWrite(Operation):
             self.defer("EventualWrite")
             return
         request = self._request
-        plan = self.services.planner.plan_eventual(self.services.shard_map.shard_of(request.key))
+        shard = self.services.shard_map.shard_of(request.key)
+        plan = self.services.planner.plan_eventual(shard)
         change: Change = None
         ttl = NO_TTL
         method = "Delete"
@@ -323,7 +339,7 @@ class EventualWrite(Operation):
             change = 1 if request.by is None else request.by
             ttl = Ttl(request.ttl_ms, keeps_ttl(request))
         if isinstance(plan, Forward):
-            self.forward(plan.to, method, request.encode(), is_write=True)
+            self.forward(shard, plan.to, method, request.encode(), is_write=True)
             return
         replica = plan.replica
         locks = self.services.locks

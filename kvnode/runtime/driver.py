@@ -106,6 +106,8 @@ class Driver:
         self._on_settled = on_settled
         self._on_disk_stall_ended = on_disk_stall_ended
         self.batches_written = 0
+        self.time_writing: Seconds = 0.0
+        """The total time that those batches took, as the event loop saw it."""
         self._log = log
         self._log_worker = log_worker
         self._on_fatal = on_fatal
@@ -398,6 +400,7 @@ class Driver:
         try:
             self._writing = None
             self.batches_written += 1
+            self.time_writing += self.time() - self._writing_since
             self.times.on_written(write)
             self._complete(batch)
             self._schedule()

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from kvapi.v1 import cluster_pb2
+from kvapi.v1.message_pb2 import NODE_STATE_INACTIVE, NodeState
 from kvnode.errors import CorruptRow
 from kvnode.protocol.failure_detection.actions import Transition
 from kvnode.protocol.raft.leader_history import Leadership
@@ -18,7 +19,7 @@ from kvnode.runtime.flusher import NODE_ROWS, Rows
 from kvnode.runtime.wal_replay import ALIVE_RECORD, LEADERSHIP_RECORD, NODE_EVENT_RECORD, Recovered
 from kvnode.storage.records import NodeRecord
 from kvnode.storage.store import Store
-from kvnode.types import Origin, Seconds, Shard
+from kvnode.types import NodeName, Origin, Seconds, Shard
 
 NODE_EVENTS = Kind(cluster_pb2.NodeEvent, NODE_EVENT_RECORD, b"e")
 LEADERSHIPS = Kind(cluster_pb2.LeadershipEvent, LEADERSHIP_RECORD, b"l")
@@ -86,11 +87,24 @@ class ClusterEventLog:
             why=transition.reason,
             incarnation=self._me.incarnation if is_own else transition.incarnation,
             silent_ms=transition.silent_ms,
+            removed=False,
             **{"from": transition.from_state},
         )
         if is_own:
             event.last_alive_ms = self._last_alive_ms
             self._last_alive_ms = 0
+        self.events.append(event)
+
+    def on_removed(self, node: NodeName, state: NodeState) -> None:
+        """Record that a peer, which was last in `state`, is no longer a member."""
+        event = cluster_pb2.NodeEvent(
+            node=node,
+            to=NODE_STATE_INACTIVE,
+            at_ms=self._wall_ms(),
+            why="removed from the cluster",
+            removed=True,
+        )
+        setattr(event, "from", state)
         self.events.append(event)
 
     def on_leadership(self, shard: Shard, leadership: Leadership) -> None:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from kvapi.v1.failure_detection_pb2 import Progress
 from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE, NODE_STATE_INACTIVE, NODE_STATE_RECOVERING, NodeState
+from kvnode.protocol.failure_detection.degradation import Degradation
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.space import Space
 from kvnode.shard.replica import Replica
@@ -23,6 +24,7 @@ class NodeStatus:
     _driver: Driver
     _space: Space
     _ticks: Callable[[], int]
+    _degradation: Degradation
 
     def __post_init__(self) -> None:
         self._has_caught_up = False
@@ -54,4 +56,5 @@ class NodeStatus:
             disk=self._driver.batches_written,
             disk_wait_ms=int(self._driver.disk_wait * 1000),
             space=self._space.report,
+            delays=self._degradation.report,
         )

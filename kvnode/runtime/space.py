@@ -317,7 +317,7 @@ class Space:
 
     def on_report(self, peer: NodeName, report: SpaceReport) -> None:
         """Record a peer's space report. A peer that has not sent one counts as having room."""
-        if report.is_stuck and not (peer in self._peers and self._peers[peer].is_stuck):
+        if report.is_stuck and not self.is_stuck(peer):
             self._stuck_since[peer] = self._driver.time()
         self._peers[peer] = report
         # Use only half, because other leaders get the same report, and it omits the entries in flight.
@@ -328,6 +328,10 @@ class Space:
         if name == self._me:
             return not (self.is_full or self.report.is_full or self._driver.out_of_space)
         return name not in self._peers or not self._peers[name].is_full
+
+    def is_stuck(self, peer: NodeName) -> bool:
+        """Return True if the peer cannot even take deletes."""
+        return peer in self._peers and self._peers[peer].is_stuck
 
     def majority_has_room(self, replica: Replica) -> bool:
         """Return True if no voter is full, or if the reachable voters with room form a majority."""
@@ -350,7 +354,7 @@ class Space:
 
     def blocks_gc(self, peer: NodeName) -> bool:
         """Return True if GC must not wait for the peer, because it or this node lacks room for tombstones."""
-        if peer not in self._peers or not self._peers[peer].is_stuck:
+        if not self.is_stuck(peer):
             return False
         if self._peers[peer].has_pending_writes and not self.is_full_of_tombstones:
             return False  # GC would supersede acknowledged writes that are only waiting for room.

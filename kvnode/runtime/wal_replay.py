@@ -19,9 +19,10 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from kvapi.v1 import members_pb2, replication_pb2
+from kvcommon.member_names import node_of
 from kvnode.errors import RESTORE_ADVICE, Corrupt, WrongCluster
 from kvnode.protocol.eventual.write import Write, decode_write
-from kvnode.protocol.placement.cluster_map import ClusterMap, node_of
+from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.protocol.raft.log import RaftLog
 from kvnode.runtime.incarnations import Incarnation, decode_incarnations
 from kvnode.shard.row_validation import readable

@@ -17,9 +17,10 @@ from kvapi.v1.access_pb2 import AccessRules, AccessToken
 from kvcommon.addresses import is_loopback
 from kvcommon.credential_expiry import Expiry, most_urgent
 from kvcommon.credentials import TOKEN_FORM
+from kvcommon.member_names import node_of
 from kvnode.config.settings import Security
 from kvnode.errors import Unauthenticated, Unavailable
-from kvnode.protocol.placement.cluster_map import ClusterMap, member_of, node_of
+from kvnode.protocol.placement.cluster_map import ClusterMap, member_of
 from kvnode.security.active_calls import ActiveCalls
 from kvnode.security.audit import FIRST_USE, Audit
 from kvnode.security.principal import ALL, ANONYMOUS, Permissions, Principal

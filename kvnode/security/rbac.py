@@ -90,14 +90,16 @@ def apply_change(rules: AccessRules, request: ChangeAccessRequest, now_ms: int) 
             f"the access rules are limited to at most {USERS_MAX} users and {SIZE_BYTES_MAX} bytes: delete "
             "users, roles or tokens first"
         )
+    former = {user.name: user for user in rules.users}
+    taken = _numbers_in_use(updated)
     for user in updated.users:
         is_affected = user.name == request.set_user.name or request.set_role.name in user.roles
-        if is_affected and (before := user_of(rules, user.name)) is not None:
+        if is_affected and (before := former.get(user.name)) is not None:
             writes = permissions_of(updated, user).write
             if not all(prefix.startswith(writes) for prefix in permissions_of(rules, before).write):
                 # Detach the user from its leases, which may have keys that it can no longer write.
                 user.first_number = user.first_number or user.number
-                user.number = _next_number(updated)
+                user.number = _next_number(updated, taken)
     updated.epoch += 1
     return updated
 
@@ -128,7 +130,7 @@ def _set_user(rules: AccessRules, user: AccessUser) -> None:
             "set_user.roles", f"there is no role {min(unknown)[:64]!r}; create it with kvctl role set"
         )
     known = user_of(rules, user.name)
-    number = _next_number(rules) if known is None else known.number
+    number = _next_number(rules, _numbers_in_use(rules)) if known is None else known.number
     updated = AccessUser(name=user.name, roles=sorted(set(user.roles)), number=number)
     updated.first_number = 0 if known is None else known.first_number
     # Keep the suspension, so that a provisioning script cannot resume the user by accident.
@@ -142,12 +144,13 @@ def _resume_users(rules: AccessRules, users: UserNames) -> None:
             user.suspended = False
 
 
-def _next_number(rules: AccessRules) -> int:
+def _numbers_in_use(rules: AccessRules) -> set[int]:
+    return {number for user in rules.users for number in (user.number, user.first_number)}
+
+
+def _next_number(rules: AccessRules, taken: set[int]) -> int:
     """Allocate a user number. Numbers are reused as late as possible, because old leases may still exist."""
-    taken = {
-        rules.last_number,
-        *(number for other in rules.users for number in (other.number, other.first_number)),
-    }
+    taken.add(rules.last_number)
     while rules.last_number in taken:
         rules.last_number = rules.last_number % OWNER_MAX + 1
     return rules.last_number

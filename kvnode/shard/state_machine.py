@@ -514,7 +514,8 @@ class StateMachine:
         known = self.clients.find(request, command.hlc)
         if isinstance(known, TxnResult) and not len(known.response):
             return OutcomeUnknown(
-                "the request was executed, but its response is not stored; read the keys to see its effect"
+                "the request was executed, but its response is not stored; read the keys to see its effect",
+                executed="true",
             )
         if known is not None:
             return known.error() if isinstance(known, CompareFailure) else known

@@ -331,7 +331,10 @@ class Coordinate(Operation):
         )
         if now + backoff >= self.deadline:
             times = "once" if self._aborts == 1 else f"{self._aborts} times, most recently"
-            raise Conflict(f"the transaction was aborted {times}: {outcome.reason}")
+            aborted = f"the transaction was aborted {times}: {outcome.reason}"
+            if outcome.is_conflict:
+                raise Conflict(aborted)
+            raise DeadlineExpired(f"the deadline expired, and nothing was stored; {aborted}")
         self.context.timeline.enter(BACKOFF)
         self.wait(partial(asyncio.sleep, backoff))
 

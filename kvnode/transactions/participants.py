@@ -26,7 +26,7 @@ from kvnode.codec.messages import (
     TransactionStatusRequest,
     TransactionStatusResponse,
 )
-from kvnode.errors import Conflict, InvalidRequest, NotLeader, StaleShardMap
+from kvnode.errors import Conflict, InvalidRequest, KvnodeError, NotLeader, StaleShardMap
 from kvnode.observability.outcomes import outcome_of
 from kvnode.observability.recorder import Recorder
 from kvnode.observability.span_context import SpanContext
@@ -113,9 +113,11 @@ class Participants:
             operation.start(Callback(callback))
             return operation
         method = METHODS[type(request)]
-        return self._relay.call(
+        call = self._relay.call(
             node, method.name, request.encode(), deadline, partial(_parse, method, callback), span
         )
+        call.shard = request.anchor if isinstance(request, DecideRequest) else request.shard
+        return call
 
 
 def _parse(method: Method, callback: Callable[[Any], None], outcome: Any) -> None:
@@ -144,6 +146,10 @@ class _ShardRequest(Operation):
                 f"shard {shard}: this node is not the leader", shard=shard, leader_name=replica.raft.leader
             )
         return replica
+
+    def on_error(self, replica: Replica, error: KvnodeError) -> None:
+        """Pass the error to the coordinator, which retries."""
+        self.fail(error)
 
     def on_end(self, error: BaseException | None) -> None:
         """Record the request's latency."""

@@ -40,6 +40,8 @@ class Transaction(Operation):
         self._coordinators = coordinators
         self._request = request
         self._parts = ShardedTxn(request, services.shard_map.shards)
+        self.is_write = not self._parts.reads_only
+        self.is_repeatable = self._parts.reads_only or request.request is not None
         # If a read of several shards was forwarded, the entry node has already tried it without locks.
         self._is_lock_free = self._parts.reads_only and (len(self._parts.parts) == 1 or not context.hops)
 
@@ -74,7 +76,7 @@ class Transaction(Operation):
                 Coordinate(self.services, self.context, self._coordinators, request, parts), self._on_response
             )
         elif isinstance(plan, Forward):
-            self.forward(plan.to, "Txn", request.encode(), is_write=not parts.reads_only)
+            self.forward(parts.anchor, plan.to, "Txn", request.encode(), is_write=not parts.reads_only)
         else:
             assert isinstance(plan, WaitForLeader)
             self.wait_for_leader(plan)
@@ -122,7 +124,7 @@ class _Transact(StrongWrite):
         shard: Shard,
         part: TransactionPart,
     ) -> None:
-        super().__init__(services, context, "Txn", request, shard)
+        super().__init__(services, context, "Txn", request, shard, request.request)
         self._txn = request
         self._part = part
 
@@ -169,7 +171,7 @@ class _ReadOneShard(ShardRead):
 
     def forward_to(self, node: NodeName) -> None:
         """Forward the transaction."""
-        self.forward(node, "Txn", self._request.encode(), is_write=False)
+        self.forward(self.read.shard, node, "Txn", self._request.encode(), is_write=False)
 
     def serve(self, replica: Replica) -> None:
         """Evaluate the transaction, and respond if it has seen a consistent state."""

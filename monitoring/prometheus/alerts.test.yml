@@ -101,11 +101,17 @@ tests:
         values: "0+1000x40"
       - series: kvnode_event_loop_lag_recent_seconds{instance="b"}
         values: "0.01x20 0.5x20"
+      - series: kvnode_degraded{instance="a", cause="disk"}
+        values: "0x20 1x20"
+      - series: kvnode_degraded{instance="b", cause="network"}
+        values: "0x29 1 0x10"
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 30m
         exp_samples:
           - labels: '{alertname="KvnodeFsyncSlow", instance="a"}'
+            value: 1
+          - labels: '{alertname="KvnodeDegraded", instance="a"}'
             value: 1
           - labels: '{alertname="KvnodeEventLoopLag", instance="b"}'
             value: 1

@@ -143,8 +143,19 @@ groups:
           description: >-
             Every strong write waits for an fsync on a majority of replicas, including the leader. Check for
             other writers on this disk, and check SMART data and the kernel log for hardware errors.
-            Meanwhile, use `kvctl transfer-leader` to move leaders off this node.
+            A node whose disk is much slower than those of its peers gives up its leaderships by itself.
           runbook: docs/latency.md
+
+      - alert: KvnodeDegraded
+        expr: max_over_time(kvnode_degraded[1m]) == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is much slower than its peers; the cause is: {{ $labels.cause }}"
+          description: >-
+            The node has given up its leaderships, but the cluster is slow if it loses another node. Run
+            `kvctl health` to see the delays. `kvctl node cordon` keeps leaders off the node during a repair.
+          runbook: docs/partial_failures.md
 
       - alert: KvnodeDiskStalled
         expr: max_over_time(kvnode_wal_wait_seconds[1m]) > 1

@@ -16,7 +16,7 @@ from kvnode.protocol.two_phase_commit.attempt import Aborted, Attempt
 from kvnode.protocol.two_phase_commit.messages import InDoubt, ShardRequest
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.protocol.two_phase_commit.push import Steps, push, resend_commit
-from kvnode.routing.leader_client import RETRYABLE
+from kvnode.routing.leader_client import is_retried
 from kvnode.transactions.split import ShardedTxn
 from kvnode.types import Hlc, Shard, Txn
 from tests.support.messages import to_generated
@@ -72,7 +72,7 @@ class PureAttempt:
 
     def on_answer(self, ask: ShardRequest, answer: Any) -> None:
         """Pass a response to the attempt, unless the coordinator has crashed or the error is retryable."""
-        if not self.alive or (isinstance(answer, KvnodeError) and answer.reason in RETRYABLE):
+        if not self.alive or (isinstance(answer, KvnodeError) and is_retried(answer)):
             return
         if ask in self.unanswered:
             self.unanswered.remove(ask)

@@ -115,6 +115,8 @@ def test_lost_disk_is_replaced_by_one_command(filled: Playground) -> None:
         node["member"]["name"]: len(node.get("shards", ())) for node in wait_for_rebalance(filled)["nodes"]
     }
     assert held == {"n1": filled.shards, "n2": filled.shards, "n3~2": filled.shards}
+    assert re.search(r"(?m)^n3 (already )?leads shard 0", kvctl(filled, "transfer-leader", "0", "n3"))
+    assert "n3~2" not in kvctl(filled, "node", "list") + kvctl(filled, "status")
 
 
 def test_node_with_stale_data_directory_exits_with_reason(filled: Playground, tmp_path: Path) -> None:
@@ -143,6 +145,14 @@ def test_removed_node_exits_and_cannot_restart(filled: Playground) -> None:
     with pytest.raises(PlaygroundError) as refused:
         filled.start(name)
     assert f"{name} was removed from cluster {filled.cluster_id}" in refused.value.log_tail
+
+    def counted_ms() -> int:
+        nodes = json.loads(kvctl(filled, "availability", "-o", "json"))["nodes"]
+        [node] = [node for node in nodes if node["name"] == name]
+        assert node["state"] == "REMOVED"
+        return sum(node[field] for field in ("up_ms", "planned_ms", "failed_ms"))
+
+    assert counted_ms() == counted_ms()
 
 
 def test_node_that_died_while_joining_can_be_removed(filled: Playground) -> None:

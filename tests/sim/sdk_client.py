@@ -77,7 +77,7 @@ class _Os:
 def simulated_sdk(world: World) -> Iterator[None]:
     """Patch the SDK to use this world's clock, randomness and network for the duration of the block."""
 
-    def open_channel(target: str, transport: str, credentials: object) -> Any:
+    def open_channel(target: str, transport: str, *_: object) -> Any:
         channel = SimulatedChannel(world.network, _current_endpoint.get(), "", target)
         return authenticated(lambda _: channel, target, Credentials(token=world.sdk_token))
 

@@ -28,6 +28,9 @@ STABLE_LEADERS = {
     "election.rebalance_after_ms": 600_000,
     "failure_detection.timeout_ms_min": 3_000,
     "failure_detection.timeout_ms_max": 4_000,
+    "failure_detection.degraded_disk_ms": 0,
+    "failure_detection.degraded_event_loop_ms": 0,
+    "failure_detection.degraded_network_ms": 0,
 }
 """Settings under which leaders move only when a test moves them, even if a process stalls for two seconds.
 

@@ -149,7 +149,12 @@ async def eventually(condition: Callable[[], object], what: str) -> None:
 
 def uri(cluster: Playground, timeout_s: float = REQUEST_TIMEOUT_S, transport: str = TRANSPORT) -> str:
     """Return the cluster's URI with the timeout and the transport of this test run."""
-    return f"{cluster.uri}?timeout={timeout_s}&transport={transport}"
+    return uri_of(",".join(cluster.endpoints), timeout_s, transport)
+
+
+def uri_of(addresses: str, timeout_s: float = REQUEST_TIMEOUT_S, transport: str = TRANSPORT) -> str:
+    """Return such a URI for addresses that are separated by commas."""
+    return f"kv://{addresses}?timeout={timeout_s}&transport={transport}"
 
 
 def connect(

@@ -32,6 +32,7 @@ from kvnode.peer.header import PeerHeaders
 from kvnode.peer.relay import Relay
 from kvnode.peer.transport import OnRelayEnd, OnRelayResponse, PeerUnreachable
 from kvnode.protocol.failure_detection import FailureDetectionSettings, FailureDetector
+from kvnode.protocol.failure_detection.degradation import Degradation
 from kvnode.protocol.placement.cluster_map import InitialMember, initial_map
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.core import RaftSettings
@@ -236,7 +237,7 @@ class RouterHarness:
     def _services(self, proposer: Proposer) -> Services:
         driver = self.driver
         locks = LockWaitQueue(self.loop, self._clock, proposer.check_serving, self._push)
-        responses = Responses("1", self.map, self._clock, driver.time)
+        responses = Responses("1", self.map, self._clock, driver.time, Degradation("1", (), {}))
         read_indexes = ReadIndexes("1", self.replicas, driver, self.relay, proposer)
         planner = Planner("1", self.map, self.replicas, locks, self._is_healthy, driver.time)
         forwarder = Forwarder("1", self.map, self.relay, self.deadlines, driver.time)

@@ -69,23 +69,25 @@ class ShardPlacement(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., leader: _Optional[str] = ..., term: _Optional[int] = ..., replicas: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class TopologyResponse(_message.Message):
-    __slots__ = ("epoch", "cluster_id", "members", "shards", "key_hash", "hlc")
+    __slots__ = ("epoch", "cluster_id", "members", "shards", "key_hash", "hlc", "warnings")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     KEY_HASH_FIELD_NUMBER: _ClassVar[int]
     HLC_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     cluster_id: str
     members: _containers.RepeatedCompositeFieldContainer[Member]
     shards: _containers.RepeatedCompositeFieldContainer[ShardPlacement]
     key_hash: str
     hlc: int
-    def __init__(self, epoch: _Optional[int] = ..., cluster_id: _Optional[str] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardPlacement, _Mapping]]] = ..., key_hash: _Optional[str] = ..., hlc: _Optional[int] = ...) -> None: ...
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, epoch: _Optional[int] = ..., cluster_id: _Optional[str] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardPlacement, _Mapping]]] = ..., key_hash: _Optional[str] = ..., hlc: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Member(_message.Message):
-    __slots__ = ("name", "address", "state", "incarnation", "uid", "phi", "last_heard_ms", "advertised_address")
+    __slots__ = ("name", "address", "state", "incarnation", "uid", "phi", "last_heard_ms", "advertised_address", "degraded", "recently_degraded", "cordoned")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -94,6 +96,9 @@ class Member(_message.Message):
     PHI_FIELD_NUMBER: _ClassVar[int]
     LAST_HEARD_MS_FIELD_NUMBER: _ClassVar[int]
     ADVERTISED_ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    DEGRADED_FIELD_NUMBER: _ClassVar[int]
+    RECENTLY_DEGRADED_FIELD_NUMBER: _ClassVar[int]
+    CORDONED_FIELD_NUMBER: _ClassVar[int]
     name: str
     address: str
     state: _message_pb2.NodeState
@@ -102,7 +107,10 @@ class Member(_message.Message):
     phi: float
     last_heard_ms: int
     advertised_address: str
-    def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., incarnation: _Optional[int] = ..., uid: _Optional[str] = ..., phi: _Optional[float] = ..., last_heard_ms: _Optional[int] = ..., advertised_address: _Optional[str] = ...) -> None: ...
+    degraded: str
+    recently_degraded: bool
+    cordoned: bool
+    def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., incarnation: _Optional[int] = ..., uid: _Optional[str] = ..., phi: _Optional[float] = ..., last_heard_ms: _Optional[int] = ..., advertised_address: _Optional[str] = ..., degraded: _Optional[str] = ..., recently_degraded: bool = ..., cordoned: bool = ...) -> None: ...
 
 class MembersRequest(_message.Message):
     __slots__ = ()
@@ -297,7 +305,7 @@ class EventsRequest(_message.Message):
     def __init__(self, node: _Optional[str] = ..., limit: _Optional[int] = ...) -> None: ...
 
 class NodeEvent(_message.Message):
-    __slots__ = ("node", "to", "at_ms", "why", "incarnation", "silent_ms", "last_alive_ms")
+    __slots__ = ("node", "to", "at_ms", "why", "incarnation", "silent_ms", "last_alive_ms", "removed")
     NODE_FIELD_NUMBER: _ClassVar[int]
     FROM_FIELD_NUMBER: _ClassVar[int]
     TO_FIELD_NUMBER: _ClassVar[int]
@@ -306,6 +314,7 @@ class NodeEvent(_message.Message):
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     SILENT_MS_FIELD_NUMBER: _ClassVar[int]
     LAST_ALIVE_MS_FIELD_NUMBER: _ClassVar[int]
+    REMOVED_FIELD_NUMBER: _ClassVar[int]
     node: str
     to: _message_pb2.NodeState
     at_ms: int
@@ -313,7 +322,8 @@ class NodeEvent(_message.Message):
     incarnation: int
     silent_ms: int
     last_alive_ms: int
-    def __init__(self, node: _Optional[str] = ..., to: _Optional[_Union[_message_pb2.NodeState, str]] = ..., at_ms: _Optional[int] = ..., why: _Optional[str] = ..., incarnation: _Optional[int] = ..., silent_ms: _Optional[int] = ..., last_alive_ms: _Optional[int] = ..., **kwargs) -> None: ...
+    removed: bool
+    def __init__(self, node: _Optional[str] = ..., to: _Optional[_Union[_message_pb2.NodeState, str]] = ..., at_ms: _Optional[int] = ..., why: _Optional[str] = ..., incarnation: _Optional[int] = ..., silent_ms: _Optional[int] = ..., last_alive_ms: _Optional[int] = ..., removed: bool = ..., **kwargs) -> None: ...
 
 class EventsResponse(_message.Message):
     __slots__ = ("events",)
@@ -469,25 +479,37 @@ class RemoveNode(_message.Message):
     copies: int
     def __init__(self, name: _Optional[str] = ..., copies: _Optional[int] = ...) -> None: ...
 
+class CordonNode(_message.Message):
+    __slots__ = ("name", "cordoned")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    CORDONED_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    cordoned: bool
+    def __init__(self, name: _Optional[str] = ..., cordoned: bool = ...) -> None: ...
+
 class FinishUpgrade(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
 class ChangeMembersRequest(_message.Message):
-    __slots__ = ("add", "replace", "drain", "remove", "copies", "finish_upgrade")
+    __slots__ = ("add", "replace", "drain", "remove", "copies", "finish_upgrade", "cordon", "leader_zone")
     ADD_FIELD_NUMBER: _ClassVar[int]
     REPLACE_FIELD_NUMBER: _ClassVar[int]
     DRAIN_FIELD_NUMBER: _ClassVar[int]
     REMOVE_FIELD_NUMBER: _ClassVar[int]
     COPIES_FIELD_NUMBER: _ClassVar[int]
     FINISH_UPGRADE_FIELD_NUMBER: _ClassVar[int]
+    CORDON_FIELD_NUMBER: _ClassVar[int]
+    LEADER_ZONE_FIELD_NUMBER: _ClassVar[int]
     add: AddNode
     replace: ReplaceNode
     drain: DrainNode
     remove: RemoveNode
     copies: int
     finish_upgrade: FinishUpgrade
-    def __init__(self, add: _Optional[_Union[AddNode, _Mapping]] = ..., replace: _Optional[_Union[ReplaceNode, _Mapping]] = ..., drain: _Optional[_Union[DrainNode, _Mapping]] = ..., remove: _Optional[_Union[RemoveNode, _Mapping]] = ..., copies: _Optional[int] = ..., finish_upgrade: _Optional[_Union[FinishUpgrade, _Mapping]] = ...) -> None: ...
+    cordon: CordonNode
+    leader_zone: str
+    def __init__(self, add: _Optional[_Union[AddNode, _Mapping]] = ..., replace: _Optional[_Union[ReplaceNode, _Mapping]] = ..., drain: _Optional[_Union[DrainNode, _Mapping]] = ..., remove: _Optional[_Union[RemoveNode, _Mapping]] = ..., copies: _Optional[int] = ..., finish_upgrade: _Optional[_Union[FinishUpgrade, _Mapping]] = ..., cordon: _Optional[_Union[CordonNode, _Mapping]] = ..., leader_zone: _Optional[str] = ...) -> None: ...
 
 class ChangeMembersResponse(_message.Message):
     __slots__ = ("epoch", "decided", "warnings")
@@ -524,7 +546,7 @@ class NodeShards(_message.Message):
     def __init__(self, member: _Optional[_Union[Member, _Mapping]] = ..., zone: _Optional[str] = ..., plan: _Optional[_Union[MemberPlan, str]] = ..., shards: _Optional[_Iterable[int]] = ..., leads: _Optional[_Iterable[int]] = ..., arriving: _Optional[_Iterable[int]] = ..., leaving: _Optional[_Iterable[int]] = ..., waits_for: _Optional[str] = ...) -> None: ...
 
 class NodesResponse(_message.Message):
-    __slots__ = ("epoch", "nodes", "copies", "moving", "waits_for", "level", "level_max")
+    __slots__ = ("epoch", "nodes", "copies", "moving", "waits_for", "level", "level_max", "leader_zone", "warnings")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     NODES_FIELD_NUMBER: _ClassVar[int]
     COPIES_FIELD_NUMBER: _ClassVar[int]
@@ -532,6 +554,8 @@ class NodesResponse(_message.Message):
     WAITS_FOR_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     LEVEL_MAX_FIELD_NUMBER: _ClassVar[int]
+    LEADER_ZONE_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     nodes: _containers.RepeatedCompositeFieldContainer[NodeShards]
     copies: int
@@ -539,4 +563,6 @@ class NodesResponse(_message.Message):
     waits_for: str
     level: int
     level_max: int
-    def __init__(self, epoch: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[NodeShards, _Mapping]]] = ..., copies: _Optional[int] = ..., moving: _Optional[int] = ..., waits_for: _Optional[str] = ..., level: _Optional[int] = ..., level_max: _Optional[int] = ...) -> None: ...
+    leader_zone: str
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, epoch: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[NodeShards, _Mapping]]] = ..., copies: _Optional[int] = ..., moving: _Optional[int] = ..., waits_for: _Optional[str] = ..., level: _Optional[int] = ..., level_max: _Optional[int] = ..., leader_zone: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...

@@ -16,29 +16,31 @@ from kvapi.v1 import members_pb2 as kvapi_dot_v1_dot_members__pb2
 from kvapi.v1 import message_pb2 as kvapi_dot_v1_dot_message__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n kvapi/v1/failure_detection.proto\x12\x08kvapi.v1\x1a\x16kvapi/v1/members.proto\x1a\x16kvapi/v1/message.proto\"h\n\x08Progress\x12\x12\n\nevent_loop\x18\x01 \x01(\x04\x12\x0c\n\x04\x64isk\x18\x02 \x01(\x04\x12\x14\n\x0c\x64isk_wait_ms\x18\x03 \x01(\x04\x12$\n\x05space\x18\x08 \x01(\x0b\x32\x15.kvapi.v1.SpaceReport\"\xb3\x01\n\x0bSpaceReport\x12\x12\n\nused_bytes\x18\x01 \x01(\x04\x12\x0f\n\x07is_full\x18\x02 \x01(\x08\x12\x10\n\x08is_stuck\x18\x03 \x01(\x08\x12 \n\x13\x65ventual_room_bytes\x18\x04 \x01(\x04H\x00\x88\x01\x01\x12\x1a\n\x12has_pending_writes\x18\x05 \x01(\x08\x12\x17\n\x0f\x61llowance_bytes\x18\x06 \x01(\x04\x42\x16\n\x14_eventual_room_bytes\"z\n\x0eShardHeartbeat\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0e\n\x06\x63ommit\x18\x03 \x01(\x04\x12\r\n\x05match\x18\x04 \x01(\x04\x12\x15\n\rquorum_age_ms\x18\x05 \x01(\x04\x12\x15\n\rwithout_lease\x18\x06 \x01(\x08\"\x96\x02\n\x10HeartbeatRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\r\n\x05round\x18\x02 \x01(\x04\x12\'\n\x05leads\x18\x03 \x03(\x0b\x32\x18.kvapi.v1.ShardHeartbeat\x12\x0c\n\x04\x65\x63ho\x18\x04 \x01(\x04\x12$\n\x08progress\x18\x05 \x01(\x0b\x32\x12.kvapi.v1.Progress\x12\"\n\x05state\x18\x06 \x01(\x0e\x32\x13.kvapi.v1.NodeState\x12\r\n\x05lives\x18\x07 \x03(\x06\x12\x0f\n\x07\x61\x64\x64ress\x18\x0c \x01(\t\x12\x16\n\x0e\x63\x61lled_address\x18\r \x01(\t\x12\x16\n\x0e\x61voids_leading\x18\x0e \x01(\x08\"9\n\x08ShardAck\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x10\n\x08\x61\x63\x63\x65pted\x18\x03 \x01(\x08\"\x9e\x02\n\x11HeartbeatResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\r\n\x05round\x18\x02 \x01(\x04\x12 \n\x04\x61\x63ks\x18\x03 \x03(\x0b\x32\x12.kvapi.v1.ShardAck\x12\r\n\x05stamp\x18\x04 \x01(\x04\x12$\n\x08progress\x18\x05 \x01(\x0b\x32\x12.kvapi.v1.Progress\x12\"\n\x05state\x18\x06 \x01(\x0e\x32\x13.kvapi.v1.NodeState\x12\r\n\x05lives\x18\x07 \x03(\x06\x12\x0f\n\x07\x61\x64\x64ress\x18\x0c \x01(\t\x12\x18\n\x10\x63\x61llable_instead\x18\r \x03(\t\x12!\n\x03map\x18\x1e \x01(\x0b\x32\x14.kvapi.v1.ClusterMap\"B\n\x0cProbeRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x0e\n\x06target\x18\x02 \x01(\t\"W\n\rProbeResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\r\n\x05\x61live\x18\x02 \x01(\x08\x12\x13\n\x0bincarnation\x18\x03 \x01(\x04\x32\x96\x01\n\x10\x46\x61ilureDetection\x12H\n\tHeartbeat\x12\x1a.kvapi.v1.HeartbeatRequest\x1a\x1b.kvapi.v1.HeartbeatResponse(\x01\x30\x01\x12\x38\n\x05Probe\x12\x16.kvapi.v1.ProbeRequest\x1a\x17.kvapi.v1.ProbeResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n kvapi/v1/failure_detection.proto\x12\x08kvapi.v1\x1a\x16kvapi/v1/members.proto\x1a\x16kvapi/v1/message.proto\"\x8f\x01\n\x08Progress\x12\x12\n\nevent_loop\x18\x01 \x01(\x04\x12\x0c\n\x04\x64isk\x18\x02 \x01(\x04\x12\x14\n\x0c\x64isk_wait_ms\x18\x03 \x01(\x04\x12$\n\x05space\x18\x08 \x01(\x0b\x32\x15.kvapi.v1.SpaceReport\x12%\n\x06\x64\x65lays\x18\t \x01(\x0b\x32\x15.kvapi.v1.DelayReport\"v\n\x0b\x44\x65layReport\x12\x0f\n\x07\x64isk_us\x18\x01 \x01(\x04\x12\x15\n\revent_loop_us\x18\x02 \x01(\x04\x12\x12\n\nnetwork_us\x18\x03 \x01(\x04\x12\x10\n\x08\x64\x65graded\x18\x04 \x01(\t\x12\x19\n\x11recently_degraded\x18\x05 \x01(\x08\"\xb3\x01\n\x0bSpaceReport\x12\x12\n\nused_bytes\x18\x01 \x01(\x04\x12\x0f\n\x07is_full\x18\x02 \x01(\x08\x12\x10\n\x08is_stuck\x18\x03 \x01(\x08\x12 \n\x13\x65ventual_room_bytes\x18\x04 \x01(\x04H\x00\x88\x01\x01\x12\x1a\n\x12has_pending_writes\x18\x05 \x01(\x08\x12\x17\n\x0f\x61llowance_bytes\x18\x06 \x01(\x04\x42\x16\n\x14_eventual_room_bytes\"z\n\x0eShardHeartbeat\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0e\n\x06\x63ommit\x18\x03 \x01(\x04\x12\r\n\x05match\x18\x04 \x01(\x04\x12\x15\n\rquorum_age_ms\x18\x05 \x01(\x04\x12\x15\n\rwithout_lease\x18\x06 \x01(\x08\"\x96\x02\n\x10HeartbeatRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\r\n\x05round\x18\x02 \x01(\x04\x12\'\n\x05leads\x18\x03 \x03(\x0b\x32\x18.kvapi.v1.ShardHeartbeat\x12\x0c\n\x04\x65\x63ho\x18\x04 \x01(\x04\x12$\n\x08progress\x18\x05 \x01(\x0b\x32\x12.kvapi.v1.Progress\x12\"\n\x05state\x18\x06 \x01(\x0e\x32\x13.kvapi.v1.NodeState\x12\r\n\x05lives\x18\x07 \x03(\x06\x12\x0f\n\x07\x61\x64\x64ress\x18\x0c \x01(\t\x12\x16\n\x0e\x63\x61lled_address\x18\r \x01(\t\x12\x16\n\x0e\x61voids_leading\x18\x0e \x01(\x08\"9\n\x08ShardAck\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x10\n\x08\x61\x63\x63\x65pted\x18\x03 \x01(\x08\"\x9e\x02\n\x11HeartbeatResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\r\n\x05round\x18\x02 \x01(\x04\x12 \n\x04\x61\x63ks\x18\x03 \x03(\x0b\x32\x12.kvapi.v1.ShardAck\x12\r\n\x05stamp\x18\x04 \x01(\x04\x12$\n\x08progress\x18\x05 \x01(\x0b\x32\x12.kvapi.v1.Progress\x12\"\n\x05state\x18\x06 \x01(\x0e\x32\x13.kvapi.v1.NodeState\x12\r\n\x05lives\x18\x07 \x03(\x06\x12\x0f\n\x07\x61\x64\x64ress\x18\x0c \x01(\t\x12\x18\n\x10\x63\x61llable_instead\x18\r \x03(\t\x12!\n\x03map\x18\x1e \x01(\x0b\x32\x14.kvapi.v1.ClusterMap\"B\n\x0cProbeRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x0e\n\x06target\x18\x02 \x01(\t\"W\n\rProbeResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\r\n\x05\x61live\x18\x02 \x01(\x08\x12\x13\n\x0bincarnation\x18\x03 \x01(\x04\x32\x96\x01\n\x10\x46\x61ilureDetection\x12H\n\tHeartbeat\x12\x1a.kvapi.v1.HeartbeatRequest\x1a\x1b.kvapi.v1.HeartbeatResponse(\x01\x30\x01\x12\x38\n\x05Probe\x12\x16.kvapi.v1.ProbeRequest\x1a\x17.kvapi.v1.ProbeResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kvapi.v1.failure_detection_pb2', _globals)
 if _descriptor._USE_C_DESCRIPTORS == False:
   DESCRIPTOR._options = None
-  _globals['_PROGRESS']._serialized_start=94
-  _globals['_PROGRESS']._serialized_end=198
-  _globals['_SPACEREPORT']._serialized_start=201
-  _globals['_SPACEREPORT']._serialized_end=380
-  _globals['_SHARDHEARTBEAT']._serialized_start=382
-  _globals['_SHARDHEARTBEAT']._serialized_end=504
-  _globals['_HEARTBEATREQUEST']._serialized_start=507
-  _globals['_HEARTBEATREQUEST']._serialized_end=785
-  _globals['_SHARDACK']._serialized_start=787
-  _globals['_SHARDACK']._serialized_end=844
-  _globals['_HEARTBEATRESPONSE']._serialized_start=847
-  _globals['_HEARTBEATRESPONSE']._serialized_end=1133
-  _globals['_PROBEREQUEST']._serialized_start=1135
-  _globals['_PROBEREQUEST']._serialized_end=1201
-  _globals['_PROBERESPONSE']._serialized_start=1203
-  _globals['_PROBERESPONSE']._serialized_end=1290
-  _globals['_FAILUREDETECTION']._serialized_start=1293
-  _globals['_FAILUREDETECTION']._serialized_end=1443
+  _globals['_PROGRESS']._serialized_start=95
+  _globals['_PROGRESS']._serialized_end=238
+  _globals['_DELAYREPORT']._serialized_start=240
+  _globals['_DELAYREPORT']._serialized_end=358
+  _globals['_SPACEREPORT']._serialized_start=361
+  _globals['_SPACEREPORT']._serialized_end=540
+  _globals['_SHARDHEARTBEAT']._serialized_start=542
+  _globals['_SHARDHEARTBEAT']._serialized_end=664
+  _globals['_HEARTBEATREQUEST']._serialized_start=667
+  _globals['_HEARTBEATREQUEST']._serialized_end=945
+  _globals['_SHARDACK']._serialized_start=947
+  _globals['_SHARDACK']._serialized_end=1004
+  _globals['_HEARTBEATRESPONSE']._serialized_start=1007
+  _globals['_HEARTBEATRESPONSE']._serialized_end=1293
+  _globals['_PROBEREQUEST']._serialized_start=1295
+  _globals['_PROBEREQUEST']._serialized_end=1361
+  _globals['_PROBERESPONSE']._serialized_start=1363
+  _globals['_PROBERESPONSE']._serialized_end=1450
+  _globals['_FAILUREDETECTION']._serialized_start=1453
+  _globals['_FAILUREDETECTION']._serialized_end=1603
 # @@protoc_insertion_point(module_scope)

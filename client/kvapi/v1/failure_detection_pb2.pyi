@@ -8,16 +8,32 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Progress(_message.Message):
-    __slots__ = ("event_loop", "disk", "disk_wait_ms", "space")
+    __slots__ = ("event_loop", "disk", "disk_wait_ms", "space", "delays")
     EVENT_LOOP_FIELD_NUMBER: _ClassVar[int]
     DISK_FIELD_NUMBER: _ClassVar[int]
     DISK_WAIT_MS_FIELD_NUMBER: _ClassVar[int]
     SPACE_FIELD_NUMBER: _ClassVar[int]
+    DELAYS_FIELD_NUMBER: _ClassVar[int]
     event_loop: int
     disk: int
     disk_wait_ms: int
     space: SpaceReport
-    def __init__(self, event_loop: _Optional[int] = ..., disk: _Optional[int] = ..., disk_wait_ms: _Optional[int] = ..., space: _Optional[_Union[SpaceReport, _Mapping]] = ...) -> None: ...
+    delays: DelayReport
+    def __init__(self, event_loop: _Optional[int] = ..., disk: _Optional[int] = ..., disk_wait_ms: _Optional[int] = ..., space: _Optional[_Union[SpaceReport, _Mapping]] = ..., delays: _Optional[_Union[DelayReport, _Mapping]] = ...) -> None: ...
+
+class DelayReport(_message.Message):
+    __slots__ = ("disk_us", "event_loop_us", "network_us", "degraded", "recently_degraded")
+    DISK_US_FIELD_NUMBER: _ClassVar[int]
+    EVENT_LOOP_US_FIELD_NUMBER: _ClassVar[int]
+    NETWORK_US_FIELD_NUMBER: _ClassVar[int]
+    DEGRADED_FIELD_NUMBER: _ClassVar[int]
+    RECENTLY_DEGRADED_FIELD_NUMBER: _ClassVar[int]
+    disk_us: int
+    event_loop_us: int
+    network_us: int
+    degraded: str
+    recently_degraded: bool
+    def __init__(self, disk_us: _Optional[int] = ..., event_loop_us: _Optional[int] = ..., network_us: _Optional[int] = ..., degraded: _Optional[str] = ..., recently_degraded: bool = ...) -> None: ...
 
 class SpaceReport(_message.Message):
     __slots__ = ("used_bytes", "is_full", "is_stuck", "eventual_room_bytes", "has_pending_writes", "allowance_bytes")

@@ -119,7 +119,7 @@ WATCH_STATE_SYNCED: WatchState
 WATCH_STATE_ENDED: WatchState
 
 class Served(_message.Message):
-    __slots__ = ("node", "role", "consistency", "shard", "revision", "hlc", "staleness_ms", "session", "epoch")
+    __slots__ = ("node", "role", "consistency", "shard", "revision", "hlc", "staleness_ms", "session", "epoch", "degraded")
     NODE_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
@@ -129,6 +129,7 @@ class Served(_message.Message):
     STALENESS_MS_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
+    DEGRADED_FIELD_NUMBER: _ClassVar[int]
     node: str
     role: Role
     consistency: Consistency
@@ -138,7 +139,8 @@ class Served(_message.Message):
     staleness_ms: int
     session: bytes
     epoch: int
-    def __init__(self, node: _Optional[str] = ..., role: _Optional[_Union[Role, str]] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., shard: _Optional[int] = ..., revision: _Optional[int] = ..., hlc: _Optional[int] = ..., staleness_ms: _Optional[int] = ..., session: _Optional[bytes] = ..., epoch: _Optional[int] = ...) -> None: ...
+    degraded: bool
+    def __init__(self, node: _Optional[str] = ..., role: _Optional[_Union[Role, str]] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., shard: _Optional[int] = ..., revision: _Optional[int] = ..., hlc: _Optional[int] = ..., staleness_ms: _Optional[int] = ..., session: _Optional[bytes] = ..., epoch: _Optional[int] = ..., degraded: bool = ...) -> None: ...
 
 class OriginPosition(_message.Message):
     __slots__ = ("node", "incarnation", "sequence")

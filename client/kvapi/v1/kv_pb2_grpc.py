@@ -198,7 +198,7 @@ class KVServicer(object):
 
     def Grant(self, request, context):
         """Creates a lease in one shard. Keys that are attached to the lease are deleted when it expires or is
-        revoked. If the response is lost, the unused lease simply expires.
+        revoked. If a response is lost, between nodes or to the client, the unused lease simply expires.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

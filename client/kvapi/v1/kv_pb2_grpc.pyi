@@ -98,7 +98,7 @@ class KVStub:
     """
     Grant: _grpc.UnaryUnaryMultiCallable[_kv_pb2.GrantRequest, _kv_pb2.GrantResponse]
     """Creates a lease in one shard. Keys that are attached to the lease are deleted when it expires or is
-    revoked. If the response is lost, the unused lease simply expires.
+    revoked. If a response is lost, between nodes or to the client, the unused lease simply expires.
     """
     Renew: _grpc.UnaryUnaryMultiCallable[_kv_pb2.RenewRequest, _kv_pb2.RenewResponse]
     """Resets the remaining time of leases to their full TTL."""
@@ -167,7 +167,7 @@ class KVAsyncStub(KVStub):
     """
     Grant: _aio.UnaryUnaryMultiCallable[_kv_pb2.GrantRequest, _kv_pb2.GrantResponse]  # type: ignore[assignment]
     """Creates a lease in one shard. Keys that are attached to the lease are deleted when it expires or is
-    revoked. If the response is lost, the unused lease simply expires.
+    revoked. If a response is lost, between nodes or to the client, the unused lease simply expires.
     """
     Renew: _aio.UnaryUnaryMultiCallable[_kv_pb2.RenewRequest, _kv_pb2.RenewResponse]  # type: ignore[assignment]
     """Resets the remaining time of leases to their full TTL."""
@@ -299,7 +299,7 @@ class KVServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.GrantResponse, _abc.Awaitable[_kv_pb2.GrantResponse]]:
         """Creates a lease in one shard. Keys that are attached to the lease are deleted when it expires or is
-        revoked. If the response is lost, the unused lease simply expires.
+        revoked. If a response is lost, between nodes or to the client, the unused lease simply expires.
         """
 
     @_abc_1.abstractmethod

@@ -9,18 +9,20 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class MapMember(_message.Message):
-    __slots__ = ("name", "address", "uid", "zone", "plan")
+    __slots__ = ("name", "address", "uid", "zone", "plan", "cordoned")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     UID_FIELD_NUMBER: _ClassVar[int]
     ZONE_FIELD_NUMBER: _ClassVar[int]
     PLAN_FIELD_NUMBER: _ClassVar[int]
+    CORDONED_FIELD_NUMBER: _ClassVar[int]
     name: str
     address: str
     uid: str
     zone: str
     plan: _cluster_pb2.MemberPlan
-    def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., uid: _Optional[str] = ..., zone: _Optional[str] = ..., plan: _Optional[_Union[_cluster_pb2.MemberPlan, str]] = ...) -> None: ...
+    cordoned: bool
+    def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., uid: _Optional[str] = ..., zone: _Optional[str] = ..., plan: _Optional[_Union[_cluster_pb2.MemberPlan, str]] = ..., cordoned: bool = ...) -> None: ...
 
 class Replicas(_message.Message):
     __slots__ = ("voters", "followers")
@@ -39,7 +41,7 @@ class MapShard(_message.Message):
     def __init__(self, now: _Optional[_Union[Replicas, _Mapping]] = ..., next: _Optional[_Union[Replicas, _Mapping]] = ...) -> None: ...
 
 class ClusterMap(_message.Message):
-    __slots__ = ("epoch", "history", "copies", "level", "members", "shards", "taken", "access", "restoring", "restored_members", "has_lost_history")
+    __slots__ = ("epoch", "history", "copies", "level", "members", "shards", "taken", "access", "restoring", "leader_zone", "restored_members", "has_lost_history")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
     COPIES_FIELD_NUMBER: _ClassVar[int]
@@ -49,6 +51,7 @@ class ClusterMap(_message.Message):
     TAKEN_FIELD_NUMBER: _ClassVar[int]
     ACCESS_FIELD_NUMBER: _ClassVar[int]
     RESTORING_FIELD_NUMBER: _ClassVar[int]
+    LEADER_ZONE_FIELD_NUMBER: _ClassVar[int]
     RESTORED_MEMBERS_FIELD_NUMBER: _ClassVar[int]
     HAS_LOST_HISTORY_FIELD_NUMBER: _ClassVar[int]
     epoch: int
@@ -60,9 +63,10 @@ class ClusterMap(_message.Message):
     taken: _containers.RepeatedScalarFieldContainer[str]
     access: _access_pb2.AccessRules
     restoring: bool
+    leader_zone: str
     restored_members: _containers.RepeatedScalarFieldContainer[str]
     has_lost_history: bool
-    def __init__(self, epoch: _Optional[int] = ..., history: _Optional[int] = ..., copies: _Optional[int] = ..., level: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MapMember, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[MapShard, _Mapping]]] = ..., taken: _Optional[_Iterable[str]] = ..., access: _Optional[_Union[_access_pb2.AccessRules, _Mapping]] = ..., restoring: bool = ..., restored_members: _Optional[_Iterable[str]] = ..., has_lost_history: bool = ...) -> None: ...
+    def __init__(self, epoch: _Optional[int] = ..., history: _Optional[int] = ..., copies: _Optional[int] = ..., level: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MapMember, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[MapShard, _Mapping]]] = ..., taken: _Optional[_Iterable[str]] = ..., access: _Optional[_Union[_access_pb2.AccessRules, _Mapping]] = ..., restoring: bool = ..., leader_zone: _Optional[str] = ..., restored_members: _Optional[_Iterable[str]] = ..., has_lost_history: bool = ...) -> None: ...
 
 class ClusterCommand(_message.Message):
     __slots__ = ("expected_epoch", "map")

@@ -19,15 +19,23 @@ import grpc
 from kvapi.v1 import cluster_pb2_grpc, kv_pb2, kv_pb2_grpc
 from kvclient import _tracing
 from kvclient._backend import async_ as _backend
-from kvclient._backend.channels import ChannelClosed
+from kvclient._backend.channels import ChannelClosed, Options
 from kvclient._batcher import DONE, Batcher, QueuedCall
 from kvclient._health import NodeHealth
 from kvclient._requests import BATCH, GET, Call, topology_call
+from kvclient._retry import BATCH_TOO_LARGE, LARGE_REQUEST_BYTES
 from kvclient._tracing import RpcSpans, ServerAttributes
-from kvclient.errors import ClientClosed, DeadlineExceeded, InternalError, KvError, QueueTimeout
+from kvclient.errors import ClientClosed, DeadlineExceeded, InternalError, KvError, Overloaded, QueueTimeout
 from kvclient.uri import MAX_INFLIGHT_DEFAULT, ClusterUri
 from kvcommon.lease_ids import boot_time
-from kvcommon.status import error_from, failure_of_operation, failure_of_rpc_error, unknown
+from kvcommon.status import (
+    PING_TIMEOUT,
+    REQUEST_TOO_LARGE,
+    error_from,
+    failure_of_operation,
+    failure_of_rpc_error,
+    unknown,
+)
 
 NOT_SENT = "the timeout expired before the operation was sent"
 
@@ -36,7 +44,13 @@ class Connection:
     """The channel to one node, and the queue of operations that wait for it."""
 
     def __init__(
-        self, address: str, settings: ClusterUri, health: NodeHealth, background: _backend.Background
+        self,
+        address: str,
+        settings: ClusterUri,
+        health: NodeHealth,
+        background: _backend.Background,
+        options: Options,
+        on_slow_link: Callable[[], None],
     ) -> None:
         self.address = address
         self._server = ServerAttributes(address)
@@ -46,11 +60,19 @@ class Connection:
         self._timers = _backend.TimerWheel()
         self._batcher = Batcher(settings.max_inflight or MAX_INFLIGHT_DEFAULT)
         self._closed = False
-        self.channel = _backend.open_channel(address, settings.transport, settings.credentials)
+        self.opened_at = time.monotonic()
+        self._sent_alone: dict[Call, None] = {}
+        self._on_slow_link = on_slow_link
+        self.channel = _backend.open_channel(address, settings.transport, settings.credentials, options)
         self._stubs: dict[str, Any] = {
             "kvapi.v1.KV": kv_pb2_grpc.KVStub(self.channel),
             "kvapi.v1.Cluster": cluster_pb2_grpc.ClusterStub(self.channel),
         }
+
+    @property
+    def is_idle(self) -> bool:
+        """True if no operation is queued or in flight."""
+        return not (self._sent_alone or self._batcher.in_flight)
 
     async def run(self, call: Call) -> Any:
         """Send one operation and return its response message. Raise `KvError` if it fails."""
@@ -147,9 +169,13 @@ class Connection:
         span = None if call.span is None else call.span.start_call(started, self._server, {})
         method = getattr(self._stubs[call.method.service], call.method.name)
         try:
+            self._sent_alone[call] = None
             response = await _backend.invoke(method, call.request, timeout, _tracing.metadata_of(span))
         except (grpc.RpcError, ChannelClosed) as caught:
+            self._detect_slow_link(caught, call.size_bytes)
             raise self._error_of(call, caught) from None
+        finally:
+            self._sent_alone.pop(call, None)
         self._health.on_response()
         if call.method is GET:
             self._batcher.on_value(len(response.value))
@@ -208,11 +234,10 @@ class Connection:
     ) -> None:
         """Complete a batch. Release its slot first, so that the next batch is sent before callers resume."""
         completed_at = time.monotonic()
-        self._release(batch[0])
         if error is not None:
-            for queued in batch:
-                queued.error = self._error_of(queued.call, error)
-        else:
+            self._set_errors(batch, error)
+        self._release(batch[0])
+        if error is None:
             self._health.on_response()
             self._distribute(batch, response)
         if spans is not None:
@@ -220,6 +245,24 @@ class Connection:
             spans.end(completed_at, None if error is None else errors[0], errors)
         for queued in batch:
             self._wake(queued)
+
+    def _set_errors(self, batch: list[QueuedCall], caught: Exception) -> None:
+        self._detect_slow_link(caught, sum(queued.call.size_bytes for queued in batch))
+        for queued in batch:
+            queued.error = error = self._error_of(queued.call, caught)
+            if error.reason == REQUEST_TOO_LARGE and len(batch) > 1:
+                queued.error = Overloaded(
+                    error.message, reason=BATCH_TOO_LARGE, key=error.key, node=error.node
+                )
+        if error.reason == REQUEST_TOO_LARGE and len(batch) > 1:
+            with self._mutex:
+                self._batcher.on_too_large(batch)
+
+    def _detect_slow_link(self, caught: Exception, size_bytes: int) -> None:
+        """Notice that a ping has waited behind a request. grpcio and proxies give no sign of its progress."""
+        details = caught.details() if isinstance(caught, grpc.RpcError) else None
+        if size_bytes >= LARGE_REQUEST_BYTES and PING_TIMEOUT.search(details or ""):
+            self._on_slow_link()
 
     def _distribute(self, batch: list[QueuedCall], response: Any) -> None:
         """Distribute an RPC's response to the operations of its batch."""

@@ -63,14 +63,18 @@ class ClientContext:
             return
         if self.binding.is_inherited():
             _inherited.append(dict(vars(self)))
-        elif self.executor.pool.connections and not self.binding.is_gone():
+        elif (self.executor.pool.connections or self.executor.pool.retired) and not self.binding.is_gone():
             self.executor.topology.stop()
             message = (
                 f"a client of {', '.join(self.uri.endpoints)} was not closed: use `with`, or call close()"
             )
             warnings.warn(message, ResourceWarning, source=self, stacklevel=1)
             pools = (self.executor.pool, self.keepalive.pool)
-            channels = [connection.channel for pool in pools for connection in pool.connections.values()]
+            channels = [
+                connection.channel
+                for pool in pools
+                for connection in (*pool.connections.values(), *pool.retired)
+            ]
             _backend.abandon(self.binding, channels)
 
     def enter_process(self) -> None:

@@ -20,8 +20,8 @@ from kvapi.v1 import kv_pb2
 from kvclient import _retry
 from kvclient._async.connection import Connection
 from kvclient._async.limiter import Limiter
-from kvclient._async.pool import ConnectionPool
-from kvclient._async.topology import FETCH_TIMEOUT_S, TopologyFetcher
+from kvclient._async.pool import DEGRADED_REPLACE_AFTER_S, ConnectionPool
+from kvclient._async.topology import TopologyFetcher
 from kvclient._backend import async_ as _backend
 from kvclient._batcher import QueuedCall
 from kvclient._concurrency_limit import Permit
@@ -120,6 +120,8 @@ class Executor:
         fails_fast = self.fails_fast and pool is self.pool
         if self._router.map is None:
             await self.topology.wait_for_map(calls[0].deadline, span, fail_fast=fails_fast)
+        if pool.retired or pool.slow_link_until:
+            await pool.tidy()
         try:
             for call in calls:
                 if call.executes_once:
@@ -155,8 +157,8 @@ class Executor:
                 for index, call in enumerate(pending):
                     outcome = outcomes[index]
                     if not isinstance(outcome, KvError):
-                        self._on_response(call, outcome, started)
-                    elif (wanted := self._on_failure(call, outcome, started, permit)) is not None:
+                        self._on_response(call, outcome, started, pool)
+                    elif (wanted := self._on_failure(call, outcome, started, permit, pool)) is not None:
                         retried.append(call)
                         if wanted > backoff:
                             backoff = wanted
@@ -182,9 +184,8 @@ class Executor:
         avoid = None if previous is None or previous.reason in _retry.SAME_NODE else call.node
         call.attempts = attempt
         call.node = self._router.node_for(call, now, avoid)
-        for node in self._router.health.take_due(now, FETCH_TIMEOUT_S):
-            self.topology.probe(node)
-        share = _retry.attempt_share(attempt, is_repeatable=call.is_repeatable)
+        self.topology.probe_due(now)
+        share = _retry.attempt_share(attempt, is_repeatable=call.is_repeatable, size_bytes=call.size_bytes)
         call.attempt_deadline = now + (call.deadline - now) * share
 
     def _fail_unsent(self, call: Call) -> None:
@@ -199,25 +200,31 @@ class Executor:
         call.result = _retry.final_error(error, None, in_doubt=call.in_doubt)
         self.counters.count(call, call.result)
 
-    def _on_response(self, call: Call, response: Any, started: float) -> None:
+    def _on_response(self, call: Call, response: Any, started: float, pool: ConnectionPool) -> None:
         # The latency of an open transaction reflects contention for its keys, not the load of the node.
         if not call.continues_txn:
             self.limiter.on_success(started)
         method = call.method
         if method is TXN or method is TXN_READ_ONLY:
             for served in response.served:
-                self._on_served(served)
+                self._on_served(served, call.node, pool)
         elif not (method is RANGE or method is OPERATION or method is LOCATE or method is LEASES):
-            self._on_served(response.served)
+            self._on_served(response.served, call.node, pool)
         call.result = response
         self.counters.count(call, None)
 
-    def _on_served(self, served: kv_pb2.Served) -> None:
+    def _on_served(self, served: kv_pb2.Served, node: str, pool: ConnectionPool) -> None:
         self._request_ids.on_clock(served.hlc)
+        if served.degraded:
+            self._router.on_degraded(served.node, time.monotonic())
+            if self._router.may_be_balancer(node):
+                pool.replace(node, DEGRADED_REPLACE_AFTER_S)
         if self._router.on_served(served):
             self.topology.refresh_soon()
 
-    def _on_failure(self, call: Call, error: KvError, started: float, permit: Permit | None) -> float | None:
+    def _on_failure(
+        self, call: Call, error: KvError, started: float, permit: Permit | None, pool: ConnectionPool
+    ) -> float | None:
         """Handle a failed attempt. Return the backoff in seconds, or set the final error and return None."""
         now = time.monotonic()
         elapsed = now - started
@@ -225,6 +232,8 @@ class Executor:
         call.in_doubt = call.in_doubt or not error.definite
         if self._router.on_error(call, call.node, error, now, elapsed):
             self.topology.refresh_soon()
+        if self._router.wants_other_backend(call.node, error, elapsed):
+            pool.replace(call.node)
         if not call.continues_txn:
             if _retry.is_overload(error, elapsed):
                 self.limiter.on_overload(started, now)
@@ -249,7 +258,7 @@ class Executor:
         if isinstance(error, RequestIdExpired) and self._request_ids.renew(call, error.clock):
             return 0.0
         if _retry.may_retry_corruption(error, call.attempts) or _retry.may_retry(
-            error, is_repeatable=call.is_repeatable, in_doubt=call.in_doubt
+            error, is_repeatable=call.is_repeatable, retries_conflict=call.in_doubt or not call.continues_txn
         ):
             return _retry.backoff_after(error, call.attempts, self._rng)
         return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import random
 import time
 from collections.abc import Callable, Iterable
@@ -12,6 +13,7 @@ from kvclient._backend import async_ as _backend
 from kvclient._routing import REFRESH_REASONS, Router
 from kvclient.errors import ClientClosed, KvError
 from kvclient.uri import ClusterUri
+from kvcommon.status import CONNECT_FAILED
 from kvcommon.watch_client import STEP_S, OnEnd, OnResponse, ShardWatch, WatchMultiplexer
 
 
@@ -102,11 +104,28 @@ class WatchStreams:
                 self._task = None
 
     def _connect(self, node: str, on_response: OnResponse, on_end: OnEnd) -> _backend.WatchStream:
+        """Open a stream on a connection of its own, unless the node has just accepted no connection.
+
+        The client's main channel to such a node keeps trying with its backoff, and a probe shows when it has
+        succeeded. Watches therefore add no connection attempts during an outage.
+        """
+        health = self._router.health
+        record = health.of(node)
+        now = time.monotonic()
+        known = record.unreachable_error
+        if now < record.unreachable_until and known is not None and known.reason == CONNECT_FAILED:
+            self._topology.probe_due(now)
+            raise copy.copy(known)
+
         def responded(response: kv_pb2.WatchResponse) -> None:
             with self.mutex:
                 on_response(response)
 
         def ended(error: KvError) -> None:
+            if error.reason == CONNECT_FAILED:
+                health.on_failure(node, time.monotonic())
+                record.on_unreachable(time.monotonic(), error)
+                self._topology.refresh_soon()
             with self.mutex:
                 del self._open[stream]
                 on_end(error)
@@ -129,8 +148,11 @@ class WatchStreams:
             leader = router.map.leaders[shard]
             nodes = dict.fromkeys(sorted(router.map.replicas[shard], key=lambda node: node != leader), True)
         nodes |= {node: False for node in router.endpoints if node not in nodes}
-        return dict(sorted(nodes.items(), key=lambda item: not router.health.is_usable(item[0], now)))
+        ranked = sorted(
+            nodes, key=lambda node: (not router.health.is_usable(node, now), router.is_dead_end(node))
+        )
+        return {node: nodes[node] for node in ranked}
 
     def _on_failure(self, error: KvError) -> None:
-        if error.reason in REFRESH_REASONS:
+        if error.reason in REFRESH_REASONS and error.reason != CONNECT_FAILED:
             self._topology.refresh_soon()

@@ -19,7 +19,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from kvclient._backend.channels import OPTIONS, ChannelClosed, not_iterable, usable_transport
+from kvclient._backend.channels import OPTIONS, ChannelClosed, Options, not_iterable, usable_transport
 from kvclient._backend.null_mutex import NullMutex
 from kvclient._requests import invalid
 from kvclient._tracing import Metadata
@@ -312,10 +312,12 @@ class Background:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
 
-def open_channel(target: str, transport: str, credentials: Credentials) -> Channel:
+def open_channel(
+    target: str, transport: str, credentials: Credentials, options: Options = OPTIONS
+) -> Channel:
     """Return a channel to "host:port" that uses `transport`. It connects at its first RPC."""
     channel: Channel = authenticated(
-        partial(async_channel, usable_transport(transport), target, OPTIONS), target, credentials
+        partial(async_channel, usable_transport(transport), target, options), target, credentials
     )
     return channel
 

@@ -17,10 +17,10 @@ OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.enable_retries", 0),
     ("grpc.service_config_disable_resolution", 1),
     # Reconnect to a restarted node quickly, because other nodes may be restarted right after it. The backoff
-    # grows from 0.1 s to 0.5 s, and one attempt lasts at most 1 s.
+    # grows from 0.1 s to 1 s with a jitter of 20 %, and one attempt lasts at most 1 s.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", 1_000),
-    ("grpc.max_reconnect_backoff_ms", 500),
+    ("grpc.max_reconnect_backoff_ms", 1_000),
     # Ping a connection that is silent for 0.5 s while RPCs are in flight, and drop it 1.5 s later: a NAT, VPN
     # or proxy may have forgotten it. By default gRPC would ping only twice and then once a minute. Of the two
     # timeout options, grpcio 1.86 knows only the second.
@@ -32,6 +32,11 @@ OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.max_send_message_length", 8 * 1024 * 1024),
     ("grpc.max_receive_message_length", -1),
 )
+SLOW_LINK_OPTIONS = tuple(
+    (dict(OPTIONS) | {"grpc.keepalive_timeout_ms": 20_000, "grpc.http2.ping_timeout_ms": 20_000}).items()
+)
+"""The options for a link on which a ping has waited too long behind the client's own data."""
+Options = tuple[tuple[str, int], ...]
 
 
 class ChannelClosed(Exception):

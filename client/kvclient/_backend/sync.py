@@ -20,7 +20,7 @@ from typing import Any
 
 import grpc
 
-from kvclient._backend.channels import OPTIONS, ChannelClosed, not_iterable, usable_transport
+from kvclient._backend.channels import OPTIONS, ChannelClosed, Options, not_iterable, usable_transport
 from kvclient._requests import invalid
 from kvclient._tracing import Metadata
 from kvclient.types import StrOrBytes
@@ -237,12 +237,14 @@ class Background:
         """Do nothing, because RPCs end with their channels."""
 
 
-def open_channel(target: str, transport: str, credentials: Credentials) -> Channel:
+def open_channel(
+    target: str, transport: str, credentials: Credentials, options: Options = OPTIONS
+) -> Channel:
     """Return a channel to "host:port" that uses `transport`. It connects with its first call."""
     transport = usable_transport(transport)
 
     def open_with(current: Credentials) -> Any:
-        open_inner = partial(blocking_channel, target, OPTIONS, current, transport)
+        open_inner = partial(blocking_channel, target, options, current, transport)
         return _GrpcioChannel(open_inner, target) if transport == "grpcio" else open_inner()
 
     channel: Channel = authenticated(open_with, target, credentials)

@@ -42,7 +42,7 @@ logger = logging.getLogger("kvclient")
 
 POLL_S = 0.25
 """The interval at which the clock is read. Timers stop while a machine sleeps, but deadlines do not."""
-RENEW_TIMEOUT_S_MIN = 1.5
+RENEW_TIMEOUT_S_MIN = 2.1
 RENEW_TIMEOUT_S_MAX = 6.0
 """A renewal's timeout is a third of the time that its leases have left, within these bounds."""
 HUNG_AFTER_S = 0.5

@@ -343,7 +343,7 @@ def wait_in_queue(
 
 
 def _is_transient(error: KvError) -> bool:
-    return _retry.may_retry(error, is_repeatable=True, in_doubt=True)
+    return _retry.may_retry(error, is_repeatable=True, retries_conflict=True)
 
 
 def token_at(token: bytes, revision: int) -> bytes:

@@ -109,9 +109,10 @@ class TopologyFetcher:
             self._refreshing_until = now + REFRESH_NODES_MAX * (FETCH_TIMEOUT_S + 0.1)
         self._refresh(1, None)
 
-    def probe(self, node: str) -> None:
-        """Check in the background whether a failed node responds again."""
-        self._fetch(node, lambda node, error: None)
+    def probe_due(self, now: float) -> None:
+        """Check in the background whether the failed nodes whose backoff has passed respond again."""
+        for node in self._router.health.take_due(now, FETCH_TIMEOUT_S):
+            self._fetch(node, lambda node, error: None)
 
     def _on_seed_done(self, node: str, error: KvError | None) -> None:
         with self._mutex:
@@ -145,7 +146,7 @@ class TopologyFetcher:
             if topology is not None and not self._router.accept_source(node, topology):
                 self._router.health.on_probe_failed(node, now)
                 error = Unavailable("the address belongs to another cluster", definite=True, node=node)
-                self._router.health.of(node).on_unreachable(now, error.message)
+                self._router.health.of(node).on_unreachable(now, error)
             elif topology is not None:
                 self._router.health.of(node).on_probe_succeeded()
                 self._request_ids.on_clock(topology.hlc)
@@ -156,7 +157,7 @@ class TopologyFetcher:
             elif error is not None and not isinstance(error, ClientClosed):
                 self._router.health.on_probe_failed(node, now)
                 if error.reason in NO_RESPONSE_REASONS:
-                    self._router.health.of(node).on_unreachable(now, error.message)
+                    self._router.health.of(node).on_unreachable(now, error)
             on_done(node, error)
 
         try:

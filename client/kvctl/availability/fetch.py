@@ -37,7 +37,7 @@ def collect(admin: Admin) -> AvailabilityRecords:
         if isinstance(answer, CliError):
             collected.missing[member.name] = answer.message
             failures.append(answer)
-        else:
+        elif answer not in collected.answers:  # A lost member and its replacement share an address.
             collected.answers.append(answer)
     if not collected.answers:
         raise failures[0]

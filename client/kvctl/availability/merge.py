@@ -63,13 +63,18 @@ def availability(
     shard_histories = shards.histories(answers, node_histories, replicas, end_ms)
     within = _window(window, node_histories.values(), shard_histories, end_ms)
     shard_availability = tuple(_shard(history, within, end_ms) for history in shard_histories)
+    removed = {event.node for answer in answers for event in answer.events if event.removed}
+    members = (_node(node_histories[name], within, end_ms, name in answered) for name in names)
     times = [answer.at_ms for answer in answers]
     return Availability(
         window=within,
         observers=tuple(sorted(answered)),
         missing=missing,
         clock_spread_ms=max(times) - min(times),
-        nodes=tuple(_node(node_histories[name], within, end_ms, name in answered) for name in names),
+        nodes=tuple(
+            replace(node, state="REMOVED") if node.name in removed and node.state == "UNKNOWN" else node
+            for node in members
+        ),
         shards=shard_availability,
         system=_system(shard_availability),
         outcomes=outcomes.node_success_rates(answers),

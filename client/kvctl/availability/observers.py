@@ -139,6 +139,9 @@ class _Reader:
             self._observer.runs.append(Incarnation(0, at_ms, at_ms))
         self._observer.runs[-1].to_ms = at_ms
         reports = self._observer.peer_states.setdefault(event.node, [])
+        if event.removed:
+            reports.append(StateChange(at_ms, ReportedState.NONE))
+            return
         previous = reports[-1].state if reports else ReportedState.NONE
         never_heard = (
             event.to == NODE_STATE_FAILED

@@ -12,6 +12,7 @@ from typing import Annotated, Any
 
 import typer
 
+from kvcommon.member_names import node_of
 from kvctl.cli.options import Context
 
 RESPONSE_TIMEOUT_S = 0.4
@@ -56,7 +57,7 @@ def _nodes_and_shards(context: typer.Context) -> tuple[list[str], int]:
             return _from_playground(options.playground)
         with options.admin() as admin:
             topology = admin.topology()
-        return [member.name for member in topology.members], len(topology.shards)
+        return list(dict.fromkeys(node_of(member.name) for member in topology.members)), len(topology.shards)
     return [], 0
 
 

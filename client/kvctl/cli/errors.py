@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from kvcommon.member_names import node_of
 from kvctl.cli.stdio import styled, wrapped
 
 if TYPE_CHECKING:
@@ -242,7 +243,8 @@ def check_name(what: str, name: str, known: Iterable[str]) -> None:
 
     Filtering by a mistyped name would give an empty result, which looks like good news.
     """
-    if name and name not in (names := sorted(set(known))):
+    names = sorted(set(known))
+    if name and name not in names and not (what == "node" and name in map(node_of, names)):
         raise usage(f"there is no {what} {name}", f"the {what}s are {', '.join(names)}")
 
 

@@ -38,11 +38,22 @@ def failure_notes(responses: Mapping[str, object]) -> list[Notice]:
 
 
 def state_text(response: cluster_pb2.StatusResponse) -> str:
-    """Format a node's state, noting if it rejects writes for lack of space."""
+    """Format a node's state, noting if it lacks space, is degraded or is cordoned."""
+    space = ", no space" if response.out_of_space else ", full" if response.store_full else ""
+    return member_state_text(response.node) + space
+
+
+def member_state_text(member: cluster_pb2.Member) -> str:
+    """Format a member's state, noting if it is degraded or cordoned."""
     from kvapi.v1 import message_pb2
 
-    space = ", no space" if response.out_of_space else ", full" if response.store_full else ""
-    return enum_name(message_pb2.NodeState, response.node.state) + space
+    notes = ", degraded" * bool(member.degraded) + ", cordoned" * member.cordoned
+    return enum_name(message_pb2.NodeState, member.state) + notes
+
+
+def degraded_text(member: cluster_pb2.Member) -> str:
+    """Explain why a member is degraded."""
+    return f"{member.name} is degraded, because {member.degraded}"
 
 
 def used_text(response: cluster_pb2.StatusResponse) -> str:

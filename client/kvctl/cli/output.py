@@ -15,10 +15,11 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, StrEnum
 from typing import Any
 
+from kvcommon.member_names import with_node_names
 from kvctl.cli.errors import ExitCode, printable, usage
 from kvctl.cli.format import size_text
 from kvctl.cli.stdio import as_encoded, clear, has_colours, styled, wrapped
@@ -143,6 +144,8 @@ class Result:
     refreshes: bool = False
     """If True, the result replaces the previous one: the screen is cleared, or JSON is printed on one line.
     """
+    members: Sequence[str] = ()
+    """The cluster's members. `parts` then show the names of their nodes instead, unless that is ambiguous."""
 
 
 def show(result: Result, output: Output) -> None:
@@ -153,8 +156,18 @@ def show(result: Result, output: Output) -> None:
         if result.refreshes:
             clear()
         for part in result.parts:
-            _print(part)
+            _print(_with_node_names(part, result.members) if result.members else part)
     sys.stdout.flush()
+
+
+def _with_node_names(part: Part, members: Sequence[str]) -> Part:
+    def shorten(cell: Any) -> Any:
+        return with_node_names(cell, members) if isinstance(cell, str) else cell
+
+    if isinstance(part, Table):
+        return replace(part, rows=[[shorten(cell) for cell in row] for row in part.rows])
+    shortened: Part = replace(part, text=shorten(part.text)) if isinstance(part, Notice) else shorten(part)
+    return shortened
 
 
 def _print(part: Part) -> None:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from kvcommon.member_names import member_named
 from kvctl.cli.completion import node_argument
 from kvctl.cli.errors import NO_ANSWER, CliError, usage
 from kvctl.cli.format import message_json
@@ -208,6 +209,8 @@ def link(
         )
 
     with open_nodes(context) as nodes:
+        node = member_named(node, nodes.addresses)
+        peer = member_named(peer, nodes.addresses)
         for name in (node, peer or node):
             nodes.address(name)
         peers = [peer] if peer else [name for name in nodes.addresses if name != node]
@@ -250,7 +253,9 @@ def partition(
 
 
 def _group(text: str, nodes: Nodes) -> list[str]:
-    names = list(dict.fromkeys(part.strip() for part in text.split(",") if part.strip()))
+    names = list(
+        dict.fromkeys(member_named(part.strip(), nodes.addresses) for part in text.split(",") if part.strip())
+    )
     for name in names:
         nodes.address(name)
     if not names:
@@ -312,6 +317,7 @@ def clock(
 
 def _inject_one(context: Context, node: str, fault: fault_pb2.InjectedFault, for_s: float) -> Result:
     with open_nodes(context) as nodes:
+        node = member_named(node, nodes.addresses)
         nodes.check_reachable([node])
         return injected_result(nodes, nodes.inject(node, fault, for_s))
 
@@ -343,6 +349,7 @@ def heal(
     if fault_id and not node:
         raise usage("--id requires a NODE", "for example kvctl fault heal n1 --id 3")
     with open_nodes(context) as nodes:
+        node = member_named(node, nodes.addresses)
         names = [node] if node else list(nodes.addresses)
         rows = nodes.collect(names, lambda address: nodes.client.heal(address, fault_id))
         if node and not rows and (failure := nodes.unreachable.get(node)):
@@ -352,7 +359,7 @@ def heal(
     nothing = "there was nothing to heal" + (" on the reachable nodes" if nodes.unreachable else "")
     notes = [Notice(f"{name}: {reason}", terminal_only=True) for name, reason in skipped.items()]
     data = {"healed": [fault_json(name, fault) for name, fault in rows], "skipped": skipped}
-    return Result(data, [*(healed or [nothing]), *notes])
+    return Result(data, [*(healed or [nothing]), *notes], members=list(nodes.addresses))
 
 
 def fault_json(node: str, fault: fault_pb2.InjectedFault) -> dict[str, Any]:
@@ -376,4 +383,4 @@ def faults_result(nodes: Nodes, rows: Rows) -> Result:
     table = [[name, fault.id, fault_text(fault), ends_in(fault)] for name, fault in rows]
     table += [[name, "", reason, ""] for name, reason in skipped.items()]
     data = {"faults": [fault_json(name, fault) for name, fault in rows], "skipped": skipped}
-    return Result(data, [Table(["node", "id", "fault", "ends in"], table)])
+    return Result(data, [Table(["node", "id", "fault", "ends in"], table)], members=list(nodes.addresses))

@@ -7,25 +7,31 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
-from kvctl.cli.errors import CliError, ExitCode, successes
+from kvcommon.member_names import node_of
+from kvctl.cli.errors import NO_ANSWER, CliError, ExitCode, successes
 from kvctl.cli.format import enum_name, numbers_text
-from kvctl.cli.format_status import used_text
+from kvctl.cli.format_status import degraded_text, used_text
 from kvctl.cli.options import CLUSTER, Context, app, command
 from kvctl.cli.output import Part, Result, spinner
 from kvctl.cli.table import Table
 
 if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2
+    from kvctl.remote.admin import Admin
 
 LAG_ENTRIES_MAX = 1_000
 """The lag in entries up to which a follower counts as caught up. Under load, some lag is normal."""
 FAULT_TOLERANT_REPLICAS_MIN = 3
 """The number of replicas that a shard needs to stay available while one is stopped."""
 POLL_INTERVAL_S = 0.2
+HEARD_WAIT_S = 1.0
+"""The longest wait for evidence that a node which kvctl cannot reach still responds to its peers."""
+NOT_FROM_HERE = "unreachable from here"
 
 
 class Health(NamedTuple):
@@ -55,7 +61,7 @@ def health(
         ),
     ] = 0.0,
 ) -> Result:
-    """Check that all nodes are ACTIVE, all shards have a leader, and all replicas are caught up.
+    """Check that all nodes are ACTIVE and none is degraded, all shards have a leader, and no replica lags.
 
     Exits with code 4 if the cluster is unhealthy. A healthy cluster with at least three replicas per shard
     can lose one node without an outage, so run this before each step of a rolling restart.
@@ -73,7 +79,8 @@ def health(
         "warnings": list(report.warnings),
         "nodes": report.nodes,
     }
-    return Result(data, format_health(report), ExitCode.UNAVAILABLE if report.problems else ExitCode.OK)
+    exit_code = ExitCode.UNAVAILABLE if report.problems else ExitCode.OK
+    return Result(data, format_health(report), exit_code, members=[node["name"] for node in report.nodes])
 
 
 def check_health(context: Context) -> Health:
@@ -94,7 +101,38 @@ def _check_once(context: Context) -> Health:
                 raise
             return Health([], [failure.message])
         responses = admin.statuses(topology.members)
-    return evaluate_health(topology, {member.name: response for member, response in responses.items()})
+        by_name = {member.name: response for member, response in responses.items()}
+        silent = [
+            name
+            for name, response in by_name.items()
+            if isinstance(response, CliError)
+            and response.label == NO_ANSWER
+            and response.reason != "NOT_A_MEMBER"
+        ]
+        heard: dict[str, cluster_pb2.Member] = {}
+        if silent and len(silent) < len(by_name):
+            admin.restart_timeout()
+            with suppress(CliError):
+                heard = _heard_by_peers(admin, silent)
+    return evaluate_health(topology, by_name, heard)
+
+
+def _heard_by_peers(admin: Admin, names: Sequence[str]) -> dict[str, cluster_pb2.Member]:
+    """Return those of the members that another node hears from now on.
+
+    An earlier heartbeat proves nothing, because the member may have stopped just before kvctl called it.
+    """
+    from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE
+
+    began = time.monotonic()
+    while True:
+        waited_ms = (time.monotonic() - began) * 1000
+        members = [member for member in admin.members()[1].members if member.name in names]
+        active = [member for member in members if member.state == NODE_STATE_ACTIVE and member.incarnation]
+        heard = {member.name: member for member in active if 0 < member.last_heard_ms < waited_ms}
+        if len(heard) == len(active) or waited_ms > HEARD_WAIT_S * 1000:
+            return heard
+        time.sleep(POLL_INTERVAL_S)
 
 
 def _check_identity(
@@ -103,7 +141,7 @@ def _check_identity(
     """Return the response if it came from the member `name`, or an error if another node has its address."""
     if isinstance(response, CliError) or response.node.name in ("", name):
         return response
-    if response.node.name.partition("~")[0] != name.partition("~")[0]:
+    if node_of(response.node.name) != node_of(name):
         message = f"its address in the cluster map belongs to {response.node.name}; see kvctl node list"
     else:
         message = f"the node is lost, and {response.node.name} is replacing it; see kvctl node list"
@@ -133,11 +171,17 @@ def _address_problems(
 
 
 def evaluate_health(
-    topology: cluster_pb2.TopologyResponse, responses: Mapping[str, cluster_pb2.StatusResponse | CliError]
+    topology: cluster_pb2.TopologyResponse,
+    responses: Mapping[str, cluster_pb2.StatusResponse | CliError],
+    heard: Mapping[str, cluster_pb2.Member] | None = None,
 ) -> Health:
-    """Evaluate the cluster's health from each node's status and each leader's report of follower lag."""
+    """Evaluate the cluster's health from each node's status and each leader's report of follower lag.
+
+    `heard` has the members that did not respond to kvctl but do to their peers, as behind a port-forward.
+    """
     from kvapi.v1 import kv_pb2, message_pb2
 
+    heard = heard or {}
     addresses = {member.name: member.address for member in topology.members}
     responses = {name: _check_identity(name, response) for name, response in responses.items()}
     leaders: dict[int, tuple[int, str, Mapping[str, int]]] = {}
@@ -147,15 +191,30 @@ def evaluate_health(
             if shard.role == kv_pb2.ROLE_LEADER and shard.term >= leaders.get(shard.shard, (0, "", {}))[0]:
                 leaders[shard.shard] = (shard.term, name, shard.lag)
     problems = _address_problems(topology, responses)
-    warnings: list[str] = []
+    warnings = list(topology.warnings)
+    if heard:
+        warnings.append(
+            f"{', '.join(heard)} {'is' if len(heard) == 1 else 'are'} {NOT_FROM_HERE}, but ACTIVE according "
+            "to the other nodes; run kvctl where it can reach all advertised addresses to check disks and lag"
+        )
+    for member in (*heard.values(), *(status.node for status in successes(responses).values())):
+        if member.degraded:
+            problems.append(degraded_text(member))
+        elif member.recently_degraded:
+            warnings.append(f"{member.name} was degraded, and leads again once it has stayed well")
+        if member.cordoned:
+            warnings.append(
+                f"{member.name} is cordoned; to let it lead, run kvctl node uncordon {member.name}"
+            )
     nodes: list[dict[str, Any]] = []
     for name, response in responses.items():
         lags = {number: lag[name] for number, (_, _, lag) in leaders.items() if name in lag}
         row = {"name": name, "address": addresses[name], "state": "", "leads": 0, "shards": 0}
         nodes.append(row | {"lag": max(lags.values(), default=0)})
         if isinstance(response, CliError):
-            problems.append(f"{name}: {response.message}")
-            nodes[-1]["failure"] = response.label
+            nodes[-1]["failure"] = NOT_FROM_HERE if name in heard else response.label
+            if name not in heard:
+                problems.append(f"{name}: {response.message}")
             continue
         state = enum_name(message_pb2.NodeState, response.node.state)
         leads = sum(shard.role == kv_pb2.ROLE_LEADER for shard in response.shards)
@@ -204,7 +263,8 @@ def evaluate_health(
         problems.append(
             "the cluster was restored, and accepts writes once all replicas are in place; see kvctl node list"
         )
-    if leaderless := [placement.shard for placement in topology.shards if placement.shard not in leaders]:
+    led = {*leaders, *(placement.shard for placement in topology.shards if placement.leader in heard)}
+    if leaderless := [placement.shard for placement in topology.shards if placement.shard not in led]:
         problems.append(
             f"shard{'s' * (len(leaderless) > 1)} {numbers_text(leaderless)} "
             f"{'have' if len(leaderless) > 1 else 'has'} no leader"
@@ -221,10 +281,13 @@ def format_health(report: Health) -> list[Part]:
         for node in report.nodes:
             leads = f"{node['leads']}/{node['shards']}" if node["state"] else ""
             state = node["state"] or node["failure"]
-            rows.append([node["name"], node["address"], state, leads, f"{node['lag']:,}"])
+            lag = "" if state == NOT_FROM_HERE else f"{node['lag']:,}"
+            rows.append([node["name"], node["address"], state, leads, lag])
         parts.append(Table(["node", "address", "state", "leads", "lag"], rows, right="leads lag"))
     parts += [f"warning: {warning}" for warning in report.warnings]
-    if not report.problems:
+    if not report.problems and any(node.get("failure") for node in report.nodes):
+        parts.append("healthy, as far as can be checked from here")
+    elif not report.problems:
         spare = ": one node may be stopped without an outage"
         few = (
             f", but a shard has fewer than {FAULT_TOLERANT_REPLICAS_MIN} replicas and is unavailable "

@@ -9,11 +9,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from kvcommon.member_names import member_named
 from kvctl.cli.completion import ShardOption, complete_node, complete_shard, node_argument
 from kvctl.cli.errors import CliError, check_name, usage
 from kvctl.cli.format import duration_text, enum_name, hlc_time, message_json, time_text
+from kvctl.cli.format_status import member_state_text
 from kvctl.cli.options import CLUSTER, Context, LimitOption, app, command
-from kvctl.cli.output import Result, note
+from kvctl.cli.output import Notice, Result, note
 from kvctl.cli.table import Table
 
 if TYPE_CHECKING:
@@ -24,12 +26,13 @@ KeyArgument = Annotated[str, typer.Argument(metavar="KEY", help="Key to locate."
 
 
 def _prefer_leader(admin: Admin, shard_map: cluster_pb2.TopologyResponse, shard: int) -> None:
-    """Make `admin` try a shard's leader first, then its other replicas. Do nothing for an unknown shard."""
+    """Make `admin` try a shard's leader first, then its other replicas, and then the given endpoints."""
     addresses = {member.name: member.address for member in shard_map.members}
     placement = next((placement for placement in shard_map.shards if placement.shard == shard), None)
     if placement is not None:
         names = sorted(placement.replicas, key=lambda name: name != placement.leader)
-        admin.endpoints = [addresses[name] for name in names if name in addresses] or admin.endpoints
+        replicas = [addresses[name] for name in names if name in addresses]
+        admin.endpoints = list(dict.fromkeys([*replicas, *admin.endpoints]))
 
 
 @command(app, "locate", takes_bytes=True, panel=CLUSTER)
@@ -50,15 +53,13 @@ def locate(context: Context, key: KeyArgument) -> Result:
 @command(app, "liveness", panel=CLUSTER)
 def liveness(context: Context) -> Result:
     """Show the state of each member, according to one node's failure detector."""
-    from kvapi.v1 import message_pb2
-
     with context.admin() as admin:
         address, response = admin.members()
     rows = [
         [
             member.name,
             member.address,
-            enum_name(message_pb2.NodeState, member.state),
+            member_state_text(member),
             member.incarnation,
             f"{member.phi:.2f}",
             duration_text(member.last_heard_ms / 1000),
@@ -69,7 +70,11 @@ def liveness(context: Context) -> Result:
     headers = ["node", "address", "state", "incarnation", "phi", "last heard", "uid"]
     title = f"As seen by {address}, epoch {response.epoch}"
     table = Table(headers, rows, title, right="incarnation phi last heard", wide="uid")
-    return Result({"as_seen_by": address, **message_json(response)}, [table])
+    return Result({"as_seen_by": address, **message_json(response)}, [table], members=_names(response))
+
+
+def _names(response: cluster_pb2.MembersResponse | cluster_pb2.TopologyResponse) -> list[str]:
+    return [member.name for member in response.members]
 
 
 @command(app, "topology", panel=CLUSTER)
@@ -83,7 +88,7 @@ def topology(context: Context) -> Result:
     ]
     title = f"Cluster {response.cluster_id}, epoch {response.epoch}, hash {response.key_hash}"
     table = Table(["shard", "leader", "term", "replicas"], rows, title, right="shard term")
-    return Result(message_json(response), [table])
+    return Result(message_json(response), [table, *map(Notice, response.warnings)], members=_names(response))
 
 
 @command(app, "transfer-leader", panel=CLUSTER)
@@ -102,11 +107,16 @@ def transfer_leader(
         shard_map = admin.topology()
         _prefer_leader(admin, shard_map, shard)  # Only the leader can transfer leadership.
         _, response = admin.any(lambda stub, timeout_s: stub.TransferLeadership(request, timeout=timeout_s))
+    to = member_named(to, _names(shard_map))
     led_before = any(placement.shard == shard and placement.leader == to for placement in shard_map.shards)
     already_leader = to != "" and led_before and response.leader == to
     verb = "already leads" if already_leader else "leads"
     text = f"{response.leader} {verb} shard {shard} in term {response.term}"
-    return Result({"shard": shard, **message_json(response), "already_leader": already_leader}, [text])
+    return Result(
+        {"shard": shard, **message_json(response), "already_leader": already_leader},
+        [text],
+        members=_names(shard_map),
+    )
 
 
 @command(app, "superseded", takes_bytes=True, panel=CLUSTER)

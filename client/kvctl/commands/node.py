@@ -14,9 +14,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from kvcommon.member_names import is_named, node_of
 from kvctl.cli.completion import node_argument
 from kvctl.cli.errors import CliError, ExitCode, successes, usage
-from kvctl.cli.format import count_text, enum_name, message_json, size_text
+from kvctl.cli.format import count_text, message_json, size_text
+from kvctl.cli.format_status import degraded_text, member_state_text
 from kvctl.cli.options import (
     CLUSTER,
     Context,
@@ -51,7 +53,7 @@ ReplicationFactorOption = Annotated[
     int, typer.Option("--replication-factor", min=0, max=7, help="Also set the number of replicas per shard.")
 ]
 
-group = command_group("node", CLUSTER, "Add, replace, drain and remove nodes.")
+group = command_group("node", CLUSTER, "Add, replace, cordon, drain and remove nodes.")
 
 
 class Direction(StrEnum):
@@ -79,13 +81,11 @@ def _numbers(shards: Iterable[int]) -> str:
 
 
 def _table(response: cluster_pb2.NodesResponse) -> Result:
-    from kvapi.v1 import message_pb2
-
     rows = []
     for node in response.nodes:
         moving = [*(f"+{shard}" for shard in node.arriving), *(f"-{shard}" for shard in node.leaving)]
         plan = f"being {PLANS[node.plan]}" if node.plan else ""
-        state = enum_name(message_pb2.NodeState, node.member.state)
+        state = member_state_text(node.member)
         rows.append(
             [
                 node.member.name,
@@ -102,13 +102,21 @@ def _table(response: cluster_pb2.NodesResponse) -> Result:
     moves = count_text(response.moving, "shard") if response.moving else "no shards"
     title = f"Epoch {response.epoch}, replication factor {response.copies}, {moves} moving"
     notes = [response.waits_for] if response.waits_for else []
+    if response.leader_zone:
+        title += f", leaders prefer zone {response.leader_zone}"
+    notes += [degraded_text(node.member) for node in response.nodes if node.member.degraded]
+    notes += response.warnings
     if response.level < response.level_max:
         notes.append(
             "an upgrade is not finished: once all nodes run the new release and no rollback is needed, "
             "run kvctl node finish-upgrade"
         )
     wide = "" if any(node.zone for node in response.nodes) else "zone"
-    return Result(message_json(response), [Table(headers, rows, title, wide=wide), *map(Notice, notes)])
+    return Result(
+        message_json(response),
+        [Table(headers, rows, title, wide=wide), *map(Notice, notes)],
+        members=[node.member.name for node in response.nodes],
+    )
 
 
 @command(group, "list")
@@ -121,7 +129,7 @@ def list_nodes(context: Context) -> Result:
 
 def _fill_leads(context: Context, response: cluster_pb2.NodesResponse) -> None:
     """Fill in the shards that each node leads. A node knows only the leaders of shards that it hosts."""
-    from kvapi.v1 import kv_pb2
+    from kvapi.v1 import kv_pb2, message_pb2
 
     with context.admin() as admin:
         statuses = admin.statuses([node.member for node in response.nodes if node.member.address])
@@ -130,7 +138,10 @@ def _fill_leads(context: Context, response: cluster_pb2.NodesResponse) -> None:
         for status in successes(statuses).values()
     }
     for node in response.nodes:
-        node.leads[:] = leads.get(node.member.name, [])
+        if node.member.name in leads:  # Otherwise the node is down, or unreachable from here.
+            node.leads[:] = leads[node.member.name]
+        elif node.member.state != message_pb2.NODE_STATE_ACTIVE:
+            del node.leads[:]
 
 
 def _change(context: Context, wait: bool, is_done: Predicate, **change: Any) -> Results:
@@ -173,7 +184,7 @@ def _is_settled(name: str) -> Predicate:
 
 def _matches(node: cluster_pb2.NodeShards, name: str) -> bool:
     """Return True if `name` refers to this member. A name without ~N also matches replacements."""
-    return name in (node.member.name, node.member.name.partition("~")[0])
+    return is_named(node.member.name, name)
 
 
 def _is_drained(name: str) -> Predicate:
@@ -188,9 +199,7 @@ def _is_replaced(name: str, by: str) -> Predicate:
     """Return a predicate that holds once the lost member is gone and any same-name replacement has joined."""
     if by not in ("", name):
         return _is_gone(name)
-    return lambda current: (
-        [node.waits_for for node in current.nodes if _matches(node, name.partition("~")[0])] == [""]
-    )
+    return lambda current: [node.waits_for for node in current.nodes if _matches(node, node_of(name))] == [""]
 
 
 @command(group, "add", timeout=WaitTimeout)
@@ -228,7 +237,7 @@ def add(
             )
         with context.admin() as admin:
             topology = admin.topology()
-        members = {member.name.partition("~")[0]: member.address for member in topology.members}
+        members = {node_of(member.name): member.address for member in topology.members}
         members[name] = address
         credentials = Credentials.of_environment()
         has_tls = bool(credentials.ca_certs)
@@ -278,6 +287,66 @@ def drain(
     The node stays a member. Use kvctl node add to make it host shards again.
     """
     return _change(context, wait, _is_drained(node), drain={"name": node, "copies": replication_factor})
+
+
+@command(group, "cordon")
+def cordon(
+    context: Context,
+    node: NodeArgument,
+    wait: Annotated[
+        float,
+        typer.Option(
+            "--wait", min=0, metavar="SECONDS", help="Wait up to this long until it leads no shard."
+        ),
+    ] = 0.0,
+) -> Results:
+    """Keep leaders off a node, for example during maintenance.
+
+    The node keeps its replicas and still votes. It leads a shard only if no other node can. The setting
+    survives restarts, until kvctl node uncordon.
+    """
+    yield from _change(context, False, lambda current: True, cordon={"name": node, "cordoned": True})
+    if not wait:
+        return
+    deadline = time.monotonic() + wait
+    with spinner("Leaders are moving …", context.as_json):
+        while leads := _shards_led_by(context, node):
+            if time.monotonic() >= deadline:
+                raise CliError(
+                    ExitCode.UNAVAILABLE,
+                    "DEADLINE_EXCEEDED",
+                    f"{node} still leads shards {_numbers(leads)} after {wait:g} s",
+                    "it hands them over when another replica is healthy and caught up; see kvctl health",
+                )
+            time.sleep(POLL_INTERVAL_S)
+    yield Result(parts=[Notice(f"{node} leads no shard")])
+
+
+def _shards_led_by(context: Context, name: str) -> list[int]:
+    response = _nodes(context)
+    _fill_leads(context, response)
+    return [shard for node in response.nodes if _matches(node, name) for shard in node.leads]
+
+
+@command(group, "uncordon")
+def uncordon(context: Context, node: NodeArgument) -> Results:
+    """Let a cordoned node lead shards again."""
+    return _change(context, False, lambda current: True, cordon={"name": node, "cordoned": False})
+
+
+@command(group, "leader-zone")
+def leader_zone(
+    context: Context,
+    zone: Annotated[str, typer.Argument(metavar="[ZONE]", help="The zone, as in node.zone.")] = "",
+    clear: Annotated[bool, typer.Option("--clear", help="Prefer no zone.")] = False,
+) -> Results:
+    """Let the nodes of one zone lead, for example the zone of the clients.
+
+    Other nodes take over while that zone's nodes are down, degraded or cordoned.
+    """
+    if bool(zone) == clear:
+        raise usage("give either a zone or --clear", "for example: kvctl node leader-zone eu-west-1a")
+    return _change(context, False, lambda current: True, leader_zone=zone)
 
 
 @command(group, "remove", timeout=WaitTimeout)
@@ -404,7 +473,7 @@ def compact(
 
     with context.admin() as admin:
         members = [Member(member.name, member.address) for member in admin.members()[1].members]
-        chosen = [member for member in members if node in ("", member.name, member.name.partition("~")[0])]
+        chosen = [member for member in members if not node or is_named(member.name, node)]
         if not chosen:
             raise usage(
                 f"there is no node {node}; the nodes are {', '.join(member.name for member in members)}"

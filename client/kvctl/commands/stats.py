@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from kvcommon.member_names import member_named
 from kvctl.cli.completion import complete_node
 from kvctl.cli.errors import CliError, ExitCode, check_name, printable
 from kvctl.cli.format import duration_text, size_text
@@ -88,7 +89,11 @@ def stats(
         answers = _fetch(context, node)
     found = {member: _parsed(answer, before.get(member)) for member, answer in answers.items()}
     data = {"nodes": [node_json(*member, answer) for member, answer in found.items()]}
-    return Result(data, [stats_table({name: answer for (name, _), answer in found.items()}, duration_s)])
+    return Result(
+        data,
+        [stats_table({name: answer for (name, _), answer in found.items()}, duration_s)],
+        members=[name for name, _ in found],
+    )
 
 
 def _fetch(context: Context, node: str) -> Nodes:
@@ -100,8 +105,12 @@ def _fetch(context: Context, node: str) -> Nodes:
 
     with context.admin() as admin:
         _, known = admin.members()
-        check_name("node", node, (member.name for member in known.members))
-        return admin.every(start_calls, [member for member in known.members if node in ("", member.name)])
+        names = [member.name for member in known.members]
+        check_name("node", node, names)
+        return admin.every(
+            start_calls,
+            [member for member in known.members if not node or member.name == member_named(node, names)],
+        )
 
 
 def _raw_metrics(context: Context, node: str) -> str:

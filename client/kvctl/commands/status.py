@@ -9,7 +9,14 @@ import typer
 
 from kvctl.cli.errors import CliError, successes
 from kvctl.cli.format import duration_text, enum_name, size_text
-from kvctl.cli.format_status import failure_notes, leads_text, state_text, status_json, used_text
+from kvctl.cli.format_status import (
+    degraded_text,
+    failure_notes,
+    leads_text,
+    state_text,
+    status_json,
+    used_text,
+)
 from kvctl.cli.options import CLUSTER, Context, Results, app, command
 from kvctl.cli.output import Part, Result
 from kvctl.cli.refresh import EveryOption, refresh_periodically
@@ -41,9 +48,14 @@ def status(
         parts: list[Part] = [
             nodes_table(nodes),
             *failure_notes({member.name: response for member, response in nodes.items()}),
+            *(degraded_text(status.node) for status in successes(nodes).values() if status.node.degraded),
             *interpreted_notes(nodes),
         ]
-        return Result(data, [*parts, "", shards_table(nodes)] if shards else parts)
+        return Result(
+            data,
+            [*parts, "", shards_table(nodes)] if shards else parts,
+            members=[member.name for member in nodes],
+        )
 
     return refresh_periodically(fetch_result, every) if watch or every else fetch_result()
 

@@ -11,6 +11,7 @@ from typing import Any
 import grpc
 
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc
+from kvcommon.member_names import node_of
 from kvctl.cli.errors import NO_ANSWER, CliError, successes
 from kvctl.remote.channels import Channels
 
@@ -54,7 +55,7 @@ class ClusterProbe(Channels):
         )
         # A node that only asks to join has both a uid and a reason to wait.
         members = [
-            node.member.name.partition("~")[0]
+            node_of(node.member.name)
             for response in lists.values()
             for node in response.nodes
             if not (node.member.uid and node.waits_for)
@@ -95,7 +96,7 @@ class ClusterProbe(Channels):
 
 def lists_member(view: cluster_pb2.TopologyResponse, name: str) -> bool:
     """Return True if the node is a member. A node that reuses a name is listed with a suffix, as n4~2."""
-    return any(member.name.partition("~")[0] == name for member in view.members)
+    return any(node_of(member.name) == name for member in view.members)
 
 
 def non_members(names: Iterable[str], views: Mapping[str, cluster_pb2.TopologyResponse]) -> list[str]:

@@ -17,6 +17,8 @@ from kvctl.traces.format import format_duration, join_names, times
 
 SENTENCES_MAX = 3
 FAILED_NAMED_MAX = 3
+HANDOVER_MS_MAX = 1_000
+"""A planned gap between two leaders that lasts longer is an outage, for example without a majority."""
 SHARE_MIN = 0.15
 """A stage is named only if it accounts for at least this fraction of the time."""
 TAIL_RATIO_MIN = 8
@@ -51,8 +53,14 @@ def _outages(found: Availability | None) -> Iterator[str]:
         unnamed = failed[FAILED_NAMED_MAX:]
         others = f"; {count_text(len(unnamed), 'more node')} also failed" if unnamed else ""
         yield f"{named}{others}; {_leaderless(found)}."
-    elif found.system.figures.failures:
-        yield f"No node failed, but {_leaderless(found)}."
+    elif _shard_outages(found):
+        stopped = [node.name for node in found.nodes if node.figures.stops]
+        cause = (
+            f" while {join_names(stopped)} {'was' if len(stopped) == 1 else 'were'} stopped"
+            if stopped and not found.system.figures.failures
+            else ""
+        )
+        yield f"No node failed, but {_leaderless(found)}{cause}."
 
 
 def _failures(node: NodeAvailability) -> str:
@@ -66,13 +74,25 @@ def _failures(node: NodeAvailability) -> str:
     return f"{node.name} failed {times(figures.failures)} and was down for {downtime} in total"
 
 
+def _shard_outages(found: Availability) -> dict[int, int]:
+    """Return the longest outage of each shard that had one, in milliseconds, apart from handovers."""
+    durations = {
+        shard.shard: [
+            outage.interval.ms
+            for outage in shard.outages
+            if not outage.planned or outage.interval.ms > HANDOVER_MS_MAX
+        ]
+        for shard in found.shards
+    }
+    return {shard: max(lengths) for shard, lengths in durations.items() if lengths}
+
+
 def _leaderless(found: Availability) -> str:
-    shards = [str(shard.shard) for shard in found.shards if shard.figures.failures]
-    if not shards:
+    outages = _shard_outages(found)
+    if not outages:
         return "no shard lost its leader"
-    longest = max(
-        shard.figures.longest.interval.ms for shard in found.shards if shard.figures.longest is not None
-    )
+    shards = [str(shard) for shard in outages]
+    longest = max(outages.values())
     if len(shards) == 1:
         return f"shard {shards[0]} had no leader for {duration_ms_text(longest)}"
     named = f"shards {join_names(shards)}" if len(shards) <= 6 else f"{len(shards)} shards"
@@ -139,7 +159,7 @@ def _waits(report: Report, kind: Kind) -> str:
 
 
 def _no_outage(found: Availability | None) -> Iterator[str]:
-    if found is None or found.system.figures.failures or any(node.figures.failures for node in found.nodes):
+    if found is None or _shard_outages(found) or any(node.figures.failures for node in found.nodes):
         return
     yield f"No node failed and no shard lost its leader in the {duration_ms_text(found.window.ms)} on record."
 

@@ -106,6 +106,8 @@ class Connection(Generic[AnyStream]):
         """The highest stream id that the peer has opened."""
         self.goaway_sent: int | None = None
         self._consumed_window = 0
+        self._progress_due = 0.0
+        """The time from which bulk data is acknowledged with a WINDOW_UPDATE."""
         self.large_messages = LargeMessages()
         self.scheduler = Scheduler(self)
         self.postponed: dict[Stream[Any], None] = {}
@@ -279,7 +281,10 @@ class Connection(Generic[AnyStream]):
                 raise ProtocolError(frames.PROTOCOL_ERROR, "expected a CONTINUATION frame of the same stream")
             if kind == DATA:
                 self._consumed_window += size
-                if self._consumed_window >= limits.CONNECTION_WINDOW_BYTES // 4:
+                if self._consumed_window >= limits.CONNECTION_WINDOW_BYTES // 4 or (
+                    size >= limits.BULK_FRAME_SIZE_BYTES and self.received_at >= self._progress_due
+                ):
+                    self._progress_due = self.received_at + limits.PROGRESS_INTERVAL_SECONDS
                     self.put(frames.window_update(0, self._consumed_window))
                     self._consumed_window = 0
                 if flags & PADDED:

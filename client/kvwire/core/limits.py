@@ -111,6 +111,13 @@ LATE_BYTES_MAX: Final = 16 * MIB
 Each closed stream adds its remaining window and one final frame. Frames beyond the allowance count as control
 frames.
 """
+BULK_FRAME_SIZE_BYTES: Final = 4096
+PROGRESS_INTERVAL_SECONDS: Final = 0.2
+"""While DATA frames of at least that size arrive, a WINDOW_UPDATE is sent this often.
+
+On a slow link, the sender's keepalive ping waits behind its own data. Without another sign of life, the
+sender would abort a transfer that is making progress.
+"""
 WINDOW_UPDATES_PER_SECOND_MAX: Final = 200_000
 """The rate of WINDOW_UPDATE frames. grpcio's client sends two per call, at tens of thousands of calls."""
 RESET_SECONDS_MIN: Final = 0.05

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from kvapi.v1 import kv_pb2
 from kvcommon.key_text import quote_key
 from kvcommon.lease_ids import OWNER_SHIFT
+from kvcommon.member_names import node_of
 from kvnode import limits
 from kvnode.api.validation import kv, txn
 from kvnode.codec.messages import (
@@ -33,7 +34,6 @@ from kvnode.codec.messages import (
 from kvnode.errors import PermissionDenied, Unavailable
 from kvnode.peer.header import header_of
 from kvnode.peer.rpcs import PEER_RPCS
-from kvnode.protocol.placement.cluster_map import node_of
 from kvnode.routing.ranges import range_bounds
 from kvnode.security.audit import CHANGE, WRITE
 from kvnode.security.principal import Principal, covers

@@ -32,6 +32,7 @@ from kvapi.v1.message_pb2 import (
 )
 from kvnode.protocol.failure_detection.actions import Actions, MemberView, Phase, SuspicionChange, Transition
 from kvnode.protocol.failure_detection.confirmation import Confirmation, Verdict, choose_helpers
+from kvnode.protocol.failure_detection.degradation import Cause, Degradation
 from kvnode.protocol.failure_detection.health import Health
 from kvnode.protocol.failure_detection.phi import ArrivalWindow, deviations_at, phi
 from kvnode.protocol.failure_detection.reachability import Reachability
@@ -95,6 +96,12 @@ class FailureDetector:
         self._failed_deviations = deviations_at(config.phi_failed)
         self._peers = {name: _Peer(name, self._new_window(), 0.0) for name in sorted(peers) if name != me}
         self.reachability = Reachability(me, self._peers, self._interval)
+        thresholds = {
+            Cause.DISK: config.degraded_disk_ms / 1000.0,
+            Cause.EVENT_LOOP: config.degraded_event_loop_ms / 1000.0,
+            Cause.NETWORK: config.degraded_network_ms / 1000.0,
+        }
+        self.degradation = Degradation(me, self._peers, thresholds)
         self._now: Seconds | None = None
         self._deadline: Seconds | None = None
         self._grace_until: Seconds = 0.0
@@ -109,6 +116,7 @@ class FailureDetector:
             if name != self._me
         }
         self.reachability.set_peers(self._peers)
+        self.degradation.set_peers(self._peers)
 
     # Events.
 
@@ -137,6 +145,7 @@ class FailureDetector:
         known.silent_since = now
         known.refusals = 0
         known.health.on_progress(progress, now)
+        self.degradation.on_report(peer, progress.delays, now)
         was_failed = known.phase is Phase.FAILED
         known.phase = Phase.TRUSTED
         known.reason = known.health.reason
@@ -357,6 +366,11 @@ class FailureDetector:
         if known is None or known.health.reason:
             return False
         return not self.reachability.links[peer].avoids_leading and not self._cannot_call(peer)
+
+    def is_silent(self, peer: NodeName) -> bool:
+        """Return True if this node's calls to the peer probably get no response."""
+        known = self._peers.get(peer)
+        return known is None or known.phase is not Phase.TRUSTED or self.reachability.links[peer].is_failing
 
     def _cannot_call(self, peer: NodeName) -> bool:
         return self.reachability.cannot_call(peer, self._now or 0.0)

@@ -21,6 +21,8 @@ from kvnode.types import NodeName, Seconds
 
 PATIENCE_S_MIN: Final[Seconds] = 2.5
 """Longer than two heartbeat timeouts, so that a peer that has just started or reconnected is not reported."""
+ESTABLISHED_PATIENCE_S_MIN: Final[Seconds] = 0.4
+"""The same time for a peer that has called without a gap since it last answered, and so has done neither."""
 
 
 @dataclass(slots=True)
@@ -40,6 +42,8 @@ class Link:
     """True if the last heartbeat failed."""
     called_at: Seconds = -inf
     """The arrival time of the peer's last heartbeat."""
+    calling_since: Seconds = inf
+    """The time since which the peer's heartbeats have been arriving without a gap."""
     one_way_since: Seconds = inf
     """The time since which the peer's heartbeats have been arriving while this node's heartbeats fail."""
     avoids_leading: bool = False
@@ -55,6 +59,7 @@ class Reachability:
         self._me = me
         self.patience: Seconds = PATIENCE_S_MIN + 2 * heartbeat_interval
         """The time for which a link must work in one direction only before that is reported."""
+        self._established_patience: Seconds = ESTABLISHED_PATIENCE_S_MIN + 2 * heartbeat_interval
         self.links = {name: Link() for name in peers}
         self.address = ""
         """This node's `node.advertise`."""
@@ -84,6 +89,8 @@ class Reachability:
         self._on_heard(link, header.from_incarnation, request.address)
         if link.is_failing and (link.one_way_since == inf or now - link.called_at > self.patience):
             link.one_way_since = now
+        if not self.is_called_by(peer, now) or link.calling_since == inf:
+            link.calling_since = now
         link.called_at = now
         link.avoids_leading = request.avoids_leading
         if request.called_address and request.called_address == self.address:
@@ -119,13 +126,21 @@ class Reachability:
             link.incarnation = incarnation
             link.advertised = advertised
             link.one_way_since = inf
+            link.calling_since = inf
             link.avoids_leading = False
 
+    def is_called_by(self, peer: NodeName, now: Seconds) -> bool:
+        """Return True if the peer's heartbeats are arriving. Otherwise it cannot replicate to this node."""
+        return peer in self.links and now - self.links[peer].called_at <= self._established_patience
+
     def cannot_call(self, peer: NodeName, now: Seconds) -> bool:
-        """Return True if the peer has called this node for `patience` seconds while calls to it failed."""
+        """Return True if the peer has called this node for some time while calls to it failed."""
         link = self.links.get(peer)
-        return (
-            link is not None and link.called_at - link.one_way_since >= self.patience >= now - link.called_at
+        if link is None or now - link.called_at > self.patience:
+            return False
+        is_established = link.answered_at > link.calling_since
+        return link.called_at - link.one_way_since >= (
+            self._established_patience if is_established else self.patience
         )
 
     def better_leaders(self, voters: Configuration) -> list[NodeName]:

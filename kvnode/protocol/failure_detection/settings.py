@@ -29,6 +29,10 @@ class FailureDetectionSettings:
     """The timeout of a helper's probe. The detector waits 1.5 times as long for the helper."""
     indirect_probes: int = 2
     """The number of helpers that are asked to probe a suspect."""
+    degraded_disk_ms: int = 10
+    degraded_event_loop_ms: int = 10
+    degraded_network_ms: int = 10
+    """The thresholds of `degradation`."""
 
     def __post_init__(self) -> None:
         invariant(self.heartbeat_interval_ms > 0, "heartbeat_interval_ms must be positive")

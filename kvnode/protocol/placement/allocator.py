@@ -6,6 +6,7 @@ takes its share without moving other replicas.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
@@ -46,15 +47,16 @@ def choose(
 ) -> list[NodeName]:
     """Choose `count` nodes for a shard from `nodes`, which maps names to zones.
 
-    The criteria are, in order: an unused zone, an existing replica, the lowest load, and the highest weight.
+    The criteria are, in order: the least used zone, an existing replica, the lowest load, and the highest
+    weight.
     """
     chosen: list[NodeName] = []
-    zones: dict[str, None] = {}
+    zones: Counter[str] = Counter()
     while len(chosen) < min(count, len(nodes)):
         best = min(
             (name for name in nodes if name not in chosen),
             key=lambda name: (
-                bool(nodes[name]) and nodes[name] in zones,
+                zones[nodes[name]] if nodes[name] else 0,
                 name not in holders,
                 load.get(name, 0),
                 -weight(shard, name),
@@ -62,7 +64,7 @@ def choose(
             ),
         )
         chosen.append(best)
-        zones[nodes[best]] = None
+        zones[nodes[best]] += 1
     return chosen
 
 

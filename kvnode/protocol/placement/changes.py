@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from kvapi.v1 import cluster_pb2, members_pb2
 from kvcommon.addresses import InvalidAddress, host_and_port
+from kvcommon.member_names import node_of, with_node_names
 from kvnode import limits
 from kvnode.errors import ChangeRefused, InvalidRequest
 from kvnode.protocol.placement.allocator import effective_replication
@@ -22,10 +23,10 @@ from kvnode.protocol.placement.cluster_map import (
     held_by,
     member_of,
     next_name,
-    node_of,
     record_member_name,
     successor,
 )
+from kvnode.protocol.placement.zones import planned_zone_warnings
 from kvnode.protocol.raft.quorum import majority
 from kvnode.types import NodeName
 
@@ -64,7 +65,23 @@ def decide(
     cluster_map: ClusterMap, request: cluster_pb2.ChangeMembersRequest, view: LivenessView
 ) -> MapUpdate:
     """Apply an operator's request to the map. Raise `ChangeRefused` or `InvalidRequest` if it is rejected."""
+    update = _decide(cluster_map, request, view)
+    moves_replicas = request.WhichOneof("change") not in ("cordon", "leader_zone", "finish_upgrade")
+    return MapUpdate(
+        update.map,
+        with_node_names(update.message, [member.name for member in update.map.members]),
+        (*update.warnings, *(planned_zone_warnings(update.map) if moves_replicas else ())),
+    )
+
+
+def _decide(
+    cluster_map: ClusterMap, request: cluster_pb2.ChangeMembersRequest, view: LivenessView
+) -> MapUpdate:
     kind = request.WhichOneof("change")
+    if kind == "cordon":
+        return _cordon(cluster_map, request.cordon)
+    if kind == "leader_zone":
+        return _set_leader_zone(cluster_map, request.leader_zone)
     if kind == "add":
         return _add(cluster_map, request.add, view)
     if kind == "replace":
@@ -78,7 +95,8 @@ def decide(
     if kind == "finish_upgrade":
         return _finish_upgrade(cluster_map, view.version_max)
     raise InvalidRequest(
-        "change", "missing; set one of add, replace, drain, remove, copies or finish_upgrade"
+        "change",
+        "missing; set one of add, replace, drain, remove, cordon, leader_zone, copies or finish_upgrade",
     )
 
 
@@ -95,16 +113,16 @@ def admitted(cluster_map: ClusterMap, admission: members_pb2.Admission) -> Clust
 
 
 def readdressed(cluster_map: ClusterMap, new_address: members_pb2.Admission) -> ClusterMap:
-    """Return the map with a member's new address, or the same map if it is unchanged or the member is
-    unknown.
+    """Return the map with a member's new address and zone, or the same map if that changes nothing.
 
     Two members may share an address for a while, as when nodes swap addresses and report one after the other.
     """
     next_map = successor(cluster_map)
     for member in next_map.members:
         is_same = member.name == new_address.name and member.uid == new_address.uid
-        if is_same and member.address != new_address.address:
+        if is_same and (member.address, member.zone) != (new_address.address, new_address.zone):
             member.address = new_address.address
+            member.zone = new_address.zone
             return next_map
     return cluster_map
 
@@ -247,6 +265,7 @@ def _replace(cluster_map: ClusterMap, replace: cluster_pb2.ReplaceNode, view: Li
                 f"{node} is not a member and is not waiting to join: start it, or add it first"
             )
         next_map, name = _invite(cluster_map, node, waiting.address if waiting else lost.address, waiting)
+        next_map.members[-1].cordoned = lost.cordoned and not by
         message = f"{name} replaces {lost.name}"
         if waiting is None:
             message += f": start {node} with an empty data directory"
@@ -273,14 +292,49 @@ def _drain_or_remove(
     if not left:
         raise ChangeRefused(f"{member.name} is the last node that holds data: add another one first")
     if not wanted and after.voters < before.voters:
+        cordon = f". To move only the leaders off the node, run kvctl node cordon {name}"
         raise ChangeRefused(
             f"{before.voters} replicas need {before.voters} nodes, but only {len(left)} would be left: "
             f"add a node first, or run kvctl node replication-factor {after.voters}"
+            f"{cordon if plan == DRAIN else ''}"
         )
     _check_majorities(cluster_map, member.name, view)
     _set_plan(next_map, member.name, plan)
     verb = "will be removed" if plan == REMOVE else "will be empty, but still a member,"
     return MapUpdate(next_map, f"{member.name} {verb} as soon as its shards have moved")
+
+
+def _cordon(cluster_map: ClusterMap, cordon: cluster_pb2.CordonNode) -> MapUpdate:
+    member = _require_member(cluster_map, "cordon.name", cordon.name)
+    if member.cordoned == cordon.cordoned:
+        return MapUpdate(cluster_map, f"{member.name} is {'already' if cordon.cordoned else 'not'} cordoned")
+    next_map = successor(cluster_map)
+    next(other for other in next_map.members if other.name == member.name).cordoned = cordon.cordoned
+    if not cordon.cordoned:
+        return MapUpdate(next_map, f"{member.name} may lead shards again")
+    cordoned = [other.name for other in next_map.members if other.cordoned]
+    stuck = sum(all(name in cordoned for name in shard.now.voters) for shard in next_map.shards)
+    warning = (
+        f"all voters of {stuck} of {len(next_map.shards)} shards are cordoned, so one of them still leads"
+    )
+    return MapUpdate(
+        next_map, f"{member.name} is cordoned and gives up its leaderships", (warning,) if stuck else ()
+    )
+
+
+def _set_leader_zone(cluster_map: ClusterMap, zone: str) -> MapUpdate:
+    zones = sorted(dict.fromkeys(member.zone for member in cluster_map.members if member.zone))
+    if zone and zone not in zones:
+        known = f"the zones are {', '.join(zones)}" if zones else "set node.zone on the nodes first"
+        raise InvalidRequest("leader_zone", f"no member is in the zone {zone[:64]!r}; {known}")
+    message = (
+        f"the nodes of zone {zone} lead whenever they can" if zone else "no zone is preferred for leaders"
+    )
+    if zone == cluster_map.leader_zone:
+        return MapUpdate(cluster_map, message)
+    next_map = successor(cluster_map)
+    next_map.leader_zone = zone
+    return MapUpdate(next_map, message)
 
 
 def _set_replication_factor(cluster_map: ClusterMap, wanted: int) -> MapUpdate:
@@ -316,7 +370,7 @@ def _set_plan(next_map: ClusterMap, name: NodeName, plan: cluster_pb2.MemberPlan
 def _require_member(cluster_map: ClusterMap, field: str, name: str) -> members_pb2.MapMember:
     member = member_of(cluster_map, name)
     if member is None:
-        names = ", ".join(other.name for other in cluster_map.members)
+        names = ", ".join(dict.fromkeys(node_of(other.name) for other in cluster_map.members))
         raise InvalidRequest(field, f"{name[:64]!r} is not a member; the members are {names}")
     return member
 

@@ -7,6 +7,7 @@ from copy import deepcopy
 from typing import NamedTuple
 
 from kvapi.v1 import cluster_pb2, members_pb2
+from kvcommon.member_names import SEPARATOR, node_of
 from kvnode.protocol.placement.allocator import allocate
 from kvnode.types import NodeName, Shard
 
@@ -15,8 +16,6 @@ FIRST_EPOCH = 1
 """The epoch of the map that a cluster is bootstrapped with. That map is not in any log."""
 HOLDS = cluster_pb2.MEMBER_PLAN_UNSPECIFIED
 REMOVE = cluster_pb2.MEMBER_PLAN_REMOVE
-MEMBER_SEPARATOR = "~"
-"""Separates a node's name from the number of its data directory. It is not allowed in configured names."""
 
 
 class InitialMember(NamedTuple):
@@ -42,11 +41,6 @@ def initial_map(
     return first
 
 
-def node_of(name: NodeName) -> str:
-    """Return a member's configured node name, such as n3 for the member n3~2."""
-    return name.partition(MEMBER_SEPARATOR)[0]
-
-
 def member_of(cluster_map: ClusterMap, name: NodeName) -> members_pb2.MapMember | None:
     """Return the member with this name. For a node name, fall back to the node's latest member."""
     found = [other for other in cluster_map.members if name in (other.name, node_of(other.name))]
@@ -66,7 +60,7 @@ def next_name(cluster_map: ClusterMap, node: str) -> NodeName:
     latest = next((name for name in cluster_map.taken if node_of(name) == node), None)
     if latest is None:
         return node
-    return f"{node}{MEMBER_SEPARATOR}{int(latest.partition(MEMBER_SEPARATOR)[2] or 1) + 1}"
+    return f"{node}{SEPARATOR}{int(latest.partition(SEPARATOR)[2] or 1) + 1}"
 
 
 def record_member_name(cluster_map: ClusterMap, name: NodeName) -> None:

@@ -6,6 +6,7 @@ replica at a time, so that it keeps capacity for client requests.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
@@ -148,9 +149,10 @@ class _Plan:
         followers = [emptiest if name == fullest else name for name in now.followers]
         return Move(shard_number, Replicas(voters=voters, followers=followers))
 
-    def _spread(self, names: Iterable[NodeName]) -> int:
-        """Return the number of distinct zones. A node without a zone counts as its own zone."""
-        return len(dict.fromkeys(self._eligible.get(name) or f"={name}" for name in names))
+    def _spread(self, names: Iterable[NodeName]) -> tuple[int, int]:
+        """Return a value that grows with the spread over zones. A node without a zone is its own zone."""
+        counts = Counter(self._eligible.get(name) or f"={name}" for name in names)
+        return len(counts), -max(counts.values())
 
     def balance_leaders(self) -> Move | None:
         """Return a change of preferred leader from a node with too many shards to a voter with fewer.

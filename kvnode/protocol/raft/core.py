@@ -123,10 +123,14 @@ class Raft:
         self.commits_paused = False
         """While this is set, the leader does not advance the commit index."""
         self.disk_stalled = False
+        self._stepped_down_for_disk = False
+        """True from a step-down because of a stall until another leader is known."""
         self.disk_full = False
         self.leaving = False
         self.is_unreachable = False
         """True if a majority of the voters cannot call this node and one of them could lead."""
+        self.is_avoided = False
+        """True if this node is degraded or cordoned. It lets the other voters campaign first."""
         self._campaigns_skipped = 0
         self.votes: dict[NodeName, bool] = {}
         self.progress: dict[NodeName, Progress] = {}
@@ -135,6 +139,7 @@ class Raft:
         self.transfer: leader.Transfer | None = None
         self.timeout_now_sent = False
         """True once this leader has sent TimeoutNow in its current term."""
+        self.preferred: NodeName = ""
         self.preferred_healthy_since: Seconds | None = None
         self.campaigns = 0
         """The number of elections started since startup."""
@@ -291,15 +296,24 @@ class Raft:
         elif now >= self.deadline:
             if not self.may_campaign:
                 self.reset_election_deadline(now)
-            elif self.is_unreachable and self._campaigns_skipped < CAMPAIGNS_SKIPPED_MAX:
+            elif self._campaigns_skipped < self._campaigns_to_skip:
                 self._campaigns_skipped += 1
                 self.reset_election_deadline(now)
             else:
                 self._campaigns_skipped = 0
+                self._stepped_down_for_disk = False
                 candidate.become_pre_candidate(self, now)
                 if now < (usual := self.sticky_until(is_released=False)) and self.role is Role.PRE_CANDIDATE:
                     # Try again at the usual time, in case the other voters are not released.
                     follower.campaign_early(self, self.last_leader.name, usual)
+
+    @property
+    def _campaigns_to_skip(self) -> int:
+        return (
+            CAMPAIGNS_SKIPPED_MAX
+            if self.is_unreachable
+            else int(self.is_avoided or self._stepped_down_for_disk)
+        )
 
     @property
     def may_campaign(self) -> bool:
@@ -327,9 +341,14 @@ class Raft:
         self.disk_full = full
 
     def on_disk_stalled(self, stalled: bool, now: Seconds) -> None:
-        """Record whether disk writes are stalled. A leader with a stalled disk steps down (invariant 6)."""
+        """Record whether disk writes are stalled. A leader with a stalled disk steps down (invariant 6).
+
+        It asks a follower to campaign at once. It also lets the others campaign first, because a very slow
+        disk looks well between two writes.
+        """
         self.disk_stalled = stalled
         if stalled and self.role is Role.LEADER:
+            self._stepped_down_for_disk = leader.name_successor(self)
             self.step_down(now)
 
     def on_node_failed(self, node: NodeName, now: Seconds) -> None:
@@ -459,4 +478,6 @@ class Raft:
         else:
             self.leader_node_failed = False
             self.reset_election_deadline(now)
+        self._campaigns_skipped = 0
+        self._stepped_down_for_disk = False
         self.leader_heard_at = now

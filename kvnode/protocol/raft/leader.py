@@ -447,6 +447,22 @@ def most_advanced_follower(r: Raft, healthy: Sequence[NodeName]) -> NodeName | N
     return max(candidates, key=lambda peer: r.progress[peer].match, default=None)
 
 
+def name_successor(r: Raft) -> bool:
+    """Ask the most advanced voter to campaign. Return False if there is none.
+
+    The caller must step down at once, which ends the leader lease. A successor that lacks entries merely
+    loses the election.
+    """
+    recent_first = sorted(r.progress, key=lambda peer: -r.progress[peer].acked_at)
+    voters = [peer for peer in recent_first if peer in r.configuration.voters]
+    if voters:
+        successor = max(voters, key=lambda peer: r.progress[peer].match)
+        r.out_send.append(
+            OutgoingRequest(successor, election_pb2.TimeoutNowRequest(shard=r.shard, term=r.term))
+        )
+    return bool(voters)
+
+
 def _maybe_send_timeout_now(r: Raft, now: Seconds) -> None:
     transfer = r.transfer
     if transfer and not transfer.timeout_now_sent and r.progress[transfer.to].match == r.log.last_index:
@@ -478,14 +494,15 @@ def on_time(r: Raft, now: Seconds) -> None:
     _rearm(r, now)
 
 
-def maybe_rebalance(r: Raft, preferred_healthy: bool, now: Seconds) -> None:
-    """Transfer leadership to the preferred replica once it has been healthy and caught up for
-    `rebalance_after`.
+def maybe_rebalance(r: Raft, preferred: NodeName, now: Seconds) -> None:
+    """Transfer leadership to `preferred` once it has been the better leader and caught up for a while.
+
+    The time is `RaftSettings.rebalance_after`. `preferred` is empty if no other voter would be better.
     """
-    preferred = r.configuration.voters[0]
-    if not (preferred_healthy and is_caught_up(r, preferred) and r.settings.rebalance_after > 0):
+    if not (preferred and is_caught_up(r, preferred) and r.settings.rebalance_after > 0):
         r.preferred_healthy_since = None
-    elif r.preferred_healthy_since is None:
+    elif r.preferred_healthy_since is None or preferred != r.preferred:
+        r.preferred = preferred
         r.preferred_healthy_since = now
     elif now - r.preferred_healthy_since >= r.settings.rebalance_after and r.transfer is None:
         r.preferred_healthy_since = None

@@ -43,6 +43,8 @@ class Aborted(NamedTuple):
 
     reason: str
     horizon: Hlc = 0
+    is_conflict: bool = False
+    """True if an older transaction has aborted it. Otherwise a shard was slow or unavailable."""
 
 
 Outcome = TxnResponse | KvnodeError | Aborted
@@ -131,7 +133,11 @@ class Attempt:
         if answer.executed is not None:  # The anchor refuses every other copy too (invariant 12).
             return self._abort(answer.why, self._stored(answer.executed), True)
         if answer.state != PREPARED:
-            return self._abort(answer.why, Aborted(answer.why, answer.horizon), is_certain)
+            return self._abort(
+                answer.why,
+                Aborted(answer.why, answer.horizon, answer.horizon < self.machine.txn.start),
+                is_certain,
+            )
         self._votes[shard] = answer
         if len(self._votes) == len(self._parts):
             try:

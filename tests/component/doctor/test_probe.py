@@ -64,6 +64,16 @@ async def test_members_include_invited_nodes_but_not_leaving_or_waiting_ones() -
     assert answer.invited == {"n4"}
 
 
+async def test_long_address_of_kubernetes_is_not_cut_off() -> None:
+    advertised = "orders-kvnode-0.orders-kvnode-headless.a-long-namespace.svc.cluster.local:7401"
+    node = FakeNode()
+    node.nodes = [node_shards("n2", advertised)]
+    async with serving(node) as address:
+        answer = await probe_node(address, "kvwire")
+    assert isinstance(answer, ProbeResult), answer
+    assert answer.members == {"n2": advertised}
+
+
 @pytest.mark.parametrize("transport", ["kvwire", "grpcio"])
 async def test_bootstrapping_node_reports_what_it_is_waiting_for(transport: str) -> None:
     with socket.socket() as bound:

@@ -84,10 +84,10 @@ async def test_short_deadline_does_not_affect_other_operations_in_the_batch() ->
 
 
 async def test_large_values_are_split_into_batches_within_the_size_limit() -> None:
-    """Six queued values of 1 MiB need several RPCs, because the server rejects requests over 4 MiB."""
+    """Six queued values of 400 KiB need several RPCs, because a proxy may reject requests over 1 MiB."""
     async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri) as kv:
         event, busy = await occupy_rpc_slots(cluster, kv)
-        value = b"v" * 1024 * 1024
+        value = b"v" * 400 * 1024
         writes = [asyncio.create_task(kv.put(f"k{number}", value)) for number in range(6)]
         for _ in range(5):
             await asyncio.sleep(0)

@@ -665,7 +665,7 @@ async def test_explicit_batch_has_a_queue_stage_for_each_rpc() -> None:
     ):
         batch = kv.batch()
         for number in range(5):
-            batch.put(f"k{number}", bytes(1024 * 1024))
+            batch.put(f"k{number}", bytes(400 * 1024))
         await batch.run(timeout=60)
     (explicit_batch,) = [span for span in traced.spans("Batch") if span.parent is None]
     queues = traced.spans("client.queue")

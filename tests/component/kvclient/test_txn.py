@@ -89,13 +89,10 @@ async def test_read_only_txn_has_no_request_id_and_is_retried_like_a_read(
     assert cluster.request_ids[-1] is not None
 
 
-async def test_txn_conflict_is_raised_and_not_retried(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_txn_is_retried_after_a_conflict(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
     cluster.leader_of("a").refusals.append((lambda kind, key: kind == "txn", CONFLICT))
-    with pytest.raises(errors.Conflict) as caught:
-        await kv.txn().then(Put("a", "1")).commit()
-    assert caught.value.definite
-    assert caught.value.key is None
-    assert cluster.calls("Txn") == 1
+    assert (await kv.txn().then(Put("a", "1")).commit()).succeeded
+    assert cluster.calls("Txn") == 2
 
 
 async def test_txn_is_retried_after_no_leader(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:

@@ -224,3 +224,17 @@ def test_certificate_blocks_a_rolling_restart_only_when_it_is_critical(
     found = evaluate_health(topology(), answers)
     assert (found.problems, found.warnings) == (problems, warnings)
     assert all(f"warning: {warning}" in format_health(found) for warning in warnings)
+
+
+def test_node_that_only_its_peers_reach_is_no_problem() -> None:
+    """Through a port-forward, kvctl reaches one node. The leader of shard 1 is another one."""
+    view = topology()
+    view.shards[1].leader = "n2"
+    silent = CliError(ExitCode.UNAVAILABLE, "UNAVAILABLE", "the name does not resolve")
+    answers = statuses() | {"n2": silent, "n3": silent}
+    heard = {name: cluster_pb2.Member(name=name) for name in ("n2", "n3")}
+    report = evaluate_health(view, answers, heard)
+    assert not report.problems
+    assert report.warnings[0].startswith("n2, n3 are unreachable from here")
+    del heard["n2"]
+    assert "shard 1 has no leader" in evaluate_health(view, answers, heard).problems

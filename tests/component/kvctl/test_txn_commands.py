@@ -170,7 +170,10 @@ def test_run_of_invalid_transaction_exits_with_2(
     assert message in result.err
 
 
-def test_run_exits_with_6_on_conflict(run: Run, cluster: AdminCluster, sale: str) -> None:
+def test_run_exits_with_6_on_conflict(
+    run: Run, cluster: AdminCluster, sale: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvclient._retry.backoff_after", lambda *_: 3600.0)  # No time is left for a retry.
     for node in cluster.nodes.values():
         node.faults.extend([Fault(before=Refusal(grpc.StatusCode.ABORTED, "CONFLICT"))] * 50)
     result = run("txn", "run", sale, "-o", "json")

@@ -59,6 +59,9 @@ def labels_of(name: str) -> set[str]:
     }
 
 
+RUNBOOKS = ("docs/operations.md", "docs/latency.md", "docs/partial_failures.md")
+
+
 def rules() -> list[dict[str, Any]]:
     """Return all rules in alerts.yml."""
     return [rule for group in yaml.safe_load(ALERTS.read_text())["groups"] for rule in group["rules"]]
@@ -109,7 +112,7 @@ def test_every_alert_has_severity_summary_description_and_runbook() -> None:
         assert alert["labels"]["severity"] in ("critical", "warning")
         assert set(alert["annotations"]) == {"summary", "description", "runbook"}
         assert len(alert["annotations"]["description"]) > 60
-        assert alert["annotations"]["runbook"].partition("#")[0] in ("docs/operations.md", "docs/latency.md")
+        assert alert["annotations"]["runbook"].partition("#")[0] in RUNBOOKS
 
 
 def test_dashboard_file_is_up_to_date() -> None:

@@ -78,8 +78,13 @@ MUTANTS = (
         "etcd-retry-gets-new-id",
         "A node retries an etcd write with a new request id, although it may have been executed.",
         OPERATIONS,
-        "if is_expired:  #",
-        "if True:  #",
+        "    def command(self) -> Command:",
+        "    def advance(self) -> None:\n"
+        "        if self._own_id is not None and self.retries is not None:\n"
+        "            self._writes.end(self._own_id)\n"
+        "            self._own_id = self._write.request = self._writes.begin(self._own_id.owner)\n"
+        "        super().advance()\n\n"
+        "    def command(self) -> Command:",
     ),
     _mutant(
         "etcd-lease-ends-in-batches",

@@ -29,6 +29,8 @@ async def test_long_keys_do_not_make_the_list_too_large_for_grpc() -> None:
         driver=unused,
         detector=unused,
         addresses=unused,
+        cluster_map=unused,
+        ranks=unused,
     )
     response = await admin.superseded(cluster_pb2.SupersededRequest(limit=1024))
     assert 2 * 1024 * 1024 < response.ByteSize() < 4 * 1024 * 1024

@@ -33,6 +33,8 @@ async def test_transfer_on_a_follower_names_the_leader_or_reports_none(
         driver=unused,
         detector=unused,
         addresses=unused,
+        cluster_map=unused,
+        ranks=unused,
     )
     with pytest.raises(error, match=message):
         await admin.transfer_leadership(cluster_pb2.TransferLeadershipRequest(shard=0))

@@ -9,8 +9,8 @@ from kvclient._batcher import (
     OPERATIONS_MAX,
     QUEUED,
     RECLAIM_S,
+    REQUEST_SIZE_BYTES_MAX,
     SENT,
-    SIZE_BYTES_MAX,
     WITHDRAWN,
     Batcher,
     QueuedCall,
@@ -115,7 +115,7 @@ def test_any_history_sends_each_call_once_in_order_and_within_limits(
         for batch in batches:
             in_flight_batches.append(batch[0])
             assert 1 <= len(batch) <= OPERATIONS_MAX
-            assert len(batch) == 1 or sum(entry.call.size_bytes for entry in batch) <= SIZE_BYTES_MAX
+            assert len(batch) == 1 or sum(entry.call.size_bytes for entry in batch) <= REQUEST_SIZE_BYTES_MAX
             sent.extend(batch)
 
     for step, arguments in steps:

@@ -54,7 +54,7 @@ def test_may_retry_depends_on_the_error_and_on_whether_the_call_is_repeatable(
 ) -> None:
     """A write without a request id is never retried after an error that is not definite."""
     assert may_retry(error, is_repeatable=True) is repeatable
-    assert may_retry(error, is_repeatable=True, in_doubt=True) is (
+    assert may_retry(error, is_repeatable=True, retries_conflict=True) is (
         repeatable or isinstance(error, errors.Conflict)
     )
     assert may_retry(error, is_repeatable=False) is other

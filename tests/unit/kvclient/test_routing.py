@@ -9,10 +9,10 @@ import pytest
 from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
 from kvclient import errors
 from kvclient._requests import get_call, put_call
-from kvclient._routing import Router
+from kvclient._routing import BALANCER_S, Router
 from kvclient.types import Consistency
 from kvcommon.hashing import KEY_HASH
-from kvcommon.status import CONNECTION_LOST, unknown
+from kvcommon.status import CONNECT_FAILED, CONNECTION_LOST, unknown
 from tests.support.fake_cluster import ConstantRandom
 
 STRONG = get_call("k", Consistency.STRONG, None)
@@ -173,3 +173,33 @@ def test_unknown_key_hash_leaves_routing_to_the_nodes(router: Router) -> None:
     """A client that cannot compute shards still works, because any node accepts any request."""
     router.load(topology(epoch=2, key_hash="crc-99"), 0.0)
     assert router.node_for(STRONG, 0.0) in ("h:1", "h:2", "h:3", "h:4")
+
+
+def test_retry_returns_to_the_balancer_once_no_member_has_responded() -> None:
+    router = Router(("h:9",), ConstantRandom())
+    router.load(topology(), 0.0)
+    assert router.node_for(STRONG, 0.0, avoid="h:9") != "h:9"
+    for number in range(1, 5):
+        router.health.on_probe_failed(f"h:{number}", 0.0)
+    assert router.node_for(STRONG, 0.0, avoid="h:9") == "h:9"
+
+
+def test_only_a_balancer_is_asked_for_another_backend(router: Router) -> None:
+    error = errors.NoLeader("no leader")
+    assert router.wants_other_backend("h:9", error, 0.0)
+    assert not router.wants_other_backend("h:1", error, 0.0)
+    assert not router.wants_other_backend("h:9", errors.InvalidArgument("too long"), 0.0)
+
+
+@pytest.mark.parametrize(("message", "after_s"), [("Socket closed", BALANCER_S), ("Connection refused", 0.0)])
+def test_cluster_behind_a_balancer_is_unreachable_only_after_its_health_checks(
+    message: str, after_s: float
+) -> None:
+    """A refusal comes from the balancer itself, whereas a closed connection may come from one node."""
+    router = Router(("h:9",), ConstantRandom())
+    router.load(topology(), 0.0)
+    error = errors.Unavailable(message, reason=CONNECT_FAILED, definite=True)
+    for now in range(20):
+        for node in router.nodes:
+            router.on_error(STRONG, node, error, now, 0.0)
+        assert router.are_all_unreachable(now) == (now >= after_s)

@@ -10,7 +10,7 @@ import pytest
 from kvapi.v1 import kv_pb2, two_phase_commit_pb2
 from kvnode.codec.messages import DecideRequest, PrepareRequest
 from kvnode.concurrency.lock_wait_queue import EVENTUAL_WAIT_MAX
-from kvnode.errors import Conflict, NoSpace, OutcomeUnknown
+from kvnode.errors import DeadlineExpired, NoSpace, OutcomeUnknown
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.transactions.pushes import REQUEST_TIMEOUT
 from tests.sim.loop import SimulatedLoop, run
@@ -99,7 +99,7 @@ async def test_local_anchor_that_rejects_everything_gives_a_definite_error(harne
 @simulated
 async def test_missing_votes_give_a_definite_error_once_the_abort_is_logged(harness: TwoPhaseHarness) -> None:
     lose_responses(harness, PrepareRequest)
-    with pytest.raises(Conflict):
+    with pytest.raises(DeadlineExpired, match="nothing was stored"):
         await harness.serve(puts(harness), harness.context(0.5))
     await asyncio.sleep(0.1)
     assert not any(replica.machine.transactions.prepared for replica in harness.replicas.values())
@@ -120,7 +120,7 @@ async def test_transaction_that_only_reads_never_has_an_unknown_outcome(harness:
     lose_responses(harness, PrepareRequest, DecideRequest)
     context = harness.context(0.5)
     context.hops = 1
-    with pytest.raises(Conflict):
+    with pytest.raises(DeadlineExpired, match="nothing was stored"):
         await harness.serve(kv_pb2.TxnRequest(then=[get(harness.key(0)), get(harness.key(1))]), context)
 
 

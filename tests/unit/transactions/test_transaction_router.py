@@ -9,7 +9,7 @@ import pytest
 
 from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
 from kvnode import limits
-from kvnode.errors import Conflict, InvalidRequest, NotLeader, Overloaded, StaleShardMap
+from kvnode.errors import Conflict, DeadlineExpired, InvalidRequest, NotLeader, Overloaded, StaleShardMap
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.routing import session
 from kvnode.transactions.pushes import IN_FLIGHT_PER_ANCHOR_MAX, REQUEST_TIMEOUT
@@ -136,7 +136,7 @@ async def test_transaction_that_cannot_prepare_in_time_leaves_no_locks(harness: 
     a = harness.key(0)
     b = harness.key(1)
     await harness.prepare(Txn(1, b"old"), part(put(b)), shard=1)
-    with pytest.raises(Conflict) as lost:
+    with pytest.raises(DeadlineExpired) as lost:
         await run_txn(harness, put(a), put(b), seconds=2.5)
     assert "aborted" in lost.value.message
     await asyncio.sleep(1.0)

@@ -187,7 +187,10 @@ async def test_full_disk_is_emptied_by_one_request(
 async def test_burst_of_writes_leaves_half_of_the_reserve(
     cluster: SimulatedCluster, kv: AsyncClient, way: str
 ) -> None:
-    """Admission must count the copy of each value in the history."""
+    """Admission must count the copy of each value in the history.
+
+    Only the leader admits. A follower's figure may still include compacted history that it has not flushed.
+    """
     etcd = await on_small_disks(cluster)
     spaces = [cluster.node(name).storage.space for name in cluster.nodes]
     peak_bytes = 0
@@ -195,7 +198,9 @@ async def test_burst_of_writes_leaves_half_of_the_reserve(
     async def measure() -> None:
         nonlocal peak_bytes
         while True:
-            peak_bytes = max(peak_bytes, *(space.used_bytes for space in spaces))
+            for name, space in zip(cluster.nodes, spaces, strict=True):
+                if cluster.node(name).replicas[0].is_leader:
+                    peak_bytes = max(peak_bytes, space.used_bytes)
             await asyncio.sleep(0.01)
 
     def write(key: bytes) -> Awaitable[object]:

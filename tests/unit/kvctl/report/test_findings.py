@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from kvctl.availability.intervals import Interval
-from kvctl.availability.model import figures
+from kvctl.availability.model import Outage, figures
 from kvctl.availability.outcomes import success_rates
 from kvctl.report.findings import findings
 from kvctl.report.model import Sources
@@ -41,6 +43,18 @@ def test_findings_of_healthy_cluster_report_no_failures() -> None:
         "No node failed and no shard lost its leader in the 1 min 0 s on record.",
         "All 2,005 requests were answered.",
     ]
+
+
+@pytest.mark.parametrize(
+    ("gap_ms", "text"), [(10_000, "shard 0 had no leader for 10.0 s"), (50, "no shard lost")]
+)
+def test_planned_gap_is_an_outage_if_it_is_longer_than_a_handover(gap_ms: int, text: str) -> None:
+    """Two of three nodes that stop on SIGTERM leave no majority."""
+    found = report(**healthy()).availability
+    assert found is not None
+    gap = Outage(Interval(AT_MS, AT_MS + gap_ms), planned=True)
+    found = replace(found, shards=(replace(found.shards[0], outages=(gap,)),))
+    assert text in " ".join(findings(report(**healthy() | {"availability": found})))
 
 
 def test_findings_mention_counts_lost_in_restart() -> None:

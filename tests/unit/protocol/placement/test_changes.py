@@ -31,6 +31,7 @@ from kvnode.protocol.placement.cluster_map import (
     successor,
     validate_map,
 )
+from kvnode.protocol.placement.zones import zone_warnings
 
 SHARDS = 4
 Request = cluster_pb2.ChangeMembersRequest
@@ -337,3 +338,48 @@ def test_member_of_resolves_a_node_name_to_its_current_member() -> None:
         known.members[3].plan = plan
         member = member_of(known, name)
         assert (member.name if member else None) == found_
+
+
+def in_zones(zones: str) -> ClusterMap:
+    """Return the initial map of a cluster with one node for each letter, which is its zone."""
+    members = {
+        f"n{number}": InitialMember(f"h{number}:1", f"disk{number}", zone)
+        for number, zone in enumerate(zones, 1)
+    }
+    return initial_map(members, SHARDS, 3, 7, 1)
+
+
+def test_drain_warns_if_one_zone_will_hold_a_majority() -> None:
+    before = in_zones("aabc")
+    assert not zone_warnings(before)
+    assert not decide(before, drain("n1"), view()).warnings
+    [warning] = decide(before, drain("n4"), view()).warnings
+    assert warning.startswith("zone a will hold a majority of the replicas of 4 of 4 shards")
+
+
+@pytest.mark.parametrize(("zones", "warnings"), [("aab", 1), ("aaa", 0), ("abc", 0)])
+def test_zone_with_a_majority_is_reported_unless_it_is_the_only_zone(zones: str, warnings: int) -> None:
+    assert len(zone_warnings(in_zones(zones))) == warnings
+
+
+def test_cordon_is_idempotent_and_warns_if_no_voter_is_left() -> None:
+    current = cluster(3)
+    for name in ("n1", "n2", "n3"):
+        request = Request(cordon=cluster_pb2.CordonNode(name=name, cordoned=True))
+        update = decide(current, request, view())
+        assert bool(update.warnings) == (name == "n3")
+        current = update.map
+        assert decide(current, request, view()).map == current
+
+
+def test_node_stays_cordoned_when_its_disk_is_replaced() -> None:
+    cordoned = decide(
+        cluster(3), Request(cordon=cluster_pb2.CordonNode(name="n3", cordoned=True)), view()
+    ).map
+    replaced = decide(cordoned, replace("n3"), view(down=["n3"], waiting=["n3"])).map
+    assert [member.name for member in replaced.members if member.cordoned] == ["n3", "n3~2"]
+
+
+def test_unknown_leader_zone_is_rejected_with_the_known_zones() -> None:
+    with pytest.raises(InvalidRequest, match="no member is in the zone 'd'; the zones are a, b, c"):
+        decide(in_zones("abc"), Request(leader_zone="d"), view())

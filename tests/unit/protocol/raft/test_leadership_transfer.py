@@ -123,7 +123,7 @@ def test_follower_is_caught_up_if_one_append_covers_its_lag(entries: int, size: 
     raft.log.append([Entry(2 + number, 1, COMMAND, bytes(size)) for number in range(entries)])
     assert leader.is_caught_up(raft.core, "c") == caught_up
     for now in (100.0, 106.0):
-        leader.maybe_rebalance(raft.core, True, now)
+        leader.maybe_rebalance(raft.core, "c", now)
     assert (raft.transfer is not None) == caught_up
     assert not leader.is_caught_up(raft.core, "b"), "the progress of b is still unknown"
 

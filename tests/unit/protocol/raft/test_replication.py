@@ -395,9 +395,9 @@ def test_leadership_moves_to_the_preferred_leader_once_it_stays_healthy() -> Non
     next_append(raft, "c")
     raft.result("c", 1)
     for now, healthy in ((100.0, True), (104.0, True), (104.5, False), (105.5, True), (110.0, True)):
-        leader.maybe_rebalance(raft.core, healthy, now)
+        leader.maybe_rebalance(raft.core, "c" if healthy else "", now)
         assert raft.transfer is None
-    leader.maybe_rebalance(raft.core, True, 110.6)
+    leader.maybe_rebalance(raft.core, "c", 110.6)
     assert raft.transfer is not None
     assert raft.transfer.to == "c"
 
