@@ -19,6 +19,7 @@ from contextlib import ExitStack
 from functools import cache
 from pathlib import Path
 from typing import Any, ClassVar, Self
+from unittest.mock import patch
 
 import grpc
 
@@ -41,6 +42,7 @@ PUT_EVENTUAL = "eventual put"
 GET_EVENTUAL = "eventual get"
 SETTLED_S = 8.0
 """The longest time after a start until every shard is led by its preferred node."""
+TARGET_NAME = ("grpc.ssl_target_name_override", ANY_NODE)
 
 
 class System(ABC):
@@ -85,10 +87,23 @@ class System(ABC):
     def restart(self) -> None:
         """Restart the node that was killed."""
 
+    @abstractmethod
+    def kill_all(self) -> None:
+        """Kill all nodes with SIGKILL."""
+
+    @abstractmethod
+    def start_all(self) -> None:
+        """Start all nodes, and wait until they serve."""
+
     @property
     @abstractmethod
     def addresses(self) -> list[str]:
         """The addresses of all nodes."""
+
+    @property
+    def peer_addresses(self) -> list[str]:
+        """The addresses at which the nodes call each other."""
+        return self.addresses
 
     @property
     @abstractmethod
@@ -99,12 +114,12 @@ class System(ABC):
         """Open a channel to a node."""
         if self.credentials is None:
             return grpc.insecure_channel(address)
+        return grpc.secure_channel(address, self.channel_credentials(), [TARGET_NAME])
+
+    def channel_credentials(self) -> grpc.ChannelCredentials:
+        """Return the client's credentials for grpcio. The cluster must use TLS."""
         user = Credentials.read(self.credentials)
-        return grpc.secure_channel(
-            address,
-            grpc.ssl_channel_credentials(user.ca_certs, user.private_key, user.cert_chain),
-            [("grpc.ssl_target_name_override", ANY_NODE)],
-        )
+        return grpc.ssl_channel_credentials(user.ca_certs, user.private_key, user.cert_chain)
 
     def load(
         self, operation: str, connections: int, in_flight: int, seconds: float, value: int, *more: str
@@ -194,6 +209,8 @@ class Kvnode(System):
         super().__init__(ports=nodes)
         self._python = python
         self._killed = ""
+        self._administrator: dict[str, str] = {}
+        """The variables that give the playground and kvctl the administrator's credentials."""
         self.playground = Playground.create(
             self.directory / "cluster",
             nodes,
@@ -221,14 +238,11 @@ class Kvnode(System):
         authority = CertificateAuthority.create(self.directory / "certificates")
         for node in self.playground.nodes:
             node.config_path.with_name("tls").symlink_to(authority.issue("node", node.name))
-        # The playground and kvctl take the administrator's credentials from the environment.
-        os.environ[DIRECTORY_VARIABLE] = str(authority.directory / "admin")
-        try:
-            self.playground.up()
+        self._administrator = {DIRECTORY_VARIABLE: str(authority.directory / "admin")}
+        self.start_all()
+        with patch.dict(os.environ, self._administrator):
             kvctl(self.playground, "role", "set", "bench", "--write", prefix)
             kvctl(self.playground, "user", "set", "bench", "bench")
-        finally:
-            del os.environ[DIRECTORY_VARIABLE]
         self.credentials = authority.issue("user", "bench")
 
     def _wait_for_preferred_leaders(self) -> None:
@@ -275,6 +289,13 @@ class Kvnode(System):
         self.playground.wait_serving()
         self._killed = ""
 
+    def kill_all(self) -> None:
+        self.playground.kill_all(self.playground.names)
+
+    def start_all(self) -> None:
+        with patch.dict(os.environ, self._administrator):
+            self.playground.up(120.0)
+
     def restore(self, backup: Path) -> None:
         """Restore a backup into the first node of a cluster that has not been started."""
         config = self.playground.nodes[0].config_path
@@ -310,7 +331,13 @@ class KvnodeKeyspace(Kvnode):
 
 
 class Etcd(System):
-    """A three-node etcd cluster with default settings."""
+    """A three-node etcd cluster with default settings.
+
+    Args:
+        program: The path of etcd.
+        launcher: The command that starts the program, if any.
+        tls: Whether clients use mutual TLS.
+    """
 
     name = "etcd"
     has_etcd_api = True
@@ -322,23 +349,33 @@ class Etcd(System):
     tails: ClassVar[Mapping[str, str]] = {GET_EVENTUAL: "3801"}
     """The eventual get is a serializable range, which a node serves from its local state."""
 
-    def __init__(self, program: str) -> None:
+    def __init__(self, program: str, *, launcher: Sequence[str] = (), tls: bool = False) -> None:
         super().__init__(ports=6)
-        self._program = program
+        self._command = [*launcher, program]
         self.version = etcd_version(program)
         self._killed = -1
         try:
-            self._processes = [self._start(number) for number in range(3)]
-            self._leader()
+            if tls:
+                authority = CertificateAuthority.create(self.directory / "certificates")
+                server = authority.issue("node", "etcd")
+                self._command += [
+                    "--client-cert-auth",
+                    f"--trusted-ca-file={server / 'ca.crt'}",
+                    f"--cert-file={server / 'tls.crt'}",
+                    f"--key-file={server / 'tls.key'}",
+                ]
+                self.credentials = authority.issue("user", "bench")
+            self.start_all()
         except BaseException:
             self.close()
             raise
 
     def _start(self, number: int) -> subprocess.Popen[bytes]:
-        client, peer = (f"http://{self._address(number + more)}" for more in (0, 3))
+        client = f"{'https' if self.credentials else 'http'}://{self._address(number)}"
+        peer = f"http://{self._address(number + 3)}"
         peers = ",".join(f"n{at}=http://{self._address(at + 3)}" for at in range(3))
         command = [
-            self._program,
+            *self._command,
             "--name",
             f"n{number}",
             "--data-dir",
@@ -368,6 +405,10 @@ class Etcd(System):
         return [self._address(number) for number in range(3)]
 
     @property
+    def peer_addresses(self) -> list[str]:
+        return [self._address(number + 3) for number in range(3)]
+
+    @property
     def pids(self) -> list[int]:
         return [process.pid for process in self._processes]
 
@@ -375,7 +416,7 @@ class Etcd(System):
         for _ in range(200):
             for address in self.addresses:
                 try:
-                    with grpc.insecure_channel(address) as channel:
+                    with self.channel(address) as channel:
                         status = fields_of(
                             channel.unary_unary("/etcdserverpb.Maintenance/Status")(b"", timeout=1)
                         )
@@ -399,6 +440,22 @@ class Etcd(System):
     def restart(self) -> None:
         self._processes[self._killed] = self._start(self._killed)
         time.sleep(2)
+
+    def kill_all(self) -> None:
+        for address in self.addresses:
+            self.kill(address)
+
+    def start_all(self) -> None:
+        self._processes = [self._start(number) for number in range(3)]
+        self._leader()
+
+    def balanced_channel(self) -> grpc.aio.Channel:
+        """Open a channel with its own connections that uses the nodes in turn, as etcd's Go client does."""
+        target = f"ipv4:{','.join(self.addresses)}"
+        options = [("grpc.lb_policy_name", "round_robin"), ("grpc.use_local_subchannel_pool", 1)]
+        if self.credentials is None:
+            return grpc.aio.insecure_channel(target, options)
+        return grpc.aio.secure_channel(target, self.channel_credentials(), [*options, TARGET_NAME])
 
 
 def etcd_program() -> str | None:
