@@ -50,6 +50,11 @@ class Health(NamedTuple):
     warnings: Sequence[str] = ()
     """Findings that need attention but do not endanger a rolling restart."""
 
+    @property
+    def is_confirmed(self) -> bool:
+        """True if every node has been checked, and there are no problems."""
+        return not self.problems and not any(node.get("failure") for node in self.nodes)
+
 
 @command(app, "health", panel=CLUSTER)
 def health(
@@ -68,9 +73,10 @@ def health(
     """
     deadline = time.monotonic() + wait
     report = check_health(context)
-    if report.problems and wait:
+    # A node that has just moved may reach its peers before kvctl can reach it, so kvctl waits for that too.
+    if wait and not report.is_confirmed:
         with spinner("Waiting for a healthy cluster …", context.as_json):
-            while report.problems and time.monotonic() < deadline:
+            while not report.is_confirmed and time.monotonic() < deadline:
                 time.sleep(POLL_INTERVAL_S)
                 report = check_health(context)
     data = {
@@ -285,7 +291,7 @@ def format_health(report: Health) -> list[Part]:
             rows.append([node["name"], node["address"], state, leads, lag])
         parts.append(Table(["node", "address", "state", "leads", "lag"], rows, right="leads lag"))
     parts += [f"warning: {warning}" for warning in report.warnings]
-    if not report.problems and any(node.get("failure") for node in report.nodes):
+    if not report.problems and not report.is_confirmed:
         parts.append("healthy, as far as can be checked from here")
     elif not report.problems:
         spare = ": one node may be stopped without an outage"

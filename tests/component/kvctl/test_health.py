@@ -184,6 +184,23 @@ def test_health_exit_code_reflects_result(run: Run, cluster: AdminCluster) -> No
     )
 
 
+def test_wait_continues_while_a_node_is_unreachable_from_here(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A node that has taken over an address reaches its peers before every other host has found it."""
+    silent = CliError(ExitCode.UNAVAILABLE, "UNAVAILABLE", "the host does not respond")
+    unchecked = evaluate_health(
+        topology(), statuses() | {"n3": silent}, {"n3": cluster_pb2.Member(name="n3")}
+    )
+    reports = [unchecked, evaluate_health(topology(), statuses())]
+    monkeypatch.setattr(
+        "kvctl.commands.health.check_health", lambda context: reports.pop(0) if reports else unchecked
+    )
+    assert run("health", "--wait", "60").out.endswith("one node may be stopped without an outage\n")
+    expired = run("health", "--wait", "0.3")
+    assert (expired.code, expired.out.splitlines()[-1]) == (0, "healthy, as far as can be checked from here")
+
+
 def test_unreachable_cluster_is_reported_as_a_problem(run: Run) -> None:
     """It is not an error, because `--wait` must keep polling while all nodes restart."""
     unreachable = run("health", "--endpoints", "127.0.0.1:9", "-o", "json")
