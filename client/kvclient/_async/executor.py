@@ -27,7 +27,7 @@ from kvclient._batcher import QueuedCall
 from kvclient._concurrency_limit import Permit
 from kvclient._lease_requests import LEASES
 from kvclient._request_ids import RequestIds
-from kvclient._requests import LOCATE, OPERATION, RANGE, TXN, TXN_READ_ONLY, Call
+from kvclient._requests import GET, LOCATE, OPERATION, RANGE, TXN, TXN_READ_ONLY, Call
 from kvclient._routing import Router
 from kvclient._statistics import Counters
 from kvclient._tracing import Tracing
@@ -257,8 +257,10 @@ class Executor:
         """Return the seconds to wait before a retry, or None if `error` must not be retried."""
         if isinstance(error, RequestIdExpired) and self._request_ids.renew(call, error.clock):
             return 0.0
+        # A get conflicts only if transactions are queued for its key. Its own must then join that queue.
+        retries_conflict = call.method is not GET and (call.in_doubt or not call.continues_txn)
         if _retry.may_retry_corruption(error, call.attempts) or _retry.may_retry(
-            error, is_repeatable=call.is_repeatable, retries_conflict=call.in_doubt or not call.continues_txn
+            error, is_repeatable=call.is_repeatable, retries_conflict=retries_conflict
         ):
             return _retry.backoff_after(error, call.attempts, self._rng)
         return None

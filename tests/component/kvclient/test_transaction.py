@@ -8,7 +8,8 @@ from dataclasses import replace
 import pytest
 
 import kvclient
-from kvclient import errors
+from kvapi.v1 import kv_pb2
+from kvclient import _requests, errors
 from kvclient._backend import async_ as backend
 from tests.support.fake_cluster import CONFLICT, OUTCOME_UNKNOWN, FakeCluster, Fault
 from tests.support.fake_network import on_fake_network
@@ -254,6 +255,24 @@ async def test_run_in_transaction_retries_conflicts_with_exponential_backoff(
     assert len(pauses) == 4
     for number, pause in enumerate(pauses):
         assert 0.01 * 2**number <= pause <= 0.02 * 2**number
+
+
+@on_fake_network
+async def test_first_read_of_a_contended_key_joins_the_queue_without_a_backoff(
+    cluster: FakeCluster, kv: kvclient.AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A read that is merely repeated succeeds only when the queue is empty, so its transaction starves."""
+    waits: list[bool] = []
+    build = _requests.reserved_get_call
+
+    def record(key: bytes, turn: kv_pb2.Turn) -> _requests.Call:
+        waits.append(turn.wait)
+        return build(key, turn)
+
+    monkeypatch.setattr(_requests, "reserved_get_call", record)
+    cluster.leader_of("n").refusals.append((lambda kind, key: kind == "get", CONFLICT))
+    assert await kv.run_in_transaction(increment) == 1
+    assert waits == [False, True]
 
 
 @on_fake_network
