@@ -13,7 +13,7 @@ import random
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TextIO
@@ -643,6 +643,7 @@ def _run_cluster(
 ) -> Any:
     """Run one cluster's phases on a new loop, add the outcome to `result`, and return the phases object."""
     started_runs: list[tuple[Simulation | BootstrapScenario | FullStoreScenario, Trace]] = []
+    patches = ExitStack()
 
     async def main(loop: SimulatedLoop) -> None:
         trace = Trace(lambda: loop.now, sink=sink)
@@ -653,8 +654,9 @@ def _run_cluster(
         simulation = phases(loop, trace)
         started_runs.append((simulation, trace))
         try:
-            with simulated_sdk(simulation.world):
-                await simulation.run()
+            # SDK clients still run while the loop shuts down.
+            patches.enter_context(simulated_sdk(simulation.world))
+            await simulation.run()
         finally:
             result.trace_hash = trace.hash()
             result.simulated_s += loop.now
@@ -672,7 +674,7 @@ def _run_cluster(
     bounds = [] if result.scenario == "hot-key" else choose_bounds(name, BOUNDS.get(result.scenario, ()))
     result.limits.update({bound.name: value for bound, value in bounds})
     try:
-        with small_bounds(bounds):
+        with small_bounds(bounds), patches:
             run(lambda loop: main(loop), seed=name, until=600.0, steps_max=STEPS_MAX, strict=False, fuzz=fuzz)
     except SimulationError as error:
         result.violations.append(Violation("the run terminates", str(error)[:3000]))
