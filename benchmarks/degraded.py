@@ -35,7 +35,7 @@ import grpc
 
 import kvclient
 from benchmarks.measure import machine, p99_ms, verdict
-from benchmarks.systems import KEYS, Etcd, Kvnode, System, etcd_program, field
+from benchmarks.systems import KEYS, Etcd, Kvnode, System, balanced_channel, etcd_program, field
 from kvapi.v1.fault_pb2 import InjectedFault
 from kvctl.remote.faults import FaultClient, disk_fault, link_fault
 
@@ -169,7 +169,7 @@ async def operations(system: System, stack: AsyncExitStack) -> list[Operation]:
             ),
         ]
     assert isinstance(system, Etcd)
-    channel = await stack.enter_async_context(system.balanced_channel())
+    channel = await stack.enter_async_context(balanced_channel(system.addresses))
     put, get, txn = (
         partial(channel.unary_unary(f"/etcdserverpb.KV/{name}"), timeout=TIMEOUT_S)
         for name in ("Put", "Range", "Txn")

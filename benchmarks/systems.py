@@ -114,12 +114,7 @@ class System(ABC):
         """Open a channel to a node."""
         if self.credentials is None:
             return grpc.insecure_channel(address)
-        return grpc.secure_channel(address, self.channel_credentials(), [TARGET_NAME])
-
-    def channel_credentials(self) -> grpc.ChannelCredentials:
-        """Return the client's credentials for grpcio. The cluster must use TLS."""
-        user = Credentials.read(self.credentials)
-        return grpc.ssl_channel_credentials(user.ca_certs, user.private_key, user.cert_chain)
+        return grpc.secure_channel(address, channel_credentials(self.credentials), [TARGET_NAME])
 
     def load(
         self, operation: str, connections: int, in_flight: int, seconds: float, value: int, *more: str
@@ -449,13 +444,21 @@ class Etcd(System):
         self._processes = [self._start(number) for number in range(3)]
         self._leader()
 
-    def balanced_channel(self) -> grpc.aio.Channel:
-        """Open a channel with its own connections that uses the nodes in turn, as etcd's Go client does."""
-        target = f"ipv4:{','.join(self.addresses)}"
-        options = [("grpc.lb_policy_name", "round_robin"), ("grpc.use_local_subchannel_pool", 1)]
-        if self.credentials is None:
-            return grpc.aio.insecure_channel(target, options)
-        return grpc.aio.secure_channel(target, self.channel_credentials(), [*options, TARGET_NAME])
+
+@cache
+def channel_credentials(directory: Path) -> grpc.ChannelCredentials:
+    """Read a client's credentials for grpcio."""
+    user = Credentials.read(directory)
+    return grpc.ssl_channel_credentials(user.ca_certs, user.private_key, user.cert_chain)
+
+
+def balanced_channel(addresses: Sequence[str], credentials: Path | None = None) -> grpc.aio.Channel:
+    """Open a channel with its own connections that uses the nodes in turn, as etcd's Go client does."""
+    target = f"ipv4:{','.join(addresses)}"
+    options = [("grpc.lb_policy_name", "round_robin"), ("grpc.use_local_subchannel_pool", 1)]
+    if credentials is None:
+        return grpc.aio.insecure_channel(target, options)
+    return grpc.aio.secure_channel(target, channel_credentials(credentials), [*options, TARGET_NAME])
 
 
 def etcd_program() -> str | None:

@@ -119,7 +119,7 @@ class _Reloader:
             found = current.renewed()
         except InvalidArgument:  # The files do not match, so they are probably being replaced.
             return current
-        if not _is_valid_now(found) and _is_valid_now(current):
+        if found is not current and not _is_valid_now(found) and _is_valid_now(current):
             # An issuer whose clock is ahead writes a certificate that is not valid yet. It is used later.
             found = current if found.token == current.token else replace(current, token=found.token)
         self._current = found

@@ -11,6 +11,7 @@ import re
 import ssl
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from pathlib import Path
 
 from kvcommon.addresses import redact_message
@@ -203,6 +204,7 @@ class Credentials:
         return self if is_same else Credentials(*found, self.directory, trust_domain)
 
 
+@lru_cache(maxsize=8)  # Every channel reads its files once a second, and they rarely change.
 def _normalize(
     directory: Path | None, authorities: bytes, certificate: bytes, key: bytes
 ) -> tuple[bytes, bytes, bytes]:

@@ -27,7 +27,9 @@ PROGRESS_INTERVAL_MS = 1_000
 SILENCE_S_MAX = 3.0
 """A stream is dropped after three missed progress notifications, or after being unused for as long."""
 STEP_S = 0.1
-"""The interval at which `WatchMultiplexer.step` must be called."""
+"""The interval at which `WatchMultiplexer.step` must be called, unless `pause_s` allows more."""
+QUIET_STEP_S = 0.5
+"""The same interval while every watch has a node and no stream is late."""
 PAUSE_S_MAX = 1.0
 SPREAD_S = 0.2
 """Watches fail over at a random time within this interval, because all clients of a node do so at once."""
@@ -131,6 +133,7 @@ class WatchMultiplexer:
         self._waiting: dict[ShardWatch, float] = {}
         """The watches without a node, each with the time of its next attempt."""
         self._stepped_at = clock()
+        self._step_s = STEP_S
 
     @property
     def is_idle(self) -> bool:
@@ -170,11 +173,20 @@ class WatchMultiplexer:
         """Return the seconds for which a watch may have missed changes."""
         return self._clock() - watch.fresh_at
 
+    def pause_s(self) -> float:
+        """Return the seconds for which the next `step` may wait, unless `on_failure` is called earlier.
+
+        The short pause is random, because a node's failure wakes all of its clients at the same time.
+        """
+        is_late = any(link.silent_s > SILENCE_S_MAX / 2 for link in self._links)
+        self._step_s = STEP_S * self._rng.uniform(0.5, 1.0) if is_late or self._waiting else QUIET_STEP_S
+        return self._step_s
+
     def step(self) -> None:
         """Drop the streams that have timed out, and attach the waiting watches to nodes."""
         now = self._clock()
         # A pause of this process must not count as silence of the nodes.
-        passed = min(now - self._stepped_at, 2 * STEP_S)
+        passed = min(now - self._stepped_at, self._step_s + STEP_S)
         self._stepped_at = now
         for link in list(self._links):
             link.silent_s += passed

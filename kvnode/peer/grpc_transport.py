@@ -46,6 +46,8 @@ _FIXED_OPTIONS: Sequence[tuple[str, Any]] = (
     # attempt to connect to a dead peer costs almost nothing.
     ("grpc.max_reconnect_backoff_ms", 300),
     ("kvwire.handshake_patience_ms", 0),
+    # A stale address is harmless, because every message names its cluster and its receiver.
+    ("kvwire.use_stale_addresses", 1),
     ("grpc.max_receive_message_length", limits.PEER_MESSAGE_SIZE_BYTES_MAX),
     ("grpc.max_send_message_length", limits.PEER_MESSAGE_SIZE_BYTES_MAX),
     ("grpc.use_local_subchannel_pool", 1),

@@ -18,7 +18,7 @@ from kvcommon.transport import TRANSPORTS, async_channel
 from kvnode.peer import grpc_transport
 from kvwire.client.happy_eyeballs import first_success
 from kvwire.core.addresses import Address, resolve
-from tests.wire.clock import takes
+from tests.wire.clock import VirtualClock, takes
 from tests.wire.pairs import FOREVER_S, Context, path, rpc_error, service, soon, unary_unary
 
 DEAD = "127.0.0.9"
@@ -128,6 +128,26 @@ async def test_slow_name_resolution_does_not_count_against_connect_timeout(
     options = [("grpc.min_reconnect_backoff_ms", 100), ("grpc.initial_reconnect_backoff_ms", 100)]
     async with kvwire.insecure_channel(f"{name}:{port}", options=options) as channel:
         assert await soon(channel.unary_unary(path("Echo"))(b"here")) == b"here"
+
+
+async def test_lag_of_the_event_loop_does_not_count_against_connect_timeout(
+    port: int, virtual_clock: VirtualClock
+) -> None:
+    """Each iteration of the loop takes half of the timeout, as in a process that is short of CPU."""
+    loop = asyncio.get_running_loop()
+
+    def block() -> None:
+        nonlocal blocker
+        virtual_clock.stall(0.05)
+        blocker = loop.call_soon(block)
+
+    options = [("grpc.min_reconnect_backoff_ms", 100), ("grpc.initial_reconnect_backoff_ms", 10)]
+    async with kvwire.insecure_channel(f"{ALIVE}:{port}", options=options) as channel:
+        blocker = loop.call_soon(block)
+        try:
+            assert await soon(channel.unary_unary(path("Echo"))(b"here")) == b"here"
+        finally:
+            blocker.cancel()
 
 
 async def test_resolve_interleaves_address_families(monkeypatch: pytest.MonkeyPatch) -> None:

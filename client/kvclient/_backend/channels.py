@@ -36,6 +36,8 @@ SLOW_LINK_OPTIONS = tuple(
     (dict(OPTIONS) | {"grpc.keepalive_timeout_ms": 20_000, "grpc.http2.ping_timeout_ms": 20_000}).items()
 )
 """The options for a link on which a ping has waited too long behind the client's own data."""
+WATCH_OPTIONS = tuple(option for option in OPTIONS if option[0] != "grpc.keepalive_time_ms")
+"""The options for a watch stream. It needs no pings, because the node reports its progress every second."""
 Options = tuple[tuple[str, int], ...]
 
 

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 
 from kvapi.v1 import kv_pb2
 from kvclient._backend import sync as _backend
+from kvclient._backend.channels import WATCH_OPTIONS
 from kvclient._routing import REFRESH_REASONS, Router
 from kvclient._sync.topology import TopologyFetcher
 from kvclient.errors import ClientClosed, KvError
@@ -40,7 +41,7 @@ class WatchStreams:
         self._open: dict[_backend.WatchStream, None] = {}
         self._deferred: list[Callable[[], None]] = []
         self._task: _backend.Task | None = None
-        self._closing = _backend.Condition(self.mutex)
+        self._wakeup = _backend.Condition(self.mutex)
         self._is_closed = False
 
     def ensure_running(self) -> None:
@@ -77,7 +78,7 @@ class WatchStreams:
         with self.mutex:
             self._is_closed = True
             self.multiplexer.close()
-            self._closing.notify_all()
+            self._wakeup.notify_all()
             streams = list(self._open)
             task = self._task
         for stream in streams:
@@ -89,7 +90,7 @@ class WatchStreams:
         with self.mutex:
             try:
                 while not self.multiplexer.is_idle:
-                    self._closing.wait(time.monotonic() + STEP_S)
+                    self._wakeup.wait(time.monotonic() + self.multiplexer.pause_s())
                     if self.binding.is_gone():
                         # Greenlets survive a fork, and the child must not continue its parent's watches.
                         return
@@ -131,7 +132,7 @@ class WatchStreams:
                 del self._open[stream]
                 on_end(error)
 
-        channel = _backend.open_channel(node, self._uri.transport, self._uri.credentials)
+        channel = _backend.open_channel(node, self._uri.transport, self._uri.credentials, WATCH_OPTIONS)
         stream = _backend.WatchStream(channel, node, responded, ended)
         self._open[stream] = None
         return stream
@@ -155,5 +156,6 @@ class WatchStreams:
         return {node: nodes[node] for node in ranked}
 
     def _on_failure(self, error: KvError) -> None:
+        self._wakeup.notify_all()
         if error.reason in REFRESH_REASONS and error.reason != CONNECT_FAILED:
             self._topology.refresh_soon()

@@ -25,6 +25,8 @@ import grpc
 from kvwire.client.connection import ClientConnection
 from kvwire.client.happy_eyeballs import first_success
 from kvwire.client.read_buffer import ReadBuffer
+from kvwire.client.stale_addresses import resolve_or_stale
+from kvwire.client.timeouts import lag_tolerant_timeout
 from kvwire.core.addresses import Address, resolve
 from kvwire.core.callbacks import noop
 from kvwire.core.credentials import ALPN, ChannelCredentials
@@ -272,7 +274,8 @@ class Subchannel:
         began = self._loop.time()
         timeout = max(self._options.connect_timeout, backoff)
         try:
-            resolved = await resolve(self._address, self._loop)
+            look_up = resolve_or_stale if self._options.uses_stale_addresses else resolve
+            resolved = await look_up(self._address, self._loop)
             attempts = [functools.partial(self._open, address, timeout) for address in resolved]
             await first_success(attempts, self._options.next_address_delay)
         except TimeoutError:
@@ -291,7 +294,7 @@ class Subchannel:
 
     async def _open(self, address: Address, timeout: float) -> None:
         """Connect to one address within `timeout` seconds, and use the connection if it is the first."""
-        async with asyncio.timeout(timeout) as limit:
+        async with lag_tolerant_timeout(timeout) as limit:
             protocol = await self._handshake(address, limit)
         if self._protocol is not None:
             protocol.close()
