@@ -86,7 +86,8 @@ def show(
         raise usage(
             f"no records exist before {time_text(found.window.to_ms)}", "omit --to, or pass a later time"
         )
-    return Result(as_json(found), [*map(Notice, _warnings(found)), *_text_parts(found, outages)])
+    parts = [*map(Notice, _warnings(found)), *_text_parts(found, outages)]
+    return Result(as_json(found), parts, members=[node.name for node in found.nodes])
 
 
 def _window(from_: str, to: str) -> tuple[int | None, int | None]:

@@ -214,4 +214,6 @@ def events(
         for event, observer in seen
     ]
     headers = ["time", "node", "from", "to", "seen by", "incarnation", "reason"]
-    return Result({"events": data}, [Table(headers, rows, right="incarnation", wide="from incarnation")])
+    table = Table(headers, rows, right="incarnation", wide="from incarnation")
+    names = {name for event, observer in seen for name in (event.node, observer)}
+    return Result({"events": data}, [table], members=sorted(names))

@@ -165,7 +165,8 @@ def _change(context: Context, wait: bool, is_done: Predicate, **change: Any) -> 
             if progress != last_progress and not context.as_json:
                 last_progress = progress
                 if progress:
-                    yield Result(parts=[Notice(f"{time.monotonic() - began:5.1f} s  {progress}")])
+                    line = Notice(f"{time.monotonic() - began:5.1f} s  {progress}")
+                    yield Result(parts=[line], members=[node.member.name for node in current.nodes])
             if context.timeout_option_s and time.monotonic() - began > context.timeout_option_s:
                 raise CliError(
                     ExitCode.UNAVAILABLE,
