@@ -221,9 +221,10 @@ class Degradation:
         reports = {name: report for name, (report, at) in self._reports.items() if now - at <= REPORT_AGE_MAX}
         for cause, delay in measured.items():
             threshold = self._thresholds[cause] or inf
-            usual = _usual({name: delay_in(report, cause) for name, report in reports.items()}, others)
+            peers, shards = _writing(reports, others) if cause is Cause.DISK else (reports, others)
+            usual = _usual({name: delay_in(report, cause) for name, report in peers.items()}, shards)
             usual_rest = _usual(
-                {name: _unexplained_in(report, cause) for name, report in reports.items()}, others
+                {name: _unexplained_in(report, cause) for name, report in peers.items()}, shards
             )
             rest = unexplained[cause]
             excess = min(delay.mean - OUTLIER_FACTOR * usual, rest.mean - OUTLIER_FACTOR * usual_rest)
@@ -261,6 +262,19 @@ class Degradation:
             is_relapse = now < self._degraded_at + self._hold + HOLD_MAX
             self._hold = min(HOLD_MAX, 2 * self._hold) if is_relapse else HOLD_MIN
         self._degraded_at = now
+
+
+def _writing(
+    reports: Mapping[NodeName, DelayReport], others: Sequence[Sequence[NodeName]]
+) -> tuple[Mapping[NodeName, DelayReport], Sequence[Sequence[NodeName]]]:
+    """Return the peers that have written lately, and the shards in which they are a majority.
+
+    An idle disk reports no delay, however slow it is. If no shard remains, nothing is left out, so that a
+    write that hangs still counts after the peers have become idle.
+    """
+    writing = {name: report for name, report in reports.items() if report.disk_us}
+    shards = [names for names in others if sum(name in writing for name in names) >= majority(len(names) + 1)]
+    return (writing, shards) if shards else (reports, others)
 
 
 def _usual(reported: Mapping[NodeName, Seconds], others: Sequence[Sequence[NodeName]]) -> Seconds:

@@ -68,6 +68,14 @@ def test_idle_nodes_of_other_shards_are_no_standard() -> None:
     assert node.run(20, disk=0.03) is None
 
 
+@pytest.mark.parametrize(("disk", "cause"), [(0.03, None), (0.3, Cause.DISK)])
+def test_peers_that_write_nothing_are_no_standard(disk: float, cause: Cause | None) -> None:
+    """All writes go to the first shard, so most of the node's shards have idle peers."""
+    node = Node("bcdefg", ("abc", "ade", "afg"))
+    node.peer_disks = dict.fromkeys("defg", 0.0) | {"b": 0.03, "c": 0.03}
+    assert node.run(20, disk=disk) is cause
+
+
 @pytest.mark.parametrize(("share", "cause"), [(0.1, Cause.EVENT_LOOP), (0.5, None)])
 def test_delays_that_the_own_work_causes_do_not_count(share: float, cause: Cause | None) -> None:
     node = Node()
