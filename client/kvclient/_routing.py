@@ -145,6 +145,13 @@ class Router:
         has_only_failed = record.failures > 0 and not record.has_responded
         return node not in self.endpoints and (has_only_failed or node in self._foreign)
 
+    def may_be_foreign(self, node: str) -> bool:
+        """Return True if another cluster has the address, or a learned one has not passed a probe yet."""
+        record = self.health.of(node)
+        return node in self._foreign or not (
+            node in self.endpoints or record.is_usable or record.has_responded
+        )
+
     def are_all_unreachable(self, now: float) -> bool:
         """Return True if recent attempts to reach each of the known nodes have failed."""
         return all(self._is_unreachable(node, now) for node in self.nodes)

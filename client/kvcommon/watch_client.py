@@ -104,7 +104,13 @@ class _Link:
         """False for an address that may be a load balancer."""
         self.watches: dict[int, ShardWatch] = {}
         self.silent_s = 0.0
+        self.heard_at = -math.inf
         self.last_number = 0
+
+    def hear(self, now: float) -> None:
+        """Count the silence from `now` on."""
+        self.silent_s = 0.0
+        self.heard_at = now
 
 
 class WatchMultiplexer:
@@ -189,7 +195,7 @@ class WatchMultiplexer:
         passed = min(now - self._stepped_at, self._step_s + STEP_S)
         self._stepped_at = now
         for link in list(self._links):
-            link.silent_s += passed
+            link.silent_s += min(passed, now - link.heard_at)
             if link.silent_s > SILENCE_S_MAX:
                 message = f"the node sent nothing for {SILENCE_S_MAX:.0f} s"
                 self._on_end(link, errors.Unavailable(message, node=link.node))
@@ -226,7 +232,7 @@ class WatchMultiplexer:
             self._links[link] = None
             self._current[node] = link
         if not link.watches:
-            link.silent_s = 0.0
+            link.hear(self._clock())
         link.last_number += 1
         watch.link = link
         watch.number = link.last_number
@@ -245,7 +251,7 @@ class WatchMultiplexer:
         link.stream.send(request)
 
     def _on_response(self, link: _Link, response: kv_pb2.WatchResponse) -> None:
-        link.silent_s = 0.0
+        link.hear(self._clock())
         if response.state == kv_pb2.WATCH_STATE_ENDED:
             if (ended := link.watches.pop(response.watch, None)) is not None:
                 error = error_from(

@@ -46,8 +46,6 @@ _FIXED_OPTIONS: Sequence[tuple[str, Any]] = (
     # attempt to connect to a dead peer costs almost nothing.
     ("grpc.max_reconnect_backoff_ms", 300),
     ("kvwire.handshake_patience_ms", 0),
-    # A stale address is harmless, because every message names its cluster and its receiver.
-    ("kvwire.use_stale_addresses", 1),
     ("grpc.max_receive_message_length", limits.PEER_MESSAGE_SIZE_BYTES_MAX),
     ("grpc.max_send_message_length", limits.PEER_MESSAGE_SIZE_BYTES_MAX),
     ("grpc.use_local_subchannel_pool", 1),
@@ -431,7 +429,9 @@ class GrpcTransport:
                 )
 
     def _open_channel(self, name: NodeName, address: str) -> grpc.aio.Channel:
-        return async_channel(self._carrier, address, self._options, self._credentials, node_of(name))
+        # Only a TLS handshake ends a connection to a stale address that another node has taken over.
+        options = (*self._options, ("kvwire.use_stale_addresses", int(bool(self._credentials.ca_certs))))
+        return async_channel(self._carrier, address, options, self._credentials, node_of(name))
 
     def use(self, credentials: Credentials) -> None:
         """Use `credentials` for future calls, and reconnect if they have changed."""

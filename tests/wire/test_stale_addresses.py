@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Sequence
+from types import SimpleNamespace
 from typing import Any
 
 import grpc
@@ -13,12 +14,14 @@ import pytest_asyncio
 
 import kvwire
 from kvclient._backend import channels
+from kvcommon.credentials import NO_CREDENTIALS
 from kvnode.peer import grpc_transport
+from kvwire.core.options import Options
 from tests.wire.pairs import Context, path, service, soon, unary_unary
 
 SERVED = "127.0.0.1"
 UNSERVED = "127.0.0.9"
-NODE_OPTIONS = grpc_transport.channel_options(60.0)
+STALE_OPTIONS = (("kvwire.use_stale_addresses", 1),)
 FAILURE = socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
 
 
@@ -41,7 +44,7 @@ class NamedServer:
         found = self.answer if isinstance(self.answer, str) else await self.answer
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (found, port))]
 
-    async def call(self, options: Sequence[tuple[str, Any]] = NODE_OPTIONS) -> str:
+    async def call(self, options: Sequence[tuple[str, Any]] = STALE_OPTIONS) -> str:
         """Make a call on a new channel, and return "ok" or the error's details."""
         async with kvwire.insecure_channel(self.target, options=options) as channel:
             try:
@@ -95,3 +98,21 @@ async def test_name_that_no_longer_exists_is_forgotten(peer: NamedServer) -> Non
     assert "not known" in await peer.call()
     peer.answer = FAILURE
     assert "Temporary failure" in await peer.call()
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+async def test_node_uses_stale_addresses_only_with_tls(
+    has_tls: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without TLS, it would stay connected to a node that has taken over its peer's address."""
+    used = []
+
+    def open_channel(carrier: str, address: str, options: Any, *_: object) -> kvwire.Channel:
+        used.append(Options(options).uses_stale_addresses)
+        return kvwire.insecure_channel(address)
+
+    monkeypatch.setattr(grpc_transport, "async_channel", open_channel)
+    credentials: Any = SimpleNamespace(ca_certs=b"a certificate") if has_tls else NO_CREDENTIALS
+    loop = asyncio.get_running_loop()
+    await grpc_transport.GrpcTransport({"n2": "n2.test:7401"}, "kvwire", loop, 1.0, credentials).close()
+    assert used == [has_tls, has_tls]

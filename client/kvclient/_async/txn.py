@@ -95,7 +95,7 @@ class AsyncTxn:
             The results of the branch that ran. The object is true if all comparisons held.
 
         Raises:
-            Conflict: The transaction lost against another one and changed nothing. Build a new one to retry.
+            Conflict: The transaction lost against others until its timeout, and changed nothing.
             OutcomeUnknown: The transaction may or may not have committed.
             LeaseExpired: The lease of a `Put` has expired or was revoked. A lease object is checked in both
                 branches.

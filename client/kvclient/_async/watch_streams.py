@@ -12,7 +12,7 @@ from kvclient._async.topology import TopologyFetcher
 from kvclient._backend import async_ as _backend
 from kvclient._backend.channels import WATCH_OPTIONS
 from kvclient._routing import REFRESH_REASONS, Router
-from kvclient.errors import ClientClosed, KvError
+from kvclient.errors import ClientClosed, KvError, Unavailable
 from kvclient.uri import ClusterUri
 from kvcommon.status import CONNECT_FAILED
 from kvcommon.watch_client import STEP_S, OnEnd, OnResponse, ShardWatch, WatchMultiplexer
@@ -117,6 +117,9 @@ class WatchStreams:
         if now < record.unreachable_until and known is not None and known.reason == CONNECT_FAILED:
             self._topology.probe_due(now)
             raise copy.copy(known)
+        if self._router.may_be_foreign(node):
+            self._topology.probe_due(now)
+            raise copy.copy(known) or Unavailable("the node has not responded yet", definite=True, node=node)
 
         def responded(response: kv_pb2.WatchResponse) -> None:
             with self.mutex:

@@ -53,6 +53,19 @@ async def test_client_ignores_another_cluster_at_an_advertised_address(
                 await kv.put("k", "v")
         assert other_node.calls["Put"] == 0
 
+        opened: list[str] = []
+
+        def refuse(channel: object, node: str, *_: object) -> None:
+            opened.append(node)
+            raise errors.Unavailable("the tunnel is down")
+
+        monkeypatch.setattr("kvclient._backend.async_.WatchStream", refuse)
+        async with kvclient.connect(ours.uri) as kv:
+            await kv.get("k")
+            with pytest.raises(errors.KvError):
+                await kv.watch("k", timeout=0.6).open()
+        assert set(opened) == {ours.nodes["n1"].address}, "a watch tries only the forwarded port"
+
 
 async def test_not_leader_error_redirects_the_put_to_the_leader(
     cluster: FakeCluster, kv: kvclient.AsyncClient
