@@ -110,7 +110,7 @@ class Proposer:
                 "and the node retries automatically. If this persists, free space on its file system"
             )
 
-    def _check_space(self, replica: Replica, growth: Growth, size_bytes: int) -> None:
+    def _check_space(self, replica: Replica, growth: Growth, size_bytes: int, is_entry: bool = False) -> None:
         """Raise the error of `Space.admit` unless the store has room.
 
         Every client write passes this check (invariant 31).
@@ -120,6 +120,9 @@ class Proposer:
         if space.is_restricted or size_bytes > space.headroom_bytes:
             space.admit(replica, growth, size_bytes)
         if growth is ADDS:
+            # An eventual write needs no peer. It stays pending until the peers have room.
+            if is_entry and space.nearly_full_peers:
+                space.admit_for_peers(replica, size_bytes)
             space.on_admitted(size_bytes)
 
     def _frees(self, replica: Replica, key: bytes) -> bool:
@@ -170,7 +173,7 @@ class Proposer:
         if len(data) >= LONG_KEY_SIZE_BYTES_MIN and (link_bytes := _link_bytes_of(command)):
             self._space.admit_long_keys(len(data))
             size_bytes += link_bytes
-        self._check_space(replica, growth, size_bytes)
+        self._check_space(replica, growth, size_bytes, is_entry=True)
         timeline.enter(WAL_QUEUE)
         index = replica.raft.log.last_index + 1
         replica.propose([(waiter, data)])

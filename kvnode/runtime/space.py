@@ -50,6 +50,8 @@ STUCK_TIME: Final[Seconds] = 5.0
 """The time for which tombstones are kept for a follower that is stuck."""
 FLUSH_SIZE_BYTES_MIN: Final = 16 * 1024
 """The minimum size for which a flush is started early."""
+AMPLE_RESERVES: Final = 4
+"""A node reports its headroom only while that is smaller than this multiple of its reserve."""
 AMPLE_SEGMENTS: Final = 16
 """A WAL with room for this many segments keeps enough of it while the store grows by one burst of writes."""
 STILL_WORKS: Final = (
@@ -90,6 +92,17 @@ class FileGrowth:
             used_bytes=max(base.used_bytes, usage.used_bytes), has_old_reader=usage.has_old_reader
         )
         return usage.file_bytes > max(limit_bytes + reserve_bytes // 2, base.file_bytes + reserve_bytes // 8)
+
+
+class _PeerHeadroom:
+    """The bytes that a leader may admit before the next report of a peer that is nearly full."""
+
+    def __init__(self, report: SpaceReport, now: Seconds) -> None:
+        self.reported_at = now
+        self.left_bytes: int = max(1, report.headroom_bytes // 2)
+        """Only half of the headroom, because other leaders get the same report."""
+        self.write_bytes_max: int = report.headroom_bytes + report.allowance_bytes
+        """The last write may use a part of the reserve. The peer is then full, and says so."""
 
 
 class Space:
@@ -148,6 +161,8 @@ class Space:
         """The bytes of eventual writes that may be stored or sequenced before the next tick."""
         self._peer_room_bytes: dict[NodeName, int] = {}
         """The bytes that this node may sequence for each peer before that peer's next report."""
+        self.nearly_full_peers: dict[NodeName, _PeerHeadroom] = {}
+        """The peers whose recent report has a headroom."""
         self.report = SpaceReport()
         """The report that heartbeats carry to the peers."""
         self._peers: dict[NodeName, SpaceReport] = {}
@@ -212,7 +227,9 @@ class Space:
         self._growth_room_bytes = limit_bytes + 3 * reserve_bytes // 8 - self.used_bytes - unapplied_bytes
         self._backlog_room_bytes = max(1, self._step_room_bytes - unapplied_bytes)
         room_bytes = min(self.headroom_bytes + reserve_bytes // 4, self._step_room_bytes)
+        is_ample = self.headroom_bytes >= AMPLE_RESERVES * reserve_bytes
         self.report = SpaceReport(
+            headroom_bytes=0 if is_ample else max(1, self.headroom_bytes - unapplied_bytes),
             used_bytes=self.used_bytes,
             is_full=self.is_full or is_stuck,
             is_stuck=is_stuck,
@@ -285,6 +302,12 @@ class Space:
         self._peer_room_bytes = {
             name: size for name, size in self._peer_room_bytes.items() if name in self._peers
         }
+        # A peer that has stopped reporting must not block writes. It may be unable to call this node.
+        self.nearly_full_peers = {
+            name: peer
+            for name, peer in self.nearly_full_peers.items()
+            if now < peer.reported_at + SETTLE_TIME
+        }
         with suppress(CorruptRow):  # Keep the previous value until the shard is repaired.
             self.is_full_of_tombstones = self._has_mostly_tombstones()
 
@@ -322,6 +345,10 @@ class Space:
         self._peers[peer] = report
         # Use only half, because other leaders get the same report, and it omits the entries in flight.
         self._peer_room_bytes[peer] = report.eventual_room_bytes // 2
+        if report.headroom_bytes:
+            self.nearly_full_peers[peer] = _PeerHeadroom(report, self._driver.time())
+        else:
+            self.nearly_full_peers.pop(peer, None)
 
     def has_room(self, name: NodeName) -> bool:
         """Return False if this node, or that peer, is full or cannot take entries."""
@@ -338,10 +365,7 @@ class Space:
         votes = {name: self.has_room(name) for name in replica.raft.voters}
         if all(votes.values()):
             return True
-        votes = {
-            name: has_room and (name == self._me or self._detector.routable(name))
-            for name, has_room in votes.items()
-        }
+        votes = {name: has_room and self._is_reachable(name) for name, has_room in votes.items()}
         return replica.raft.configuration.has_won(votes)
 
     def should_transfer_leadership(self, replica: Replica) -> bool:
@@ -447,9 +471,7 @@ class Space:
         raft = self._driver.replicas[shard].raft
         rooms = {name: self._peer_room_bytes.get(name, UNLIMITED) for name in raft.voters}
         room_bytes = min(rooms.values())
-        reachable = {
-            name: size for name, size in rooms.items() if name == self._me or self._detector.routable(name)
-        }
+        reachable = {name: size for name, size in rooms.items() if self._is_reachable(name)}
         for size_bytes in reachable.values():
             if size_bytes > room_bytes and raft.configuration.has_won(
                 {n: reachable.get(n, -1) >= size_bytes for n in rooms}
@@ -507,6 +529,48 @@ class Space:
                 )
         if self.is_flush_behind():
             raise self._flush_error()
+
+    def admit_for_peers(self, replica: Replica, size_bytes: int) -> None:
+        """Count an entry that adds `size_bytes` against the headroom of the voters that are nearly full.
+
+        A follower must accept an entry that the shard cannot commit without it. A leader with a larger disk
+        could therefore use up the follower's reserve between two reports.
+
+        Raises:
+            NoSpace: The entry is too large for a majority of the shard.
+            Overloaded: The write must wait for the next reports.
+        """
+        shard = replica.shard
+        peers = {name: peer for name, peer in self.nearly_full_peers.items() if name in replica.raft.voters}
+        too_small = [name for name, peer in peers.items() if size_bytes > peer.write_bytes_max]
+        if self._needs_any(replica, too_small):
+            raise NoSpace(
+                f"shard {shard}: no majority of its replicas has room for a write of {mib(size_bytes)} "
+                f"(nearly full: {', '.join(sorted(too_small))}). Delete keys, or give those nodes more space",
+                shard=shard,
+            )
+        waiting = [name for name, peer in peers.items() if name in too_small or peer.left_bytes <= 0]
+        if self._needs_any(replica, waiting):
+            raise Overloaded(
+                f"shard {shard}: some replicas are nearly full ({', '.join(sorted(waiting))}), "
+                "and must report their space before it accepts more writes; try again",
+                shard=shard,
+                kind="flush",
+            )
+        for peer in peers.values():
+            peer.left_bytes -= size_bytes
+
+    def _needs_any(self, replica: Replica, names: list[NodeName]) -> bool:
+        """Return True if there are such voters, and the other reachable ones with room are no majority."""
+        return bool(names) and not replica.raft.configuration.has_won(
+            {
+                name: name not in names and self._is_reachable(name) and self.has_room(name)
+                for name in replica.raft.voters
+            }
+        )
+
+    def _is_reachable(self, name: NodeName) -> bool:
+        return name == self._me or self._detector.routable(name)
 
     def _flush_error(self) -> Overloaded:
         return Overloaded(

@@ -65,7 +65,7 @@ MUTANTS = (
         "the commit.",
         "kvnode.shard.state_machine",
         "self.events.add(self.applied + 1,",
-        "self.events.add(index,",
+        "self.events.add(place,",
     ),
     _mutant(
         "scan-shows-newer-rows",

@@ -10,7 +10,7 @@ import asyncio
 import itertools
 from contextlib import suppress
 
-from kvclient import Change, KvError, Put
+from kvclient import Change, ChangeCause, KvError, Put
 from tests.sim.sdk_client import SdkClient
 from tests.sim.world import World
 
@@ -75,10 +75,10 @@ class WriteOrder:
                 async with client.kv.watch(prefix=prefix) as watch:
                     while self._is_running and self._world.loop.now < until:
                         event = await watch.next(wait_timeout=0.3)
-                        if isinstance(event, Change):
+                        if isinstance(event, Change) and event.cause is not ChangeCause.SNAPSHOT:
                             self._check(event, newest)
                         elif event is not None:
-                            break  # The rows that follow a resync are in the order of their keys.
+                            break  # The rows of a resync are in the order of their keys.
             await self._world.sleep(0.05)
         await client.kv.close()
 

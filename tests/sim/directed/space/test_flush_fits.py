@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Any
 
 import pytest
 
 from kvapi.v1 import kv_pb2
-from kvclient import AsyncClient
+from kvclient import AsyncClient, errors
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.etcd.caller import create
 from tests.sim.directed.space.test_large_deletes import DISK_SIZE_BYTES, KIB, VALUE, shrink
@@ -94,3 +95,45 @@ async def test_burst_of_deletes_is_applied_in_steps_whose_page_copies_fit(
     assert await cluster.node("n1").storage.flusher.flush()
     assert await kv.count(prefix="key/") == 0
     assert max(peaks) < capacity_bytes
+
+
+@on_simulated_cluster()
+async def test_leader_with_a_larger_disk_leaves_its_followers_their_reserves(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The writes between two heartbeats could be larger than a follower's reserve."""
+    await shrink(cluster)
+    cluster.nodes["n1"].limit_disk(20 * DISK_SIZE_BYTES)
+    await asyncio.sleep(3)
+    assert cluster.node("n1").replicas[0].is_leader
+    keys: list[str] = []
+
+    async def fill() -> None:
+        with suppress(errors.NoSpace):
+            while True:
+                keys.append(f"key/{len(keys)}")
+                await kv.put(keys[-1], bytes(50_000), timeout=30)
+
+    await asyncio.gather(*(fill() for _ in range(16)))
+    await asyncio.sleep(2)
+    for name in ("n2", "n3"):
+        space = cluster.node(name).storage.space
+        assert space.used_bytes < space.capacity.limit_bytes + space.capacity.reserve_bytes // 4
+        assert not cluster.nodes[name].store.refused_commits
+    for key in keys:
+        await kv.delete(key)
+
+
+@on_simulated_cluster()
+async def test_one_write_cannot_take_the_reserves_of_nearly_full_followers(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await shrink(cluster)
+    cluster.nodes["n1"].limit_disk(20 * DISK_SIZE_BYTES)
+    await asyncio.sleep(3)
+    for number in range(18):
+        await kv.put(f"key/{number}", bytes(100_000))
+        await asyncio.sleep(0.3)
+    with pytest.raises(errors.NoSpace, match="nearly full: n2, n3"):
+        await kv.put("large", bytes(1_400_000))
+    await kv.put("small", "fits")
