@@ -7,7 +7,7 @@ of defence: no entry can be written to the WAL.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -29,7 +29,7 @@ from kvnode.storage.long_keys import LONG_KEY_FACTOR
 from kvnode.storage.memtable import Table
 from kvnode.storage.store import Store, StoreUsage
 from kvnode.storage.wal import Wal
-from kvnode.types import NodeName, Seconds, Shard
+from kvnode.types import Index, NodeName, Seconds, Shard
 
 if TYPE_CHECKING:
     from kvnode.config.settings import Storage
@@ -69,6 +69,15 @@ def _copies(replica: Replica) -> int:
     return 2 if replica.machine.keyspaces.by_name else 1
 
 
+def _lag_bytes(leader: Replica, name: NodeName) -> int:
+    """Return the size of the entries that a voter lacks, or `UNLIMITED` if it needs a snapshot."""
+    log = leader.raft.log
+    progress = leader.raft.progress.get(name)
+    if progress is None:
+        return 0
+    return log.size_bytes_after(progress.match) if progress.match >= log.offset else UNLIMITED
+
+
 class FileGrowth:
     """Detects a store file that grows into the reserve although it has free pages.
 
@@ -99,8 +108,10 @@ class _PeerHeadroom:
 
     def __init__(self, report: SpaceReport, now: Seconds) -> None:
         self.reported_at = now
-        self.left_bytes: int = max(1, report.headroom_bytes // 2)
+        self.left_bytes: int = 0 if report.is_full else max(1, report.headroom_bytes // 2)
         """Only half of the headroom, because other leaders get the same report."""
+        self.lag_bytes_max: int = report.headroom_bytes // 2 + report.allowance_bytes // 4
+        """The size of the entries that the peer may have to take at once. Its report omits them."""
         self.write_bytes_max: int = report.headroom_bytes + report.allowance_bytes
         """The last write may use a part of the reserve. The peer is then full, and says so."""
 
@@ -176,6 +187,8 @@ class Space:
         self._backlog_room_bytes = 0
         """The bytes of committed entries that the WAL and the next flush can take before the next tick."""
         self._overrun_until: dict[Shard, Seconds] = {}
+        self._refused: dict[Shard, Index] = {}
+        """The index of the entry for which each shard last had no room."""
         self._used_when_settled = 0
         self._stuck_until: Seconds = 0.0
         self._wants_gc_until: Seconds = 0.0
@@ -271,10 +284,13 @@ class Space:
                     self._driver.wake(shard)
 
     def has_too_many_responses(self, replica: Replica) -> bool:
-        """Return True if the shard is full, and the responses that it stores for retries are a cause."""
-        if not self.is_restricted or self.majority_has_room(replica):
+        """Return True if the responses stored for retries keep the shard full, or a snapshot too large."""
+        if not self.is_restricted:
             return False
-        share_bytes = self.capacity.reserve_bytes // (8 * len(self._driver.replicas))
+        stuck = [self._peers[name].allowance_bytes for name in replica.raft.voters if self.is_stuck(name)]
+        if not stuck and self.majority_has_room(replica):
+            return False
+        share_bytes = min([self.capacity.reserve_bytes // 8, *stuck]) // len(self._driver.replicas)
         return replica.machine.clients.response_bytes > max(share_bytes, FLUSH_SIZE_BYTES_MIN)
 
     def _is_any_node_full(self) -> bool:
@@ -395,6 +411,7 @@ class Space:
         replica = self._driver.replicas[shard]
         # A backlog whose end is not in sight must leave room for the short backlogs of other shards.
         excess_bytes_max = self.capacity.reserve_bytes // (4 if committed <= len(entries) else 8)
+        is_needed = False  # Admission has limited the uncommitted entries, so they may be taken together.
         for count, entry in enumerate(entries):
             size_bytes = len(entry.data) * _copies(replica)
             is_committed = count < committed
@@ -402,25 +419,29 @@ class Space:
                 return count
             excess_bytes = size_bytes - self._growth_room_bytes
             is_too_large = excess_bytes > 0 and adds_data(entry.data)
-            # Admission has limited the uncommitted entries, but nothing limits a backlog.
-            may_exceed = not is_committed or excess_bytes <= excess_bytes_max
-            if is_too_large and not (may_exceed and self._must_take(replica, is_committed)):
-                self._on_overrun(replica)
-                return count
+            if is_too_large and not is_needed:
+                index = replica.raft.log.last_index + 1 + count
+                if is_committed:
+                    may_exceed = excess_bytes <= excess_bytes_max and self._is_needed_for_majority(replica)
+                else:
+                    # The others have not committed the entry since this node refused it, so it blocks the
+                    # log, including the deletes that follow. Reports cannot tell this, because they are late
+                    # and the leader may reach other nodes than this one does.
+                    may_exceed = is_needed = self._refused.get(shard) == index
+                if not may_exceed:
+                    self._refused[shard] = index
+                    self._on_overrun(replica)
+                    return count
             self._growth_room_bytes -= size_bytes
             if is_committed:
                 self._backlog_room_bytes -= size_bytes + self.usage.page_bytes
         return len(entries)
 
-    def _must_take(self, replica: Replica, is_committed: bool) -> bool:
-        """Return True if the shard needs this node to accept an entry that exceeds its room.
-
-        Otherwise the entry would block the log, including the deletes that follow it.
-        """
-        others = [name for name in replica.raft.voters if name != self._me and self._detector.routable(name)]
-        if not is_committed:
-            others = [name for name in others if self.has_room(name)]
-        return not replica.raft.configuration.has_won({name: name in others for name in replica.raft.voters})
+    def _is_needed_for_majority(self, replica: Replica) -> bool:
+        voters = replica.raft.voters
+        return not replica.raft.configuration.has_won(
+            {name: name != self._me and self._detector.routable(name) for name in voters}
+        )
 
     def _on_overrun(self, replica: Replica) -> None:
         now = self._driver.time()
@@ -468,10 +489,17 @@ class Space:
 
     def bytes_to_sequence(self, shard: Shard) -> int:
         """Return how many bytes of the leader's pending writes a majority of the shard has room for."""
-        raft = self._driver.replicas[shard].raft
+        replica = self._driver.replicas[shard]
+        raft = replica.raft
         rooms = {name: self._peer_room_bytes.get(name, UNLIMITED) for name in raft.voters}
         room_bytes = min(rooms.values())
-        reachable = {name: size for name, size in rooms.items() if self._is_reachable(name)}
+        # If a follower with room falls behind, the followers without room must take the entries.
+        lag_bytes_max = self._lag_bytes_max(raft.voters)
+        reachable = {
+            name: size
+            for name, size in rooms.items()
+            if self._is_reachable(name) and _lag_bytes(replica, name) <= lag_bytes_max
+        }
         for size_bytes in reachable.values():
             if size_bytes > room_bytes and raft.configuration.has_won(
                 {n: reachable.get(n, -1) >= size_bytes for n in rooms}
@@ -543,31 +571,44 @@ class Space:
         shard = replica.shard
         peers = {name: peer for name, peer in self.nearly_full_peers.items() if name in replica.raft.voters}
         too_small = [name for name, peer in peers.items() if size_bytes > peer.write_bytes_max]
-        if self._needs_any(replica, too_small):
+        if self._needs_any(replica, too_small, UNLIMITED):
             raise NoSpace(
                 f"shard {shard}: no majority of its replicas has room for a write of {mib(size_bytes)} "
                 f"(nearly full: {', '.join(sorted(too_small))}). Delete keys, or give those nodes more space",
                 shard=shard,
             )
-        waiting = [name for name, peer in peers.items() if name in too_small or peer.left_bytes <= 0]
-        if self._needs_any(replica, waiting):
+        waiting = [
+            name
+            for name, peer in peers.items()
+            if name in too_small or peer.left_bytes <= 0 or _lag_bytes(replica, name) > peer.lag_bytes_max
+        ]
+        if self._needs_any(replica, waiting, self._lag_bytes_max(waiting)):
             raise Overloaded(
                 f"shard {shard}: some replicas are nearly full ({', '.join(sorted(waiting))}), "
-                "and must report their space before it accepts more writes; try again",
+                "so it accepts more writes only when its followers have caught up and reported their space; "
+                "try again",
                 shard=shard,
                 kind="flush",
             )
         for peer in peers.values():
             peer.left_bytes -= size_bytes
 
-    def _needs_any(self, replica: Replica, names: list[NodeName]) -> bool:
-        """Return True if there are such voters, and the other reachable ones with room are no majority."""
+    def _needs_any(self, replica: Replica, names: list[NodeName], lag_bytes_max: int) -> bool:
+        """Return True if there are such voters, and the others that keep up and have room are no majority."""
         return bool(names) and not replica.raft.configuration.has_won(
             {
-                name: name not in names and self._is_reachable(name) and self.has_room(name)
+                name: name not in names
+                and self._is_reachable(name)
+                and self.has_room(name)
+                and _lag_bytes(replica, name) <= lag_bytes_max
                 for name in replica.raft.voters
             }
         )
+
+    def _lag_bytes_max(self, names: Iterable[NodeName]) -> int:
+        """Return the size of the uncommitted entries that each of these nodes could take if it had to."""
+        peers = self.nearly_full_peers
+        return min((peers[name].lag_bytes_max for name in names if name in peers), default=UNLIMITED)
 
     def _is_reachable(self, name: NodeName) -> bool:
         return name == self._me or self._detector.routable(name)

@@ -295,7 +295,8 @@ class Replica:
         if is_shortened:
             result = self.raft.out_answers[-1].message
             result.out_of_space = result.success
-            result.wants_snapshot = result.success and self.raft.disk_full
+            # A snapshot can replace only committed entries.
+            result.wants_snapshot = result.success and self.raft.disk_full and append.commit > result.index
 
     def _shorten(self, append: ShardAppend) -> bool:
         """Remove the new entries for which the node has no space. Return True if there were any."""

@@ -187,7 +187,7 @@ class Faults:
                 self.world.faults[kind] += 1
                 await self._actions[kind](node)
 
-    def heal(self, dead: Sequence[str] = ()) -> None:
+    def heal(self, dead: Sequence[str] = (), keep_small_disks: bool = False) -> None:
         """Stop and repair all faults. The nodes in `dead`, and those that lost their disk, stay down."""
         self.running = False
         world = self.world
@@ -198,7 +198,7 @@ class Faults:
             if not world.network.is_callable(node.name):
                 world.network.set_callable(node.name, True)
             node.disk.on_sync = None
-            node.disk.capacity_bytes = 2**40
+            node.disk.capacity_bytes = node.disk_size_bytes if keep_small_disks else 2**40
             node.clock.rate = 1.0
             node.clock_offset_ms = self.rng.uniform(-0.2, 0.2) * world.config.clock.skew_ms_max
             self._resume(node)

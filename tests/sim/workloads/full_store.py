@@ -66,8 +66,7 @@ class FullStoreScenario:
         await world.sleep_until_violation(self.rng.uniform(3.0, 10.0))
         self.faults.running = False
         await faults
-        self.faults.heal()
-        self._limit_disks()
+        self.faults.heal(keep_small_disks=True)
         await writers
         await self._delete_in_bulk()
         await asyncio.gather(*(self._empty(self._keys[writer::WRITERS]) for writer in range(WRITERS)))

@@ -7,6 +7,7 @@ from itertools import count, islice
 
 import pytest
 
+from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient
 from kvcommon.hashing import shard_of
 from kvnode.runtime.space import SETTLE_TIME
@@ -136,3 +137,53 @@ async def test_stalled_entries_of_more_than_half_a_segment_do_not_block_wal_trun
     raft.commits_paused = False
     await kv.put(keys_of(0, 2)[1], "")
     await put
+
+
+@on_simulated_cluster(shards=2)
+async def test_follower_that_cannot_reach_the_other_follower_keeps_its_reserve(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The leader commits with n2, although n3 believes that no majority exists without it."""
+    await limit(cluster, SMALL, "n3")
+    cluster.network.partition(["n2"], ["n3"])
+    await asyncio.sleep(5)
+    for key in keys_of(0, 90):
+        await kv.put(key, VALUE)
+        await asyncio.sleep(0.05)
+    assert_reserve_is_left(cluster)
+
+
+@on_simulated_cluster(shards=2)
+async def test_full_follower_commits_deletes_after_the_follower_with_room_fails_during_a_burst(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The full follower must take every put that the leader has logged, or the deletes would never commit."""
+    await limit(cluster, SMALL, "n3")
+    keys = iter(keys_of(0, 200))
+    while not cluster.node("n3").storage.space.is_full:
+        await kv.put(last := next(keys), VALUE)
+        await asyncio.sleep(0.1)
+    await asyncio.sleep(1)
+    cluster.nodes["n2"].kill("the test")
+    await asyncio.gather(*(kv.put(key, VALUE) for key in islice(keys, 60)), return_exceptions=True)
+    assert await kv.delete(last, timeout=30)
+    space = cluster.node("n3").storage.space
+    assert space.used_bytes < space.capacity.limit_bytes + space.capacity.reserve_bytes // 2
+
+
+@pytest.mark.slow
+@on_simulated_cluster(shards=2)
+async def test_stored_results_of_pops_do_not_keep_a_snapshot_too_large_for_a_follower(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    keys = keys_of(0, 150)
+    await build_backlog(cluster, kv, keys)
+    stub = cluster.stub("n1")
+    clock = (await stub.Get(kv_pb2.GetRequest(key=keys[0].encode()), timeout=1)).served.hlc
+    for number, key in enumerate(keys, 1):
+        request = kv_pb2.RequestId(session=b"%016d" % number, sequence=1, started=clock)
+        await stub.Delete(kv_pb2.DeleteRequest(key=key.encode(), previous=True, request=request), timeout=5)
+        await asyncio.sleep(0.1)  # Each tick renews the allowance for results.
+    await cluster.until(
+        lambda: cluster.node("n3").replicas[0].applied == cluster.node("n1").replicas[0].applied
+    )
