@@ -18,6 +18,7 @@ from kvnode.codec.messages import LogEntry
 from kvnode.errors import CorruptRow, NoSpace, Overloaded, Unavailable
 from kvnode.protocol.eventual.pending import UNLIMITED
 from kvnode.protocol.failure_detection import FailureDetector
+from kvnode.protocol.raft.progress import Mode
 from kvnode.runtime.driver import Driver
 from kvnode.shard.growth import adds_data
 from kvnode.shard.proposals import ProposalBytes
@@ -75,7 +76,9 @@ def _lag_bytes(leader: Replica, name: NodeName) -> int:
     progress = leader.raft.progress.get(name)
     if progress is None:
         return 0
-    return log.size_bytes_after(progress.match) if progress.match >= log.offset else UNLIMITED
+    # A new leader knows no match yet, but probes from where the follower's log probably ends.
+    index = progress.next - 1 if progress.mode is Mode.PROBE else progress.match
+    return log.size_bytes_after(index) if index >= log.offset else UNLIMITED
 
 
 class FileGrowth:
@@ -106,14 +109,22 @@ class FileGrowth:
 class _PeerHeadroom:
     """The bytes that a leader may admit before the next report of a peer that is nearly full."""
 
-    def __init__(self, report: SpaceReport, now: Seconds) -> None:
-        self.reported_at = now
-        self.left_bytes: int = 0 if report.is_full else max(1, report.headroom_bytes // 2)
+    def __init__(self, report: SpaceReport) -> None:
+        self.admitted_bytes = 0
+        self._admitted_bytes_max: int = 0 if report.is_full else max(1, report.headroom_bytes // 2)
         """Only half of the headroom, because other leaders get the same report."""
         self.lag_bytes_max: int = report.headroom_bytes // 2 + report.allowance_bytes // 4
         """The size of the entries that the peer may have to take at once. Its report omits them."""
-        self.write_bytes_max: int = report.headroom_bytes + report.allowance_bytes
-        """The last write may use a part of the reserve. The peer is then full, and says so."""
+        self.write_bytes_max: int = 3 * report.headroom_bytes // 4 + report.allowance_bytes
+        """The headroom and a quarter of the reserve, because the allowance is a quarter of both."""
+
+    def has_room(self, size_bytes: int, lag_bytes: int) -> bool:
+        """Return True if the peer can take a write after the entries of `lag_bytes` that it lacks."""
+        return (
+            self.admitted_bytes < self._admitted_bytes_max
+            and lag_bytes <= self.lag_bytes_max
+            and self.admitted_bytes + lag_bytes + size_bytes <= self.write_bytes_max
+        )
 
 
 class Space:
@@ -177,6 +188,7 @@ class Space:
         self.report = SpaceReport()
         """The report that heartbeats carry to the peers."""
         self._peers: dict[NodeName, SpaceReport] = {}
+        self._reported_at: dict[NodeName, Seconds] = {}
         self._stuck_since: dict[NodeName, Seconds] = {}
         self._file_growth = FileGrowth(self.usage)
         self._has_unusable_pages = False
@@ -187,8 +199,10 @@ class Space:
         self._backlog_room_bytes = 0
         """The bytes of committed entries that the WAL and the next flush can take before the next tick."""
         self._overrun_until: dict[Shard, Seconds] = {}
-        self._refused: dict[Shard, Index] = {}
-        """The index of the entry for which each shard last had no room."""
+        self._refused: dict[Shard, tuple[Index, Seconds]] = {}
+        """The uncommitted entry for which each shard last had no room, and when it was first refused."""
+        self._needed_bytes: dict[Shard, int] = {}
+        """The bytes that each shard may still take without room, after an entry that blocked its log."""
         self._used_when_settled = 0
         self._stuck_until: Seconds = 0.0
         self._wants_gc_until: Seconds = 0.0
@@ -287,7 +301,8 @@ class Space:
         """Return True if the responses stored for retries keep the shard full, or a snapshot too large."""
         if not self.is_restricted:
             return False
-        stuck = [self._peers[name].allowance_bytes for name in replica.raft.voters if self.is_stuck(name)]
+        voters = [name for name in replica.raft.voters if name in self._reported_at]
+        stuck = [self._peers[name].allowance_bytes for name in voters if self.is_stuck(name)]
         if not stuck and self.majority_has_room(replica):
             return False
         share_bytes = min([self.capacity.reserve_bytes // 8, *stuck]) // len(self._driver.replicas)
@@ -319,10 +334,9 @@ class Space:
             name: size for name, size in self._peer_room_bytes.items() if name in self._peers
         }
         # A peer that has stopped reporting must not block writes. It may be unable to call this node.
+        self._reported_at = {name: at for name, at in self._reported_at.items() if now < at + SETTLE_TIME}
         self.nearly_full_peers = {
-            name: peer
-            for name, peer in self.nearly_full_peers.items()
-            if now < peer.reported_at + SETTLE_TIME
+            name: peer for name, peer in self.nearly_full_peers.items() if name in self._reported_at
         }
         with suppress(CorruptRow):  # Keep the previous value until the shard is repaired.
             self.is_full_of_tombstones = self._has_mostly_tombstones()
@@ -359,10 +373,11 @@ class Space:
         if report.is_stuck and not self.is_stuck(peer):
             self._stuck_since[peer] = self._driver.time()
         self._peers[peer] = report
+        self._reported_at[peer] = self._driver.time()
         # Use only half, because other leaders get the same report, and it omits the entries in flight.
         self._peer_room_bytes[peer] = report.eventual_room_bytes // 2
         if report.headroom_bytes:
-            self.nearly_full_peers[peer] = _PeerHeadroom(report, self._driver.time())
+            self.nearly_full_peers[peer] = _PeerHeadroom(report)
         else:
             self.nearly_full_peers.pop(peer, None)
 
@@ -411,31 +426,51 @@ class Space:
         replica = self._driver.replicas[shard]
         # A backlog whose end is not in sight must leave room for the short backlogs of other shards.
         excess_bytes_max = self.capacity.reserve_bytes // (4 if committed <= len(entries) else 8)
-        is_needed = False  # Admission has limited the uncommitted entries, so they may be taken together.
         for count, entry in enumerate(entries):
             size_bytes = len(entry.data) * _copies(replica)
             is_committed = count < committed
             if is_committed and self._backlog_room_bytes <= 0:
                 return count
             excess_bytes = size_bytes - self._growth_room_bytes
-            is_too_large = excess_bytes > 0 and adds_data(entry.data)
-            if is_too_large and not is_needed:
-                index = replica.raft.log.last_index + 1 + count
+            if excess_bytes > 0 and adds_data(entry.data):
                 if is_committed:
                     may_exceed = excess_bytes <= excess_bytes_max and self._is_needed_for_majority(replica)
                 else:
-                    # The others have not committed the entry since this node refused it, so it blocks the
-                    # log, including the deletes that follow. Reports cannot tell this, because they are late
-                    # and the leader may reach other nodes than this one does.
-                    may_exceed = is_needed = self._refused.get(shard) == index
+                    may_exceed = self._must_take(
+                        shard, replica.raft.log.last_index + 1 + count, len(entry.data)
+                    )
                 if not may_exceed:
-                    self._refused[shard] = index
                     self._on_overrun(replica)
                     return count
             self._growth_room_bytes -= size_bytes
             if is_committed:
                 self._backlog_room_bytes -= size_bytes + self.usage.page_bytes
         return len(entries)
+
+    def _must_take(self, shard: Shard, index: Index, size_bytes: int) -> bool:
+        """Return True if an uncommitted entry without room blocks the log, including the deletes after it.
+
+        The proof is that the others have not committed the entry since this node refused it. Reports prove
+        nothing, because they are late, and the leader may reach other nodes than this one does.
+        """
+        if size_bytes <= self._needed_bytes.get(shard, 0):
+            self._needed_bytes[shard] -= size_bytes
+            return True
+        now = self._driver.time()
+        refused_index, refused_at = self._refused.get(shard, (0, now))
+        if refused_index != index:
+            self._refused[shard] = (index, now)
+            return False
+        reserve_bytes = self.capacity.reserve_bytes
+        excess_bytes = size_bytes - self._growth_room_bytes
+        left_bytes = 5 * reserve_bytes // 8 - excess_bytes
+        if left_bytes < 0:
+            return False  # No flush could store the entry.
+        if excess_bytes > reserve_bytes // 4 and now < refused_at + REFUSAL_TIME:
+            return False  # The last part of the reserve is not spent on a short outage.
+        # The entries that follow must not wait one by one.
+        self._needed_bytes[shard] = min(self.report.allowance_bytes // 4, left_bytes)
+        return True
 
     def _is_needed_for_majority(self, replica: Replica) -> bool:
         voters = replica.raft.voters
@@ -494,7 +529,7 @@ class Space:
         rooms = {name: self._peer_room_bytes.get(name, UNLIMITED) for name in raft.voters}
         room_bytes = min(rooms.values())
         # If a follower with room falls behind, the followers without room must take the entries.
-        lag_bytes_max = self._lag_bytes_max(raft.voters)
+        lag_bytes_max = self._lag_bytes_max(replica, raft.voters)
         reachable = {
             name: size
             for name, size in rooms.items()
@@ -578,11 +613,9 @@ class Space:
                 shard=shard,
             )
         waiting = [
-            name
-            for name, peer in peers.items()
-            if name in too_small or peer.left_bytes <= 0 or _lag_bytes(replica, name) > peer.lag_bytes_max
+            name for name, peer in peers.items() if not peer.has_room(size_bytes, _lag_bytes(replica, name))
         ]
-        if self._needs_any(replica, waiting, self._lag_bytes_max(waiting)):
+        if self._needs_any(replica, waiting, self._lag_bytes_max(replica, waiting)):
             raise Overloaded(
                 f"shard {shard}: some replicas are nearly full ({', '.join(sorted(waiting))}), "
                 "so it accepts more writes only when its followers have caught up and reported their space; "
@@ -591,7 +624,7 @@ class Space:
                 kind="flush",
             )
         for peer in peers.values():
-            peer.left_bytes -= size_bytes
+            peer.admitted_bytes += size_bytes
 
     def _needs_any(self, replica: Replica, names: list[NodeName], lag_bytes_max: int) -> bool:
         """Return True if there are such voters, and the others that keep up and have room are no majority."""
@@ -605,10 +638,19 @@ class Space:
             }
         )
 
-    def _lag_bytes_max(self, names: Iterable[NodeName]) -> int:
-        """Return the size of the uncommitted entries that each of these nodes could take if it had to."""
-        peers = self.nearly_full_peers
-        return min((peers[name].lag_bytes_max for name in names if name in peers), default=UNLIMITED)
+    def _lag_bytes_max(self, leader: Replica, names: Iterable[NodeName]) -> int:
+        """Return the size of the uncommitted entries that each of these voters could take if it had to."""
+        size_bytes = UNLIMITED
+        for name in names:
+            peer = self.nearly_full_peers.get(name)
+            progress = leader.raft.progress.get(name)
+            if peer is None or progress is None:
+                continue
+            # A stuck follower that has fallen behind takes no uncommitted entries, so it must not slow the
+            # shard down. Another program may have filled its disk.
+            if progress.match >= leader.raft.commit or not self.is_stuck(name):
+                size_bytes = min(size_bytes, peer.lag_bytes_max)
+        return size_bytes
 
     def _is_reachable(self, name: NodeName) -> bool:
         return name == self._me or self._detector.routable(name)

@@ -137,3 +137,43 @@ async def test_one_write_cannot_take_the_reserves_of_nearly_full_followers(
     with pytest.raises(errors.NoSpace, match="nearly full: n2, n3"):
         await kv.put("large", bytes(1_400_000))
     await kv.put("small", "fits")
+
+
+@on_simulated_cluster()
+async def test_two_writes_that_fit_only_one_at_a_time_leave_the_followers_their_reserves(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await shrink(cluster)
+    cluster.nodes["n1"].limit_disk(20 * DISK_SIZE_BYTES)
+    await asyncio.sleep(3)
+    for number in range(9):
+        await kv.put(f"key/{number}", bytes(100_000))
+        await asyncio.sleep(0.3)
+    await asyncio.sleep(2)
+    first = asyncio.create_task(kv.put("first", bytes(590_000)))
+    await asyncio.sleep(0.002)
+    with pytest.raises(errors.NoSpace):
+        await kv.put("second", bytes(1_400_000))
+    await first
+    assert await kv.delete("key/0")
+
+
+@on_simulated_cluster()
+async def test_full_follower_does_not_spend_its_reserve_during_a_short_outage_of_the_other(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await shrink(cluster)
+    for name in ("n1", "n2"):
+        cluster.nodes[name].limit_disk(20 * DISK_SIZE_BYTES)
+    await asyncio.sleep(3)
+    for number in range(21):
+        await kv.put(f"key/{number}", bytes(100_000))
+        await asyncio.sleep(0.3)
+    cluster.network.cut("n1", "n2")
+    put = asyncio.create_task(kv.put("large", bytes(1_000_000), timeout=10))
+    await asyncio.sleep(1.6)
+    cluster.network.heal()
+    await put
+    await asyncio.sleep(5)
+    space = cluster.node("n3").storage.space
+    assert space.used_bytes < space.capacity.limit_bytes + space.capacity.reserve_bytes // 2

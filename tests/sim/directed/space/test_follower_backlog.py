@@ -187,3 +187,40 @@ async def test_stored_results_of_pops_do_not_keep_a_snapshot_too_large_for_a_fol
     await cluster.until(
         lambda: cluster.node("n3").replicas[0].applied == cluster.node("n1").replicas[0].applied
     )
+
+
+@on_simulated_cluster()
+async def test_follower_without_room_takes_the_entries_that_block_the_log_together(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    for number in range(63):
+        await kv.put(f"key/{number}", VALUE)
+    await cluster.node("n3").storage.flusher.flush()
+    await limit(cluster, SMALL, "n3")
+    await asyncio.sleep(2)
+    cluster.cut_off("n2")
+    stub = cluster.stub("n1")
+    puts = (stub.Put(kv_pb2.PutRequest(key=b"%d" % number), timeout=0.5) for number in range(60))
+    await asyncio.gather(*puts, return_exceptions=True)
+    assert await kv.delete("key/0", timeout=10)
+
+
+@on_simulated_cluster()
+async def test_new_leader_of_small_disks_accepts_writes_before_its_followers_have_answered(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await limit(cluster, 8 * SMALL)
+    for number in range(5):
+        await kv.put(f"key/{number}", "")
+    await cluster.node("n2").storage.flusher.flush()
+    await asyncio.sleep(2)
+    is_done = False
+
+    async def write() -> None:
+        while not is_done:
+            await cluster.stub("n2").Put(kv_pb2.PutRequest(key=b"key"), timeout=5)
+
+    writer = asyncio.create_task(write())
+    await cluster.transfer(0, "n2")
+    is_done = True
+    await writer
