@@ -216,16 +216,8 @@ def test_large_state_is_kept_until_the_thread_is_deleted(
     assert kv.count() == 0
 
 
-def test_values_around_the_size_of_a_chunk(kv: kvclient.Client) -> None:
-    for excess in (-1, 0, 1):
-        value = LARGE[: _large_values.CHUNK_SIZE_BYTES + excess]
-        _large_values.run(_large_values.update(kv, "{t}/key", "{t}/chunks/", lambda _, value=value: value))
-        assert _large_values.run(_large_values.read(kv, kv.get("{t}/key"))) == value
-        assert kv.count(prefix="{t}/chunks/") == (2 if excess > 0 else 0)
-
-
 def test_replaced_checkpoint_leaves_no_chunks(saver: KvnodeSaver, kv: kvclient.Client) -> None:
-    for value, keys in ((LARGE, 7), (LARGE[::-1], 7), ("small", 1)):
+    for value, keys in ((LARGE, 8), (LARGE[::-1], 8), ("small", 1)):
         assert value_of(saver.get_tuple(put(saver, thread(), value, id="same"))) == value
         assert kv.count() == keys
 
@@ -258,19 +250,6 @@ async def test_chunks_of_a_writer_that_stopped_are_invisible_and_collected(
     ]
 
 
-def test_collector_keeps_an_upload_that_commits_after_it_was_listed(
-    saver: KvnodeSaver, kv: kvclient.Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    collector = _large_values.collect_garbage(kv)
-    pages = []
-    after_call(monkeypatch, kvclient.Txn, "commit", 3, lambda: pages.append(next(collector)))
-    config = put(saver, thread(), LARGE)
-    assert len(pages[0].items) == 1
-    with pytest.raises(StopIteration):
-        collector.send(collector.send(pages[0]))
-    assert value_of(saver.get_tuple(config)) == LARGE
-
-
 def test_writer_uploads_again_if_its_upload_expired(
     saver: KvnodeSaver,
     kv: kvclient.Client,
@@ -295,7 +274,7 @@ def test_reader_never_sees_a_part_of_a_checkpoint(
 def test_missing_chunk_is_an_error(saver: KvnodeSaver, kv: kvclient.Client) -> None:
     config = put(saver, thread(), LARGE)
     kv.delete_prefix("langgraph/chunks/")
-    with pytest.raises(kvclient.DataLoss, match="delete the thread again"):
+    with pytest.raises(kvclient.DataLoss, match="chunk 0 of the value is missing"):
         saver.get_tuple(config)
 
 

@@ -1,15 +1,21 @@
 """Reads and atomically writes values that may exceed the size limits of a key and of a transaction.
 
-A small value is stored in its key. A large value is uploaded as chunks under a new prefix, and one
-transaction then writes a manifest to its key. So a reader sees a whole value or none. The keys are:
+A small value is stored unchanged in its key. A large value is uploaded as chunks under a new name, and one
+transaction then writes a manifest to its key. So a reader sees a whole value or none. The other keys are:
 
-    UPLOAD/NUMBER                    a chunk
-    UPLOAD/-writer                   exists while the writer may add chunks and commit, and has a TTL
-    langgraph/unreferenced/UPLOAD/   exists while no manifest names the upload
+    PREFIX chunks/GROUP{NAME}/NUMBER     a chunk
+    PREFIX chunks/GROUP{NAME}/-writer    exists while the writer may add chunks and commit, and has a TTL
+    PREFIX {uploads}/NAME                the record of an upload, which holds its group and the value's key
 
-Invariant: an upload that is unreferenced and has no writer key is never committed, because that key is
-created only once. Any client may therefore delete it. A TTL on the chunks that the commit removes would not
-work, because a transaction changes the TTL of at most 2 MiB.
+NAME is a hash of the value's key followed by random digits.
+
+Invariant: an upload is committed only while its writer key exists, and that key is created only once. Any
+client may therefore delete an upload that has no writer key and that the value's key does not name. The
+client that replaces or deletes a manifest does so at once. In case it crashes first, each large write also
+examines a few random uploads. Deleting a value writes no key, so it works when the store is full.
+
+The chunks of a value with a TTL expire shortly after its manifest. Their TTL never changes, because a
+transaction changes the TTL of at most 2 MiB, and concurrent changes of single chunks could end them early.
 
 The functions are generators, so that one implementation serves both clients. They yield the return value of
 each call of the client, and `run` or `run_async` sends back the call's result.
@@ -17,14 +23,16 @@ each call of the client, and `run` or `run_async` sends back the call's result.
 
 from __future__ import annotations
 
+import hashlib
 import re
 import secrets
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, TypeAlias, TypeVar
 
 import kvclient
-from kvclient import Delete, Expire, Key, Put
-from kvclient.contrib._shared import undecodable
+from kvclient import Compare, Delete, Expire, Get, Key, Operation, Put
+from kvclient.contrib._shared import clamp_ttl, undecodable
 
 T = TypeVar("T")
 AnyClient: TypeAlias = kvclient.Client | kvclient.AsyncClient
@@ -32,13 +40,17 @@ Steps: TypeAlias = Generator[Any, Any, T]
 Stored: TypeAlias = kvclient.Value | kvclient.KeyValue
 
 CHUNK_SIZE_BYTES = 1024 * 1024
-WRITER_TTL_S = 600
+WRITER_TTL_S = 30
+"""The time for the first attempt of an upload. Each further attempt has twice as much."""
+MISSING_CHUNK = "MISSING_CHUNK"
+"""The reason of the `DataLoss` for a manifest whose chunks were deleted."""
 
-_UNREFERENCED = "langgraph/unreferenced/"
-_WRITER = "-writer"
+_SAMPLED_UPLOADS = 8
+_DIGEST_SIZE_BYTES = 32
+_WRITER = b"-writer"
 """Sorts before the chunks, so that `delete_prefix` prevents the commit before it deletes a chunk."""
-_INLINE = b"="
-_MANIFEST = b"*"
+_MANIFEST = b"\xff\xffchunks "
+"""Sorts after text, numbers and pickles, so that a transaction recognizes a manifest by a comparison."""
 
 
 def run(steps: Steps[T]) -> T:
@@ -53,15 +65,21 @@ def run(steps: Steps[T]) -> T:
 
 
 async def run_async(steps: Steps[T]) -> T:
-    """Run steps that use the asyncio client. An error of a call ends the steps, which cannot catch it."""
-    result = None
+    """Run steps that use the asyncio client. They can catch the error of a call, but not a cancellation."""
+    resume: Callable[[Any], Any] = steps.send
+    outcome = None
     while True:
         try:
-            call = steps.send(result)
+            call = resume(outcome)
         except StopIteration as stop:
             returned: T = stop.value
             return returned
-        result = await call
+        try:
+            outcome = await call
+            resume = steps.send
+        except Exception as error:
+            outcome = error
+            resume = steps.throw
 
 
 def scan(kv: AnyClient, limit: int | None = None, **selection: Any) -> Steps[list[kvclient.KeyValue]]:
@@ -80,13 +98,12 @@ def scan(kv: AnyClient, limit: int | None = None, **selection: Any) -> Steps[lis
 def read(kv: AnyClient, stored: Stored | None) -> Steps[bytes | None]:
     """Return the whole value of a key that was just read, or None if the key does not exist any more."""
     while stored is not None:
-        if stored.value.startswith(_INLINE):
-            return stored.value[1:]
-        upload, count = _manifest(stored)
-        keys = [f"{upload}{number}" for number in range(count)]
+        if not stored.value.startswith(_MANIFEST):
+            return stored.value
+        upload, count = _parse_manifest(stored)
         chunks = []
-        for key in keys:
-            if (chunk := (yield kv.get(key))) is None:
+        for number in range(count):
+            if (chunk := (yield kv.get(b"%s%d" % (upload, number)))) is None:
                 break
             chunks.append(chunk.value)
         else:
@@ -95,77 +112,231 @@ def read(kv: AnyClient, stored: Stored | None) -> Steps[bytes | None]:
         current: kvclient.Value | None = yield kv.get(stored.key)
         if current is not None and current.revision == stored.revision:
             raise kvclient.DataLoss(
-                f"cannot read {stored.key.decode()!r}: its chunk {keys[len(chunks)]!r} was deleted, as "
-                "happens if a thread is deleted while it runs; delete the thread again"
+                f"chunk {len(chunks)} of the value is missing under {upload!r}, as happens if a prefix is "
+                "deleted during a write; delete the key or write it again",
+                reason=MISSING_CHUNK,
+                key=stored.key,
             )
         stored = current
     return None
 
 
-def update(
-    kv: AnyClient, key: str, chunk_prefix: str, change: Callable[[bytes | None], bytes]
-) -> Steps[None]:
-    """Atomically replace the value of a key with `change(value)`, where None stands for a missing key.
+class LargeValues:
+    """The writes of an adapter whose values may have any size. A TTL is in seconds, and None means never.
 
-    `change` may be called several times. `chunk_prefix` has no spaces, and the same hash tag as `key`.
+    A small value costs one request, unless it replaces a large one.
+
+    Args:
+        kv: The client.
+        prefix: The start of the keys of all chunks and records. No other key may start with `prefix` followed
+            by "chunks/" or "{uploads}/".
+        group: A key segment without spaces, which lets `delete_group` find the chunks of several values. If
+            it has a hash tag, the chunks are in that tag's shard.
     """
-    stored: kvclient.Value | None = None  # Most keys are new, so the first attempt does not read.
-    value = change(None)
-    while not (yield from _replace(kv, key, chunk_prefix, stored, value)):
-        stored = yield kv.get(key)
-        value = change((yield from read(kv, stored)))
+
+    def __init__(self, kv: AnyClient, prefix: bytes, group: bytes = b"") -> None:
+        self.kv = kv
+        self._chunks = prefix + b"chunks/"
+        self._records = prefix + b"{uploads}/"
+        self._group = group
+
+    def get(self, key: bytes) -> Steps[bytes | None]:
+        """Return the value of a key, or None if the key does not exist."""
+        return (yield from read(self.kv, (yield self.kv.get(key))))
+
+    def put(self, key: bytes, value: bytes, ttl: float | None = None) -> Steps[None]:
+        """Write a key, whether or not it exists."""
+        if _is_small(value):
+            txn = self.kv.txn().if_(Key(key).value > _MANIFEST).else_(Put(key, value, ttl=ttl))
+            if not (yield txn.commit()):
+                return
+        yield from self.put_if(key, value, ttl)
+
+    def put_existing(self, key: bytes, value: bytes, ttl: float | None = None) -> Steps[bool]:
+        """Write a key and return True, unless it does not exist."""
+        if _is_small(value):
+            txn = self.kv.txn().if_(Key(key).value < _MANIFEST).then(Put(key, value, ttl=ttl))
+            if (yield txn.commit()):
+                return True
+        return (yield from self.put_if(key, value, ttl, [Key(key).exists()]))
+
+    def put_if(
+        self,
+        key: bytes,
+        value: bytes,
+        ttl: float | None,
+        conditions: Sequence[Compare] = (),
+        operations: Sequence[Operation] = (),
+    ) -> Steps[bool]:
+        """Write a key, run `operations` in the same transaction and return True, if all conditions hold.
+
+        The old value is unknown, so this takes a further request to look for its chunks.
+        """
+        is_written = yield from self._commit(key, value, ttl, conditions, operations)
+        yield from self.release([key])
+        return is_written
+
+    def replace(self, key: bytes, old: Stored | None, value: bytes, ttl: float | None = None) -> Steps[bool]:
+        """Write a key and return True, unless it has changed since `old`. None stands for a missing key."""
+        is_unchanged = Key(key).revision == (old.revision if old else 0)
+        is_written = yield from self._commit(key, value, ttl, [is_unchanged], ())
+        if not _is_small(value) or (old is not None and old.value.startswith(_MANIFEST)):
+            yield from self.release([key])
+        return is_written
+
+    def update(self, key: bytes, change: Callable[[bytes | None], bytes]) -> Steps[None]:
+        """Atomically replace a value with `change(value)`, which may be called several times.
+
+        None stands for a missing key. The new value does not expire.
+        """
+        stored: kvclient.Value | None = None  # Most keys are new, so the first attempt does not read.
+        value = change(None)
+        while not (yield from self.replace(key, stored, value)):
+            stored = yield self.kv.get(key)
+            value = change((yield from read(self.kv, stored)))
+
+    def put_many(self, items: Mapping[bytes, bytes], ttl: float | None = None) -> Steps[None]:
+        """Write several keys independently. The small values are sent in batches."""
+        small = {key: value for key, value in items.items() if _is_small(value)}
+        yield self.kv.put_many(small.items(), ttl=ttl)
+        yield from self.release(small)
+        for key, value in items.items():
+            if key not in small:
+                yield from self.put(key, value, ttl)
+
+    def expire(self, key: bytes, ttl: float | None) -> Steps[bool]:
+        """Replace the TTL of a key, and return True if the key exists. A large value is written again."""
+        txn = self.kv.txn().if_(Key(key).value < _MANIFEST).then(Expire(key, ttl))
+        if (yield txn.commit()):
+            return True
+        while True:
+            stored = yield self.kv.get(key)
+            if (value := (yield from read(self.kv, stored))) is None:
+                return False
+            if (yield from self.replace(key, stored, value, ttl)):
+                return True
+
+    def delete(self, key: bytes, timeout: float | None = None) -> Steps[bool]:
+        """Delete a key, and return True if it existed. `timeout` applies to the key, not to its chunks."""
+        txn = self.kv.txn().if_(Key(key).value > _MANIFEST).then(Delete(key)).else_(Delete(key))
+        result = yield txn.commit(timeout=timeout)
+        if result:
+            yield from self.release([key])
+        return bool(result.results[0])
+
+    def delete_many(self, keys: Collection[bytes], timeout: float | None = None) -> Steps[None]:
+        """Delete several keys independently. `timeout` applies to the keys, not to their chunks."""
+        yield self.kv.delete_many(keys, timeout=timeout)
+        yield from self.release(keys)
+
+    def delete_group(self) -> Steps[None]:
+        """Delete all uploads of the group. The caller has already deleted the keys of their values."""
+        prefix = self._chunks + self._group
+        chunks = yield from scan(self.kv, prefix=prefix, keys_only=True)
+        yield self.kv.delete_prefix(prefix)
+        names = {chunk.key.removeprefix(prefix + b"{").partition(b"}")[0] for chunk in chunks}
+        yield self.kv.delete_many([self._records + name for name in names])
+        yield from self._collect_sample()
+
+    def release(self, keys: Collection[bytes]) -> Steps[None]:
+        """Delete the uploads that some keys no longer name, after writes that may replace manifests."""
+        if not (prefixes := {self._records + _digest(key) for key in keys}):
+            return
+        # The caller's write has taken effect, so it must not fail now. A later sample finds what remains.
+        with suppress(kvclient.KvError):
+            records = yield from scan(
+                self.kv, prefix=self._records, start=min(prefixes), end=max(prefixes) + b"\xff"
+            )
+            for record in records:
+                if record.key[: len(self._records) + _DIGEST_SIZE_BYTES] in prefixes:
+                    yield from self._collect(record)
+
+    def _commit(
+        self,
+        key: bytes,
+        value: bytes,
+        ttl: float | None,
+        conditions: Sequence[Compare],
+        operations: Sequence[Operation],
+    ) -> Steps[bool]:
+        """Write a value if all conditions hold. The caller releases the key, also if they do not hold."""
+        if _is_small(value):
+            txn = self.kv.txn().if_(*conditions).then(Put(key, value, ttl=ttl), *operations)
+            return bool((yield txn.commit()))
+        yield from self._collect_sample()
+        writer_ttl_s = WRITER_TTL_S
+        while True:
+            name = _digest(key) + secrets.token_hex(16).encode()
+            upload = self._upload_prefix(self._group, name)
+            writer = upload + _WRITER
+            try:
+                manifest = yield from self._upload(key, name, value, ttl, writer_ttl_s)
+                txn = self.kv.txn().if_(Key(writer).exists(), *conditions)
+                txn.then(Put(key, manifest, ttl=ttl), Delete(writer), *operations).else_(Delete(writer))
+                result = yield txn.commit()
+            except kvclient.NoSpace:
+                # A full store needs the space now. After other errors, more requests would probably fail too.
+                with suppress(kvclient.KvError):
+                    yield self.kv.delete(writer)
+                    yield from self.release([key])
+                raise
+            if result or result.results[0]:  # If the writer key still existed, a condition has failed.
+                return bool(result)
+            writer_ttl_s *= 2
+
+    def _upload(
+        self, key: bytes, name: bytes, value: bytes, ttl: float | None, writer_ttl_s: int
+    ) -> Steps[bytes]:
+        """Store a value as chunks and return its manifest. Nothing is stored once the writer key expires."""
+        upload = self._upload_prefix(self._group, name)
+        writer = upload + _WRITER
+        # The manifest's TTL starts before the writer key expires. Doubling allows for the shards' clocks.
+        chunk_ttl = None if ttl is None else clamp_ttl(ttl + 2 * writer_ttl_s)
+        record = Put(self._records + name, self._group + b" " + key, ttl=chunk_ttl)
+        yield self.kv.txn().then(Put(writer, b"", ttl=writer_ttl_s), record).commit()
+        starts = range(0, len(value), CHUNK_SIZE_BYTES)
+        for number, start in enumerate(starts):
+            chunk = Put(b"%s%d" % (upload, number), value[start : start + CHUNK_SIZE_BYTES], ttl=chunk_ttl)
+            if not (yield self.kv.txn().if_(Key(writer).exists()).then(chunk).commit()):
+                break
+        return b"%s%s %d" % (_MANIFEST, upload, len(starts))
+
+    def _collect_sample(self) -> Steps[None]:
+        """Collect a few uploads from a random position, so that the cost does not grow with their number."""
+        position = self._records + secrets.token_hex(16).encode()
+        records = yield from scan(self.kv, _SAMPLED_UPLOADS, prefix=self._records, start=position)
+        records += yield from scan(
+            self.kv, _SAMPLED_UPLOADS - len(records), prefix=self._records, end=position
+        )
+        for record in records:
+            yield from self._collect(record)
+
+    def _collect(self, record: kvclient.KeyValue) -> Steps[None]:
+        """Delete an upload, unless it is in progress or its key names it."""
+        group, _, key = record.value.partition(b" ")
+        upload = self._upload_prefix(group, record.key.removeprefix(self._records))
+        # A commit deletes the writer key as it writes the manifest, so both must be read at the same moment.
+        result = yield self.kv.txn().if_(Key(upload + _WRITER).absent()).then(Get(key)).commit()
+        if result and not ((owner := result.results[0]) and owner.value.startswith(_MANIFEST + upload)):
+            yield self.kv.delete_prefix(upload)
+            yield self.kv.delete(record.key)
+
+    def _upload_prefix(self, group: bytes, name: bytes) -> bytes:
+        return b"%s%s{%s}/" % (self._chunks, group, name)
 
 
-def collect_garbage(kv: AnyClient) -> Steps[None]:
-    """Delete the uploads of all writers that have crashed or were cancelled."""
-    for item in (yield from scan(kv, prefix=_UNREFERENCED, keys_only=True)):
-        upload = item.key.decode().removeprefix(_UNREFERENCED)
-        # A commit deletes both keys, so they must be read at the same moment.
-        if (yield kv.txn().if_(Key(item.key).exists(), Key(upload + _WRITER).absent()).commit()):
-            yield from _discard(kv, upload)
+def _is_small(value: bytes) -> bool:
+    """Return True for a value that fits in its key and cannot be mistaken for a manifest."""
+    return len(value) <= kvclient.VALUE_SIZE_BYTES_MAX and not value.startswith(_MANIFEST)
 
 
-def _manifest(stored: Stored) -> tuple[str, int]:
-    """Return the upload that a manifest names, and the number of its chunks."""
-    match = re.fullmatch(rb"\*([!-~]+/) (\d+)", stored.value)
+def _digest(key: bytes) -> bytes:
+    return hashlib.sha256(key).hexdigest()[:_DIGEST_SIZE_BYTES].encode()
+
+
+def _parse_manifest(stored: Stored) -> tuple[bytes, int]:
+    """Return the prefix of the chunks that a manifest names, and their number."""
+    match = re.fullmatch(rb"(.+/) (\d+)", stored.value.removeprefix(_MANIFEST), re.DOTALL)
     if match is None:
-        raise undecodable(stored.key, "a record of LangGraph", ValueError("unknown format"))
-    return match[1].decode(), int(match[2])
-
-
-def _replace(kv: AnyClient, key: str, chunk_prefix: str, old: Stored | None, value: bytes) -> Steps[bool]:
-    """Write a value and return True, unless the key has changed since `old` or the upload has expired."""
-    txn = kv.txn().if_(Key(key).revision == (old.revision if old else 0))
-    upload = replaced = None
-    if len(value) <= CHUNK_SIZE_BYTES:
-        txn.then(Put(key, _INLINE + value))
-    else:
-        yield from collect_garbage(kv)
-        upload = f"{chunk_prefix}{secrets.token_hex(16)}/"
-        count = yield from _upload(kv, upload, value)
-        txn.if_(Key(upload + _WRITER).exists())
-        txn.then(Put(key, _MANIFEST + f"{upload} {count}".encode()))
-        txn.then(Delete(upload + _WRITER), Delete(_UNREFERENCED + upload))
-    if old is not None and old.value.startswith(_MANIFEST):
-        replaced, _ = _manifest(old)
-        txn.then(Put(_UNREFERENCED + replaced, b""))
-    is_written = bool((yield txn.commit()))
-    if garbage := replaced if is_written else upload:
-        yield from _discard(kv, garbage)
-    return is_written
-
-
-def _upload(kv: AnyClient, upload: str, value: bytes) -> Steps[int]:
-    """Store a value as chunks and return their number. Nothing more is stored once the writer key expires."""
-    writer = upload + _WRITER
-    yield kv.txn().then(Put(writer, b"", ttl=WRITER_TTL_S), Put(_UNREFERENCED + upload, b"")).commit()
-    starts = range(0, len(value), CHUNK_SIZE_BYTES)
-    for number, start in enumerate(starts):
-        chunk = Put(f"{upload}{number}", value[start : start + CHUNK_SIZE_BYTES])
-        yield kv.txn().if_(Key(writer).exists()).then(chunk, Expire(writer, WRITER_TTL_S)).commit()
-    return len(starts)
-
-
-def _discard(kv: AnyClient, upload: str) -> Steps[None]:
-    yield kv.delete_prefix(upload)
-    yield kv.delete(_UNREFERENCED + upload)
+        raise undecodable(stored.key, "a list of chunks", ValueError("unknown format"))
+    return match[1], int(match[2])

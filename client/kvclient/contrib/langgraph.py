@@ -4,7 +4,9 @@ The keys of a thread have its id as their hash tag, so they are in one shard:
 
     langgraph/checkpoints/{THREAD}/NAMESPACE/CHECKPOINT    a checkpoint with its metadata
     langgraph/writes/{THREAD}/NAMESPACE/CHECKPOINT/TASK    all pending writes of a task
-    langgraph/chunks/{THREAD}/UPLOAD/NUMBER                a part of a large value of either kind
+    langgraph/chunks/{THREAD}/...                          the parts of large values of either kind
+
+`langgraph/{uploads}/` lists the large values of all threads.
 """
 
 from __future__ import annotations
@@ -30,20 +32,20 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 from kvclient.contrib._key_segments import encode_segment
 from kvclient.contrib._large_values import (
     AnyClient,
+    LargeValues,
     Steps,
     Stored,
-    collect_garbage,
     read,
     run,
     run_async,
     scan,
-    update,
 )
-from kvclient.contrib._shared import check_url, shared_async_client, shared_client
+from kvclient.contrib._shared import check_url, shared_async_client, shared_client, undecodable
 
 _CHECKPOINTS = "langgraph/checkpoints/"
 _WRITES = "langgraph/writes/"
-_CHUNKS = "langgraph/chunks/"
+_RECORD = b"="
+"""The first byte of a record, which identifies its format."""
 
 _Serialized = tuple[str, bytes]
 """The name of a format and the data, as LangGraph's serializers return them."""
@@ -242,16 +244,16 @@ class KvnodeSaver(BaseCheckpointSaver[int]):
         self, kv: AnyClient, stored: Stored | None, filter: dict[str, Any] | None
     ) -> Steps[CheckpointTuple | None]:
         """Decode a checkpoint and read its writes. Return None if it is missing or fails the filter."""
-        if (record := (yield from read(kv, stored))) is None:
+        if stored is None or (record := (yield from read(kv, stored))) is None:
             return None
-        (*identifiers, parent_id), (checkpoint, serialized_metadata) = _unpack(record)
+        (*identifiers, parent_id), (checkpoint, serialized_metadata) = _unpack(stored.key, record)
         metadata = self.serde.loads_typed(serialized_metadata)
         if filter and any(metadata.get(name) != value for name, value in filter.items()):
             return None
         address = _Address(*identifiers)
         writes: builtins.list[_Write] = []
         for item in (yield from scan(kv, prefix=address.writes_prefix())):
-            writes += _unpack_writes((yield from read(kv, item)))
+            writes += _unpack_writes(item.key, (yield from read(kv, item)))
         # Keys sort by task id, which is a hash. A DeltaChannel replays the writes in the order given here.
         writes.sort()
         return CheckpointTuple(
@@ -271,7 +273,7 @@ class KvnodeSaver(BaseCheckpointSaver[int]):
             self.serde.dumps_typed(item) for item in (checkpoint, get_checkpoint_metadata(config, metadata))
         ]
         record = _pack([*address, parent.checkpoint_id], values)
-        yield from update(kv, address.key(), _thread_prefix(_CHUNKS, address.thread_id), lambda _: record)
+        yield from _values(kv, address.thread_id).put(address.key().encode(), record)
         return address.config()
 
     def _put_writes(
@@ -290,8 +292,10 @@ class KvnodeSaver(BaseCheckpointSaver[int]):
             for index, (channel, value) in enumerate(writes)
         ]
 
+        key = (address.writes_prefix() + encode_segment(task_id)).encode()
+
         def merge(record: bytes | None) -> bytes:
-            merged = {write.position: write for write in _unpack_writes(record)}
+            merged = {write.position: write for write in _unpack_writes(key, record)}
             for write in new:
                 if write.channel in WRITES_IDX_MAP or write.position not in merged:
                     merged[write.position] = write
@@ -299,12 +303,15 @@ class KvnodeSaver(BaseCheckpointSaver[int]):
                 [write[:-1] for write in merged.values()], [write.value for write in merged.values()]
             )
 
-        key = address.writes_prefix() + encode_segment(task_id)
-        yield from update(kv, key, _thread_prefix(_CHUNKS, address.thread_id), merge)
+        yield from _values(kv, address.thread_id).update(key, merge)
 
 
 def _thread_prefix(kind: str, thread_id: str) -> str:
     return f"{kind}{{{encode_segment(thread_id)}}}/"
+
+
+def _values(kv: AnyClient, thread_id: str) -> LargeValues:
+    return LargeValues(kv, b"langgraph/", group=_thread_prefix("", thread_id).encode())
 
 
 def _list_keys(
@@ -334,20 +341,22 @@ def _list_keys(
 
 def _delete_thread(kv: AnyClient, thread_id: str) -> Steps[None]:
     # The chunks go last, so that no manifest names a deleted chunk.
-    for kind in (_CHECKPOINTS, _WRITES, _CHUNKS):
+    for kind in (_CHECKPOINTS, _WRITES):
         yield kv.delete_prefix(_thread_prefix(kind, thread_id))
-    yield from collect_garbage(kv)
+    yield from _values(kv, thread_id).delete_group()
 
 
 def _pack(fields: Sequence[Any], values: Sequence[_Serialized]) -> bytes:
     """Encode a record: a line of JSON with the fields and the values' formats and sizes, then the values."""
     header = {"fields": fields, "values": [(name, len(data)) for name, data in values]}
-    return b"".join([json.dumps(header).encode(), b"\n", *(data for _, data in values)])
+    return b"".join([_RECORD, json.dumps(header).encode(), b"\n", *(data for _, data in values)])
 
 
-def _unpack(record: bytes) -> tuple[list[Any], list[_Serialized]]:
+def _unpack(key: bytes, record: bytes) -> tuple[list[Any], list[_Serialized]]:
+    if not record.startswith(_RECORD):
+        raise undecodable(key, "a record of LangGraph", ValueError("unknown format"))
     start = record.index(b"\n") + 1
-    header = json.loads(record[:start])
+    header = json.loads(record[len(_RECORD) : start])
     values = []
     for name, size in header["values"]:
         values.append((name, record[start : start + size]))
@@ -355,7 +364,7 @@ def _unpack(record: bytes) -> tuple[list[Any], list[_Serialized]]:
     return header["fields"], values
 
 
-def _unpack_writes(record: bytes | None) -> list[_Write]:
+def _unpack_writes(key: bytes, record: bytes | None) -> list[_Write]:
     if record is None:
         return []
-    return [_Write._make((*fields, value)) for fields, value in zip(*_unpack(record), strict=True)]
+    return [_Write._make((*fields, value)) for fields, value in zip(*_unpack(key, record), strict=True)]
