@@ -6,6 +6,7 @@ import asyncio
 import enum
 import hashlib
 import math
+import sys
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -15,18 +16,22 @@ import django
 import pytest
 from asgiref.sync import async_to_sync
 from django.conf import settings
+from django.contrib.sessions.backends.base import UpdateError
 from django.core.cache import caches
 from django.core.exceptions import ImproperlyConfigured
+from django.db import OperationalError
 from django.http import HttpRequest, HttpResponse
 from django.test import AsyncClient, Client, override_settings
 from django.urls import path
+from django.utils.asyncio import async_unsafe
 
 import kvclient
 from kvclient.contrib.django import KvnodeCache, SessionStore
 from kvtesting import Cluster, run_node
+from tests.frameworks.adapter_support import after_call
 from tests.frameworks.counting import Blocking, during, in_parent_and_children, in_threads
 from tests.support.doc_examples import ADDRESS, examples
-from tests.support.harness import until
+from tests.support.harness import SMALL_STORAGE, until
 
 pytestmark = pytest.mark.filterwarnings("ignore::django.core.cache.CacheKeyWarning")
 
@@ -38,6 +43,8 @@ settings.configure(
     SESSION_ENGINE="kvclient.contrib.django",
 )
 django.setup()
+
+LARGE = "x" * kvclient.VALUE_SIZE_BYTES_MAX
 
 
 def visit(request: HttpRequest) -> HttpResponse:
@@ -92,6 +99,47 @@ def new_cache(request: pytest.FixtureRequest, url: str) -> Iterator[Callable[...
 @pytest.fixture
 def cache(new_cache: Callable[..., Any]) -> Any:
     return new_cache()
+
+
+@pytest.fixture(params=["blocking", "async"])
+def call(request: pytest.FixtureRequest, url: str) -> Iterator[Callable[..., Any]]:
+    """Return a function that calls a session's method or its async counterpart, and configure the cache."""
+    with using(url), asyncio.Runner() as runner:
+        if request.param == "blocking":
+            yield lambda session, name: getattr(session, name)()
+        else:
+            yield lambda session, name: runner.run(getattr(session, f"a{name}")())
+
+
+def new_session(**data: Any) -> str:
+    session = SessionStore()
+    session.update(data)
+    session.save()
+    return session.session_key
+
+
+def loaded_session(key: str) -> SessionStore:
+    session = SessionStore(key)
+    assert session.keys()
+    return session
+
+
+class Calling:
+    """An object that calls a function when it is pickled, and is unpickled as None."""
+
+    def __init__(self, function: Callable[[], object]) -> None:
+        self._function = function
+
+    def __reduce__(self) -> Any:
+        self._function()
+        return type(None), ()
+
+
+class Cart:
+    """A class that a later release changes."""
+
+    def __init__(self) -> None:
+        self.items = ["book"]
 
 
 def ttl_of(kv: kvclient.Client, key: str) -> float | None:
@@ -185,10 +233,105 @@ def test_values_that_resemble_integers_keep_their_type(cache: Any) -> None:
     assert repr(cache.get_many(values)) == repr(values)
 
 
-def test_value_above_the_size_limit_raises(cache: Any) -> None:
-    cache.set("k", bytes(kvclient.VALUE_SIZE_BYTES_MAX - 100))
-    with pytest.raises(kvclient.InvalidArgument, match="values have at most"):
-        cache.set("k", bytes(kvclient.VALUE_SIZE_BYTES_MAX))
+def test_every_method_accepts_a_value_above_the_size_limit(cache: Any, kv: kvclient.Client) -> None:
+    cache.set("set", LARGE)
+    cache.set_many({"many": LARGE, "small": 1})
+    assert [cache.add("add", LARGE), cache.add("add", LARGE + "y")] == [True, False]
+    assert cache.touch("set", None)
+    assert cache.incr_version("set") == 2
+    assert cache.get("set", version=2) == LARGE
+    assert cache.get_many(["set", "many", "small", "add"]) == {"many": LARGE, "small": 1, "add": LARGE}
+    assert kv.count() == kv.count(prefix="django//")
+    assert cache.delete("set", version=2)
+    cache.delete_many(["many", "small"])
+    cache.set("add", 1, 0)
+    assert kv.count() == 0
+
+
+def test_clear_deletes_chunks(cache: Any, kv: kvclient.Client) -> None:
+    cache.set("k", LARGE)
+    cache.clear()
+    assert kv.count() == 0
+
+
+def test_entry_whose_chunks_were_cleared_can_be_added_again(cache: Any, kv: kvclient.Client) -> None:
+    cache.set("k", LARGE)
+    kv.delete_prefix(b"django//\xfe")
+    assert cache.get_or_set("k", "new") == cache.get("k") == "new"
+
+
+def test_value_that_cannot_be_pickled_removes_the_old_one(cache: Any) -> None:
+    cache.set_many(dict.fromkeys(["set", "before", "bad", "after", "add"], "old"))
+    bad = (item for item in ())
+    with pytest.raises(TypeError, match="pickle"):
+        cache.set("set", bad)
+    with pytest.raises(TypeError, match="pickle"):
+        cache.set_many({"before": "new", "bad": bad, "after": "new"})
+    with pytest.raises(TypeError, match="pickle"):
+        cache.add("add", bad)
+    assert cache.get_many(["set", "before", "bad", "after", "add"]) == {"add": "old"}
+
+
+def test_full_store_leaves_no_stale_entry_but_keeps_sessions() -> None:
+    settings = {**SMALL_STORAGE, "storage.store_size_bytes_max": 16 * 1024 * 1024}
+    with run_node(settings=settings) as node, using(node.url), kvclient.connect_sync(node.url) as kv:
+        cache = caches["default"]
+        session = loaded_session(new_session(user="ada"))
+        cache.set_many({"set": "old", "aset": "old", "many": "old", "large": LARGE})
+        too_large = LARGE * 12
+        with pytest.raises(kvclient.NoSpace):
+            cache.set("large", too_large)
+        assert kv.count(prefix=b"django//\xfe") == 0
+        session["upload"] = too_large
+        for write in (
+            lambda: cache.set("set", too_large),
+            lambda: asyncio.run(cache.aset("aset", too_large)),
+            lambda: cache.set_many({"many": too_large}),
+            session.save,
+        ):
+            with pytest.raises(kvclient.NoSpace):
+                write()
+        assert cache.get_many(["set", "aset", "many", "large"]) == {}
+        assert SessionStore(session.session_key).load() == {"user": "ada"}
+
+
+def test_pickling_and_unpickling_may_use_the_database(cache: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    query = async_unsafe(lambda *_: None)
+    monkeypatch.setattr(Cart, "__setstate__", query, raising=False)
+    cache.set("k", [Calling(query), Cart()])
+    assert isinstance(cache.get("k")[1], Cart)
+
+
+def test_new_version_keeps_the_timeout(cache: Any, kv: kvclient.Client) -> None:
+    cache.set("k", "value", 100_000, version=0)
+    assert cache.incr_version("k", version=0) == 1
+    assert cache.incr_version("k", 0) == 1
+    assert ttl_of(kv, "k") > 90_000
+    assert cache.decr_version("k") == 0
+    assert cache.get("k", version=0) == "value"
+    with pytest.raises(ValueError, match="'k' not found"):
+        cache.incr_version("k")
+
+
+def test_new_version_does_not_undo_a_concurrent_delete(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    cache = KvnodeCache(url, {})
+    cache.set("k", "value")
+    after_call(monkeypatch, kvclient.Client, "get", 1, lambda: cache.delete("k"))
+    with pytest.raises(ValueError, match="'k' not found"):
+        cache.incr_version("k")
+    assert not cache.has_key("k", version=2)
+
+
+@pytest.mark.parametrize("reads", [1, 10])
+def test_new_version_loses_no_concurrent_count(url: str, monkeypatch: pytest.MonkeyPatch, reads: int) -> None:
+    cache = KvnodeCache(url, {})
+    cache.set("n", 0)
+    counts = []
+    with monkeypatch.context() as patch:
+        for number in range(1, reads + 1):
+            after_call(patch, kvclient.Client, "get", number, lambda: counts.append(cache.incr("n")))
+        cache.incr_version("n")
+    assert [cache.get("n"), cache.get("n", version=2)] == [None, counts[-1]]
 
 
 @pytest.mark.parametrize("timeout", [0, -1])
@@ -333,6 +476,90 @@ def test_unknown_session_key_is_replaced(url: str, view: str) -> None:
         assert browser.cookies["sessionid"].value != "chosenbyanattacker"
 
 
+@pytest.mark.parametrize("padding", ["", LARGE], ids=["small", "large"])
+def test_save_does_not_undo_a_concurrent_logout(
+    call: Callable[..., Any], kv: kvclient.Client, padding: str
+) -> None:
+    key = new_session(user="ada", padding=padding)
+    session = loaded_session(key)
+    session["logout"] = Calling(SessionStore(key).flush)  # Pickling is the last step before the write.
+    with pytest.raises(UpdateError):
+        call(session, "save")
+    assert kv.count() == 0
+
+
+def test_save_of_a_deleted_session_that_was_not_loaded_fails(
+    call: Callable[..., Any], kv: kvclient.Client
+) -> None:
+    with pytest.raises(UpdateError):
+        call(SessionStore("deletedsessionkey"), "save")
+    assert kv.count() == 0
+
+
+def test_session_grows_beyond_the_size_limit_and_shrinks(
+    call: Callable[..., Any], kv: kvclient.Client
+) -> None:
+    session = loaded_session(new_session(upload=""))
+    for upload in (LARGE, "small"):
+        session["upload"] = upload
+        call(session, "save")
+        assert call(SessionStore(session.session_key), "load") == {"upload": upload}
+    assert kv.count() == 1
+
+
+def test_new_key_does_not_undo_a_concurrent_logout(call: Callable[..., Any]) -> None:
+    key = new_session(user="ada")
+    session = loaded_session(key)
+    SessionStore(key).flush()
+    call(session, "cycle_key")
+    assert dict(session.items()) == SessionStore(session.session_key).load() == {}
+
+
+def test_concurrent_logins_keep_the_session_until_a_logout(call: Callable[..., Any]) -> None:
+    key = new_session(cart="book")
+    first, second, third = (loaded_session(key) for _ in range(3))
+    for session in (first, second):
+        call(session, "cycle_key")
+        assert SessionStore(session.session_key).load() == {"cart": "book"}
+    assert not SessionStore().exists(key)
+    first.flush()
+    call(third, "cycle_key")
+    assert SessionStore(third.session_key).load() == {}
+
+
+def test_sessions_work_in_a_cache_of_another_backend(call: Callable[..., Any]) -> None:
+    with override_settings(CACHES={"default": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}}):
+        session = loaded_session(new_session(user="ada"))
+        call(session, "cycle_key")
+        call(session, "save")
+        assert SessionStore(session.session_key).load() == {"user": "ada"}
+
+
+@pytest.mark.parametrize("view", ["/visit", "/visit_async"])
+def test_session_with_a_removed_class_is_replaced(
+    url: str, view: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    with using(url):
+        browser = Client()
+        browser.cookies["sessionid"] = key = new_session(visits=7, cart=Cart())
+        monkeypatch.delattr(sys.modules[__name__], "Cart")
+        assert [browser.get(view).content for _ in range(2)] == [b"1", b"2"]
+    assert "Cart" in caplog.text
+    assert key[:8] not in caplog.text
+
+
+def test_database_outage_during_unpickling_logs_nobody_out(
+    call: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def query(*_: Any) -> None:
+        raise OperationalError
+
+    session = SessionStore(new_session(cart=Cart()))
+    monkeypatch.setattr(Cart, "__setstate__", query, raising=False)
+    with pytest.raises(OperationalError):
+        call(session, "load")
+
+
 def test_outage_fails_fast_and_logs_nobody_out() -> None:
     """With Django 5.2.20's own cache engine, a request during an outage deletes the session cookie."""
     # Without failing fast, a request would outlast the time limit of the test.
@@ -345,6 +572,8 @@ def test_outage_fails_fast_and_logs_nobody_out() -> None:
                 browser.get(view)
         with pytest.raises(kvclient.Unavailable):
             asyncio.run(caches["default"].aget("k"))
+        with pytest.raises(kvclient.Unavailable, match="old value may remain"):
+            caches["default"].set("k", 1)
         node.restart()
 
         def visit_again() -> bytes | None:

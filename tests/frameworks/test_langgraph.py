@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import operator
 import random
 import uuid
@@ -12,9 +13,10 @@ from typing import Annotated, Any, TypedDict
 
 import pytest
 from langgraph.channels.delta import DeltaChannel
-from langgraph.checkpoint.base import empty_checkpoint
+from langgraph.checkpoint.base import BaseCheckpointSaver, empty_checkpoint
 from langgraph.checkpoint.conformance import checkpointer_test, validate
 from langgraph.checkpoint.conformance.capabilities import BASE_CAPABILITIES
+from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.checkpoint.serde.types import INTERRUPT
 from langgraph.graph import END, START, StateGraph
 from langgraph.types import Command, Send, interrupt
@@ -155,6 +157,49 @@ def test_graph_forks_from_an_earlier_checkpoint(saver: KvnodeSaver, invoke: Call
     fork = graph.update_state(before_b.config, {"log": ["edit"]})
     assert invoke(graph, None, fork) == {"log": ["a", "edit", "b"]}
     assert graph.get_state(last.config).values == {"log": ["a", "b"]}
+
+
+class CountingSaver(InMemorySaver):
+    """A saver whose channel versions are integers."""
+
+    get_next_version = BaseCheckpointSaver.get_next_version
+
+
+def copy_thread(source: Any, target: Any) -> None:
+    for found in reversed(list(source.list(thread()))):
+        parent = found.parent_config or thread(checkpoint_ns="")
+        config = target.put(parent, found.checkpoint, found.metadata, found.checkpoint["channel_versions"])
+        for task_id, writes in itertools.groupby(found.pending_writes, operator.itemgetter(0)):
+            target.put_writes(config, [write[1:] for write in writes], task_id)
+
+
+@pytest.mark.parametrize("route", ["from strings", "from integers", "to strings"])
+def test_interrupted_thread_continues_after_it_was_copied(
+    saver: KvnodeSaver, invoke: Callable[..., Any], route: str
+) -> None:
+    source, target = {
+        "from strings": (InMemorySaver(), saver),
+        "from integers": (CountingSaver(), saver),
+        "to strings": (saver, InMemorySaver()),
+    }[route]
+    builder = StateGraph(Log).add_node("ask", lambda _: {"log": [interrupt("name?")]}).add_edge(START, "ask")
+    invoke(builder.compile(checkpointer=source), {"log": ["first"]}, thread())
+    copy_thread(source, target)
+    graph = builder.compile(checkpointer=target)
+    invoke(graph, Command(resume="ada"), thread())
+    invoke(graph, {"log": ["second"]}, thread())
+    assert invoke(graph, Command(resume="bob"), thread()) == {"log": ["first", "ada", "second", "bob"]}
+
+
+def test_forks_stay_distinct_in_a_saver_that_stores_values_by_version(saver: KvnodeSaver) -> None:
+    builder = StateGraph(Log).add_node("a", lambda _: {}).add_edge(START, "a")
+    graph = builder.compile(checkpointer=saver)
+    graph.invoke({"log": []}, thread())
+    parent = graph.get_state(thread()).config
+    forks = [graph.update_state(parent, {"log": [name]}) for name in "xy"]
+    copy_thread(saver, target := InMemorySaver())
+    copied = builder.compile(checkpointer=target)
+    assert [copied.get_state(fork).values["log"] for fork in forks] == [["x"], ["y"]]
 
 
 def test_task_may_have_more_writes_than_a_transaction(saver: KvnodeSaver) -> None:

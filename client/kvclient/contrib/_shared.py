@@ -20,6 +20,8 @@ TTL_S_MIN = 0.1
 TTL_S_MAX = 100 * 365 * 86_400
 NAME_SIZE_BYTES_MAX = 2_048
 """Longer names are hashed. The rest of a key's 4 KiB is left for the namespace and the adapter's prefix."""
+UNDECODABLE_VALUE = "UNDECODABLE_VALUE"
+"""The reason of the error for a stored value that an adapter cannot decode."""
 
 AnyClient = TypeVar("AnyClient", "kvclient.Client", "kvclient.AsyncClient")
 
@@ -96,7 +98,7 @@ def undecodable(key: bytes, expected: str, cause: Exception) -> kvclient.KvError
     return kvclient.KvError(
         f"cannot decode the value as {expected} ({type(cause).__name__}: {cause}); delete the key, and if "
         "another program wrote it, give each program its own namespace",
-        reason="UNDECODABLE_VALUE",
+        reason=UNDECODABLE_VALUE,
         definite=True,
         key=key,
     )

@@ -2,31 +2,26 @@
 
 from __future__ import annotations
 
+import logging
 import pickle
 import threading
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from functools import wraps
-from typing import Any, TypeVar, cast
+from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any, Concatenate, ParamSpec, TypeVar
 from urllib.parse import quote
 
 from asgiref.sync import sync_to_async
+from django.contrib.sessions.backends.base import UpdateError
 from django.contrib.sessions.backends.cache import SessionStore as CacheSessionStore
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured, SynchronousOnlyOperation
+from django.db import InterfaceError, OperationalError
 
-from kvclient import (
-    AsyncOptimisticTransaction,
-    Client,
-    CompareFailed,
-    Increment,
-    IncrementResult,
-    Key,
-    NotANumber,
-    OptimisticTransaction,
-    TxnResult,
-    Value,
-)
+import kvclient
+from kvclient import Delete, Get, Increment, Key, KvError, Put
+from kvclient.contrib._large_values import MISSING_CHUNK, AnyClient, LargeValues, Steps, read, run, run_async
 from kvclient.contrib._shared import (
+    UNDECODABLE_VALUE,
     check_url,
     clamp_ttl,
     encode_name,
@@ -35,24 +30,45 @@ from kvclient.contrib._shared import (
     undecodable,
 )
 
-AsyncMethod = TypeVar("AsyncMethod", bound=Callable[..., Awaitable[Any]])
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_MISSING = object()
+_MOVE_ATTEMPTS = 3
+_SUCCESSOR_TTL_S = 300
+"""How long a request may run and still learn that another request has changed the key of its session."""
+_OUTAGE_ERRORS = (kvclient.DeadlineExceeded, kvclient.OutcomeUnknown, kvclient.Unavailable)
+_OUTAGE_DELETE_TIMEOUT_S = 1
+"""Limits the delete after a write that has already waited for the cluster in vain."""
+
+_logger = logging.getLogger("django.contrib.sessions")
 
 
-def _native_on_main_thread(method: AsyncMethod) -> AsyncMethod:
-    """Make an async method call its blocking counterpart unless the event loop is on the main thread.
+def _methods(
+    steps: Callable[Concatenate[KvnodeCache, AnyClient, P], Steps[T]],
+) -> tuple[
+    Callable[Concatenate[KvnodeCache, P], T], Callable[Concatenate[KvnodeCache, P], Coroutine[Any, Any, T]]
+]:
+    """Return the blocking method `NAME` and the async method `aNAME` that run the steps `_NAME`.
 
     An ASGI server runs one long-lived loop on the main thread. Under WSGI, Django runs each async view on a
-    new loop in another thread, where an asyncio client would have to connect again for every request.
+    new loop in another thread, where an asyncio client would have to connect again for every request. The
+    async method therefore calls the blocking one there.
     """
-    blocking_name = method.__name__.removeprefix("a")
+    name = steps.__name__.removeprefix("_")
 
-    @wraps(method)
-    async def dispatch(self: KvnodeCache, *args: Any, **kwargs: Any) -> Any:
+    def blocking(self: KvnodeCache, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return run(steps(self, shared_client(self._url), *args, **kwargs))
+
+    async def asynchronous(self: KvnodeCache, /, *args: P.args, **kwargs: P.kwargs) -> T:
         if threading.current_thread() is threading.main_thread():
-            return await method(self, *args, **kwargs)
-        return await sync_to_async(getattr(self, blocking_name))(*args, **kwargs)
+            return await run_async(steps(self, await shared_async_client(self._url), *args, **kwargs))
+        result: T = await sync_to_async(getattr(self, name))(*args, **kwargs)
+        return result
 
-    return cast(AsyncMethod, dispatch)
+    blocking.__name__ = name
+    asynchronous.__name__ = f"a{name}"
+    return blocking, asynchronous
 
 
 class KvnodeCache(BaseCache):
@@ -82,10 +98,7 @@ class KvnodeCache(BaseCache):
         # KEY_FUNCTION may put KEY_PREFIX anywhere, so `clear` needs a prefix of its own. Quoting keeps the
         # caches "a" and "a/b" apart.
         self._prefix = f"django/{quote(self.key_prefix, safe='')}/".encode()
-
-    @property
-    def _kv(self) -> Client:
-        return shared_client(self._url)
+        self._internal_prefix = self._prefix + b"\xfe"  # No encoded name starts with this byte.
 
     def get_backend_timeout(self, timeout: Any = DEFAULT_TIMEOUT) -> float | None:
         if timeout is DEFAULT_TIMEOUT:
@@ -97,188 +110,176 @@ class KvnodeCache(BaseCache):
     def _key(self, key: Any, version: int | None) -> bytes:
         return self._prefix + encode_name(self.make_and_validate_key(key, version))
 
-    def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
-        found = self._kv.get(self._key(key, version))
-        return default if found is None else _loads(found)
+    def _values(self, kv: AnyClient) -> LargeValues:
+        return LargeValues(kv, self._internal_prefix)
 
-    @_native_on_main_thread
-    async def aget(self, key: Any, default: Any = None, version: int | None = None) -> Any:
-        kv = await shared_async_client(self._url)
-        found = await kv.get(self._key(key, version))
-        return default if found is None else _loads(found)
+    def _get(self, kv: AnyClient, key: Any, default: Any = None, version: int | None = None) -> Steps[Any]:
+        return (yield from _load(kv, (yield kv.get(self._key(key, version))), default))
 
-    def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
+    def _get_many(
+        self, kv: AnyClient, keys: Iterable[Any], version: int | None = None
+    ) -> Steps[dict[Any, Any]]:
         names = {self._key(key, version): key for key in keys}
-        return _loads_many(names, self._kv.get_many(names))
+        entries = {}
+        for stored, found in (yield kv.get_many(names)).items():
+            if (value := (yield from _load(kv, found, _MISSING))) is not _MISSING:
+                entries[names[stored]] = value
+        return entries
 
-    @_native_on_main_thread
-    async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
-        kv = await shared_async_client(self._url)
-        names = {self._key(key, version): key for key in keys}
-        return _loads_many(names, await kv.get_many(names))
+    def _has_key(self, kv: AnyClient, key: Any, version: int | None = None) -> Steps[bool]:
+        return bool((yield kv.exists(self._key(key, version))))
 
-    def has_key(self, key: Any, version: int | None = None) -> bool:
-        return self._kv.exists(self._key(key, version))
-
-    @_native_on_main_thread
-    async def ahas_key(self, key: Any, version: int | None = None) -> bool:
-        kv = await shared_async_client(self._url)
-        return await kv.exists(self._key(key, version))
-
-    def set(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
+    def _set(
+        self, kv: AnyClient, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> Steps[None]:
         stored = self._key(key, version)
         if (ttl := self.get_backend_timeout(timeout)) == 0:
-            self._kv.delete(stored)
-        else:
-            self._kv.put(stored, _dumps(value), ttl=ttl)
+            yield from self._values(kv).delete(stored)
+            return
+        try:
+            yield from self._values(kv).put(stored, (yield from _call(kv, _dumps, value)), ttl)
+        except Exception as error:
+            yield from self._delete_stale(kv, [stored], error)
+            raise
 
-    @_native_on_main_thread
-    async def aset(
-        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
-    ) -> None:
-        kv = await shared_async_client(self._url)
-        stored = self._key(key, version)
+    def _set_many(
+        self,
+        kv: AnyClient,
+        data: Mapping[Any, Any],
+        timeout: Any = DEFAULT_TIMEOUT,
+        version: int | None = None,
+    ) -> Steps[list[Any]]:
+        items = {self._key(key, version): value for key, value in data.items()}
         if (ttl := self.get_backend_timeout(timeout)) == 0:
-            await kv.delete(stored)
-        else:
-            await kv.put(stored, await _adumps(value), ttl=ttl)
-
-    def set_many(
-        self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
-    ) -> list[Any]:
-        if (ttl := self.get_backend_timeout(timeout)) == 0:
-            self.delete_many(data, version)
-        else:
-            items = {self._key(key, version): _dumps(value) for key, value in data.items()}
-            self._kv.put_many(items, ttl=ttl)
+            yield from self._values(kv).delete_many(items)
+            return []
+        try:
+            for stored, value in items.items():
+                items[stored] = yield from _call(kv, _dumps, value)
+            yield from self._values(kv).put_many(items, ttl)
+        except Exception as error:
+            yield from self._delete_stale(kv, items, error)
+            raise
         return []
 
-    @_native_on_main_thread
-    async def aset_many(
-        self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
-    ) -> list[Any]:
-        kv = await shared_async_client(self._url)
-        if (ttl := self.get_backend_timeout(timeout)) == 0:
-            await self.adelete_many(data, version)
-        else:
-            items = {self._key(key, version): await _adumps(value) for key, value in data.items()}
-            await kv.put_many(items, ttl=ttl)
-        return []
-
-    def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        stored = self._key(key, version)
-        if (ttl := self.get_backend_timeout(timeout)) == 0:
-            return not self._kv.exists(stored)
+    def _delete_stale(self, kv: AnyClient, keys: Collection[bytes], error: Exception) -> Steps[None]:
+        """Delete the entries of a failed set. Callers such as `cached_db` ignore the error and read on."""
+        timeout = _OUTAGE_DELETE_TIMEOUT_S if isinstance(error, _OUTAGE_ERRORS) else None
         try:
-            self._kv.put(stored, _dumps(value), ttl=ttl, if_revision=0)
-        except CompareFailed:
-            return False
-        return True
+            yield from self._values(kv).delete_many(keys, timeout)
+        except KvError as failure:
+            error.add_note(
+                f"The old value may remain in the cache, because deleting it failed too: {failure}"
+            )
 
-    @_native_on_main_thread
-    async def aadd(
-        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
-    ) -> bool:
-        kv = await shared_async_client(self._url)
+    def _add(
+        self, kv: AnyClient, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> Steps[bool]:
         stored = self._key(key, version)
         if (ttl := self.get_backend_timeout(timeout)) == 0:
-            return not await kv.exists(stored)
-        try:
-            await kv.put(stored, await _adumps(value), ttl=ttl, if_revision=0)
-        except CompareFailed:
-            return False
-        return True
+            return not (yield kv.exists(stored))
+        return (yield from self._values(kv).replace(stored, None, (yield from _call(kv, _dumps, value)), ttl))
 
-    def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+    def _touch(
+        self, kv: AnyClient, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> Steps[bool]:
         stored = self._key(key, version)
         if (ttl := self.get_backend_timeout(timeout)) == 0:
-            return bool(self._kv.delete(stored))
-        # Django's touch may shorten a timeout, which the SDK's touch never does.
-        return self._kv.persist(stored) if ttl is None else self._kv.expire(stored, ttl)
+            return (yield from self._values(kv).delete(stored))
+        return (yield from self._values(kv).expire(stored, ttl))
 
-    @_native_on_main_thread
-    async def atouch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        kv = await shared_async_client(self._url)
-        stored = self._key(key, version)
-        if (ttl := self.get_backend_timeout(timeout)) == 0:
-            return bool(await kv.delete(stored))
-        return await (kv.persist(stored) if ttl is None else kv.expire(stored, ttl))
-
-    def incr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
+    def _incr(self, kv: AnyClient, key: Any, delta: Any = 1, version: int | None = None) -> Steps[Any]:
         stored = self._key(key, version)
         if _is_counter(delta):
-            try:
-                result = self._kv.txn().if_(Key(stored).exists()).then(Increment(stored, delta)).commit()
+            with suppress(kvclient.NotANumber):
+                result = yield kv.txn().if_(Key(stored).exists()).then(Increment(stored, delta)).commit()
                 if result:
-                    return _sum_of(result)
-            except NotANumber:
-                pass
+                    return result.results[0].value
 
         # The key is missing, or the servers cannot compute the sum because it is not a 64-bit integer.
-        def add(transaction: OptimisticTransaction) -> Any:
-            total = _add(key, transaction.get(stored), delta)
+        def add(transaction: Any) -> Steps[Any]:
+            if (value := (yield from _load(kv, (yield transaction.get(stored)), _MISSING))) is _MISSING:
+                raise ValueError(f"Key '{key}' not found. Create it with add() before incrementing it.")
+            total = value + delta
             transaction.put(stored, _dumps(total))
             return total
 
-        return self._kv.run_in_transaction(add)
+        runner: Callable[[Steps[Any]], Any] = run_async if isinstance(kv, kvclient.AsyncClient) else run
+        return (yield kv.run_in_transaction(lambda transaction: runner(add(transaction))))
 
-    # The inherited method is a get and a set up to Django 6.0, which loses counts and resets the timeout.
-    @_native_on_main_thread
-    async def aincr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
-        kv = await shared_async_client(self._url)
-        stored = self._key(key, version)
-        if _is_counter(delta):
-            try:
-                result = await kv.txn().if_(Key(stored).exists()).then(Increment(stored, delta)).commit()
-                if result:
-                    return _sum_of(result)
-            except NotANumber:
-                pass
+    def _incr_version(
+        self, kv: AnyClient, key: Any, delta: int = 1, version: int | None = None
+    ) -> Steps[int]:
+        old: int = self.version if version is None else version
+        if not (yield from _move(self._values(kv), self._key(key, old), self._key(key, old + delta))):
+            raise ValueError(f"Key '{key}' not found in version {old}, so its version cannot change.")
+        return old + delta
 
-        async def add(transaction: AsyncOptimisticTransaction) -> Any:
-            total = _add(key, await transaction.get(stored), delta)
-            transaction.put(stored, _dumps(total))
-            return total
+    def _delete(self, kv: AnyClient, key: Any, version: int | None = None) -> Steps[bool]:
+        return (yield from self._values(kv).delete(self._key(key, version)))
 
-        return await kv.run_in_transaction(add)
+    def _delete_many(self, kv: AnyClient, keys: Iterable[Any], version: int | None = None) -> Steps[None]:
+        yield from self._values(kv).delete_many([self._key(key, version) for key in keys])
 
-    def delete(self, key: Any, version: int | None = None) -> bool:
-        return bool(self._kv.delete(self._key(key, version)))
+    def _clear(self, kv: AnyClient) -> Steps[None]:
+        yield kv.delete_prefix(self._prefix)
 
-    @_native_on_main_thread
-    async def adelete(self, key: Any, version: int | None = None) -> bool:
-        kv = await shared_async_client(self._url)
-        return bool(await kv.delete(self._key(key, version)))
+    def _set_existing(self, kv: AnyClient, key: str, value: Any, timeout: float) -> Steps[bool]:
+        """Write an entry and return True, unless it does not exist. After an error, the old value stays."""
+        stored = self._key(key, None)
+        if (ttl := self.get_backend_timeout(timeout)) == 0:
+            return (yield from self._values(kv).delete(stored))
+        return (yield from self._values(kv).put_existing(stored, (yield from _call(kv, _dumps, value)), ttl))
 
-    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
-        self._kv.delete_many([self._key(key, version) for key in keys])
+    def _record_successor(self, kv: AnyClient, old_key: str, new_key: str) -> Steps[bool]:
+        """Record that one entry succeeds another. Return False if that one and its successor are deleted."""
+        old = self._key(old_key, None)
+        record = self._internal_prefix + b"successors/" + old.removeprefix(self._prefix)
+        put = Put(record, self._key(new_key, None), ttl=_SUCCESSOR_TTL_S)
+        if result := (yield kv.txn().if_(Key(old).exists()).then(put).else_(Get(record)).commit()):
+            return True
+        successor = result.results[0]
+        return successor is not None and bool((yield kv.exists(successor.value)))
 
-    @_native_on_main_thread
-    async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
-        kv = await shared_async_client(self._url)
-        await kv.delete_many([self._key(key, version) for key in keys])
-
-    def clear(self) -> None:
-        self._kv.delete_prefix(self._prefix)
-
-    @_native_on_main_thread
-    async def aclear(self) -> None:
-        kv = await shared_async_client(self._url)
-        await kv.delete_prefix(self._prefix)
+    # The inherited `get_or_set`, `decr` and `decr_version` write only through these methods.
+    get, aget = _methods(_get)
+    get_many, aget_many = _methods(_get_many)
+    has_key, ahas_key = _methods(_has_key)
+    set, aset = _methods(_set)
+    set_many, aset_many = _methods(_set_many)
+    add, aadd = _methods(_add)
+    touch, atouch = _methods(_touch)
+    incr, aincr = _methods(_incr)
+    incr_version, aincr_version = _methods(_incr_version)
+    delete, adelete = _methods(_delete)
+    delete_many, adelete_many = _methods(_delete_many)
+    clear, aclear = _methods(_clear)
+    # Only the session engine needs these.
+    set_existing, aset_existing = _methods(_set_existing)
+    record_successor, _ = _methods(_record_successor)
 
 
 class SessionStore(CacheSessionStore):
-    """A session in the cache SESSION_CACHE_ALIAS. Loading it raises a `KvError` if the cache does.
+    """A session in the cache SESSION_CACHE_ALIAS. Loading it raises a `KvError` if the cluster fails.
 
     Django's cache engine treats any error as a missing session. Its middleware then deletes the cookie, so
-    that an outage logs users out although their sessions are intact.
+    that an outage logs users out although their sessions are intact. Its `save` and `cycle_key` also restore
+    a session that a concurrent logout has deleted. This class prevents that if the cache is a `KvnodeCache`.
     """
 
+    _session_key: str | None
+
     def load(self) -> Any:
-        return self._loaded(self._cache.get(self.cache_key))
+        data = None
+        with _ignoring_undecodable():
+            data = self._cache.get(self.cache_key)
+        return self._loaded(data)
 
     async def aload(self) -> Any:
-        return self._loaded(await self._cache.aget(await self.acache_key()))
+        data = None
+        with _ignoring_undecodable():
+            data = await self._cache.aget(await self.acache_key())
+        return self._loaded(data)
 
     def _loaded(self, data: Any) -> Any:
         if data is not None:
@@ -286,41 +287,115 @@ class SessionStore(CacheSessionStore):
         self._session_key = None  # Adopting an unknown key from a cookie would allow session fixation.
         return {}
 
+    def save(self, must_create: bool = False) -> None:
+        if must_create or self.session_key is None or not isinstance(self._cache, KvnodeCache):
+            super().save(must_create)
+            return
+        data = self._get_session()  # This resets the key if the session does not exist.
+        if not (self.session_key and self._cache.set_existing(self.cache_key, data, self.get_expiry_age())):
+            raise UpdateError
+
+    async def asave(self, must_create: bool = False) -> None:
+        if must_create or self.session_key is None or not isinstance(self._cache, KvnodeCache):
+            await super().asave(must_create)
+            return
+        data = await self._aget_session()
+        age = await self.aget_expiry_age()
+        if not (self.session_key and await self._cache.aset_existing(await self.acache_key(), data, age)):
+            raise UpdateError
+
+    # A missing old key does not prove a logout. If a user submits a login form twice, both requests change
+    # the key, and the second one must keep the data too.
+    def cycle_key(self) -> None:
+        self._get_session()
+        old_key = self.session_key
+        self.create()
+        if old_key is None:
+            return
+        old = self.cache_key_prefix + old_key
+        if isinstance(self._cache, KvnodeCache) and not self._cache.record_successor(old, self.cache_key):
+            self.clear()
+            self.save()
+        self.delete(old_key)
+
+    async def acycle_key(self) -> None:
+        await sync_to_async(self.cycle_key)()
+
+
+@contextmanager
+def _ignoring_undecodable() -> Iterator[None]:
+    """Log and suppress the error for a session that cannot be unpickled."""
+    try:
+        yield
+    except KvError as error:
+        if error.reason != UNDECODABLE_VALUE:
+            raise
+        # The error's own message contains the session key, which is a secret.
+        _logger.warning("A session cannot be unpickled, so its user gets a new one: %r", error.__cause__)
+
+
+def _move(values: LargeValues, source: bytes, target: bytes) -> Steps[bool]:
+    """Give an entry another key and keep its TTL. Return False if the entry does not exist."""
+    kv = values.kv
+    if source == target:
+        return bool((yield kv.exists(source)))
+    for attempt in range(_MOVE_ATTEMPTS + 1):
+        # A busy counter could fail the comparison for ever, so the last attempt deletes the entry first.
+        is_last = attempt == _MOVE_ATTEMPTS
+        found = yield (kv.pop(source) if is_last else kv.get(source))
+        if (data := (yield from read(kv, found))) is None:
+            return False
+        ttl = None if found.ttl_remaining is None else clamp_ttl(found.ttl_remaining)
+        if is_last:
+            yield from values.put(target, data, ttl)
+            break
+        is_unchanged = Key(source).revision == found.revision
+        if (yield from values.put_if(target, data, ttl, [is_unchanged], [Delete(source)])):
+            break
+    yield from values.release([source])
+    return True
+
 
 def _is_counter(value: Any) -> bool:
     """Return True for a value that the servers can increment. A bool or an IntEnum must keep its type."""
     return type(value) is int and -(1 << 63) <= value < 1 << 63
 
 
+def _call(kv: AnyClient, function: Callable[..., T], *arguments: Any) -> Steps[T]:
+    """Pickle or unpickle. That runs a query for a QuerySet, for example, which Django forbids on a loop."""
+    try:
+        return function(*arguments)
+    except SynchronousOnlyOperation:
+        if not isinstance(kv, kvclient.AsyncClient):
+            raise
+    result: T = yield sync_to_async(function)(*arguments)
+    return result
+
+
 def _dumps(value: Any) -> bytes:
     return b"%d" % value if _is_counter(value) else pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
 
 
-async def _adumps(value: Any) -> bytes:
-    try:
-        return _dumps(value)
-    except SynchronousOnlyOperation:  # Pickling a QuerySet runs its query, which Django forbids on a loop.
-        data: bytes = await sync_to_async(_dumps)(value)
-        return data
-
-
-def _loads(found: Value) -> Any:
-    data = found.value
+def _loads(key: bytes, data: bytes) -> Any:
     try:
         return pickle.loads(data) if data.startswith(pickle.PROTO) else int(data)
+    except (SynchronousOnlyOperation, InterfaceError, OperationalError, KvError, MemoryError):
+        raise  # The value may be intact, so a session must not be replaced.
     except Exception as error:  # Unpickling can raise anything.
-        raise undecodable(found.key, "an integer or a pickle", error) from error
+        raise undecodable(key, "an integer or a pickle", error) from error
 
 
-def _loads_many(names: Mapping[Any, Any], found: Mapping[Any, Value | None]) -> dict[Any, Any]:
-    return {names[stored]: _loads(value) for stored, value in found.items() if value is not None}
-
-
-def _sum_of(result: TxnResult) -> int | None:
-    return cast(IncrementResult, result.results[0]).value
-
-
-def _add(key: Any, found: Value | None, delta: Any) -> Any:
+def _load(kv: AnyClient, found: kvclient.Value | None, default: Any) -> Steps[Any]:
+    """Return the object in a key that was just read, or `default` if the key does not exist."""
     if found is None:
-        raise ValueError(f"Key '{key}' not found. Create it with add() before incrementing it.")
-    return _loads(found) + delta
+        return default
+    try:
+        data = yield from read(kv, found)
+    except kvclient.DataLoss as error:
+        if error.reason != MISSING_CHUNK:
+            raise
+        # A `clear` has overlapped the write. The entry is deleted, because it would make every `add` fail.
+        with suppress(kvclient.CompareFailed):
+            yield kv.delete(found.key, if_revision=found.revision)
+        return default
+    return default if data is None else (yield from _call(kv, _loads, found.key, data))

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import builtins
 import json
+import secrets
 from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -89,7 +90,7 @@ class _Write(NamedTuple):
     value: _Serialized
 
 
-class KvnodeSaver(BaseCheckpointSaver[int]):
+class KvnodeSaver(BaseCheckpointSaver[Any]):
     """Stores the checkpoints of LangGraph's threads, for both `invoke` and `ainvoke`.
 
     A saver works in any thread, on any event loop and in forked processes, and need not be closed. Every
@@ -190,6 +191,25 @@ class KvnodeSaver(BaseCheckpointSaver[int]):
             thread_id: The thread's id.
         """
         run(_delete_thread(shared_client(self._url), str(thread_id)))
+
+    def get_next_version(self, current: str | float | None, channel: None) -> str | float:
+        """Return the next version of a channel, in the format of LangGraph's own savers.
+
+        Those savers store each value under its version, so a random suffix keeps the forks of a thread apart
+        if it is copied to them.
+
+        Args:
+            current: The current version, or None for the first one.
+            channel: Ignored.
+
+        Returns:
+            A number if `current` is one, because LangGraph compares the versions of a thread. Otherwise a
+            string.
+        """
+        if isinstance(current, (int, float)):
+            return current + 1
+        count = 0 if current is None else int(current.partition(".")[0])
+        return f"{count + 1:032}.{secrets.randbelow(10**16):016}"
 
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         kv = await shared_async_client(self._url)
