@@ -31,6 +31,48 @@ jobs:
           export PYTHONSAFEPATH=1 PATH="$PWD/.venv-wheel/bin:$PWD/.venv/bin:$PATH"
           python -m pytest -q -o pythonpath= -m smoke tests/integration tests/packaging/test_compiled.py
 
+  macos:
+    runs-on: macos-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: make demo PYTHON=python
+      - run: make setup
+      - run: >-
+          .venv/bin/python -m pytest -q tests/integration/test_without_linux.py
+          tests/integration/test_without_posix.py tests/integration/test_pytest_plugin.py
+
+  windows:
+    runs-on: windows-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - uses: Vampire/setup-wsl@v6
+        with:
+          distribution: Ubuntu-24.04
+          additional-packages: python3-venv
+      - name: Install the server in WSL
+        shell: wsl-bash {0}
+        run: python3 -m venv /opt/kvnode && /opt/kvnode/bin/pip install --constraint constraints.txt .
+      - run: >-
+          pip install --constraint constraints.txt "./client[cli]" hdrhistogram
+          pytest pytest-asyncio pytest-timeout
+      - name: Run the SDK, kvctl and the fixtures on Windows, against a node in WSL
+        shell: bash
+        env:
+          KVTESTING_URL: kv://127.0.0.1:7401
+          MSYS_NO_PATHCONV: "1"
+        run: |
+          wsl --exec /opt/kvnode/bin/kvnode run --preset local --node.data_dir /var/tmp/kvnode &
+          for _ in $(seq 60); do kvctl --endpoints 127.0.0.1:7401 put ready yes && break; sleep 1; done
+          python -m pytest -q --noconftest tests/integration/test_without_posix.py
+
   all-groups:
     runs-on: ubuntu-latest
     timeout-minutes: 90

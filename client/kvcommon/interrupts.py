@@ -6,11 +6,12 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from types import FrameType
 
-TERMINATION_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
+from kvcommon.portable import IS_POSIX, TERMINATION_SIGNALS, signals_deferred
+
 CLEANUP_S_MAX = 30.0
 _REPEAT_INTERVAL_S = 0.1
 _INTERRUPTED = 128 + signal.SIGINT
@@ -37,11 +38,8 @@ def interruptible() -> Iterator[None]:
         handler = signal.getsignal(signal.SIGINT)
         (handler if callable(handler) else signal.default_int_handler)(signal.SIGINT, frame)
 
-    reader, writer = os.pipe()
-    os.set_blocking(writer, False)
-    wakeup_before = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
-    with uninterrupted():  # The thread inherits the mask, which leaves these signals to the main thread.
-        threading.Thread(target=_watch, args=(reader, received), name="kvctl-interrupts", daemon=True).start()
+    # Windows cannot send these signals to another process.
+    stop_watching = _start_watching(received) if IS_POSIX else lambda: None
     caught = [number for number in TERMINATION_SIGNALS if signal.getsignal(number) == signal.SIG_DFL]
     for number in caught:
         signal.signal(number, on_signal)
@@ -52,11 +50,25 @@ def interruptible() -> Iterator[None]:
             raise
         raise SystemExit(128 + received[0] if received else _INTERRUPTED) from None
     finally:
-        signal.set_wakeup_fd(wakeup_before)
-        os.close(writer)
+        stop_watching()
         for number in caught:
             if signal.getsignal(number) is on_signal:
                 signal.signal(number, signal.SIG_IGN if received else signal.SIG_DFL)
+
+
+def _start_watching(received: list[int]) -> Callable[[], None]:
+    """Run `_watch` on a thread, and return a function that ends it."""
+    reader, writer = os.pipe()
+    os.set_blocking(writer, False)
+    wakeup_before = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+    with uninterrupted():  # The thread inherits the mask, which leaves these signals to the main thread.
+        threading.Thread(target=_watch, args=(reader, received), name="kvctl-interrupts", daemon=True).start()
+
+    def stop() -> None:
+        signal.set_wakeup_fd(wakeup_before)
+        os.close(writer)
+
+    return stop
 
 
 def _watch(wakeup: int, received: list[int]) -> None:
@@ -77,11 +89,6 @@ def _watch(wakeup: int, received: list[int]) -> None:
         os._exit(128 + number)
 
 
-@contextmanager
-def uninterrupted() -> Iterator[None]:
+def uninterrupted() -> AbstractContextManager[None]:
     """Delay Ctrl-C, SIGTERM and SIGHUP until the end of a short block. Other threads must block them too."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, *TERMINATION_SIGNALS))
-    try:
-        yield
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+    return signals_deferred((signal.SIGINT, *TERMINATION_SIGNALS))

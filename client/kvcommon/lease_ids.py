@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-
 SHARD_BITS = 10
 """The lowest bits of a lease id are its shard."""
 OWNER_SHIFT = 51
@@ -23,8 +21,3 @@ def holds_until(sent: float, ttl: float, drift: float) -> float:
     the fraction `drift`, and the leader's clock fast by as much (Gray and Cheriton 1989, section 5).
     """
     return sent + ttl * (1 - drift) / (1 + drift)
-
-
-def boot_time() -> float:
-    """Return seconds on a clock that keeps running while the machine is suspended, if one exists."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic()

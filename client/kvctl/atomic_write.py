@@ -10,8 +10,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-_ACL = "system.posix_acl_access"
-_OWN_DESCRIPTORS = "/proc/self/fd"
+from kvcommon import portable
+
 _SYMLINKS_MAX = 40
 _WRITE_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EPIPE, errno.EIO, errno.EBADF)
 
@@ -65,24 +65,23 @@ def _replace(path: Path, mode: int) -> Iterator[BinaryIO]:
     temporary = target.with_name(f"{target.name[:50]}.{os.urandom(4).hex()}.part")
     with ExitStack() as stack:
         with _errors_for(path):
-            directory = os.open(target.parent, os.O_RDONLY)
-            stack.callback(os.close, directory)
+            if portable.IS_POSIX:  # A directory that cannot be opened cannot be synced, so fail at once.
+                os.close(os.open(target.parent, os.O_RDONLY))
             stack.callback(temporary.unlink, missing_ok=True)
             exists = target.exists()
             descriptor, is_named = _create(temporary, 0o600 & target.stat().st_mode if exists else mode)
             file = stack.enter_context(open(descriptor, "wb"))
-            if exists:
+            if exists and hasattr(os, "fchown"):  # On Windows, the directory determines the permissions.
                 _copy_permissions(target, descriptor)
         yield file
         with _errors_for(path):
             file.flush()
-            os.fsync(descriptor)
+            portable.sync_file(descriptor)
             if not is_named:
-                # Without a directory descriptor, Python before 3.13 calls link(2), which does not follow the
-                # symbolic link.
-                os.link(f"{_OWN_DESCRIPTORS}/{descriptor}", temporary.name, dst_dir_fd=directory)
+                portable.name_file(descriptor, temporary)
+            file.close()  # Windows cannot rename an open file.
             os.replace(temporary, target)
-            os.fsync(directory)
+            portable.sync_directory(target.parent)
 
 
 def _create(temporary: Path, mode: int) -> tuple[int, bool]:
@@ -90,9 +89,8 @@ def _create(temporary: Path, mode: int) -> tuple[int, bool]:
 
     An unnamed file is preferred because it disappears even after SIGKILL.
     """
-    if hasattr(os, "O_TMPFILE") and os.path.isdir(_OWN_DESCRIPTORS):
-        with suppress(OSError):  # Some file systems, such as NFS, do not support it.
-            return os.open(temporary.parent, os.O_WRONLY | os.O_TMPFILE, mode), False
+    if (descriptor := portable.create_unnamed_file(temporary.parent, mode)) is not None:
+        return descriptor, False
     return os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), True
 
 
@@ -105,11 +103,8 @@ def _copy_permissions(source: Path, descriptor: int) -> None:
             os.fchown(descriptor, owner, group)
     if os.fstat(descriptor).st_gid != old.st_gid:
         mode &= ~stat.S_IRWXG | (mode & stat.S_IRWXO) << 3  # The new group gets no more than all other users.
-    elif hasattr(os, "setxattr"):
-        with suppress(OSError):
-            os.removexattr(descriptor, _ACL)  # The file may have inherited the directory's default ACL.
-        with suppress(OSError):
-            os.setxattr(descriptor, _ACL, os.getxattr(source, _ACL))
+    else:
+        portable.copy_acl(source, descriptor)
     with suppress(OSError):
         os.fchmod(descriptor, mode)
 

@@ -66,7 +66,7 @@ class Cluster:
         Returns:
             `url` with a random path.
         """
-        return f"{self.url}/test-{uuid.uuid4().hex[:12]}"
+        return with_new_namespace(self.url, "test")
 
     def advance_time(self, seconds: float | timedelta) -> None:
         """Let time pass for all TTLs, and wait until the keys and leases that have expired are deleted.
@@ -170,6 +170,12 @@ class Cluster:
                 time.sleep(RETRY_INTERVAL_S)
 
 
+def with_new_namespace(url: str, label: str) -> str:  # noqa: DOC101, DOC103, DOC201
+    """Return the URL of a random namespace inside that of `url`, with the same settings."""
+    location, mark, query = url.partition("?")
+    return f"{location.rstrip('/')}/{label}-{uuid.uuid4().hex[:12]}{mark}{query}"
+
+
 def run_node(
     *, settings: Mapping[str, Any] | None = None, etcd: bool = False
 ) -> AbstractContextManager[Cluster]:
@@ -210,7 +216,7 @@ def run_cluster(
     """
     if not 1 <= nodes <= 9:
         raise ValueError(f"cannot run a cluster of {nodes} nodes: pass a number from 1 to 9")
-    _check_server_installed()
+    _check_can_run_nodes()
     from kvctl.playground.cluster import Playground
     from kvctl.playground.daemons import reserved_base_port
     from kvctl.playground.files import flatten
@@ -241,14 +247,22 @@ def run_cluster(
                 cleanup.pop_all()
 
 
-def _check_server_installed() -> None:
+def _check_can_run_nodes() -> None:
+    from kvcommon.portable import IS_POSIX
+
+    if not IS_POSIX:
+        raise ClusterError(
+            "cannot start a node: the server needs a POSIX system, such as Linux, macOS or WSL. To use the "
+            "fixtures here, set KVTESTING_URL to the URL of an existing cluster"
+        )
     spec = importlib.util.find_spec("kvnode")
     # A directory named kvnode without __init__.py, such as a clone of the repository, has no origin.
     if spec is None or spec.origin is None:
         raise ClusterError(
             "cannot start a node: only the SDK (kvnode-client) is installed, and not the server. Run "
             "`pip uninstall kvnode-client`, and then `pip install .` in a clone of the kvnode repository. "
-            "That installs both the server and the SDK"
+            "That installs both the server and the SDK. Alternatively, the fixtures use the existing cluster "
+            "in KVTESTING_URL"
         )
 
 

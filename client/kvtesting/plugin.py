@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Literal
 
 import pytest
 
+from kvtesting._existing import existing_url, skip_test, use_existing_cluster
 from kvtesting.cluster import Cluster, run_cluster, run_node
 
 if TYPE_CHECKING:
@@ -26,8 +27,11 @@ _LOOP_SCOPES: tuple[Literal["function", "class", "module", "package", "session"]
 
 @pytest.fixture(scope="session")
 def kvnode_server() -> Iterator[Cluster]:
-    """Run the node that all tests of this process share. Override this fixture to change its settings."""
-    with run_node() as node:
+    """Run the node that all tests of this process share, or use the existing cluster in KVTESTING_URL.
+
+    Override this fixture to change the node's settings.
+    """
+    with use_existing_cluster(url) if (url := existing_url()) else run_node() as node:
         yield node
 
 
@@ -84,6 +88,8 @@ def advance_time(kvnode_server: Cluster) -> Callable[[float | timedelta], None]:
 
 @pytest.fixture(scope="session")
 def _kvnode_three_nodes() -> Iterator[Cluster]:
+    if existing_url():
+        skip_test()
     with run_cluster(3) as cluster:
         yield cluster
 

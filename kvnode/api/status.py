@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from kvapi.v1 import cluster_pb2
+from kvcommon import portable
 from kvcommon.credential_expiry import Urgency
 from kvnode import __version__, is_compiled
 from kvnode.membership.split_restore import SplitRestoreDetector
@@ -80,7 +80,7 @@ class StatusHandlers:
             store_full=not self.space.has_room(self.me.node),
             compaction=self.compaction.status,
             free_bytes=self.disk.free_bytes(),
-            memory_bytes=_memory_bytes(),
+            memory_bytes=portable.resident_memory_bytes(),
             out_of_space=self.driver.out_of_space,
             transport=self.transport_name,
             damaged_shards=self.scrubber.corrupt_shards,
@@ -112,9 +112,3 @@ class StatusHandlers:
             keys=machine.keys,
             lag={peer: raft.log.last_index - progress.match for peer, progress in raft.progress.items()},
         )
-
-
-def _memory_bytes() -> int:
-    """Return the resident memory of this process."""
-    with open("/proc/self/statm") as statm:
-        return int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")

@@ -12,6 +12,7 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
 
+from kvcommon import portable
 from kvnode.config.fields import GIB
 from kvnode.config.settings import Storage
 from kvnode.doctor.finding import Finding, format_size, ok, problem, problem_from_error, skipped, warning
@@ -186,7 +187,7 @@ class Mount(NamedTuple):
     """The options of both the mount and the superblock."""
 
 
-def check_file_system(target: Target, mounts: Path = Path("/proc/self/mountinfo")) -> list[Finding]:
+def check_file_system(target: Target, mounts: Path = portable.PROC / "self/mountinfo") -> list[Finding]:
     """Check that the data directory is on a persistent, local file system with a reliable fsync."""
     try:
         mount = find_mount(mounts.read_text(), os.path.realpath(nearest_existing(target.path)))

@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 
+from kvcommon import portable
 from kvcommon.histogram import rank
 from kvnode.doctor.filesystem import nearest_existing
 from kvnode.doctor.finding import Finding, ok, problem, run_check, skipped, warning
@@ -83,12 +84,12 @@ def measure(directory: str, clock: Callable[[], float] = time.perf_counter) -> l
     until = clock() + PROBE_MAX
     with tempfile.TemporaryFile(dir=directory, prefix="kvnode-doctor-", buffering=0) as probe:
         descriptor = probe.fileno()
-        os.posix_fallocate(descriptor, 0, SYNCS * WRITE_SIZE_BYTES)
-        os.fsync(descriptor)
+        portable.preallocate(descriptor, 0, SYNCS * WRITE_SIZE_BYTES)
+        portable.sync_file(descriptor)
         for number in range(SYNCS):
             os.pwrite(descriptor, os.urandom(WRITE_SIZE_BYTES), number * WRITE_SIZE_BYTES)
             started = clock()
-            os.fdatasync(descriptor)
+            portable.sync_data(descriptor)
             ended = clock()
             durations.append(ended - started)
             if ended > until:

@@ -6,9 +6,9 @@ chrony, ntpd and systemd-timesyncd all report their state to the kernel, where a
 from __future__ import annotations
 
 import ctypes
-import os
 from typing import NamedTuple
 
+from kvcommon import portable
 from kvnode.doctor.finding import Finding, ok, skipped, warning
 
 NAME = "clock"
@@ -46,10 +46,7 @@ class KernelClock(NamedTuple):
 def read_kernel_clock() -> KernelClock:
     """Read the clock's state from the kernel. Raise OSError if that fails, as it does in some containers."""
     buffer = _Timex()
-    state = ctypes.CDLL(None, use_errno=True).adjtimex(ctypes.byref(buffer))
-    if state < 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
+    state = portable.read_time_status(buffer)
     return decode(state, buffer.status, buffer.maxerror)
 
 
@@ -62,7 +59,7 @@ def check_kernel_clock(skew_ms_max: int) -> list[Finding]:
     """Check that the clock is synchronised to within `clock.skew_ms_max`."""
     try:
         clock = read_kernel_clock()
-    except (OSError, AttributeError) as error:
+    except OSError as error:
         return [skipped(NAME, f"cannot read the synchronisation state from the kernel ({error})")]
     return [assess_kernel_clock(clock, skew_ms_max)]
 

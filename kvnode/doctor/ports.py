@@ -15,6 +15,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+from kvcommon import portable
 from kvcommon.addresses import as_target
 from kvnode.config.settings import Config
 from kvnode.doctor.finding import Finding, ok, problem, warning
@@ -28,7 +29,7 @@ PORT = "port"
 METRICS_PORT = "metrics port"
 ETCD_PORT = "etcd port"
 METRICS_MAX: Seconds = 1.0
-_UNPRIVILEGED = Path("/proc/sys/net/ipv4/ip_unprivileged_port_start")
+_UNPRIVILEGED = portable.PROC / "sys/net/ipv4/ip_unprivileged_port_start"
 _TCP_LISTEN = "0A"
 """The LISTEN state in /proc/net/tcp (include/net/tcp_states.h)."""
 
@@ -168,7 +169,7 @@ async def metrics_of(address: str) -> str:
     return match[1].decode() if match else ""
 
 
-def describe_listener(listen: str, proc: Path = Path("/proc")) -> str:
+def describe_listener(listen: str, proc: Path = portable.PROC) -> str:
     """Describe the process that listens on the port, such as "process 17 (nginx)".
 
     Return "" if it is unknown.

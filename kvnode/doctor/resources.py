@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import kvwire.core.limits
+from kvcommon import portable
 from kvnode import limits
 from kvnode.config.fields import MIB
 from kvnode.config.settings import Config
@@ -38,7 +39,7 @@ def files_needed(config: Config) -> tuple[int, int]:
     return least, least + kvwire.core.limits.CONNECTIONS_MAX + scrapers
 
 
-def check_files(target: Target, proc: Path = Path("/proc")) -> list[Finding]:
+def check_files(target: Target, proc: Path = portable.PROC) -> list[Finding]:
     """Check the limit of open files against what the node may need."""
     limit = None
     scope = "in this shell; a service has its own limit, LimitNOFILE="
@@ -76,7 +77,7 @@ def soft_limit(text: str) -> int:
     """Return the soft limit of open files from the text of /proc/PID/limits, or -1 if it is unlimited."""
     match = re.search(r"^Max open files\s+(\S+)", text, re.MULTILINE)
     if match is None:
-        raise OSError("/proc/PID/limits has no entry for open files")
+        raise OSError("the limits of the process have no entry for open files")
     return -1 if match[1] == "unlimited" else int(match[1])
 
 
@@ -90,7 +91,7 @@ def memory_needed(config: Config) -> tuple[int, int]:
 
 
 def check_memory(
-    target: Target, proc: Path = Path("/proc"), cgroups: Path = Path("/sys/fs/cgroup")
+    target: Target, proc: Path = portable.PROC, cgroups: Path = portable.CGROUPS
 ) -> list[Finding]:
     """Check the memory available on the host and in the cgroup. The node's own memory counts as available."""
     least, most = memory_needed(target.config)
@@ -123,7 +124,7 @@ def assess_memory(available: int, where: str, least: int, most: int) -> Finding:
 def _available(proc: Path) -> int:
     match = re.search(r"^MemAvailable:\s+(\d+) kB", (proc / "meminfo").read_text(), re.MULTILINE)
     if match is None:
-        raise ValueError("/proc/meminfo has no MemAvailable")
+        raise ValueError(f"{proc}/meminfo has no MemAvailable")
     return int(match[1]) * 1024
 
 

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from kvcommon import portable
 from kvnode.config.settings import Config
 from kvnode.storage.directory import user_name
 
@@ -58,13 +59,13 @@ def inspect_target(config: Config, config_path: str, uid: int | None = None) -> 
     path = os.path.abspath(config.node.data_dir)
     pid = lock_holder(path)
     if uid is None:
-        uid = _owner(f"/proc/{pid}") if pid else None
+        uid = _owner(portable.PROC / str(pid)) if pid else None
     if uid is None:
         uid = _owner(path)
     return Target(config, config_path, path, _expected_uid() if uid is None else uid, pid)
 
 
-def lock_holder(path: str, locks: Path = Path("/proc/locks")) -> int:
+def lock_holder(path: str, locks: Path = portable.PROC / "locks") -> int:
     """Return the process that holds the lock of `kvnode.storage.disk.lock_directory`, or 0 if unknown."""
     try:
         inode = os.stat(path)
@@ -119,8 +120,9 @@ def _become(uid: int) -> None:
         gid = uid
         groups = []
     os.setgroups(groups)
-    os.setresgid(gid, gid, gid)
-    os.setresuid(uid, uid, uid)
+    # For root, these calls set the real, the effective and the saved id.
+    os.setgid(gid)
+    os.setuid(uid)
 
 
 def _expected_uid() -> int:
@@ -131,7 +133,7 @@ def _expected_uid() -> int:
         return os.geteuid()
 
 
-def _owner(path: str) -> int | None:
+def _owner(path: str | Path) -> int | None:
     try:
         return os.stat(path).st_uid
     except OSError:
@@ -141,7 +143,8 @@ def _owner(path: str) -> int | None:
 def _has_open(pid: int, path: str) -> bool:
     try:
         return any(
-            os.path.realpath(entry.path) == os.path.realpath(path) for entry in os.scandir(f"/proc/{pid}/fd")
+            os.path.realpath(entry.path) == os.path.realpath(path)
+            for entry in os.scandir(portable.PROC / f"{pid}/fd")
         )
     except OSError:
         return False

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import socket
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from http import HTTPStatus
@@ -16,6 +15,7 @@ from typing import Any, Final, NamedTuple, cast
 
 import h11
 
+from kvcommon import portable
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.types import Seconds
 
@@ -41,7 +41,7 @@ WRITE_TIMEOUT: Final[Seconds] = 60.0
 """The time for which a client may leave its socket full."""
 LINGER: Final[Seconds] = 2.0
 """The time for which a closing connection discards input. Unread input would reset the connection."""
-TCP_KEEPALIVE: Final = (("TCP_KEEPIDLE", 60), ("TCP_KEEPINTVL", 10), ("TCP_KEEPCNT", 3))
+TCP_KEEPALIVE: Final = {"idle_s": 60, "interval_s": 10, "probes": 3}
 """HTTP/1.1 has no pings. With these options, a client that vanishes is noticed after a minute and a half."""
 
 Headers = Sequence[tuple[str, str]]
@@ -167,7 +167,7 @@ class HttpConnection(asyncio.Protocol):
         """Start serving, if the server has room."""
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(WRITE_SIZE_BYTES)
-        _enable_keepalive(transport.get_extra_info("socket"))
+        portable.enable_tcp_keepalive(transport.get_extra_info("socket"), **TCP_KEEPALIVE)
         if self._server.admit(self):
             self._task = self._server.tasks.start(self._run(), "serve an HTTP connection")
         if self._task is None:
@@ -400,10 +400,3 @@ class HttpConnection(asyncio.Protocol):
 
 def _data(body: bytes | bytearray) -> h11.Data:
     return h11.Data(cast(bytes, body))  # h11 passes any buffer through, so a large body needs no copy.
-
-
-def _enable_keepalive(sock: Any) -> None:
-    with suppress(OSError, AttributeError):  # Other systems lack some options, and so do Unix sockets.
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in TCP_KEEPALIVE:
-            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

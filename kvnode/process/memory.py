@@ -8,22 +8,17 @@ such as a shard's log entries.
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import gc
 import os
 import time
 from collections.abc import Callable
 
+from kvcommon import portable
 from kvnode.types import Seconds
 
 INTERVAL_MIN: Seconds = 60.0
 TIME_SHARE_MAX = 1 / 2_000
 """A full collection stops the event loop, so collections get at most this share of the time."""
-_LIBC = ctypes.CDLL(None)
-_MALLOC_TRIM = getattr(_LIBC, "malloc_trim", None)
-"""Returns free heap pages to the kernel. Only glibc has it, and keeps arenas at peak size otherwise."""
-_M_ARENA_MAX = -8
-"""The parameter of glibc's `mallopt` that limits the number of arenas."""
 
 
 def use_one_heap() -> None:
@@ -32,8 +27,8 @@ def use_one_heap() -> None:
     By default each thread gets its own arena. `malloc_trim` does not shrink those arenas, and other threads
     cannot reuse their free space, so each one stays as large as its highest peak.
     """
-    if _MALLOC_TRIM is not None and "MALLOC_ARENA_MAX" not in os.environ:
-        _LIBC.mallopt(_M_ARENA_MAX, 1)
+    if "MALLOC_ARENA_MAX" not in os.environ:
+        portable.limit_to_one_heap()
 
 
 async def collect_periodically(cpu_time: Callable[[], Seconds] = time.thread_time) -> None:
@@ -43,6 +38,5 @@ async def collect_periodically(cpu_time: Callable[[], Seconds] = time.thread_tim
         await asyncio.sleep(max(INTERVAL_MIN, duration / TIME_SHARE_MAX))
         began = cpu_time()
         gc.collect()
-        if _MALLOC_TRIM is not None:
-            _MALLOC_TRIM(ctypes.c_size_t(0))
+        portable.trim_heap()
         duration = cpu_time() - began

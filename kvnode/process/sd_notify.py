@@ -22,9 +22,7 @@ class SystemdNotifier:
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         self._address = _address(environ.get("NOTIFY_SOCKET", ""))
-        self._socket = (
-            socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) if self._address else None
-        )
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) if self._address else None
         if self._socket:
             self._socket.setblocking(False)
         self.watchdog_timeout: Seconds = _watchdog_timeout(environ) if self._socket else 0.0

@@ -12,9 +12,10 @@ import shutil
 import stat
 from pathlib import Path
 
+from kvcommon import portable
 from kvnode.errors import UnusableDirectory
 from kvnode.storage import data_format
-from kvnode.storage.disk import BALLAST_NAME, RealDisk, fsync_directory, lock_directory
+from kvnode.storage.disk import BALLAST_NAME, RealDisk, lock_directory
 
 STORE_NAME = "store"
 """The subdirectory that holds the LMDB environment."""
@@ -66,7 +67,7 @@ def delete_data_dir(directory: Path) -> None:
     """
     resolved = directory.resolve()
     resolved.rename(_renamed(resolved))
-    fsync_directory(str(resolved.parent))
+    portable.sync_directory(str(resolved.parent))
     finish_deletion(resolved)
 
 
@@ -129,7 +130,7 @@ def _create(path: str) -> None:
     for entry in reversed(missing):
         try:
             os.mkdir(entry, 0o700 if entry == missing[0] else 0o755)
-            fsync_directory(os.path.dirname(entry))
+            portable.sync_directory(os.path.dirname(entry))
         except FileExistsError:
             continue  # Another process created it first.
         except OSError as error:

@@ -25,6 +25,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
+from kvcommon import portable
 from kvnode.invariant import invariant
 
 SECTOR_SIZE_BYTES: Final = 512
@@ -67,15 +68,6 @@ def lock_directory(directory: str | Path) -> int:
             "stop that process, or give this node its own directory"
         ) from None
     return descriptor
-
-
-def fsync_directory(directory: str) -> None:
-    """Fsync a directory, so that the names of new files survive a power failure. Raises OSError."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 class Disk(Protocol):
@@ -200,8 +192,8 @@ class RealDisk:
         try:
             fd = self._open(name)
             if missing:
-                os.posix_fallocate(fd, max(0, old_size_bytes), missing)
-            os.fsync(fd)
+                portable.preallocate(fd, max(0, old_size_bytes), missing)
+            portable.sync_file(fd)
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
                 self._undo_preallocate(name, fd, old_size_bytes)
@@ -233,14 +225,14 @@ class RealDisk:
     def sync(self, name: str) -> None:
         self._check()
         try:
-            os.fdatasync(self._open(name))
+            portable.sync_data(self._open(name))
         except OSError as error:
             raise self._fail(f"cannot sync {self._path_of(name)}", error) from error
 
     def sync_directory(self) -> None:
         self._check()
         try:
-            os.fsync(self._directory_fd)
+            portable.sync_file(self._directory_fd)
         except OSError as error:
             raise self._fail(f"cannot sync the directory {self._path}", error) from error
 

@@ -28,9 +28,10 @@ from typing import Any, NamedTuple, Protocol
 
 import lmdb
 
+from kvcommon import portable
 from kvnode.errors import RESTORE_ADVICE, Corrupt
 from kvnode.storage import checksums
-from kvnode.storage.disk import DiskFailed, OutOfSpace, fsync_directory
+from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.storage.long_keys import LINK_SIZE_BYTES, children_prefix, path_of
 from kvnode.storage.read_ahead import ReadAhead
 from kvnode.storage.store_copy import DATA_NAME, CopyFailed, Pace, StoreCopy, remove_copies, used_bytes
@@ -211,7 +212,7 @@ class LmdbStore:
         self._deleted_rows: int = self._env.stat()["entries"]
         if not is_read_only:
             # LMDB syncs its files but not their directory entries, and WAL truncation relies on both.
-            fsync_directory(self._directory)
+            portable.sync_directory(self._directory)
 
     @property
     def _env(self) -> Any:
@@ -462,7 +463,7 @@ class LmdbStore:
             ) from error
         try:
             copy.install()
-            fsync_directory(self._directory)
+            portable.sync_directory(self._directory)
         except OSError as error:
             self._failed = (
                 f"cannot replace the store in {self._directory}: {error}. Stop the node and check the disk"
@@ -493,6 +494,7 @@ class LmdbStore:
         try:
             with self._env.begin(write=True) as txn, txn.cursor() as cursor:
                 yield txn, cursor
+            self._flush_meta_page()
         except lmdb.Error as error:
             if self._is_full(error):
                 self._release_pages()
@@ -506,6 +508,16 @@ class LmdbStore:
         finally:
             self._reader.release()
             self._read_ahead.on_written()
+
+    def _flush_meta_page(self) -> None:
+        """Make a commit durable before the WAL is truncated. LMDB writes its meta page with only O_DSYNC."""
+        try:
+            portable.flush_drive_cache(self._directory)
+        except OSError as error:
+            self._failed = (
+                f"cannot sync the store in {self._directory}: {error}. Stop the node and check the disk"
+            )
+            raise DiskFailed(self._failed) from error
 
     def _release_pages(self) -> None:
         """Commit a no-op, because LMDB reuses the pages that a commit frees only after the next commit."""

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from kvctl.playground.cluster import Playground
+from tests.support import harness
 from tests.support.doc_examples import examples
 
 pytestmark = pytest.mark.any_transport
@@ -132,3 +134,56 @@ def test_missing_server_is_reported_with_the_command_that_installs_it(tmp_path: 
     """psutil is hidden too, because the SDK does not depend on it."""
     code = "import sys\nsys.modules.update(kvnode=None, psutil=None)\ndef test_it(kv): pass"
     assert "ClusterError: cannot start a node: only the SDK" in run_pytest(tmp_path, code, "--tb=line")
+
+
+def test_fixtures_leave_an_existing_cluster_as_they_found_it(
+    tmp_path: Path, node: Playground, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The project has no server, deletes all keys that it can reach, and tries to control the nodes."""
+    code = """
+import os, sys
+sys.modules.update(kvnode=None, psutil=None)
+import kvclient, pytest
+
+@pytest.mark.parametrize("round", range(2))
+def test_namespace(kv, round):
+    assert kv.increment("n").value == 1
+    assert kv.prefix.startswith(b"team/")
+    assert os.environ["KVCLIENT_URL"].endswith("?timeout=60")
+
+def test_wipe(kvnode_server):
+    with kvclient.connect_sync(kvnode_server.url) as kv:
+        assert kv.delete_prefix("", all_keys=True) == 2
+        kv.put("left", "behind")
+
+def test_time(advance_time):
+    advance_time(7200)
+
+def test_kill(kvnode_server):
+    kvnode_server.kill_leader()
+
+def test_failover(kvnode_cluster):
+    pass
+"""
+    monkeypatch.setenv("KVTESTING_URL", f"{harness.uri(node).partition('?')[0]}/team/?timeout=60")
+    with harness.connect_sync(node) as kv:
+        kv.put("team/session", "ada", ttl=3600)
+        output = run_pytest(tmp_path, code)
+        assert "\n3 passed, 3 skipped in " in output, output
+        assert [item.key for item in kv.range(prefix="team/")] == [b"team/session"]
+
+
+def test_url_of_the_application_does_not_select_an_existing_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A developer's KVCLIENT_URL may name the production cluster."""
+    monkeypatch.setenv("KVCLIENT_URL", "production.invalid")
+    assert_all_pass(run_pytest(tmp_path, "def test_it(kv): kv.ping(timeout=60)"), 1)
+
+
+def test_unusable_existing_cluster_is_reported_with_its_variable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KVTESTING_URL", "127.0.0.1:1")
+    output = run_pytest(tmp_path, "def test_it(kvnode_url): pass", "--tb=line")
+    assert "ClusterError: cannot use the cluster in KVTESTING_URL" in output

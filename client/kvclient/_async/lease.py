@@ -13,7 +13,7 @@ from kvclient._requests import deadline_after, key_bytes, wait_seconds
 from kvclient.errors import DeadlineExceeded, LeaseExpired
 from kvclient.types import Duration, StrOrBytes
 from kvcommon.hashing import shard_of
-from kvcommon.lease_ids import boot_time
+from kvcommon.portable import boot_time
 
 
 class AsyncLossEvent:

@@ -28,7 +28,7 @@ from kvclient._retry import BATCH_TOO_LARGE, LARGE_REQUEST_BYTES
 from kvclient._tracing import RpcSpans, ServerAttributes
 from kvclient.errors import ClientClosed, DeadlineExceeded, InternalError, KvError, Overloaded, QueueTimeout
 from kvclient.uri import MAX_INFLIGHT_DEFAULT, ClusterUri
-from kvcommon.lease_ids import boot_time
+from kvcommon.portable import boot_time
 from kvcommon.status import (
     PING_TIMEOUT,
     REQUEST_TOO_LARGE,

@@ -36,7 +36,8 @@ from kvclient.errors import (
     Unsupported,
 )
 from kvclient.uri import ClusterUri
-from kvcommon.lease_ids import boot_time, holds_until, shard_of_lease
+from kvcommon.lease_ids import holds_until, shard_of_lease
+from kvcommon.portable import boot_time
 
 logger = logging.getLogger("kvclient")
 

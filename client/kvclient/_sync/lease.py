@@ -14,7 +14,7 @@ from kvclient._sync.keepalive import LeaseState, ShardLease
 from kvclient.errors import DeadlineExceeded, LeaseExpired
 from kvclient.types import Duration, StrOrBytes
 from kvcommon.hashing import shard_of
-from kvcommon.lease_ids import boot_time
+from kvcommon.portable import boot_time
 
 
 class LossEvent:

@@ -88,8 +88,7 @@ class Processes:
         busy = set(self._pipes)
         next_tick = 0.0
         while busy:
-            for pipe in wait(list(busy), TICK_S):
-                assert isinstance(pipe, Connection)
+            for pipe in busy.intersection(wait(list(busy), TICK_S)):
                 message = _receive(pipe)
                 if isinstance(message, Ready):
                     busy.discard(pipe)

@@ -12,17 +12,18 @@ import itertools
 import math
 import random
 import signal
+import threading
 import time
 import traceback
 from array import array
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from multiprocessing.connection import Connection
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import kvclient
 from kvclient import AsyncClient, KvError
-from kvcommon.interrupts import TERMINATION_SIGNALS
+from kvcommon.portable import TERMINATION_SIGNALS
 from kvctl.bench.operations import Operations, Target
 from kvctl.bench.plan import Plan
 from kvctl.bench.precise_loop import precise_loop
@@ -266,7 +267,7 @@ def _raise_first(results: Sequence[object]) -> None:
 def work(plan: Plan, index: int, parent: Connection) -> None:
     """Run a worker process, and report any failure to the parent."""
     # The parent also receives these signals, and stops its workers gracefully.
-    for number in TERMINATION_SIGNALS:
+    for number in (signal.SIGINT, *TERMINATION_SIGNALS):
         signal.signal(number, signal.SIG_IGN)
     try:
         with asyncio.Runner(loop_factory=precise_loop) as runner:
@@ -287,14 +288,13 @@ async def _run_worker(worker: Worker, parent: Connection[Any, Any]) -> None:
     assert task is not None
 
     def listen() -> None:
-        try:
-            worker.on_order(parent.recv())
-        except EOFError:
-            loop.remove_reader(parent.fileno())
-            task.cancel()
+        with suppress(RuntimeError):  # The loop is closed when the worker has finished.
+            try:
+                while True:
+                    loop.call_soon_threadsafe(worker.on_order, parent.recv())
+            except (EOFError, OSError):
+                loop.call_soon_threadsafe(task.cancel)
 
-    loop.add_reader(parent.fileno(), listen)
-    try:
-        await worker.run()
-    finally:
-        loop.remove_reader(parent.fileno())
+    # The event loops of Windows cannot wait for this kind of pipe.
+    threading.Thread(target=listen, name="kvctl bench orders", daemon=True).start()
+    await worker.run()

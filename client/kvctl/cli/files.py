@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
+from kvcommon import portable
 from kvctl.atomic_write import atomic_write, descriptor_named
 from kvctl.cli.stdio import OUTPUT_FD, standard_input
 
@@ -46,4 +47,4 @@ def sync(target: BinaryIO) -> None:
     target.flush()
     with suppress(io.UnsupportedOperation):
         if stat.S_ISREG(os.fstat(target.fileno()).st_mode):
-            os.fsync(target.fileno())
+            portable.sync_file(target.fileno())

@@ -16,6 +16,8 @@ import textwrap
 from collections.abc import Mapping
 from typing import Any, BinaryIO, TextIO
 
+from kvcommon import portable
+
 STANDARD_INPUT = "standard input"
 STANDARD_OUTPUT = "standard output"
 """The file names that errors on the standard streams report."""
@@ -108,6 +110,10 @@ def prepare() -> None:
 
 def _text(raw: io.FileIO, original: TextIO | None, *, line_buffering: bool) -> io.TextIOWrapper:
     """Wrap `raw` in a text stream with the encoding of the stream that it replaces."""
+    if isinstance(original, io.TextIOWrapper) and raw.isatty() and not portable.IS_POSIX:
+        # Only Python's own stream can write Unicode to a console of Windows.
+        original.reconfigure(errors="kvctl")
+        return original
     encoding = "utf-8" if original is None else original.encoding
     return io.TextIOWrapper(io.BufferedWriter(raw), encoding, "kvctl", line_buffering=line_buffering)
 

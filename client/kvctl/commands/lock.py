@@ -10,7 +10,8 @@ from typing import Annotated
 
 import typer
 
-from kvctl.cli.errors import CliError, ExitCode, error_for_reason
+from kvcommon import portable
+from kvctl.cli.errors import CliError, ExitCode, error_for_reason, usage
 from kvctl.cli.options import KEYS, Context, OperationTimeout, app, command
 from kvctl.cli.output import Result, note
 from kvctl.remote.store import open_client
@@ -55,6 +56,11 @@ def lock(
     acquired in time. If the lock is lost, the command and its descendants are terminated and the exit code is
     76.
     """
+    if not portable.IS_POSIX:
+        raise usage(
+            "kvctl lock needs a POSIX system to end the command reliably when the lock is lost",
+            "on Windows, run it in WSL, or take the lock with the SDK",
+        )
     from kvclient import KvError
     from kvctl.locking.supervised_process import exit_like, inherit_process_state, run_supervised
 

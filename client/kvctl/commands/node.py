@@ -250,7 +250,7 @@ def add(
             has_tls,
             trust_domain=credentials.required_trust_domain,
         )
-        config.write_text(text)
+        config.write_text(text, "utf-8")
     return _change(context, wait, _is_settled(name), add={"name": name, "address": address})
 
 

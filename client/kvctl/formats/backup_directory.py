@@ -6,14 +6,14 @@ bootstraps again with the same id, and its empty backups must not displace those
 
 from __future__ import annotations
 
-import fcntl
-import os
 import re
 import time
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Self
 
 from kvapi.v1.backup_pb2 import BackupHeader
+from kvcommon import portable
 from kvcommon.backup_format import BackupFile, InvalidBackup
 from kvctl.cli.errors import CliError, ExitCode, usage
 
@@ -32,6 +32,7 @@ class BackupDirectory:
 
     def __init__(self, path: Path) -> None:
         self._path = path
+        self._lock = ExitStack()
         self.unverified = path / "unverified"
         self.deleted: list[Path] = []
         self.others: list[Path] = []
@@ -39,21 +40,17 @@ class BackupDirectory:
     def __enter__(self) -> Self:
         if not self._path.is_dir():
             raise usage(f"{self._path} is not a directory", "with --keep, pass an existing directory")
-        self._descriptor = os.open(self._path, os.O_RDONLY)
         try:
-            fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            self._lock.enter_context(portable.directory_lock(self._path))
         except BlockingIOError:
-            os.close(self._descriptor)
             message = f"another backup is being written to {self._path}"
             raise CliError(ExitCode.REFUSED, "IN_USE", message, "wait until it has finished") from None
-        except OSError:
-            pass  # Some network file systems cannot lock a directory.
         for leftover in (self.unverified, *self._path.glob(f"{self.unverified.name}.*.part")):
             leftover.unlink(missing_ok=True)
         return self
 
     def __exit__(self, *_error: object) -> None:
-        os.close(self._descriptor)
+        self._lock.close()
 
     def prune(self, keep: int, header: BackupHeader) -> None:
         """Delete all but the latest `keep` backups of the cluster and generation that `header` names."""
@@ -63,7 +60,7 @@ class BackupDirectory:
         """Give the verified backup its name and return its path. Keep `keep` backups, including this one."""
         file = self._path / time.strftime("%Y%m%dT%H%M%SZ.kvb", time.gmtime())
         self.unverified.replace(file)
-        os.fsync(self._descriptor)  # The new name must be durable before an old backup is deleted.
+        portable.sync_directory(self._path)  # The new name must be durable before an old backup is deleted.
         # The new backup is kept even if a wrong clock gave another one a later name.
         self._prune(keep - 1, _origin(file), exempt=file)
         return file

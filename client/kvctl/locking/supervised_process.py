@@ -15,12 +15,11 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from multiprocessing.connection import Pipe
-from pathlib import Path
 from typing import NoReturn
 
 import psutil
 
-from kvcommon.lease_ids import boot_time
+from kvcommon.portable import become_subreaper, boot_time, initial_environment
 from kvctl.locking import supervisor
 from kvctl.locking.supervisor import FORWARDED, POLL_INTERVAL_S, STOP_SIGNALS, Command, Outcome
 
@@ -54,18 +53,8 @@ def inherit_process_state(path: str, arguments: Sequence[str]) -> Command:
     candidates = signal.valid_signals() - {signal.SIGPIPE, signal.SIGXFSZ}
     ignored = {int(number) for number in candidates if signal.getsignal(number) == signal.SIG_IGN}
     blocked = set(map(int, signal.pthread_sigmask(signal.SIG_BLOCK, ())))
-    return Command(
-        path, list(map(os.fsencode, arguments)), _initial_environment(), descriptors, ignored, blocked
-    )
-
-
-def _initial_environment() -> dict[bytes, bytes]:
-    """Return the environment before kvctl and Python changed it. Python may set LC_CTYPE (PEP 538)."""
-    try:
-        entries = Path("/proc/self/environ").read_bytes().split(b"\0")
-    except OSError:
-        return dict(os.environb)
-    return {name: value for name, _, value in (entry.partition(b"=") for entry in entries) if name}
+    environment = initial_environment()  # kvctl changes its own, and Python may set LC_CTYPE (PEP 538).
+    return Command(path, list(map(os.fsencode, arguments)), environment, descriptors, ignored, blocked)
 
 
 def run_supervised(command: Command, remaining_s: Callable[[], float], grace_s: float) -> Outcome:
@@ -86,7 +75,7 @@ def run_supervised(command: Command, remaining_s: Callable[[], float], grace_s: 
         # never too late.
         return boot_time() + remaining_s()
 
-    supervisor.become_subreaper()
+    become_subreaper()
     # A shell that executes kvctl leaves its own children here, such as `<(...)`.
     unrelated = supervisor.descendants()
     signals = _Signals()

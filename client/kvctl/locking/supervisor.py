@@ -12,7 +12,6 @@ and is orphaned between two polls.
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import os
 import signal
@@ -25,7 +24,7 @@ from typing import NamedTuple, NoReturn
 
 import psutil
 
-from kvcommon.lease_ids import boot_time
+from kvcommon.portable import become_subreaper, boot_time, die_with_parent
 
 POLL_INTERVAL_S = 0.05
 DRAIN_S = 0.5
@@ -48,8 +47,6 @@ FORWARDED = signal.valid_signals() - {
     signal.SIGSYS,
 }
 STOP_SIGNALS = (signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
-_PR_SET_PDEATHSIG = 1
-_PR_SET_CHILD_SUBREAPER = 36
 
 
 class Command(NamedTuple):
@@ -71,11 +68,6 @@ class Outcome(NamedTuple):
     """The exit code, or the negated number of the signal that killed the command."""
     expired: bool
     """True if the deadline passed while the command was running."""
-
-
-def become_subreaper() -> bool:
-    """Adopt orphaned descendants from now on. Return False if the system cannot do that."""
-    return _prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 
 def descendants(known: Iterable[psutil.Process] = ()) -> set[psutil.Process]:
@@ -214,7 +206,7 @@ def _fork(work: Callable[[], None], close: int) -> int:
     pid = os.fork()
     if pid == 0:
         try:
-            _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+            die_with_parent()
             os.close(close)
             work()
         finally:
@@ -275,9 +267,3 @@ def _relay(command: Command, pid: int, signals_fd: int, results_fd: int) -> None
             with suppress(ProcessLookupError, PermissionError):
                 if copy is None or os.getpgid(pid) != os.getpgrp():
                     os.kill(pid, number)
-
-
-def _prctl(option: int, value: int) -> bool:
-    return sys.platform == "linux" and not ctypes.CDLL(None).prctl(
-        option, *map(ctypes.c_ulong, (value, 0, 0, 0))
-    )

@@ -35,6 +35,7 @@ from kvctl.playground.files import (
     new_record,
     next_node,
     record_of,
+    require_posix,
 )
 from kvctl.playground.process import ProcessState
 
@@ -89,6 +90,7 @@ class Playground:
 
     def __init__(self, directory: str | os.PathLike[str]) -> None:
         """Open an existing playground. Raise PlaygroundError if `directory` does not contain one."""
+        require_posix()
         self._files = PlaygroundFiles(Path(directory).resolve())
         self._files.load()
         self._daemons = Daemons(self._files)

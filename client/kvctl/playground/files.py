@@ -7,7 +7,6 @@ concurrent kvctl processes cannot both start the same node.
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import json
 import os
@@ -21,6 +20,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
+
+from kvcommon import portable
 
 FORMAT = 1
 HOST = "127.0.0.1"
@@ -75,6 +76,16 @@ class PlaygroundError(Exception):
         """True if only the wait has ended, and the operation may still complete."""
 
 
+def require_posix() -> None:
+    """Raise PlaygroundError on a system that cannot run nodes."""
+    if not portable.IS_POSIX:
+        raise PlaygroundError(
+            "nodes run only on a POSIX system, such as Linux or macOS",
+            hint="on Windows, run this command in WSL, or connect to a cluster with --endpoints",
+            usage=True,
+        )
+
+
 @dataclass(frozen=True)
 class ProcessId:
     """Identifies a process uniquely, even if its pid is reused later."""
@@ -84,6 +95,8 @@ class ProcessId:
     """The start time in hundredths of a second: since the boot on Linux, since 1970 on other systems."""
     boot_id: str
     """Start times are comparable only within one boot."""
+    lock_path: str = ""
+    """On a system without a boot id, the file that the process keeps locked for as long as it exists."""
 
 
 @dataclass
@@ -358,6 +371,9 @@ class PlaygroundFiles:
     @contextmanager
     def locked(self) -> Iterator[None]:
         """Hold the directory's exclusive lock. Raise PlaygroundError if the directory is not writable."""
+        require_posix()
+        import fcntl  # The remote commands import this module on Windows too.
+
         try:
             self.directory.mkdir(parents=True, exist_ok=True)
             lock = (self.directory / ".lock").open("a")

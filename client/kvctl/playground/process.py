@@ -1,8 +1,12 @@
 """Starts detached processes, signals them, and waits for them to exit.
 
-The system reuses pids, so a process is identified by its pid, its start time and the machine's boot id. All
-three are checked before each signal. Process state comes from psutil rather than pidfds, which are specific
-to Linux and missing from Python builds for older C libraries, such as conda-forge's.
+The system reuses pids, so the identity of a process is checked before each signal:
+
+- On Linux, it consists of the pid, the start time and the machine's boot id. Process state comes from psutil
+  rather than pidfds, which Python builds for older C libraries lack, such as conda-forge's.
+- Other systems have no boot id, and psutil shifts their start times when the clock is set. There a process
+  inherits a locked file, which the kernel unlocks when the process ends. The file also records a pause, so a
+  SIGSTOP from another program is not noticed.
 """
 
 from __future__ import annotations
@@ -12,17 +16,20 @@ import signal
 import subprocess
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from enum import Enum
 from pathlib import Path
+from typing import IO
 
 import psutil
 
+from kvcommon.portable import boot_id
 from kvctl.playground.files import ProcessId
 
-_BOOT_ID_PATH = Path("/proc/sys/kernel/random/boot_id")
 _TICKS_PER_S = 100
 _POLL_INTERVAL_S = 0.002
+_children: set[ProcessId] = set()
+"""The children with a lock file that have not been reaped. Until then, their pids cannot be reused."""
 
 
 class ProcessState(Enum):
@@ -35,24 +42,10 @@ class ProcessState(Enum):
     """The process has exited, and its pid may have been reused."""
 
 
-def boot_id() -> str:
-    """Return the machine's boot id, or an empty string if the system does not provide one."""
-    try:
-        return _BOOT_ID_PATH.read_text().strip()
-    except OSError:
-        return ""
-
-
-def _time_origin_s() -> float:
-    """Return the Unix time from which the kernel counts the start times of processes."""
-    # On Linux, psutil adds the boot time to each start time, and the boot time moves when the system clock is
-    # set. A recorded start time that included it would no longer match, and the playground would lose track
-    # of its processes.
-    return psutil.boot_time() if psutil.LINUX else 0.0
-
-
 def _start_ticks(found: psutil.Process) -> int:
-    return round((found.create_time() - _time_origin_s()) * _TICKS_PER_S)
+    # psutil adds the boot time to each start time, and the boot time moves when the system clock is set. A
+    # recorded start time that included it would no longer match, and the process would seem to be gone.
+    return round((found.create_time() - psutil.boot_time()) * _TICKS_PER_S)
 
 
 def spawn(
@@ -63,7 +56,8 @@ def spawn(
     Raises:
         OSError: The program cannot be started.
     """
-    with log_path.open("ab") as log:
+    with log_path.open("ab") as log, ExitStack() as stack:
+        lock = None if boot_id() else stack.enter_context(_create_lock(log_path.parent))
         child = subprocess.Popen(
             command,
             cwd=cwd,
@@ -72,15 +66,55 @@ def spawn(
             stdout=log,
             stderr=subprocess.STDOUT,
             start_new_session=True,
+            pass_fds=[lock.fileno()] if lock else [],
         )
-    # The lookup cannot fail, because a child exists at least as a zombie until it is reaped.
-    start_ticks = _start_ticks(psutil.Process(child.pid))
     child.returncode = 0  # Keep Popen from reaping the child, which `state_of` does.
-    return ProcessId(child.pid, start_ticks, boot_id())
+    if lock:
+        started = ProcessId(child.pid, round(time.time() * _TICKS_PER_S), "", lock.name)
+        _children.add(started)
+        return started
+    # The lookup cannot fail, because a child exists at least as a zombie until it is reaped.
+    return ProcessId(child.pid, _start_ticks(psutil.Process(child.pid)), boot_id())
+
+
+def _create_lock(directory: Path) -> IO[bytes]:
+    """Create a locked file whose name no other process has had, and delete those of ended processes."""
+    import fcntl
+
+    for old in directory.glob("process-*.lock"):
+        if _state_of_lock(old) is ProcessState.GONE:
+            old.unlink(missing_ok=True)
+    lock = (directory.absolute() / f"process-{os.urandom(8).hex()}.lock").open("xb")
+    fcntl.flock(lock, fcntl.LOCK_EX)
+    return lock
+
+
+def _state_of_lock(path: Path) -> ProcessState:
+    """Return the state of the process that inherited a lock file. The file is empty unless it is paused."""
+    import fcntl
+
+    try:
+        with path.open("rb") as lock:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return ProcessState.PAUSED if os.fstat(lock.fileno()).st_size else ProcessState.RUNNING
+    except FileNotFoundError:
+        pass
+    return ProcessState.GONE
 
 
 def state_of(process: ProcessId) -> ProcessState:
     """Return the current state of a process, and reap it if it is a child that has exited."""
+    if process.lock_path:
+        state = _state_of_lock(Path(process.lock_path))
+        if state is ProcessState.GONE and process in _children:
+            # An exiting process may release the lock before its ports, so a child counts until it is reaped.
+            with suppress(ChildProcessError):
+                if not os.waitpid(process.pid, os.WNOHANG)[0]:
+                    return ProcessState.RUNNING
+            _children.discard(process)
+        return state
     if process.boot_id != boot_id():
         return ProcessState.GONE
     try:
@@ -104,7 +138,8 @@ def state_of(process: ProcessId) -> ProcessState:
 
 def age_s(process: ProcessId) -> float:
     """Return the seconds since the process was started."""
-    return max(0.0, time.time() - _time_origin_s() - process.start_ticks / _TICKS_PER_S)
+    origin_s = 0.0 if process.lock_path else psutil.boot_time()
+    return max(0.0, time.time() - origin_s - process.start_ticks / _TICKS_PER_S)
 
 
 def send_signal(process: ProcessId, signal_number: signal.Signals) -> bool:
@@ -115,6 +150,9 @@ def send_signal(process: ProcessId, signal_number: signal.Signals) -> bool:
         os.kill(process.pid, signal_number)
     except ProcessLookupError:
         return False
+    if process.lock_path and signal_number in (signal.SIGSTOP, signal.SIGCONT):
+        with suppress(FileNotFoundError):
+            os.truncate(process.lock_path, int(signal_number == signal.SIGSTOP))
     return True
 
 

@@ -284,7 +284,9 @@ class Subchannel:
             # The local variables of these frames form reference cycles, which would keep the TLS state alive.
             traceback.clear_frames(error.__traceback__)
             reason = str(error)
-            if error.errno and error.errno > 0 and not isinstance(error, ssl.SSLError):
+            if isinstance(error, ConnectionRefusedError):  # Callers look for this text, also on Windows.
+                reason = f"connect: Connection refused ({errno.ECONNREFUSED})"
+            elif error.errno and error.errno > 0 and not isinstance(error, ssl.SSLError):
                 reason = f"connect: {os.strerror(error.errno)} ({error.errno})"
             self._fail(f"Failed to connect to remote host: {reason}", began + backoff)
         except Exception as error:

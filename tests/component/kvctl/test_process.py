@@ -96,6 +96,21 @@ def test_process_whose_main_thread_exited_is_still_running(spawn: Spawn, tmp_pat
     assert process.wait_gone(started, 60.0)
 
 
+def test_process_without_a_boot_id_is_recognized_by_its_lock(
+    spawn: Spawn, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """The second process stands for one that has received the pid of the first."""
+    monkeypatch.setattr(process, "boot_id", str)
+    first = spawn("exec sleep 60")
+    assert process.send_signal(first, signal.SIGKILL)
+    assert process.wait_gone(first, 60.0)
+    assert not psutil.pid_exists(first.pid)
+    second = spawn("exec sleep 60")
+    assert not process.send_signal(replace(first, pid=second.pid), signal.SIGKILL)
+    assert process.state_of(second) is ProcessState.RUNNING
+    assert list(tmp_path.glob("*.lock")) == [Path(second.lock_path)]
+
+
 def test_wait_gone_returns_false_on_timeout(spawn: Spawn) -> None:
     assert not process.wait_gone(spawn("exec sleep 3600"), 0.02)
 

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from kvcommon import portable
 from kvnode.errors import UnknownFormat, UnusableDirectory
-from kvnode.storage import directory
 from kvnode.storage.directory import find_problem, lock_data_dir
 
 NOBODY = 65534
@@ -73,7 +73,7 @@ def test_missing_directory_is_created_private_with_format_file(
 def test_parents_of_new_directories_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a power failure could lose a directory entry and all data below it."""
     synced: list[str] = []
-    monkeypatch.setattr(directory, "fsync_directory", synced.append)
+    monkeypatch.setattr(portable, "sync_directory", synced.append)
     os.close(lock_data_dir(tmp_path / "a" / "b" / "n1"))
     assert synced == [str(tmp_path), str(tmp_path / "a"), str(tmp_path / "a" / "b")]
 

@@ -14,6 +14,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from kvcommon import portable
 from kvnode.errors import Corrupt
 from kvnode.storage import store as store_module
 from kvnode.storage.disk import DiskFailed, OutOfSpace
@@ -216,7 +217,7 @@ def test_store_lmdb_syncs_its_directory_entries(tmp_path: Path, monkeypatch: pyt
     """
     synced: list[tuple[str, list[str]]] = []
     monkeypatch.setattr(
-        store_module, "fsync_directory", lambda path: synced.append((path, sorted(os.listdir(path))))
+        portable, "sync_directory", lambda path: synced.append((path, sorted(os.listdir(path))))
     )
     LmdbStore(tmp_path / "store", 1024**3).close()
     assert synced == [(str(tmp_path / "store"), ["data.mdb", "lock.mdb"])]
