@@ -55,11 +55,12 @@ class _ExistingCluster(Cluster):
 def use_existing_cluster(url: str) -> Iterator[Cluster]:
     """Yield a new namespace of the cluster at `url`, and delete its keys afterwards."""
     import kvclient
+    from kvclient.uri import parse_uri
 
     own_url = with_new_namespace(url, "kvtesting")
     with ExitStack() as stack:
         try:
-            kvclient.parse_uri(url)  # The error should quote the URL that the user has written.
+            parse_uri(url)  # The error should quote the URL that the user has written.
             client = stack.enter_context(kvclient.connect_sync(own_url))
         except kvclient.KvError as error:
             raise ClusterError(f"cannot use the cluster in {URL_VARIABLE}: {error}") from None

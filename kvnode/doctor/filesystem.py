@@ -68,8 +68,9 @@ def check_directory(target: Target) -> list[Finding]:
     if error:
         return [problem_from_error(DIRECTORY, error, ": ")]
     checker = "" if target.is_current_user else f", checked by {user_name(os.geteuid())}"
-    use = f"in use by process {target.pid}" if target.pid else "not in use"
-    what = f"{path} for user {target.user}{checker}, {use}"
+    what = f"{path} for user {target.user}{checker}"
+    if os.path.isdir(portable.PROC / "self"):  # Otherwise the holder of the lock is unknown.
+        what += f", in use by process {target.pid}" if target.pid else ", not in use"
     mode = stat.S_IMODE(os.stat(path).st_mode)
     if mode & 0o007:
         found = f"{what}; it is accessible to every user of this host (mode {mode:o})"

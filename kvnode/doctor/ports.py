@@ -39,7 +39,8 @@ async def check_ports(target: Target, answer: ProbeOutcome) -> list[Finding]:
     findings = [check_port(target, answer)]
     if target.config.metrics.listen:
         findings.append(await _check_metrics_port(target))
-    return findings + [_check_etcd_port(target, keyspace) for keyspace in target.config.etcd.listen]
+    is_running = bool(target.pid) or is_member(target.config, target.config.node.name, answer)
+    return findings + [_check_etcd_port(target, name, is_running) for name in target.config.etcd.listen]
 
 
 def check_port(target: Target, answer: ProbeOutcome) -> Finding:
@@ -100,7 +101,7 @@ async def _check_metrics_port(target: Target) -> Finding:
     return problem(METRICS_PORT, f"{listen} is in use by {user}", advice)
 
 
-def _check_etcd_port(target: Target, keyspace: str) -> Finding:
+def _check_etcd_port(target: Target, keyspace: str, is_running: bool) -> Finding:
     listen = target.config.etcd.listen[keyspace]
     setting = f"etcd.listen.{keyspace}"
     error = bind(listen)
@@ -110,7 +111,7 @@ def _check_etcd_port(target: Target, keyspace: str) -> Finding:
         return _bind_problem(ETCD_PORT, listen, setting, error)
     process = describe_listener(listen)
     # Only the node's user and root can see whose socket it is. A running node has bound all of its ports.
-    if target.pid and (not process or process.startswith(f"process {target.pid} ")):
+    if is_running and (not process or process.startswith(f"process {target.pid} ")):
         return ok(ETCD_PORT, f"{listen} is in use by this node, for keyspace {keyspace}")
     advice = f"Stop it, or set {setting} to another port"
     return problem(ETCD_PORT, f"{listen} is in use by {process or 'another process'}", advice)

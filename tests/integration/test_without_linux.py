@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -55,7 +56,7 @@ def test_playground_controls_nodes_that_an_earlier_command_started(tmp_path: Pat
         kvctl("cluster", "resume", "n1")
         assert kvctl("status", "-t", "60")["nodes"][0]["memory_bytes"] > 1 << 20
         report = run(tmp_path, "kvnode", "doctor", "--config", node["config"], codes=(0, 1))
-        assert "the check failed" not in report
+        assert not re.search("the check failed|not in use|in use by another process", report), report
     finally:
         run(tmp_path, "kvctl", "cluster", "down", codes=(0, 8))
     assert kvctl("cluster", "status", codes=(0, 4))["nodes"][0]["state"] == "stopped"

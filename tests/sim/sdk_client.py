@@ -34,6 +34,7 @@ from kvclient import (
 )
 from kvclient import types as sdk
 from kvclient._backend import async_ as backend
+from kvcommon import portable
 from kvcommon.auth_channel import authenticated
 from kvcommon.credentials import Credentials
 from kvnode.errors import CompareFailed, KvnodeError
@@ -85,8 +86,8 @@ def simulated_sdk(world: World) -> Iterator[None]:
     for name, module in list(sys.modules.items()):
         if name.partition(".")[0] in ("kvclient", "kvcommon"):
             # The backend needs the real process id, or an existing client would mistake the change for a
-            # fork.
-            outside = (time,) if module is backend else (time, os)
+            # fork. The nodes also use `portable`, for real files and for their memory.
+            outside = (time,) if module in (backend, portable) else (time, os)
             replaced += [
                 (module, each.__name__, each) for each in outside if vars(module).get(each.__name__) is each
             ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import functools
 import os
 import re
 import sys
@@ -26,7 +27,7 @@ LINUX_ONLY = {
 """Patterns of the names that macOS lacks, by module. Those under "ctypes" are functions of the C library."""
 LINUX_FILES = re.compile(r"/(proc|sys)(/|$)")
 POSIX_ONLY = {
-    "os": "EX_CONFIG O_CLOEXEC O_DIRECTORY O_NONBLOCK WNOHANG environb fchmod f?chown fork gete?[gu]id "
+    "os": "EX_CONFIG O_CLOEXEC O_DIRECTORY O_NONBLOCK environb fchmod f?chown fork gete?[gu]id "
     "getpg.* killpg pread pwrite register_at_fork [gs]et_blocking setsid f?statvfs sysconf tcgetpgrp uname",
     "select": "POLL.* poll",
     "selectors": "PollSelector",
@@ -37,6 +38,8 @@ POSIX_ONLY = {
 }
 """Patterns of the further names that Windows lacks."""
 POSIX_MODULES = ("fcntl", "grp", "pwd", "resource", "termios", "uvloop")
+TICK_S = 1 / 64
+"""The resolution of `time.monotonic` on Windows before Python 3.13."""
 
 
 def is_listed(table: dict[str, str], module: str, name: str) -> bool:
@@ -103,10 +106,14 @@ def imitate_windows() -> None:
     import_module("shutil")._use_fd_functions = False
     asyncio = import_module("asyncio")
     asyncio.SelectorEventLoop.add_reader = asyncio.SelectorEventLoop.add_signal_handler = add_reader
+    socket = import_module("socket")
+    socket.socketpair = functools.partial(socket.socketpair, socket.AF_UNIX)  # Windows builds one from TCP.
     remove(POSIX_ONLY)
     sys.modules.update(dict.fromkeys(POSIX_MODULES))
     os.open = open_file
     os.replace = replace
+    time = import_module("time")
+    time.monotonic = lambda real=time.monotonic: real() // TICK_S * TICK_S
 
 
 if __name__ == "sitecustomize":
