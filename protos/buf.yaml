@@ -24,6 +24,11 @@ breaking:
   except:
     # Numbers that were reserved for future fields may be assigned later.
     - RESERVED_MESSAGE_NO_DELETE
+    # These rules also reject setting an option for the first time, so
+    # tests/lint/test_house_rules.py checks the values instead.
+    - FILE_SAME_GO_PACKAGE
+    - FILE_SAME_JAVA_MULTIPLE_FILES
+    - FILE_SAME_JAVA_PACKAGE
   ignore:
     # No release has served this file's earlier definitions.
     - kvapi/v1/two_phase_commit.proto

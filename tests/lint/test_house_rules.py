@@ -162,3 +162,13 @@ def test_documents_name_every_make_target_and_no_others() -> None:
     assert targets - named_in(ROOT / "CONTRIBUTING.md") - named_in(ROOT / "tests/README.md") == set()
     current = [file for file in text_files() if file.name != "CHANGELOG.md" and file.parent.name != "adr"]
     assert [(file.name, name) for file in current for name in named_in(file) - targets] == []
+
+
+def test_protos_keep_their_packages_for_go_and_java() -> None:
+    """A change would break generated clients. protos/buf.yaml says why buf does not check these options."""
+    options = (
+        'option go_package = "kvnode/kvapi/v1;kvapiv1";\n'
+        "option java_multiple_files = true;\n"
+        'option java_package = "kvnode.kvapi.v1";\n'
+    )
+    assert [file.name for file in (ROOT / "protos").rglob("*.proto") if options not in file.read_text()] == []
