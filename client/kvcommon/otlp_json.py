@@ -2,15 +2,17 @@
 
 The encoding is opentelemetry-proto's "JSON Protobuf Encoding": ids in hex, 64-bit integers as strings, and
 enums as numbers. The batch span processor calls the exporter on its own thread, so the event loop never
-blocks.
+blocks. ADR 3 explains why this module does not use OpenTelemetry's encoders.
 
 Invariant: a line is written completely or not at all, unless the process dies during the write.
 """
 
 from __future__ import annotations
 
+import base64
 import json
 import logging
+import math
 import os
 import threading
 from collections.abc import Mapping, Sequence
@@ -20,7 +22,6 @@ from typing import Any
 from opentelemetry.sdk.trace import ReadableSpan
 from opentelemetry.sdk.trace.export import SpanExporter, SpanExportResult
 from opentelemetry.trace import Link, SpanContext
-from opentelemetry.util.types import AttributeValue
 
 _log = logging.getLogger(__name__)
 
@@ -46,7 +47,7 @@ class JsonLinesExporter(SpanExporter):
 
     def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
         """Write the spans. On an error they are dropped, and repeated errors are logged once."""
-        line = as_line(spans).encode("utf-8", "backslashreplace") + b"\n"
+        line = as_line(spans).encode() + b"\n"
         try:
             with self._lock:
                 if self._is_shut_down:
@@ -95,8 +96,9 @@ class JsonLinesExporter(SpanExporter):
 
 
 def as_line(spans: Sequence[ReadableSpan]) -> str:
-    """Encode the spans as one line, without a newline."""
-    return json.dumps(encode(spans), ensure_ascii=False, separators=(",", ":"))
+    """Encode the spans as one line, without a newline. Surrogates, which UTF-8 forbids, become "?"."""
+    line = json.dumps(encode(spans), ensure_ascii=False, separators=(",", ":"))
+    return line.encode("utf-8", "replace").decode()
 
 
 def encode(spans: Sequence[ReadableSpan]) -> dict[str, Any]:
@@ -175,19 +177,25 @@ def _identity(context: SpanContext | None) -> dict[str, Any]:
     return encoded | ({"traceState": context.trace_state.to_header()} if context.trace_state else {})
 
 
-def _attributes(attributes: Mapping[str, AttributeValue] | None) -> list[dict[str, Any]]:
-    return [{"key": key, "value": _value(value)} for key, value in (attributes or {}).items()]
+def _attributes(attributes: Mapping[str, object] | None) -> list[dict[str, Any]]:
+    return [{"key": str(key), "value": _value(value)} for key, value in (attributes or {}).items()]
 
 
 def _value(value: object) -> dict[str, Any]:
-    if isinstance(value, bool):
-        return {"boolValue": value}
-    if isinstance(value, int):
-        return {"intValue": str(value)}
-    if isinstance(value, float):
-        return {"doubleValue": value}
+    """Return an AnyValue message. A value that OTLP has no type for becomes a string."""
     if isinstance(value, str):
         return {"stringValue": value}
+    if isinstance(value, bool):
+        return {"boolValue": value}
+    if isinstance(value, int) and -(2**63) <= value < 2**63:
+        return {"intValue": str(int(value))}  # A member of an enum would print its name.
+    if isinstance(value, float):
+        # JSON has no numbers for these. The encoding uses the strings "NaN", "Infinity" and "-Infinity".
+        return {"doubleValue": value if math.isfinite(value) else json.dumps(value)}
+    if isinstance(value, bytes):
+        return {"bytesValue": base64.b64encode(value).decode()}
+    if isinstance(value, Mapping):
+        return {"kvlistValue": {"values": _attributes(value)}}
     if isinstance(value, Sequence):
         return {"arrayValue": {"values": [_value(each) for each in value]}}
-    return {"stringValue": str(value)}
+    return {} if value is None else {"stringValue": str(value)}

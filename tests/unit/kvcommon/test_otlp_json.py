@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import json
+import math
 import resource
 import signal
+from http import HTTPStatus
 from pathlib import Path
+from typing import Any
 
-from google.protobuf.json_format import Parse
+import pytest
+from google.protobuf.json_format import MessageToDict, Parse
 from opentelemetry import trace
+from opentelemetry.exporter.otlp.proto.common.trace_encoder import encode_spans
 from opentelemetry.proto.trace.v1.trace_pb2 import TracesData
 from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
@@ -16,7 +21,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor, SpanExportResult
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import Link, SpanKind, Status, StatusCode
 
-from kvcommon.otlp_json import JsonLinesExporter, encode
+from kvcommon.otlp_json import JsonLinesExporter, as_line, encode
 
 
 def recorded() -> list[ReadableSpan]:
@@ -66,6 +71,46 @@ def test_encoded_spans_parse_as_otlp() -> None:
     )
     assert first.events[0].name == "retry"
     assert first.links[0].attributes[0].key == "why"
+
+
+def written(value: Any) -> Any:
+    """Return the JSON of an attribute value, from a line that must be valid JSON and valid UTF-8."""
+    span = ReadableSpan("work", trace.SpanContext(1, 1, False), attributes={"key": value})
+    line = json.loads(as_line([span]).encode(), parse_constant=pytest.fail)
+    return line["resourceSpans"][0]["scopeSpans"][0]["spans"][0]["attributes"][0]["value"]
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        math.inf,
+        -math.inf,
+        math.nan,
+        b"\xff\xfe",
+        (b"a", math.inf),
+        {"a": {"b": (1,)}},
+        -(2**63),
+        HTTPStatus.OK,
+    ],
+    ids=repr,
+)
+def test_attribute_is_written_as_opentelemetry_encodes_it(value: Any) -> None:
+    span = ReadableSpan("work", trace.SpanContext(1, 1, False), attributes={"key": value})
+    (expected,) = encode_spans([span]).resource_spans[0].scope_spans[0].spans[0].attributes
+    assert written(value) == MessageToDict(expected.value)
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [
+        (2**63, {"stringValue": "9223372036854775808"}),
+        ("a\udcff", {"stringValue": "a?"}),
+        ((None,), {"arrayValue": {"values": [{}]}}),
+    ],
+    ids=["large integer", "surrogate", "missing element"],
+)
+def test_attribute_without_an_otlp_type_does_not_invalidate_the_line(value: Any, expected: Any) -> None:
+    assert written(value) == expected
 
 
 def test_exporter_appends_one_line_per_batch_to_an_existing_file(tmp_path: Path) -> None:
