@@ -15,6 +15,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from opentelemetry.metrics import MeterProvider
 from opentelemetry.trace import TracerProvider
 
 from kvclient import errors, hashing
@@ -243,6 +244,7 @@ def connect(
     credentials: Credentials | None = None,
     fail_fast: bool | None = None,
     tracer_provider: TracerProvider | None = None,
+    meter_provider: MeterProvider | None = None,
 ) -> AsyncClient:
     """Create a client for asyncio.
 
@@ -259,6 +261,7 @@ def connect(
         fail_fast: If True, operations raise `Unavailable` at once while all nodes are known to be
             unreachable. Defaults to the setting `fail_fast` in `uri`, or else False.
         tracer_provider: The OpenTelemetry provider for the client's spans. Defaults to the global one.
+        meter_provider: The OpenTelemetry provider for the client's metric. Defaults to the global one.
 
     Returns:
         The client. It connects when it is entered or first used, and must be closed.
@@ -272,7 +275,7 @@ def connect(
     """
     from kvclient._async.client import AsyncClient
 
-    return AsyncClient(parse_uri(uri, credentials, fail_fast), tracer_provider)
+    return AsyncClient(parse_uri(uri, credentials, fail_fast), tracer_provider, meter_provider=meter_provider)
 
 
 def connect_sync(
@@ -281,6 +284,7 @@ def connect_sync(
     credentials: Credentials | None = None,
     fail_fast: bool | None = None,
     tracer_provider: TracerProvider | None = None,
+    meter_provider: MeterProvider | None = None,
 ) -> Client:
     """Create a blocking client, which any number of threads may share.
 
@@ -295,6 +299,7 @@ def connect_sync(
         fail_fast: If True, operations raise `Unavailable` at once while all nodes are known to be
             unreachable. Defaults to the setting `fail_fast` in `uri`, or else False.
         tracer_provider: The OpenTelemetry provider for the client's spans. Defaults to the global one.
+        meter_provider: The OpenTelemetry provider for the client's metric. Defaults to the global one.
 
     Returns:
         The client. It connects when it is entered or first used, and must be closed.
@@ -308,4 +313,4 @@ def connect_sync(
     """
     from kvclient._sync.client import Client
 
-    return Client(parse_uri(uri, credentials, fail_fast), tracer_provider)
+    return Client(parse_uri(uri, credentials, fail_fast), tracer_provider, meter_provider=meter_provider)

@@ -98,10 +98,7 @@ class Tracing:
         tracer = self._tracer()
         if tracer is None or not calls:
             return None
-        consistencies = {call.consistency for call in calls}
-        operation = self._record(
-            tracer, BATCH, consistencies.pop() if len(consistencies) == 1 else None, started
-        )
+        operation = self._record(tracer, BATCH, shared_consistency(calls), started)
         if operation is not None and len(calls) > 1:
             operation.attributes["db.operation.batch.size"] = len(calls)
         return operation
@@ -340,6 +337,12 @@ def metadata_of(span: Span | None) -> Metadata | None:
     if context.trace_state:
         return (("traceparent", _traceparent(context)), ("tracestate", context.trace_state.to_header()))
     return (("traceparent", _traceparent(context)),)
+
+
+def shared_consistency(calls: Sequence[Call]) -> Consistency | None:
+    """Return the consistency level of a batch, or None if its operations have several."""
+    consistencies = {call.consistency for call in calls}
+    return consistencies.pop() if len(consistencies) == 1 else None
 
 
 def _offset_ns() -> int:

@@ -29,12 +29,22 @@ _SHARED = {
     "google.protobuf": "protobuf",
     "google.rpc": "googleapis-common-protos",
     "opentelemetry.sdk": "opentelemetry-sdk",
-    "opentelemetry.exporter": "opentelemetry-exporter-otlp-proto-grpc",
+    "opentelemetry.exporter.otlp.proto.grpc": "opentelemetry-exporter-otlp-proto-grpc",
+    "opentelemetry.exporter.otlp.proto.http": "opentelemetry-exporter-otlp-proto-http",
     "opentelemetry.proto": "opentelemetry-proto",
     **dict.fromkeys(
         (
             f"opentelemetry.{part}"
-            for part in ("trace", "context", "propagate", "propagators", "util", "attributes", "baggage")
+            for part in (
+                "trace",
+                "context",
+                "propagate",
+                "propagators",
+                "util",
+                "attributes",
+                "baggage",
+                "metrics",
+            )
         ),
         "opentelemetry-api",
     ),

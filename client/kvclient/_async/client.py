@@ -7,6 +7,7 @@ import time
 from collections.abc import AsyncIterator
 from typing import Literal
 
+from opentelemetry.metrics import MeterProvider
 from opentelemetry.trace import TracerProvider
 
 from kvclient._async.barrier import Party
@@ -19,6 +20,7 @@ from kvclient._async.lock import AsyncLock
 from kvclient._async.session import AsyncSession
 from kvclient._lease_requests import LEASE_TTL_S, leases_call, revoke_call
 from kvclient._lock_options import checked_count, lock_options, queue_prefix
+from kvclient._metrics import DurationMetric
 from kvclient._namespace import ROOT
 from kvclient._requests import deadline_after, locate_call, seconds, wait_seconds
 from kvclient._tracing import Tracing
@@ -38,10 +40,16 @@ class AsyncClient(AsyncKeyspace):
     """
 
     def __init__(  # noqa: DOC101, DOC103
-        self, uri: ClusterUri, tracer_provider: TracerProvider | None = None, rng: random.Random | None = None
+        self,
+        uri: ClusterUri,
+        tracer_provider: TracerProvider | None = None,
+        rng: random.Random | None = None,
+        meter_provider: MeterProvider | None = None,
     ) -> None:
         namespace = ROOT.child(uri.namespace) if uri.namespace else ROOT
-        super().__init__(ClientContext(uri, Tracing(tracer_provider), rng or random.Random()), namespace)
+        durations = DurationMetric(meter_provider)
+        context = ClientContext(uri, Tracing(tracer_provider), durations, rng or random.Random())
+        super().__init__(context, namespace)
 
     async def __aenter__(self) -> AsyncClient:
         try:

@@ -22,6 +22,7 @@ from kvclient._async.pool import ConnectionPool
 from kvclient._async.watch_streams import WatchStreams
 from kvclient._backend import async_ as _backend
 from kvclient._backend.channels import process_lock
+from kvclient._metrics import DurationMetric
 from kvclient._requests import Call, timeout_seconds
 from kvclient._routing import Router
 from kvclient._tracing import Tracing
@@ -36,12 +37,15 @@ _inherited: list[dict[str, Any]] = []
 class ClientContext:
     """Holds a client's settings and its components for the current process."""
 
-    def __init__(self, uri: ClusterUri, tracing: Tracing, rng: random.Random) -> None:
+    def __init__(
+        self, uri: ClusterUri, tracing: Tracing, durations: DurationMetric, rng: random.Random
+    ) -> None:
         self.uri = uri
         self.rng = rng
         self.router = Router(uri.endpoints, rng)
         self.is_closed = False
         self._tracing = tracing
+        self._durations = durations
         self._reset()
 
     def _reset(self) -> None:
@@ -50,7 +54,7 @@ class ClientContext:
         self.mutex = _backend.Mutex()
         """Guards the local state of the client's lock objects."""
         self.timers = _backend.TimerWheel()
-        self.executor = Executor(self.uri, self.router, self._tracing, self.rng)
+        self.executor = Executor(self.uri, self.router, self._tracing, self._durations, self.rng)
         self.streams = WatchStreams(self.uri, self.router, self.executor.topology, binding, self.rng)
         new_pool = partial(ConnectionPool, self.uri, self.router.health)
         self.keepalive = LeaseKeepAlive(self.uri, binding, new_pool, self.rng)

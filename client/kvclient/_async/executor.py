@@ -26,6 +26,7 @@ from kvclient._backend import async_ as _backend
 from kvclient._batcher import QueuedCall
 from kvclient._concurrency_limit import Permit
 from kvclient._lease_requests import LEASES
+from kvclient._metrics import DurationMetric
 from kvclient._request_ids import RequestIds
 from kvclient._requests import GET, LOCATE, OPERATION, RANGE, TXN, TXN_READ_ONLY, Call
 from kvclient._routing import Router
@@ -46,9 +47,12 @@ class Executor:
     starts when the limiter admits the operation.
     """
 
-    def __init__(self, uri: ClusterUri, router: Router, tracing: Tracing, rng: random.Random) -> None:
+    def __init__(
+        self, uri: ClusterUri, router: Router, tracing: Tracing, durations: DurationMetric, rng: random.Random
+    ) -> None:
         self._router = router
         self._tracing = tracing
+        self._durations = durations
         self._rng = rng
         self.fails_fast = uri.fail_fast
         self._request_ids = RequestIds(_backend.Mutex())
@@ -72,9 +76,11 @@ class Executor:
                 raise call.result
         except BaseException as error:
             self._on_raised(calls, error)
+            self._durations.record(call, error)
             raise
         finally:
             self.limiter.release(permit)
+        self._durations.record(call, None)
         if call.span is not None:
             call.span.end(call.attempts, None)
         return call.result
@@ -93,7 +99,8 @@ class Executor:
 
     async def execute_batch(self, calls: list[Call], until: float) -> list[Any | KvError]:
         """Execute one or more operations under one permit. Return the response or the error of each."""
-        span = self._tracing.start_many(calls, time.monotonic())
+        started = time.monotonic()
+        span = self._tracing.start_many(calls, started)
         for call in calls:
             call.span = span
         permit = Permit(calls, until)
@@ -102,9 +109,11 @@ class Executor:
             await self._run_attempts(calls, self.pool, None, is_batch=True)
         except BaseException as error:
             self._on_raised(calls, error)
+            self._durations.record_batch(calls, started, error)
             raise
         finally:
             self.limiter.release(permit)
+        self._durations.record_batch(calls, started, None)
         if span is not None:
             if failed := sum(isinstance(call.result, KvError) for call in calls):
                 span.attributes["kvnode.batch.failed"] = failed

@@ -13,7 +13,6 @@ import os
 import time
 import weakref
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
-from functools import partial
 from typing import Any
 
 import grpc
@@ -21,6 +20,7 @@ import grpc.aio
 
 from kvclient._backend.channels import OPTIONS, ChannelClosed, Options, not_iterable, usable_transport
 from kvclient._backend.null_mutex import NullMutex
+from kvclient._backend.uninstrumented import UninstrumentedChannel
 from kvclient._requests import invalid
 from kvclient._tracing import Metadata
 from kvclient.errors import InvalidArgument
@@ -316,9 +316,13 @@ def open_channel(
     target: str, transport: str, credentials: Credentials, options: Options = OPTIONS
 ) -> Channel:
     """Return a channel to "host:port" that uses `transport`. It connects at its first RPC."""
-    channel: Channel = authenticated(
-        partial(async_channel, usable_transport(transport), target, options), target, credentials
-    )
+    transport = usable_transport(transport)
+
+    def open_with(current: Credentials) -> Any:
+        inner = async_channel(transport, target, options, current)
+        return UninstrumentedChannel(inner) if transport == "grpcio" else inner
+
+    channel: Channel = authenticated(open_with, target, credentials)
     return channel
 
 

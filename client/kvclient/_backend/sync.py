@@ -21,6 +21,7 @@ from typing import Any
 import grpc
 
 from kvclient._backend.channels import OPTIONS, ChannelClosed, Options, not_iterable, usable_transport
+from kvclient._backend.uninstrumented import UninstrumentedChannel
 from kvclient._requests import invalid
 from kvclient._tracing import Metadata
 from kvclient.types import StrOrBytes
@@ -245,7 +246,9 @@ def open_channel(
 
     def open_with(current: Credentials) -> Any:
         open_inner = partial(blocking_channel, target, options, current, transport)
-        return _GrpcioChannel(open_inner, target) if transport == "grpcio" else open_inner()
+        if transport == "grpcio":
+            return _GrpcioChannel(lambda: UninstrumentedChannel(open_inner()), target)
+        return open_inner()
 
     channel: Channel = authenticated(open_with, target, credentials)
     return channel

@@ -8,10 +8,12 @@ import time
 from collections.abc import Iterator
 from typing import Literal
 
+from opentelemetry.metrics import MeterProvider
 from opentelemetry.trace import TracerProvider
 
 from kvclient._lease_requests import LEASE_TTL_S, leases_call, revoke_call
 from kvclient._lock_options import checked_count, lock_options, queue_prefix
+from kvclient._metrics import DurationMetric
 from kvclient._namespace import ROOT
 from kvclient._requests import deadline_after, locate_call, seconds, wait_seconds
 from kvclient._sync.barrier import Party
@@ -39,10 +41,16 @@ class Client(Keyspace):
     """
 
     def __init__(  # noqa: DOC101, DOC103
-        self, uri: ClusterUri, tracer_provider: TracerProvider | None = None, rng: random.Random | None = None
+        self,
+        uri: ClusterUri,
+        tracer_provider: TracerProvider | None = None,
+        rng: random.Random | None = None,
+        meter_provider: MeterProvider | None = None,
     ) -> None:
         namespace = ROOT.child(uri.namespace) if uri.namespace else ROOT
-        super().__init__(ClientContext(uri, Tracing(tracer_provider), rng or random.Random()), namespace)
+        durations = DurationMetric(meter_provider)
+        context = ClientContext(uri, Tracing(tracer_provider), durations, rng or random.Random())
+        super().__init__(context, namespace)
 
     def __enter__(self) -> Client:
         try:
