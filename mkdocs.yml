@@ -49,6 +49,7 @@ nav:
       - Observe:
           - Observability: observability.md
           - Latency: latency.md
+          - OpenTelemetry: opentelemetry.md
           - Availability: availability.md
           - Game days: game_days.md
   - Reference:

@@ -20,7 +20,7 @@ def main() -> None:
     """Run the node in this process, with no settings other than those of its configuration file."""
     parent_pid, directory, config = sys.argv[1:]
     threading.Thread(target=_exit_with_parent, args=(int(parent_pid), directory), daemon=True).start()
-    for name in [name for name in os.environ if name.startswith("KVNODE_")]:
+    for name in [name for name in os.environ if name.startswith(("KVNODE_", "OTEL_"))]:
         del os.environ[name]
     sys.argv[1:] = ["run", "--config", config]
     runpy.run_module("kvnode", run_name="__main__")

@@ -460,12 +460,19 @@ class Tracing(Section):
     A node keeps recent spans in memory, and can export them to a file or a collector.
 
     Spans are built after a request has completed, if it was sampled, slow, failed or superseded.
+    OpenTelemetry's standard `OTEL_*` variables apply where these settings are not given. See
+    docs/opentelemetry.md.
     """
 
     sample_ratio: float = Field(default=0.01, ge=0, le=1)
     """The fraction of requests that are traced if the client made no sampling decision.
 
     A traced request costs about 100 microseconds on each node.
+    """
+    parent_based: bool = True
+    """Whether a request with a trace context follows its caller's sampling decision.
+
+    If false, the node samples the fraction `sample_ratio` of all trace ids, at any request rate.
     """
     head_sample_base_rate_max: int = Field(default=1_000, ge=1)
     """The maximum request rate, per second, to which `sample_ratio` applies.
@@ -483,7 +490,11 @@ class Tracing(Section):
     This keeps tracing from adding load to a node that is already slow.
     """
     otlp_endpoint: Endpoint = ""
-    """The OTLP/gRPC collector that receives spans, such as "http://host:4317". If empty, there is none."""
+    """The URL of the collector that receives spans. If it is empty, OTEL_EXPORTER_OTLP_ENDPOINT applies.
+
+    A URL such as "http://host:4317" selects OTLP/gRPC. A URL with a path or with port 4318, such as
+    "https://host/v1/traces", selects OTLP/HTTP.
+    """
     otlp_headers: Headers = SecretStr("")
     """Headers to send with each export, such as "authorization=Bearer 123,tenant=orders".
 

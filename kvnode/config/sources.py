@@ -20,6 +20,7 @@ from pydantic_core import ErrorDetails
 
 from kvcommon.addresses import redact_address, redact_message
 from kvcommon.credentials import FILES
+from kvnode.config.otel_sampler import SAMPLER, sampler_settings
 
 ENVIRONMENT_PREFIX = "KVNODE_"
 ENVIRONMENT_DELIMITER = "__"
@@ -101,6 +102,11 @@ def read_sources(
     ):
         _put(tree, setting, value, origin)
         origins[".".join(setting)] = origin
+    if "tracing.sample_ratio" not in origins:
+        for name, value in sampler_settings(environ).items():
+            if f"tracing.{name}" not in origins:
+                _put(tree, ("tracing", name), value, f"environment {SAMPLER}")
+                origins[f"tracing.{name}"] = f"environment {SAMPLER}"
     return ConfigSources(tree, origins)
 
 

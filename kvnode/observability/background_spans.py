@@ -1,6 +1,6 @@
 """Creates spans for background work: elections, snapshots, disk stalls, watch events and eventual writes.
 
-Subsystems report the work after it has completed. Work caused by a sampled request is linked to that
+Subsystems report the work after it has completed. Work caused by a sampled request joins that
 request's trace. Other spans share the per-second limit of tail-sampled requests.
 """
 

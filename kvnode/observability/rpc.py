@@ -19,7 +19,6 @@ from kvnode.observability.span_context import (
     TRACEPARENT,
     TRACESTATE,
     SpanContext,
-    child_of,
     span_context_of,
 )
 from kvnode.observability.stages import Timeline, server_timing
@@ -66,7 +65,7 @@ class RpcInstrumentation:
     def start(self, operation: str, consistency: int, headers: Headers, peer: str) -> Timeline:
         """Start the timeline of a call. It gets a span context if it is sampled or the caller sent one."""
         remote = headers.remote_span()
-        span = self._tracing.begin_sampled() if remote is None else child_of(remote)
+        span = self._tracing.begin(remote)
         timeline = self._recorder.begin(operation, consistency, span, remote)
         timeline.peer = peer
         return timeline
@@ -76,7 +75,7 @@ class RpcInstrumentation:
     ) -> Timeline:
         """Start the timeline of a batch operation. With its own `traceparent`, it joins that trace."""
         remote = span_context_of(traceparent)
-        span = None if remote is None else child_of(remote)
+        span = None if remote is None else self._tracing.begin(remote)
         timeline = self._recorder.begin(operation, consistency, span, remote or batch.span)
         timeline.set_attribute("kvnode.batch.index", number)
         return timeline

@@ -160,9 +160,16 @@ class Spans:
         *,
         failed: bool = False,
     ) -> None:
-        """Emit a span from `start` to `end` on the stage clock, as the root of a new trace."""
+        """Emit a span from `start` to `end` on the stage clock. `links` are the requests that caused it.
+
+        The span is a child of the first of those requests. As traces of their own, such spans would outnumber
+        the requests in a trace viewer. Without links, it is the root of a new trace.
+        """
         self._update_clock_offset()
-        span = self._span(name, root(), None, start, end, attributes)
+        parent = links[0] if links else None
+        span = self._span(
+            name, root() if parent is None else child_of(parent), parent, start, end, attributes
+        )
         span.is_error = failed
         span.links = links
         self._tracing.emit([span])

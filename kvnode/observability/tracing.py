@@ -12,29 +12,25 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from pathlib import Path
 from typing import Any, Final
 
 from opentelemetry import trace
-from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace import ReadableSpan
-from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter
+from opentelemetry.sdk.trace.export import SpanExporter
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 from opentelemetry.util.types import AttributeValue
 
-from kvcommon.otlp_json import JsonLinesExporter, as_line
+from kvcommon.otlp_json import as_line
 from kvnode import __version__
-from kvnode.config.fields import headers
 from kvnode.config.settings import Tracing as TracingSettings
-from kvnode.observability.span_context import FLAG_SAMPLED, SAMPLED, SpanContext, root
+from kvnode.observability.export import batch_processor, node_resource, open_exporters
+from kvnode.observability.span_context import FLAG_SAMPLED, SAMPLED, SpanContext, child_of, root
 from kvnode.observability.token_bucket import TokenBucket
-from kvnode.startup_errors import cannot_write_spans
 from kvnode.types import Seconds
 
 SPANS_KEPT: Final = 4_096
 """The number of recent spans kept in memory, enough for about 400 requests."""
 SPANS_PER_LINE: Final = 256
-_EXPORT_DELAY_MS: Final = 1_000
 SHUTDOWN_MAX: Final[Seconds] = 5.0
 _OK: Final = trace.Status()
 _ERROR: Final = trace.Status(trace.StatusCode.ERROR)
@@ -87,39 +83,49 @@ class Tracing:
         settings: TracingSettings,
         node: str = "",
         address: str = "",
+        cluster: str = "",
         exporters: Iterable[SpanExporter] = (),
         silent: bool = False,
         monotonic: Callable[[], Seconds] = time.monotonic,
     ) -> None:
-        """Export to the targets in `settings` and to `exporters`. Raises `OSError` for an unusable file."""
+        """Export to the configured targets and to `exporters`. Raises `OSError` for an unusable file."""
         self.settings = settings
         self._sample_ratio = settings.sample_ratio
+        self._is_parent_based = settings.parent_based
         self.is_silent = silent
         host, _, port = address.rpartition(":")
         self.server: dict[str, AttributeValue] = (
             {"server.address": host.strip("[]"), "server.port": int(port)} if port else {}
         )
         """The server attributes for the span of every call."""
-        identity = {"service.name": "kvnode", "service.instance.id": node, "service.version": __version__}
-        self._resource = Resource.create(identity)
+        self._resource = node_resource(node, cluster)
         self._scope = InstrumentationScope("kvnode", __version__)
         self._random = random.Random().random
         self._monotonic = monotonic
         self._rate_limit = TokenBucket()
         self._latest: deque[Span] = deque(maxlen=SPANS_KEPT)
-        self._processors = [
-            BatchSpanProcessor(exporter, schedule_delay_millis=_EXPORT_DELAY_MS)
-            for exporter in (*_exporters(settings), *exporters)
-        ]
+        configured = [] if silent else open_exporters(settings)
+        self._processors = [batch_processor(exporter) for exporter in (*configured, *exporters)]
 
     def configure(self, settings: TracingSettings) -> None:
         """Apply the sampling settings of `settings`. The exporters stay as they are."""
         self.settings = settings
         self._sample_ratio = settings.sample_ratio
+        self._is_parent_based = settings.parent_based
 
-    def begin_sampled(self) -> SpanContext | None:
-        """Return the root span context of a new trace if it is sampled, or else None."""
+    def begin(self, parent: SpanContext | None) -> SpanContext | None:
+        """Return the span context of a request, or None if it needs none yet. `parent` is its caller's."""
+        if not self._is_parent_based:
+            return self._sample_by_trace_id(root(SAMPLED) if parent is None else child_of(parent))
+        if parent is not None:
+            return child_of(parent)
         return None if self.is_silent or not self._should_sample() else root(SAMPLED)
+
+    def _sample_by_trace_id(self, span: SpanContext) -> SpanContext:
+        """Decide as OpenTelemetry's `TraceIdRatioBased` does, so that all nodes agree about a trace."""
+        is_sampled = int(span.trace_id[16:], 16) < round(self._sample_ratio * 2.0**64)
+        flags = span.flags | FLAG_SAMPLED if is_sampled else span.flags & ~FLAG_SAMPLED
+        return SpanContext(span.trace_id, span.span_id, flags, span.state, False)
 
     def _should_sample(self) -> bool:
         ratio = self._sample_ratio
@@ -171,27 +177,6 @@ class Tracing:
         until = time.monotonic() + within
         for thread in threads:
             thread.join(max(0.0, until - time.monotonic()))
-
-
-def _exporters(settings: TracingSettings) -> list[SpanExporter]:
-    exporters: list[SpanExporter] = []
-    if settings.file:
-        try:
-            exporters.append(
-                JsonLinesExporter(Path(settings.file), settings.file_size_bytes_max, settings.file_count_max)
-            )
-        except OSError as error:
-            raise cannot_write_spans(settings.file, error) from error
-    if settings.otlp_endpoint:
-        # This import costs 50 ms and 10 MB, so it happens only when needed.
-        from opentelemetry.exporter.otlp.proto.grpc.trace_exporter import OTLPSpanExporter
-
-        endpoint = settings.otlp_endpoint
-        secret = headers(settings.otlp_headers)
-        exporters.append(
-            OTLPSpanExporter(endpoint=endpoint, insecure=endpoint.startswith("http://"), headers=secret)
-        )
-    return exporters
 
 
 def _exported(span: SpanContext) -> trace.SpanContext:

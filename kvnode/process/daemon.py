@@ -356,7 +356,8 @@ class Process:
         lock_data_dir(directory)  # The lock is held until the process exits.
         if config.node.reset_when_removed:
             finish_deletion(directory)
-        self._tracing = tracing = Tracing(config.tracing, config.node.name, config.node.advertise)
+        tracing = Tracing(config.tracing, config.node.name, config.node.advertise, config.cluster.id)
+        self._tracing = tracing
         self._disk = RealDisk(directory, config.storage.quota_bytes, config.storage.ballast_size_bytes)
         credentials = self._certificates.for_peers
         self._transport = GrpcTransport(

@@ -50,6 +50,7 @@ RELOADABLE: Mapping[str, Callable[[Running, Config], None]] = {
     "storage.memtable_size_bytes": _apply_flush_settings,
     "storage.flush_interval_s": _apply_flush_settings,
     "tracing.sample_ratio": _apply_tracing,
+    "tracing.parent_based": _apply_tracing,
     "tracing.head_sample_base_rate_max": _apply_tracing,
     "tracing.slow_ms": _apply_tracing,
     "tracing.tail_samples_per_s_max": _apply_tracing,

@@ -5,13 +5,9 @@ from __future__ import annotations
 import asyncio
 import subprocess
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
 
-import grpc
 import pytest
-from opentelemetry.proto.collector.trace.v1 import trace_service_pb2, trace_service_pb2_grpc
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 
@@ -22,10 +18,12 @@ from kvctl.playground.cluster import Playground
 from kvctl.traces.node import Node
 from kvctl.traces.read import ReadStatus, decode, read_files
 from kvctl.traces.span import Span
+from kvctl.traces.store import TraceStore
 from kvctl.traces.tree import Trace, build
 from tests.integration.launcher import node_command
 from tests.support import harness
 from tests.support.cluster import create_cluster
+from tests.support.collectors import grpc_collector
 from tests.support.stage_coverage import coverage
 
 TRACE_ID = "22222f3577b34da6a3ce929d0e0e4736"
@@ -254,41 +252,24 @@ def test_grpcurl_with_a_traceparent_is_traced_and_sees_the_stages(cluster: Playg
     assert span.name == "kvapi.v1.KV/Put"
 
 
-class Collector(trace_service_pb2_grpc.TraceServiceServicer):
-    """An OTLP collector."""
-
-    def __init__(self) -> None:
-        self.resources: list[Any] = []
-
-    def Export(self, request: Any, context: Any) -> Any:
-        """Store the exported spans."""
-        self.resources += request.resource_spans
-        return trace_service_pb2.ExportTraceServiceResponse()
-
-
-def test_spans_reach_a_collector_over_otlp(tmp_path: Path) -> None:
-    """The spans carry the node's identity, and a graceful stop flushes the last ones."""
-    collector = Collector()
-    server = grpc.server(ThreadPoolExecutor(2))
-    trace_service_pb2_grpc.add_TraceServiceServicer_to_server(collector, server)
-    port = server.add_insecure_port("127.0.0.1:0")
-    server.start()
-    try:
-        settings = {"tracing.otlp_endpoint": f"http://127.0.0.1:{port}", "tracing.sample_ratio": 1.0}
+def test_node_exports_as_the_standard_variables_say(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A graceful stop flushes the last spans, and kvctl recognizes a node under any service name."""
+    with grpc_collector() as collector:
+        monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", collector.url)
+        monkeypatch.setenv("OTEL_TRACES_SAMPLER", "always_on")
+        monkeypatch.setenv("OTEL_SERVICE_NAME", "store")
+        monkeypatch.setenv("OTEL_RESOURCE_ATTRIBUTES", "service.instance.id=pod")
         # A stopping node waits 0.3 s for its last export, which may be too short on a busy machine.
         command = node_command("daemon.SPANS_MAX = 30.0")
-        with create_cluster(tmp_path / "cluster", 1, 1, settings, command=command) as cluster:
+        with create_cluster(
+            tmp_path / "cluster", 1, 1, {"tracing.file": "spans.jsonl"}, command=command
+        ) as cluster:
             with harness.connect_sync(cluster) as kv:
                 kv.put("collected", "x")
             cluster.down(timeout_s=60)
-    finally:
-        server.stop(None)
-    identities = {
-        attribute.value.string_value
-        for resource in collector.resources
-        for attribute in resource.resource.attributes
-        if attribute.key == "service.instance.id"
-    }
-    assert identities == {"n1"}
-    names = {span.name for item in collector.resources for scope in item.scope_spans for span in scope.spans}
-    assert {"kvapi.v1.KV/Put", "wal_write", "apply", "reply"} <= names
+    assert (collector.resource["service.name"], collector.resource["kvnode.node.name"]) == ("store", "n1")
+    assert {"kvapi.v1.KV/Put", "wal_write", "apply", "reply"} <= set(collector.span_names)
+    with TraceStore() as store:
+        store.add(spans_of(cluster))
+        ((trace, _),) = store.slowest("operation = 'put' and node = 'n1'")
+    assert [node.span.name for node in trace.follow_ups] == ["kvnode.wal_batch"]

@@ -61,6 +61,7 @@ class Scene:
             failed,
             attributes={key.replace("__", "."): value for key, value in attributes.items()},
             links=tuple(Link(other.trace_id, other.span_id) for other in links),
+            node=node,
         )
         self.spans.append(span)
         return span

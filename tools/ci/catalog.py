@@ -92,9 +92,9 @@ LOWEST = (
     " tests/unit/kvctl/{bench/test_{results,runner},traces/test_{store,waterfall}}.py"
     " tests/unit/observability/test_{logging,recorder,tracing}.py"
     " tests/unit/storage/test_{memtable,records,snapshot,store}.py"
-    " tests/component/kvclient/test_{client,failures,package,tracing,transport}.py"
+    " tests/component/kvclient/test_{client,failures,metrics,package,tracing,transport}.py"
     " tests/component/kvctl/{test_{process,stats,usage_errors},bench/test_worker}.py"
-    " tests/component/{metrics/test_server,peer/test_grpc_transport}.py"
+    " tests/component/{metrics/test_server,observability/test_export,peer/test_grpc_transport}.py"
     " tests/sim/directed/{api,metrics/test_metrics.py}"
 )
 """These tests exercise every direct dependency."""

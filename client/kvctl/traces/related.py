@@ -1,4 +1,4 @@
-"""Finds spans of other traces that affected a request, such as group commits, elections and disk stalls.
+"""Finds other spans that affected a request, such as group commits, elections and disk stalls.
 
 Spans are matched by link, by batch id (because the number of links is capped), and by time and location.
 """
@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from kvctl.traces.span import Span
 
 BACKGROUND = "kvnode."
-"""The name prefix of background spans, which belong to no request."""
+"""The name prefix of background spans, which are no stage of a request."""
 WAL_BATCH = "kvnode.wal_batch"
 ELECTION = "kvnode.election"
 DISK_STALL = "kvnode.disk_stall"
@@ -22,8 +22,8 @@ _WAITS_FOR_A_LEADER = ("leader_wait", "client.backoff")
 
 
 def is_background(span: Span) -> bool:
-    """Return True if the span is the root of background work."""
-    return not span.parent_id and span.name.startswith(BACKGROUND)
+    """Return True if the span is background work. It has a parent if a traced request caused it."""
+    return span.name.startswith(BACKGROUND) and bool(span.node or not span.parent_id)
 
 
 def is_client_batch(span: Span) -> bool:

@@ -48,29 +48,26 @@ class Span:
     start_ns: int
     end_ns: int
     service: str = ""
-    """The `service.name` attribute: "kvnode" or the name of the application."""
+    """The `service.name` attribute, which for a node is "kvnode" by default."""
     instance: str = ""
-    """The `service.instance.id` attribute, which for a node is its name."""
+    """The `service.instance.id` attribute, which for a node is its name by default."""
     failed: bool = False
     """True if the span's status is an error."""
     message: str = ""
     """The status message."""
     attributes: Mapping[str, Any] = field(default_factory=dict)
     links: tuple[Link, ...] = ()
+    node: str = ""
+    """The node that recorded the span, or empty for a client or an application."""
 
     @property
     def duration_ns(self) -> int:
         return max(self.end_ns - self.start_ns, 0)
 
     @property
-    def node(self) -> str:
-        """The node that recorded the span, or empty for a client or an application."""
-        return self.instance if self.service == "kvnode" else ""
-
-    @property
     def process(self) -> str:
         """The process that recorded the span. Spans of one process share a clock."""
-        return f"{self.service}/{self.instance}"
+        return f"{self.service}/{self.instance}/{self.node}"
 
     @property
     def stage(self) -> str:
@@ -140,12 +137,13 @@ def _resource_spans(message: Mapping[str, Any]) -> Iterator[Span]:
     resource = _attributes((message.get("resource") or {}).get("attributes"))
     service = str(resource.get("service.name", ""))
     instance = str(resource.get("service.instance.id", ""))
+    node = str(resource.get("kvnode.node.name", instance if service == "kvnode" else ""))
     for scope in message.get("scopeSpans") or ():
         for span in scope.get("spans") or ():
-            yield _span(span, service, instance)
+            yield _span(span, service, instance, node)
 
 
-def _span(message: Mapping[str, Any], service: str, instance: str) -> Span:
+def _span(message: Mapping[str, Any], service: str, instance: str, node: str) -> Span:
     status = message.get("status") or {}
     return Span(
         trace_id=message["traceId"].lower(),
@@ -157,6 +155,7 @@ def _span(message: Mapping[str, Any], service: str, instance: str) -> Span:
         end_ns=_time_ns(message.get("endTimeUnixNano")),
         service=service,
         instance=instance,
+        node=node,
         attributes=_attributes(message.get("attributes")),
         links=tuple(
             Link(link["traceId"].lower(), link["spanId"].lower()) for link in message.get("links") or ()

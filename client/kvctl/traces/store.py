@@ -54,8 +54,8 @@ _WAITS = """create view waits as
     left join steps using (trace_id, span_id, stage)
     group by trace_id, span_id, stage"""
 _SPAN_FIELDS = """trace_id, span_id, parent_id, name, kind, start_ns, end_ns, service, instance, failed,
-    message, attributes, links"""
-_RELATED_SPANS = """(parent_id = '' and starts_with(name, 'kvnode.'))
+    message, attributes, links, node"""
+_RELATED_SPANS = """starts_with(name, 'kvnode.')
     or (operation = 'batch' and kind in ('client', 'server'))"""
 
 
@@ -113,7 +113,8 @@ class TraceStore:
         found = []
         for request in self.requests(where, parameters, limit=limit):
             trace = self.trace(request.trace_id)
-            found += [(trace, node) for node in trace.requests() if node.span.span_id == request.span_id]
+            nodes = (*trace.requests(), *trace.follow_ups)
+            found += [(trace, node) for node in nodes if node.span.span_id == request.span_id]
         return found
 
     def explain(self, trace: Trace, request: Node) -> Explanation:
@@ -239,9 +240,9 @@ class TraceStore:
         """Yield the spans that `rest`, a SQL `where` or `order by` clause, selects."""
         cursor = self._database.cursor().execute(f"select {_SPAN_FIELDS} from spans {rest}", list(parameters))
         while rows := cursor.fetchmany(CHUNK):
-            for *scalars, attributes, links in rows:
+            for *scalars, attributes, links, node in rows:
                 linked = tuple(Link(*link) for link in json.loads(links))
-                given: list[Any] = [*scalars, json.loads(attributes), linked]
+                given: list[Any] = [*scalars, json.loads(attributes), linked, node]
                 yield Span(*given)
 
     def _related(self) -> Related:
@@ -260,7 +261,7 @@ class TraceStore:
             requests = []
             steps = []
             for trace in chunk:
-                for node in trace.requests():
+                for node in (*trace.requests(), *trace.follow_ups):
                     parts = by_part(critical_path(node))
                     requests.append(_request_row(describe(trace, node, parts)))
                     steps += [(trace.trace_id, node.span.span_id, *part, ns) for part, ns in parts.items()]

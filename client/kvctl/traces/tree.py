@@ -33,6 +33,8 @@ class Trace:
     """Related spans, such as group commits, elections and later replication, sorted by start time."""
     missing_parents: int = 0
     """The number of spans that are referenced as parents but were not found."""
+    follow_ups: list[Node] = field(default_factory=list)
+    """The background work that has joined this trace, such as a group commit. It is not part of the tree."""
 
     def walk(self) -> Iterator[Node]:
         """Yield all tree nodes, parents first."""
@@ -65,7 +67,10 @@ def serving_operation(node: Node) -> Node | None:
 def build(spans: Iterable[Span], related: Related | None = None) -> Trace:
     """Build the tree from the spans of one trace. `spans` must not be empty, and duplicates count once."""
     related = related or Related()
-    by_id = {span.span_id: span for span in spans}
+    unique = {span.span_id: span for span in spans}
+    # Background work overlaps or outlasts the request that caused it, and other requests may share it.
+    by_id = {key: span for key, span in unique.items() if not is_background(span)} or unique
+    follow_ups = [_node(span) for key, span in unique.items() if key not in by_id]
     nodes = {span_id: _node(span) for span_id, span in by_id.items()}
     children: dict[str, list[Node]] = defaultdict(list)
     for node in nodes.values():
@@ -80,13 +85,13 @@ def build(spans: Iterable[Span], related: Related | None = None) -> Trace:
             _attach(root, children, reached)
     missing = {root.span.parent_id for root in roots} - {""} - set(nodes)
     insert_batches(roots, related)
-    for root in roots:
+    for root in (*roots, *follow_ups):
         nest_operations(root)
         _align(root, 0)
         derive(root, related)
         root.sort()
     roots.sort(key=lambda root: (-root.duration_ns, root.span.span_id))
-    return Trace(roots[0].span.trace_id, roots, related.of(by_id.values()), len(missing))
+    return Trace(roots[0].span.trace_id, roots, related.of(by_id.values()), len(missing), follow_ups)
 
 
 def _node(span: Span) -> Node:

@@ -456,3 +456,28 @@ def test_dump_with_a_secret_can_be_loaded_again(file: Path, tmp_path: Path) -> N
     again = Config.load(dumped, {}, {})
     assert again.tracing.slow_ms == 5
     assert not again.tracing.otlp_headers.get_secret_value()
+
+
+@pytest.mark.parametrize(
+    ("sampler", "argument", "expected"),
+    [
+        ("parentbased_traceidratio", "0.25", (0.25, True, 20)),
+        ("TraceIdRatio", "", (1.0, False, 20)),
+        ("parentbased_always_on", "0.25", (1.0, True, 20)),
+        ("always_off", "", (0.0, False, 0)),
+        ("traceidratio", "nan", (0.01, True, 20)),
+        ("traceidratio", "half", (0.01, True, 20)),
+        ("jaeger_remote", "", (0.01, True, 20)),
+    ],
+)
+def test_opentelemetry_sampler_sets_the_sampling_unless_it_is_invalid(
+    file: Path, sampler: str, argument: str, expected: tuple[float, bool, int]
+) -> None:
+    environ = {"OTEL_TRACES_SAMPLER": sampler, "OTEL_TRACES_SAMPLER_ARG": argument}
+    tracing = Config.load(file, {}, environ).tracing
+    assert (tracing.sample_ratio, tracing.parent_based, tracing.tail_samples_per_s_max) == expected
+
+
+def test_sample_ratio_takes_precedence_over_the_whole_opentelemetry_sampler(file: Path) -> None:
+    extended(file, "[tracing]\nsample_ratio = 0.5\n")
+    assert Config.load(file, {}, {"OTEL_TRACES_SAMPLER": "always_off"}) == Config.load(file, {}, {})

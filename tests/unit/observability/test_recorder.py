@@ -50,9 +50,7 @@ class Harness:
     def request(
         self, seconds: float, outcome: str = "OK", status: str = "OK", sampled: bool = False
     ) -> Timeline:
-        timeline = self.recorder.begin(
-            "put", STRONG, root(SAMPLED) if sampled else self.tracing.begin_sampled()
-        )
+        timeline = self.recorder.begin("put", STRONG, root(SAMPLED) if sampled else self.tracing.begin(None))
         self.now += seconds
         self.recorder.end(timeline, outcome, status)
         return timeline
@@ -150,7 +148,7 @@ def test_call_without_tracing_draws_no_random_ids() -> None:
 def test_forwarded_request_counts_its_outcome_only_on_the_first_node() -> None:
     """Outcomes can then be summed over nodes. The serving node still records the latency."""
     harness = Harness()
-    timeline = harness.recorder.begin("put", STRONG, harness.tracing.begin_sampled())
+    timeline = harness.recorder.begin("put", STRONG, harness.tracing.begin(None))
     timeline.hops = 1
     harness.recorder.end(timeline, "NO_LEADER", "UNAVAILABLE")
     assert harness.recorder.outcomes == {}
@@ -166,7 +164,7 @@ def test_unknown_consistency_values_share_one_series() -> None:
 
 
 def test_write_has_spans_for_its_stages_followers_and_wal_batch() -> None:
-    """The stages have no gaps, each follower has an append span, and the batch links to the request.
+    """The stages have no gaps, each follower has an append span, and the batch joins the trace.
 
     The request's own span comes after its children. An export may be cut anywhere, and a reader that finds
     the request must also find all of its children.
@@ -196,8 +194,8 @@ def test_write_has_spans_for_its_stages_followers_and_wal_batch() -> None:
         *("admission", "wal_queue", "wal_write", "quorum", "apply", "reply"),
         *("append", "append"),
     ]
-    assert {span["parentSpanId"] for span in children} == {request["spanId"]}
-    assert {span["traceId"] for span in spans[:-1]} == {request["traceId"]}
+    assert {span["parentSpanId"] for span in (*children, batch)} == {request["spanId"]}
+    assert {span["traceId"] for span in spans} == {request["traceId"]}
     assert [link["spanId"] for link in batch["links"]] == [request["spanId"]]
     assert attributes(batch)["kvnode.batch.id"] == attributes(children[2])["kvnode.batch.id"] == "n1/1/1"
     appends = [attributes(span) for span in children[-2:]]

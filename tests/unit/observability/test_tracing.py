@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from opentelemetry.sdk.trace import ReadableSpan
 from opentelemetry.sdk.trace.export import SpanExporter, SpanExportResult
+from opentelemetry.sdk.trace.sampling import TraceIdRatioBased
 
 from kvnode.config.settings import Log
 from kvnode.config.settings import Tracing as Settings
@@ -84,7 +85,7 @@ def test_server_address_attribute_has_no_ipv6_brackets(address: str, host: str) 
 def test_new_traces_are_sampled_at_the_configured_ratio() -> None:
     for ratio, least, most in ((0.0, 0, 0), (0.5, 60, 140), (1.0, 200, 200)):
         tracing = Tracing(Settings(sample_ratio=ratio))
-        begun = [span for _ in range(200) if (span := tracing.begin_sampled()) is not None]
+        begun = [span for _ in range(200) if (span := tracing.begin(None)) is not None]
         assert least <= sum(span.is_sampled for span in begun) <= most
         assert len({span.trace_id for span in begun}) == len(begun)
 
@@ -97,8 +98,19 @@ def test_sampling_is_rate_limited_unless_the_ratio_is_one() -> None:
         sampled = 0
         for number in range(100_000):
             clock.now = number / 10_000
-            sampled += tracing.begin_sampled() is not None
+            sampled += tracing.begin(None) is not None
         assert least <= sampled <= most
+
+
+@pytest.mark.parametrize("ratio", [0.0, 0.5, 1.0])
+def test_sampling_that_is_not_parent_based_agrees_with_opentelemetry(ratio: float) -> None:
+    tracing = Tracing(Settings(sample_ratio=ratio, parent_based=False))
+    for parent in [parent for _ in range(20) for parent in (None, root(), root(NOT_SAMPLED))]:
+        span = tracing.begin(parent)
+        assert span is not None
+        expected = TraceIdRatioBased(ratio).should_sample(None, int(span.trace_id, 16), "")
+        assert span.is_sampled == expected.decision.is_sampled()
+        assert parent is None or span.trace_id == parent.trace_id
 
 
 def test_latest_spans_are_kept_in_memory() -> None:

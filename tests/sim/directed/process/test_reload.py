@@ -56,6 +56,7 @@ async def test_reload_applies_every_reloadable_setting(nodes: InMemoryCluster) -
         storage={"quota_bytes": 1 << 40, "memtable_size_bytes": 1 << 20, "flush_interval_s": 7.0},
         tracing={
             "sample_ratio": 0.5,
+            "parent_based": False,
             "slow_ms": 3.0,
             "head_sample_base_rate_max": 9,
             "tail_samples_per_s_max": 77,

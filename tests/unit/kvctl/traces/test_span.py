@@ -66,7 +66,7 @@ def test_span_round_trips_through_otlp_json() -> None:
         made.end_time,
     )
     assert dict(span.attributes) == attributes
-    assert (span.stage, span.node, span.process) == ("quorum", "n1", "kvnode/n1")
+    assert (span.stage, span.node, span.process) == ("quorum", "n1", "kvnode/n1/n1")
     assert [link.span_id for link in span.links] == [f"{other.get_span_context().span_id:016x}"]
     assert (span.failed, span.message, span.error) == (True, "why", "error")
 
@@ -97,12 +97,12 @@ def test_unknown_span_kind_is_unspecified() -> None:
 
 
 def test_span_of_an_application_has_no_node() -> None:
-    """Only spans with service.name=kvnode belong to a node, regardless of the instance id."""
+    """An instance id does not make an application a node."""
     line = _line(
         {"traceId": "a" * 32, "spanId": "b" * 16}, {"service.name": "shop", "service.instance.id": "n1"}
     )
     span = next(decode_line(line))
-    assert (span.node, span.process) == ("", "shop/n1")
+    assert (span.node, span.process) == ("", "shop/n1/")
 
 
 def test_attribute_values_become_python_values() -> None:

@@ -259,3 +259,27 @@ def test_store_handles_arbitrary_file_content(lines: list[list[object]], service
             for request in trace.requests():
                 assert store.explain(trace, request).text
         assert len(requests) == sum(len(trace.requests()) for trace in store.traces())
+
+
+def test_background_work_in_a_requests_trace_is_related_to_it_and_listed_on_its_own() -> None:
+    """The work outlasts the request, but is neither part of its tree nor of its latency."""
+    scene = Scene()
+    put = scene.add(
+        "kvapi.v1.KV/Put",
+        0,
+        2,
+        node="n1",
+        kind="server",
+        db__system__name="kvnode",
+        db__operation__name="Put",
+    )
+    later = scene.add("kvnode.eventual.apply", 1, 50, put, node="n2", links=[put])
+    with TraceStore() as store:
+        store.add(scene.spans)
+        trace = store.trace(TRACE)
+        assert ([node.span for node in trace.walk()], trace.related) == ([put], [later])
+        assert [(row.operation, row.node, row.background) for row in store.requests()] == [
+            ("eventual.apply", "n2", True),
+            ("put", "n1", False),
+        ]
+        assert [node.span for _, node in store.slowest("background")] == [later]
