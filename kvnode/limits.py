@@ -296,6 +296,8 @@ LEASE_TTL_MS_DEFAULT: Final = 15_000
 LEASES_PER_SHARD_MAX: Final = 200_000
 """The leases of one shard, which are all kept in memory. Exceeding this gives OVERLOADED."""
 RENEW_LEASES_MAX: Final = 10_000
+RENEW_KEYS_MAX = 500
+"""The keys that one renewal checks. This many of the longest keys fit into a request."""
 RENEWALS_PER_CALLER_MAX = 250_000
 """The lease ids in the in-flight renewals of one user, or of one anonymous connection.
 
@@ -303,6 +305,8 @@ Exceeding this gives OVERLOADED.
 """
 RENEW_CALL_WEIGHT: Final = 100
 """A renewal counts as this many additional lease ids for each shard that it involves."""
+RENEW_KEY_WEIGHT: Final = 2
+"""A key that a renewal checks counts as this many lease ids, and as one more for each 64 bytes."""
 LEASES_PAGE_MAX = 256
 EXPIRE_MAX = 256
 """The leases and keys that one log entry expires. This bounds the time to apply the entry."""

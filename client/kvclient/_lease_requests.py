@@ -18,6 +18,7 @@ from kvclient.types import Consistency, Duration, StrOrBytes
 KEY_TTL_S = (0.1, 100 * 365 * 86_400)
 LEASE_TTL_S = (5, 86_400)
 RENEW_LEASES_MAX = 10_000
+RENEW_KEYS_MAX = 500
 GRANT = Method("Grant")
 RENEW = Method("Renew")
 REVOKE = Method("Revoke")
@@ -87,9 +88,9 @@ def grant_call(key: bytes, ttl: float) -> Call:
     return Call(GRANT, kv_pb2.GrantRequest(key=key, ttl_ms=ttl_ms(ttl)), key, Consistency.STRONG)
 
 
-def renew_call(anchor: bytes, leases: Sequence[int]) -> Call:
-    """Build a renewal of leases in the shard of the key `anchor`."""
-    return Call(RENEW, kv_pb2.RenewRequest(leases=leases), None, Consistency.STRONG, anchor=anchor)
+def renew_call(anchor: bytes, leases: Sequence[int], keys: Sequence[kv_pb2.LeasedKey]) -> Call:
+    """Build a renewal of leases in the shard of the key `anchor`, which also checks `keys`."""
+    return Call(RENEW, kv_pb2.RenewRequest(leases=leases, keys=keys), None, Consistency.STRONG, anchor=anchor)
 
 
 def revoke_call(anchor: bytes | None, lease: int) -> Call:

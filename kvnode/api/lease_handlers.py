@@ -33,7 +33,7 @@ class LeaseHandlers:
             lease.check_grant(request, self.shard_map)
             serve: Any = self.router.grant
         elif isinstance(request, kv_pb2.RenewRequest):
-            lease.check_leases("leases", request.leases, self.shard_map)
+            lease.check_renew(request, self.shard_map)
             # The entry node has already counted a forwarded renewal.
             serve = self.router.renew if context.hops else self._renew
         elif isinstance(request, kv_pb2.RevokeRequest):
@@ -50,6 +50,7 @@ class LeaseHandlers:
         caller = f"user {context.user}" if context.user else f"the connection from {context.timeline.peer}"
         shards = len(set(map(shard_of_lease, request.leases)))
         weight = 1 + len(request.leases) + limits.RENEW_CALL_WEIGHT * shards
+        weight += sum(limits.RENEW_KEY_WEIGHT + len(expected.key) // 64 for expected in request.keys)
         self.admission.begin_renewal(caller, weight)
         try:
             return await self.router.renew(request, context)

@@ -13,7 +13,7 @@ from kvapi.v1 import kv_pb2
 from kvcommon.lease_ids import shard_of_lease
 from kvnode import limits
 from kvnode.codec.messages import Command, GrantCommand, RevokeCommand
-from kvnode.errors import KvnodeError, OutcomeUnknown, Overloaded
+from kvnode.errors import CorruptRow, KvnodeError, OutcomeUnknown, Overloaded
 from kvnode.leases.lessor import Lessor
 from kvnode.observability.stages import REPLY, SHARD_READS, WAL_QUEUE
 from kvnode.routing.operation import AtLeader, Services
@@ -21,6 +21,7 @@ from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.space import Space
 from kvnode.runtime.timeouts import wait_for_outcome
 from kvnode.shard.apply_result import Granted
+from kvnode.shard.budget import read_cost
 from kvnode.shard.replica import Replica
 from kvnode.types import STRONG, Seconds, Shard
 
@@ -105,9 +106,14 @@ class LeaseRouter:
         for lease in dict.fromkeys(request.leases):
             parts.setdefault(shard_of_lease(lease), []).append(lease)
         requests = {shard: kv_pb2.RenewRequest(leases=leases) for shard, leases in parts.items()}
+        for expected in request.keys:
+            if (part := requests.get(shard_of_lease(expected.lease))) is not None:
+                part.keys.append(expected)
         responses = await self._at_leaders(requests, self._renew, context)
         return kv_pb2.RenewResponse(
-            ended=[lease for response in responses for lease in response.ended], served=responses[0].served
+            ended=[lease for response in responses for lease in response.ended],
+            key_changed=[lease for response in responses for lease in response.key_changed],
+            served=responses[0].served,
         )
 
     async def _renew(
@@ -127,7 +133,31 @@ class LeaseRouter:
         rest = [lease for lease in request.leases if lease not in renewed]
         renewed |= await self._renew_active(replica, rest, context) or set()
         ended = [lease for lease in rest if lease not in renewed]
-        return kv_pb2.RenewResponse(ended=ended, served=self.local.served(replica, STRONG))
+        changed = await self._changed_keys(replica, [key for key in request.keys if key.lease in renewed])
+        served = self.local.served(replica, STRONG)
+        return kv_pb2.RenewResponse(ended=ended, key_changed=changed, served=served)
+
+    async def _changed_keys(self, replica: Replica, keys: Sequence[kv_pb2.LeasedKey]) -> list[int]:
+        """Return the leases whose keys were deleted or written again (invariant 28).
+
+        The replica has just applied the renewal's entry, so it has every write that preceded the request. The
+        comparison of the lease keeps a caller from learning the revisions of other keys (invariant 27).
+        """
+        changed = []
+        work = 0
+        for expected in keys:
+            if work >= limits.APPLY_WORK_MAX:
+                work = 0
+                await asyncio.sleep(0)
+            self.local.check_hosted(replica)
+            try:
+                found = replica.machine.version(expected.key)
+            except CorruptRow:
+                continue  # An error would cost the caller its other leases. A later renewal checks the key.
+            if found is None or (found.lease, found.revision) != (expected.lease, expected.revision):
+                changed.append(expected.lease)
+            work += read_cost(expected.key, len(found.value or b"") if found is not None else 0)
+        return changed
 
     async def _renew_active(
         self, replica: Replica, leases: Sequence[int], context: RequestContext

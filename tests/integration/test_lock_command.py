@@ -104,6 +104,7 @@ def read_line(stream: Any) -> str:
     [
         ("exit", 0),
         ("revoke", 76),
+        ("delete", 76),
         ("kill", -9),
         ("kill_group", -9),
         ("stop", 76),
@@ -121,6 +122,9 @@ def test_daemon_of_the_command_is_gone_before_the_next_holder_begins(
     elif event == "revoke":
         sync_client.revoke_lease(sync_client.lock_queue(lock.name)[0].lease)
         process.wait(TIMEOUT_S)  # A revocation frees the lock before the holder can know of it.
+    elif event == "delete":
+        sync_client.delete(sync_client.lock_queue(lock.name)[0].key)
+        process.wait(TIMEOUT_S)
     elif event == "kill_supervisor":
         psutil.Process(process.pid).children()[0].kill()
     else:

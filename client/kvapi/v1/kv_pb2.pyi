@@ -782,20 +782,34 @@ class GrantResponse(_message.Message):
     def __init__(self, lease: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., clock_drift_max: _Optional[float] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
 
 class RenewRequest(_message.Message):
-    __slots__ = ("leases",)
+    __slots__ = ("leases", "keys")
     LEASES_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
     leases: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, leases: _Optional[_Iterable[int]] = ...) -> None: ...
+    keys: _containers.RepeatedCompositeFieldContainer[LeasedKey]
+    def __init__(self, leases: _Optional[_Iterable[int]] = ..., keys: _Optional[_Iterable[_Union[LeasedKey, _Mapping]]] = ...) -> None: ...
+
+class LeasedKey(_message.Message):
+    __slots__ = ("lease", "key", "revision")
+    LEASE_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    lease: int
+    key: bytes
+    revision: int
+    def __init__(self, lease: _Optional[int] = ..., key: _Optional[bytes] = ..., revision: _Optional[int] = ...) -> None: ...
 
 class RenewResponse(_message.Message):
-    __slots__ = ("ended", "denied", "served")
+    __slots__ = ("ended", "denied", "key_changed", "served")
     ENDED_FIELD_NUMBER: _ClassVar[int]
     DENIED_FIELD_NUMBER: _ClassVar[int]
+    KEY_CHANGED_FIELD_NUMBER: _ClassVar[int]
     SERVED_FIELD_NUMBER: _ClassVar[int]
     ended: _containers.RepeatedScalarFieldContainer[int]
     denied: _containers.RepeatedScalarFieldContainer[int]
+    key_changed: _containers.RepeatedScalarFieldContainer[int]
     served: Served
-    def __init__(self, ended: _Optional[_Iterable[int]] = ..., denied: _Optional[_Iterable[int]] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
+    def __init__(self, ended: _Optional[_Iterable[int]] = ..., denied: _Optional[_Iterable[int]] = ..., key_changed: _Optional[_Iterable[int]] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
 
 class RevokeRequest(_message.Message):
     __slots__ = ("lease",)

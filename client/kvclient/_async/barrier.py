@@ -31,6 +31,8 @@ class Party:
         self._parties = parties
         self._revision = 0
         """The revision of this party's latest lock key, even if that key has been lost since."""
+        self._passed = 0
+        """The greatest value seen in the gate. It stays true even if another client deletes the gate."""
         self._must_wait = False
 
     async def wait(self, ttl: float, timeout: float | None) -> None:
@@ -78,4 +80,7 @@ class Party:
     async def _read_gate(self, entry: LockKey) -> tuple[int, int]:
         """Return the revision of the last lock key that has passed, and the gate's own revision."""
         found = await self._keyspace.get(self._gate, timeout=entry.call_timeout)
-        return (0, 0) if found is None else (int(found.value), found.revision)
+        if found is None:
+            return self._passed, 0
+        self._passed = max(self._passed, int(found.value))
+        return self._passed, found.revision

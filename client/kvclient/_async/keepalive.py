@@ -4,6 +4,7 @@ Invariants:
 - A shard lease's deadline moves only after a successful renewal, and counts from before that was sent.
 - A lease is lost permanently when its deadline passes on this machine's clock, regardless of the nodes. The
   only exception is a provisional lease, on which nothing relies yet.
+- The lease of a lock key is lost when a renewal finds that key deleted or overwritten (invariant 28).
 - A revocation does not depend on its caller, so cancelling or interrupting the caller does not stop it.
 """
 
@@ -15,7 +16,8 @@ import random
 import time
 import weakref
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -24,8 +26,8 @@ from kvapi.v1 import kv_pb2
 from kvclient import _retry
 from kvclient._async.pool import ConnectionPool
 from kvclient._backend import async_ as _backend
-from kvclient._lease_requests import RENEW_LEASES_MAX, renew_call, revoke_call
-from kvclient._requests import Call
+from kvclient._lease_requests import RENEW_KEYS_MAX, RENEW_LEASES_MAX, renew_call, revoke_call, ttl_ms
+from kvclient._requests import Call, ttl_call
 from kvclient.errors import (
     ClientClosed,
     InvalidArgument,
@@ -92,6 +94,9 @@ class LeaseState:
         self.parts: dict[int, ShardLease] = {}
         self.granting: set[int] = set()
         """The shards in which a grant is in flight."""
+        self.lock_key: kv_pb2.LeasedKey | None = None
+        """The key that each renewal checks, if the lease belongs to a lock key."""
+        self.is_key_changed = False
         self.end_reason = ""
         self.renewal_error = ""
         self.on_lost: Callable[[], None] | None = None
@@ -334,8 +339,8 @@ class LeaseKeepAlive:
                 due[shard_of_lease(part.id)].append(part)
                 part.renew_at = math.inf
         for parts in due.values():
-            for first in range(0, len(parts), RENEW_LEASES_MAX):
-                self._start_renewal(tuple(parts[first : first + RENEW_LEASES_MAX]), now)
+            for chunk in _split_into_calls(parts):
+                self._start_renewal(chunk, now)
         moments = (min(part.renew_at, part.lease.lost_at) for part in self._parts)
         self._next_at = min((*moments, *self._in_flight.values()), default=math.inf)
 
@@ -355,10 +360,17 @@ class LeaseKeepAlive:
             max(RENEW_TIMEOUT_S_MIN, (min(part.deadline for part in parts) - now) / 3), RENEW_TIMEOUT_S_MAX
         )
         self._in_flight[parts] = now + timeout + HUNG_AFTER_S
-        self._tasks.start(partial(self._renew, parts, timeout, self.pool))
+        keys = [key for part in parts if (key := part.lease.lock_key) is not None]
+        self._tasks.start(partial(self._renew, parts, keys, timeout, self.pool))
 
-    async def _renew(self, parts: tuple[ShardLease, ...], timeout: float, pool: ConnectionPool) -> None:
-        call = renew_call(parts[0].anchor, [part.id for part in parts])
+    async def _renew(
+        self,
+        parts: tuple[ShardLease, ...],
+        keys: list[kv_pb2.LeasedKey],
+        timeout: float,
+        pool: ConnectionPool,
+    ) -> None:
+        call = renew_call(parts[0].anchor, [part.id for part in parts], keys)
         outcome: kv_pb2.RenewResponse | KvError
         try:
             outcome = await parts[0].execute(call, timeout, pool)
@@ -389,6 +401,7 @@ class LeaseKeepAlive:
     def _on_response(self, parts: list[ShardLease], response: kv_pb2.RenewResponse, sent: float) -> None:
         ended = frozenset(response.ended)
         denied = frozenset(response.denied)
+        key_changed = frozenset(response.key_changed)
         for part in parts:
             if part.id in ended:
                 self._lose(part, "its lease was revoked")
@@ -396,11 +409,36 @@ class LeaseKeepAlive:
                 self._lose(
                     part, "its lease may not be renewed: its user has lost a permission since it was granted"
                 )
+            elif part.id in key_changed:
+                part.lease.is_key_changed = True
+                self._lose(part, "its key was deleted or overwritten")
+                self._tasks.start(partial(self._expire_lock_key, part))
             else:
                 part.lease.renewal_error = ""
                 self._on_renewed(part, sent)
                 if part.lease.is_provisional:
                     part.lease.changed.notify_all()
+
+    async def _expire_lock_key(self, part: ShardLease) -> None:
+        """Give a changed lock key the TTL of its lease. Without either, it would block its queue forever."""
+        lease = part.lease
+        assert lease.lock_key is not None
+        with suppress(KvError):
+            await part.execute(ttl_call(lease.lock_key.key, ttl_ms(lease.ttl + lease.delay)), None, self.pool)
+
+
+def _split_into_calls(parts: list[ShardLease]) -> Iterator[tuple[ShardLease, ...]]:
+    """Split the leases of a shard so that no renewal has too many leases or lock keys."""
+    chunk: list[ShardLease] = []
+    keys = 0
+    for part in parts:
+        if len(chunk) == RENEW_LEASES_MAX or keys == RENEW_KEYS_MAX:
+            yield tuple(chunk)
+            chunk = []
+            keys = 0
+        chunk.append(part)
+        keys += part.lease.lock_key is not None
+    yield tuple(chunk)
 
 
 def _backoff_after(error: KvError) -> float:

@@ -3,7 +3,8 @@
 This is the recipe of Hunt et al. 2010, "ZooKeeper", section 2.4. The newest key sorts first, so a key's
 predecessors are the keys after it, the nearest first. No key is ever added there, so a predecessor that a
 read finds gone stays gone. Revoking the lease removes the key, and makes the cluster reject a request to
-create it that is still in flight.
+create it that is still in flight. Each renewal of the lease checks that no other client has deleted or
+overwritten the key.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from kvclient._backend import async_ as _backend
 from kvclient._decoding import key_value_from
 from kvclient._lease_requests import revoke_call
 from kvclient._lock_options import queue_name
-from kvclient._requests import deadline_after, range_call
+from kvclient._requests import deadline_after, delete_call, range_call
 from kvclient.errors import KvError, LeaseExpired, LockLost, LockTimeout, SessionInvalid
 from kvclient.expressions import Get, Key, Put, Range
 from kvclient.types import Consistency, KeyValue, StrOrBytes
@@ -175,11 +176,14 @@ class LockKey:
         if not result.succeeded:
             return int(result.results[0].revision) if result.results[0] is not None else 0
         page, written = result.results[:2]
+        own = kv_pb2.LeasedKey(lease=lease, key=written.key, revision=written.revision)
+        with self.state.keepalive.mutex:
+            self.state.lock_key = own
         # The response's token may be from later log entries, which may have deleted what the range found.
         read_token = token_at(session.token, written.revision)
         predecessors = list(page.items)
         if len(predecessors) < count and page.next_page_token:  # The page ended among deleted keys.
-            predecessors, read_token = await self._read_predecessors(written.key, count, read_token)
+            predecessors, read_token = await self._read_predecessors(count, read_token)
         self.key = written.key
         self.revision = written.revision
         self.predecessors = predecessors
@@ -187,15 +191,18 @@ class LockKey:
         return None
 
     async def refresh(self, count: int, since: bytes) -> None:
-        """Read `count` predecessors again, at least as of `since`. Raise `LockLost` if this key is gone."""
-        self.predecessors, self.read_token = await self._read_predecessors(self.key, count, since)
+        """Read `count` predecessors again, at least as of `since`. Raise `LockLost` if the key changed."""
+        self.predecessors, self.read_token = await self._read_predecessors(count, since)
 
-    async def _read_predecessors(self, key: bytes, count: int, since: bytes) -> tuple[list[KeyValue], bytes]:
+    async def _read_predecessors(self, count: int, since: bytes) -> tuple[list[KeyValue], bytes]:
+        own = self.state.lock_key
+        assert own is not None
         found, revision = await read_queue(
-            self._context, self._prefix, key, count + 1, since, self.call_timeout
+            self._context, self._prefix, own.key, count + 1, since, self.call_timeout
         )
-        if not found or found[0].key != key:
-            raise self.lost_error("its entry in the queue was deleted, or its lease revoked")
+        if not found or (found[0].key, found[0].revision) != (own.key, own.revision):
+            self.state.is_key_changed = bool(found) and found[0].key == own.key
+            raise self.lost_error("its entry in the queue was deleted or overwritten, or its lease revoked")
         return found[1:], token_at(since, revision)
 
     async def wait(self, start: bytes, end: bytes) -> bytes:
@@ -242,9 +249,12 @@ class LockKey:
         Transient errors are raised.
         """
         await self.state.keepalive.release(self.state, wait_s=0)
-        for part in list(self.state.parts.values()):
+        calls = [revoke_call(part.anchor, part.id) for part in list(self.state.parts.values())]
+        if self.state.is_key_changed and self.state.lock_key is not None:  # The key may have lost its lease.
+            calls.append(delete_call(self.state.lock_key.key, Consistency.STRONG, None, None))
+        for call in calls:
             try:
-                await self._context.execute(revoke_call(part.anchor, part.id), self.call_timeout)
+                await self._context.execute(call, self.call_timeout)
             except KvError as error:
                 if _is_transient(error):
                     raise

@@ -436,7 +436,7 @@ class AsyncOperations:
         """Delete all keys that start with `prefix`. The servers delete up to 1,000 keys per log entry.
 
         This is not atomic. After an error some keys may be deleted, and keys that other clients write in the
-        meantime may remain.
+        meantime may remain. The keys of locks are deleted like any others, so their holders lose them.
 
         Args:
             prefix: The prefix of the keys to delete.

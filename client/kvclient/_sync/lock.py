@@ -5,8 +5,8 @@ A lock key with fewer than `limit` predecessors holds the lock. A waiter watches
 nearest predecessors, one of which must go before it can hold the lock. So the queue is fair, and a release
 wakes at most `limit` waiters.
 
-Invariant: a lock is held until it is released, its lease is lost, its client is closed or the lock object is
-garbage-collected. It does not depend on the task or thread that acquired it.
+Invariant: a lock is held until it is released, its lease is lost, its key is changed, its client is closed or
+the lock object is garbage-collected. It does not depend on the task or thread that acquired it.
 """
 
 from __future__ import annotations
@@ -188,7 +188,8 @@ class Lock:
         Example:
             kv.txn().if_(lock.is_owner()).then(Put("report", "done")).commit()
         """
-        return replace(Key(self._latest().key).exists(), has_full_key=True)
+        entry = self._latest()
+        return replace(Key(entry.key).revision == entry.revision, has_full_key=True)
 
     def __enter__(self) -> Self:
         use = _Use(is_block=True)

@@ -67,6 +67,19 @@ def check_leases(field: str, leases: Sequence[int], shard_map: ShardMap) -> None
             raise InvalidRequest(field, f"{lease} is not a valid lease id in this cluster")
 
 
+def check_renew(request: kv_pb2.RenewRequest, shard_map: ShardMap) -> None:
+    """Validate the leases and the keys of a renewal."""
+    check_leases("leases", request.leases, shard_map)
+    if len(request.keys) > limits.RENEW_KEYS_MAX:
+        raise InvalidRequest(
+            "keys", f"got {len(request.keys)} keys, but a call takes at most {limits.RENEW_KEYS_MAX}"
+        )
+    for expected in request.keys:
+        kv.check_key(expected.key)
+    if len({expected.lease for expected in request.keys}) < len(request.keys):
+        raise InvalidRequest("keys", "names a lease twice; give at most one key for each lease")
+
+
 def check_ttl(ttl_ms: int) -> None:
     """Check that a key's TTL is in range. 0 means that the key has no TTL."""
     if ttl_ms and not limits.KEY_TTL_MS_MIN <= ttl_ms <= limits.KEY_TTL_MS_MAX:

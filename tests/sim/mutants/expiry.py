@@ -30,7 +30,7 @@ MUTANTS = (
         "lock-without-own-ticket",
         "A waiter acquires the lock although its own lock key is gone (etcd issue 11456).",
         "kvclient._async.lock_key",
-        "if not found or found[0].key != key:",
+        "if not found or (found[0].key, found[0].revision) != (own.key, own.revision):",
         "if False:",
     ),
     _mutant(
