@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
+import threading
 import uuid
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any
 
@@ -19,7 +22,8 @@ from limits.storage import storage_from_string
 import kvclient
 import kvclient.contrib.limits
 from kvtesting import Cluster, run_node
-from tests.frameworks.counting import Blocking, during, in_parent_and_children, in_threads
+from tests.frameworks.adapter_support import after_call
+from tests.frameworks.counting import Blocking, during, in_parent_and_children
 from tests.support.doc_examples import ADDRESS, examples
 
 FIXED, MOVING, SLIDING = "fixed-window", "moving-window", "sliding-window-counter"
@@ -70,15 +74,74 @@ def new_limiter(request: pytest.FixtureRequest, url: str) -> Iterator[Callable[[
 
 
 @every_strategy
-def test_threads_get_exactly_the_limit(url: str, strategy: str) -> None:
-    limiter = blocking_limiter(strategy, url)
-    assert sum(in_threads(lambda: limiter.hit(parse("25/hour")), 40)) == 25
+def test_burst_of_threads_and_tasks_in_several_processes_gets_exactly_the_limit(
+    kvnode_url: str, kv: kvclient.Client, strategy: str
+) -> None:
+    """Each hit has its own storage. The timeout is the default, because a longer one allows longer queues."""
+    limit = parse("1500/hour")
+    start = threading.Barrier(200)
+
+    def in_thread(_: int) -> bool:
+        start.wait()
+        return bool(blocking_limiter(strategy, kvnode_url).hit(limit))
+
+    async def in_tasks() -> list[bool]:
+        return await asyncio.gather(*(async_limiter(strategy, kvnode_url).hit(limit) for _ in range(600)))
+
+    def burst() -> None:
+        with ThreadPoolExecutor(start.parties) as threads:
+            blocking = threads.map(in_thread, range(start.parties))
+            kv.increment("allowed", sum(asyncio.run(in_tasks())) + sum(blocking))
+
+    in_parent_and_children(burst, 2)
+    assert kv.increment("allowed", 0).value == limit.amount
 
 
 @every_strategy
-async def test_tasks_get_exactly_the_limit(url: str, strategy: str) -> None:
+async def test_simultaneous_hits_share_a_write_and_get_the_answers_of_consecutive_ones(
+    url: str, kv: kvclient.Client, strategy: str
+) -> None:
     limiter = async_limiter(strategy, url)
-    assert sum(await asyncio.gather(*(limiter.hit(parse("25/hour")) for _ in range(40)))) == 25
+    in_memory = blocking_limiter(strategy, "memory://")
+    limit = parse("5/day")
+    costs = (3, 3, 1, 2, 1, 1)
+    answers = await asyncio.gather(*(limiter.hit(limit, cost=cost) for cost in costs))
+    assert answers == [in_memory.hit(limit, cost=cost) for cost in costs]
+    assert [item.version for item in kv.range()] == [1]
+
+
+async def test_cancelled_hit_does_not_cancel_simultaneous_ones(url: str) -> None:
+    limiter = async_limiter(MOVING, url)
+    first, second = (asyncio.create_task(limiter.hit(parse("2/hour"))) for _ in range(2))
+    await asyncio.sleep(0)
+    first.cancel()
+    assert await second
+
+
+def test_late_hit_of_a_sliding_window_counts_in_the_window_that_has_begun(
+    new_limiter: Callable[[str], Any], clock: SimpleNamespace
+) -> None:
+    """Setting the clock back imitates hits that were delayed after they had read the clock."""
+    limiter = new_limiter(SLIDING)
+    limit = parse("3/hour")
+    assert limiter.hit(limit, cost=2)
+    clock.now -= 0.5
+    assert [limiter.hit(limit), limiter.hit(limit)] == [True, False]
+
+
+def test_sliding_window_counts_a_hit_that_arrives_between_its_read_and_its_write(
+    url: str, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limiter = blocking_limiter(SLIDING, url)
+    limit = parse("1/hour")
+
+    def hit_the_previous_window() -> None:
+        clock.now -= 0.5
+        assert limiter.hit(limit)
+        clock.now += 0.5
+
+    after_call(monkeypatch, kvclient.Client, "get_many", 1, hit_the_previous_window)
+    assert not limiter.hit(limit)
 
 
 @every_strategy
@@ -231,11 +294,13 @@ def test_outage_fails_fast_and_fails_the_check() -> None:
 
 
 def test_killed_leader_loses_no_hit(kvnode_cluster: Cluster) -> None:
-    # The hash tag puts the keys of all strategies in the shard whose leader is killed.
-    tag = f"{{{uuid.uuid4().hex}}}"
+    limit = parse("1000000/hour")
+    # The hash tag selects the shard of the other strategies. A sliding window's tag starts with its name.
+    tags = (f"{{{uuid.uuid4().hex}}}" for _ in itertools.count())
+    with kvclient.connect_sync(kvnode_cluster.url) as kv:
+        tag = next(tag for tag in tags if kv.locate(tag).shard == kv.locate("{" + limit.key_for(tag)).shard)
     url = f"{kvnode_cluster.new_namespace_url()}?timeout=60"
     limiters = [blocking_limiter(strategy, url) for strategy in (FIXED, MOVING, SLIDING)]
-    limit = parse("1000000/hour")
     hits = during(
         lambda: kvnode_cluster.kill_leader(tag), lambda: all(limiter.hit(limit, tag) for limiter in limiters)
     )

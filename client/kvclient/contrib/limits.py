@@ -8,7 +8,9 @@ from __future__ import annotations
 import math
 import struct
 import time
-from typing import NamedTuple, cast
+from functools import partial
+from itertools import accumulate
+from typing import NamedTuple, TypeVar
 
 from limits import storage
 from limits.aio import storage as async_storage
@@ -16,12 +18,19 @@ from limits.storage.base import TimestampedSlidingWindow
 
 from kvclient import (
     AsyncOptimisticTransaction,
+    AsyncTxn,
     Client,
+    Get,
+    Increment,
     InvalidArgument,
+    Key,
     KvError,
     OptimisticTransaction,
+    Txn,
+    TxnResult,
     Value,
 )
+from kvclient.contrib._combining import combine, combine_async
 from kvclient.contrib._shared import (
     check_url,
     clamp_ttl,
@@ -35,6 +44,8 @@ _PREFIX = b"limits/"
 _ENTRY = struct.Struct(">dq")
 _ENTRIES_MAX = 1_000
 """The size to which the log of a moving window is bounded, because every hit rewrites it."""
+
+_AnyTxn = TypeVar("_AnyTxn", Txn, AsyncTxn)
 
 
 class KvnodeStorage(
@@ -68,8 +79,13 @@ class KvnodeStorage(
         return KvError
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        amount = _cost(key, amount)
-        return cast(int, self._kv.increment(_counter_key(key), amount, ttl=clamp_ttl(expiry)).value)
+        kv = self._kv
+
+        def add(amounts: list[int]) -> list[int]:
+            result = kv.increment(_counter_key(key), sum(amounts), ttl=clamp_ttl(expiry))
+            return _counts_after_each(amounts, result.value)
+
+        return combine((kv, "fixed", key, expiry), _cost(key, amount), add)
 
     def get(self, key: str) -> int:
         return _count(self._kv.get(_counter_key(key)))
@@ -80,24 +96,39 @@ class KvnodeStorage(
     def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         if _cost(key, amount) <= 0:
             return True
+        kv = self._kv
         stored = _log_key(key)
 
-        def acquire(transaction: OptimisticTransaction) -> bool:
-            log = _log_with_hit(transaction.get(stored), limit, expiry, amount)
-            if log is not None:
+        def acquire(amounts: list[int], transaction: OptimisticTransaction) -> list[bool]:
+            allowed, log = _log_with_hits(transaction.get(stored), limit, expiry, amounts)
+            if any(allowed):
                 transaction.put(stored, log, ttl=clamp_ttl(expiry))
-            return log is not None
+            return allowed
 
-        return self._kv.run_in_transaction(acquire)
+        return combine(
+            (kv, "moving", key, limit, expiry),
+            amount,
+            lambda amounts: kv.run_in_transaction(partial(acquire, amounts)),
+        )
 
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
         return _moving_window(self._kv.get(_log_key(key)), expiry)
 
     def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        amount = _cost(key, amount)
-        window = _SlidingWindow.now(key, expiry)
-        allowed = limit - window.weighted(self._kv.get(window.previous_key))
-        return bool(self._kv.increment(window.current_key, amount, max=allowed, ttl=window.counter_ttl))
+        kv = self._kv
+
+        def acquire(amounts: list[int]) -> list[bool]:
+            window = _SlidingWindow.now(key, expiry)
+            while True:
+                previous, current = map(_count, kv.get_many(window.keys).values())
+                allowed, total = _admit(amounts, window.capacity(limit, previous) - current)
+                if not any(allowed):
+                    return allowed
+                if result := window.add(kv.txn(), total, limit, previous).commit():
+                    return allowed
+                window = window.for_retry(result)
+
+        return combine((kv, "sliding", key, limit, expiry), _cost(key, amount), acquire)
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         window = _SlidingWindow.now(key, expiry)
@@ -148,8 +179,12 @@ class AsyncKvnodeStorage(
 
     async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         kv = await shared_async_client(self._url)
-        amount = _cost(key, amount)
-        return cast(int, (await kv.increment(_counter_key(key), amount, ttl=clamp_ttl(expiry))).value)
+
+        async def add(amounts: list[int]) -> list[int]:
+            result = await kv.increment(_counter_key(key), sum(amounts), ttl=clamp_ttl(expiry))
+            return _counts_after_each(amounts, result.value)
+
+        return await combine_async((kv, "fixed", key, expiry), _cost(key, amount), add)
 
     async def get(self, key: str) -> int:
         kv = await shared_async_client(self._url)
@@ -165,13 +200,17 @@ class AsyncKvnodeStorage(
             return True
         stored = _log_key(key)
 
-        async def acquire(transaction: AsyncOptimisticTransaction) -> bool:
-            log = _log_with_hit(await transaction.get(stored), limit, expiry, amount)
-            if log is not None:
+        async def acquire(amounts: list[int], transaction: AsyncOptimisticTransaction) -> list[bool]:
+            allowed, log = _log_with_hits(await transaction.get(stored), limit, expiry, amounts)
+            if any(allowed):
                 transaction.put(stored, log, ttl=clamp_ttl(expiry))
-            return log is not None
+            return allowed
 
-        return await kv.run_in_transaction(acquire)
+        return await combine_async(
+            (kv, "moving", key, limit, expiry),
+            amount,
+            lambda amounts: kv.run_in_transaction(partial(acquire, amounts)),
+        )
 
     async def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
         kv = await shared_async_client(self._url)
@@ -179,10 +218,19 @@ class AsyncKvnodeStorage(
 
     async def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         kv = await shared_async_client(self._url)
-        amount = _cost(key, amount)
-        window = _SlidingWindow.now(key, expiry)
-        allowed = limit - window.weighted(await kv.get(window.previous_key))
-        return bool(await kv.increment(window.current_key, amount, max=allowed, ttl=window.counter_ttl))
+
+        async def acquire(amounts: list[int]) -> list[bool]:
+            window = _SlidingWindow.now(key, expiry)
+            while True:
+                previous, current = map(_count, (await kv.get_many(window.keys)).values())
+                allowed, total = _admit(amounts, window.capacity(limit, previous) - current)
+                if not any(allowed):
+                    return allowed
+                if result := await window.add(kv.txn(), total, limit, previous).commit():
+                    return allowed
+                window = window.for_retry(result)
+
+        return await combine_async((kv, "sliding", key, limit, expiry), _cost(key, amount), acquire)
 
     async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         kv = await shared_async_client(self._url)
@@ -213,8 +261,10 @@ class AsyncKvnodeStorage(
 class _SlidingWindow(NamedTuple):
     """The two fixed windows of a limit that overlap the sliding window at one instant."""
 
-    previous_key: bytes
-    current_key: bytes
+    stem: bytes
+    """The start of the counters' keys. It is a hash tag, so that their transactions need no locks."""
+    number: int
+    """The number of the current window since the epoch."""
     length_s: int
     remaining_s: float
     """The time until the current window ends, and until the previous one no longer counts."""
@@ -222,19 +272,35 @@ class _SlidingWindow(NamedTuple):
     @classmethod
     def now(cls, key: str, expiry: int) -> _SlidingWindow:
         number, elapsed_s = divmod(time.time(), expiry)
-        stem = _PREFIX + b"sliding/" + encode_name(key)
-        return cls(stem + b"/%d" % (number - 1), stem + b"/%d" % number, expiry, expiry - elapsed_s)
+        return cls(_PREFIX + b"sliding/{%s}/" % encode_name(key), int(number), expiry, expiry - elapsed_s)
+
+    def counter_key(self, offset: int) -> bytes:
+        return self.stem + b"%d" % (self.number + offset)
 
     @property
     def keys(self) -> tuple[bytes, bytes]:
-        return self.previous_key, self.current_key
+        return self.counter_key(-1), self.counter_key(0)
 
-    @property
-    def counter_ttl(self) -> float:
-        return clamp_ttl(2 * self.length_s)  # A counter is still needed during the next window.
+    def capacity(self, limit: int, previous: int) -> int:
+        """Return the part of the limit that the previous window's count leaves to the current window."""
+        return limit - math.floor(previous * self.remaining_s / self.length_s)
 
-    def weighted(self, previous: Value | None) -> int:
-        return math.floor(_count(previous) * self.remaining_s / self.length_s)
+    def add(self, txn: _AnyTxn, amount: int, limit: int, previous: int) -> _AnyTxn:
+        """Fill a transaction that succeeds if it adds `amount` to the current window's count.
+
+        Without the comparisons, a burst at the end of a window could use the whole limit in both windows.
+        """
+        following = self.counter_key(1)
+        ttl = clamp_ttl(2 * self.length_s)  # A counter is still needed during the next window.
+        txn.if_(Key(self.counter_key(-1)).number == previous, Key(following).absent())
+        txn.then(Increment(self.counter_key(0), amount, max=self.capacity(limit, previous), ttl=ttl))
+        return txn.else_(Get(following))
+
+    def for_retry(self, failed: TxnResult) -> _SlidingWindow:
+        """Return the window for the attempt after a failed `add`: the following one, if it has begun."""
+        if failed.results[0] is None:
+            return self
+        return self._replace(number=self.number + 1, remaining_s=self.length_s)
 
     def state(self, previous: Value | None, current: Value | None) -> tuple[int, float, int, float]:
         previous_ttl = self.remaining_s if previous else 0.0
@@ -279,6 +345,22 @@ def _count(found: Value | None) -> int:
         raise undecodable(found.key, "the counter of a rate limit", error) from error
 
 
+def _counts_after_each(amounts: list[int], final: int) -> list[int]:
+    """Return the values that a counter would have had if the amounts had been added one at a time."""
+    return list(accumulate(amounts, initial=final - sum(amounts)))[1:]
+
+
+def _admit(amounts: list[int], free: int) -> tuple[list[bool], int]:
+    """Return whether each hit, in order, fits into what is `free`, and the sum of those that do."""
+    allowed = []
+    total = 0
+    for amount in amounts:
+        allowed.append(total + amount <= free)
+        if allowed[-1]:
+            total += amount
+    return allowed, total
+
+
 def _expires_at(found: Value | None) -> float:
     remaining_s = found.ttl_remaining if found else None
     return time.time() + (remaining_s or 0.0)
@@ -300,16 +382,19 @@ def _moving_window(found: Value | None, expiry: int) -> tuple[float, int]:
     return min((entry.at for entry in entries), default=now), sum(entry.amount for entry in entries)
 
 
-def _log_with_hit(found: Value | None, limit: int, expiry: int, amount: int) -> bytes | None:
-    """Return the log with a new hit and without expired ones, or None if the hit would exceed the limit."""
+def _log_with_hits(
+    found: Value | None, limit: int, expiry: int, amounts: list[int]
+) -> tuple[list[bool], bytes]:
+    """Return whether the limit allows each hit, and the log to store if it allows any."""
     now = time.time()
     entries = _entries_after(found, now - expiry)
-    if sum(entry.amount for entry in entries) + amount > limit:
-        return None
+    allowed, amount = _admit(amounts, limit - sum(entry.amount for entry in entries))
+    if not amount:
+        return allowed, b""
     slot_s = expiry / _ENTRIES_MAX
     if limit > _ENTRIES_MAX and entries and now // slot_s <= entries[-1].at // slot_s:
         # The merged entry has the later time, so that no hit stops counting early.
         entries[-1] = _Entry(max(now, entries[-1].at), entries[-1].amount + amount)
     else:
         entries.append(_Entry(now, amount))
-    return b"".join(_ENTRY.pack(*entry) for entry in entries)
+    return allowed, b"".join(_ENTRY.pack(*entry) for entry in entries)
