@@ -7,7 +7,8 @@ Example:
         await kv.put("greeting", "hello")
 
     with kvclient.connect_sync("kv://127.0.0.1:7401,127.0.0.1:7402") as kv:
-        print(kv.get("greeting").text)
+        if greeting := kv.get("greeting"):
+            print(greeting.text)
 """
 
 from __future__ import annotations

@@ -19,12 +19,12 @@ from kvclient.types import (
     GetResult,
     IncrementResult,
     KeyValue,
+    PositionalResult,
     PutResult,
     RangePage,
     ReplicaRole,
     Served,
     SupersededReason,
-    TxnOpResult,
     TxnResult,
     Value,
     WriteState,
@@ -153,7 +153,7 @@ def range_page_from(pb: kv_pb2.RangeResponse, prefix: bytes) -> RangePage:
 
 def txn_result_from(pb: kv_pb2.TxnResponse, keys: Sequence[bytes], prefix: bytes) -> TxnResult:
     """Decode a transaction's response. `keys` has the unprefixed keys of the branch that ran."""
-    results: list[TxnOpResult] = []
+    results: list[PositionalResult] = []
     for index, result in enumerate(pb.results):
         kind = result.WhichOneof("result")
         if kind == "get":

@@ -10,10 +10,21 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias
 
 from kvclient.errors import InvalidJson
 from kvcommon.histogram import Histogram, merged
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar  # `typing.TypeVar` accepts a default only from Python 3.13 on.
+
+    _Found = TypeVar("_Found", bound=bool | None, default=bool | None, covariant=True)
+    _Sum = TypeVar("_Sum", bound=int | None, default=int | None, covariant=True)
+else:
+    from typing import TypeVar
+
+    _Found = TypeVar("_Found", covariant=True)
+    _Sum = TypeVar("_Sum", covariant=True)
 
 
 class _ProtocolEnum(enum.IntEnum):
@@ -77,6 +88,8 @@ class SupersededReason(_ProtocolEnum):
 
 WriteConsistency = Consistency | Literal["strong", "eventual"]
 """A consistency level for writes, or its name."""
+StrongConsistency = Literal[Consistency.STRONG, "strong"]
+"""The strong consistency level, or its name."""
 ConsistencyLike = Consistency | Literal["strong", "eventual", "session", "bounded"]
 """A consistency level for reads, or its name."""
 StrOrBytes = bytes | str
@@ -235,10 +248,13 @@ class PutResult:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DeleteResult:
-    """The result of a delete. It is false if a strong delete found that the key did not exist."""
+class DeleteResult(Generic[_Found]):
+    """The result of a delete. It is false if a strong delete found that the key did not exist.
 
-    found: bool | None
+    The optional type argument is the type of `found`. A strong delete returns a `DeleteResult[bool]`.
+    """
+
+    found: _Found
     """True if the key existed. It is None for an eventual delete, which cannot know that."""
     revision: int
     """The log index of the delete. It is 0 for an eventual delete."""
@@ -254,10 +270,13 @@ class DeleteResult:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class IncrementResult:
-    """The result of an increment. It is true if the increment was applied."""
+class IncrementResult(Generic[_Sum]):
+    """The result of an increment. It is true if the increment was applied.
 
-    value: int | None
+    The optional type argument is the type of `value`. A strong increment returns an `IncrementResult[int]`.
+    """
+
+    value: _Sum
     """The key's number after the operation. It is None for an eventual increment."""
     out_of_bounds: bool
     """True if nothing was added, because the sum would have violated `min` or `max`."""
@@ -282,6 +301,36 @@ TxnOpResult = PutResult | DeleteResult | IncrementResult | Value | None | RangeP
 A `Get` of a missing key yields None. An `Expire` yields True if the key exists.
 """
 
+if TYPE_CHECKING:
+
+    class _Unchecked(Any):  # type: ignore[misc]
+        """A value that fits every type. Unlike `Any`, it may be returned under `mypy --strict`."""
+
+    class _ResultFields(_Unchecked):
+        """The fields of all results. Those whose type is the same in every result are declared."""
+
+        key: bytes
+        text: str
+        revision: int
+        create_revision: int
+        version: int
+        ttl_remaining: float | None
+        found: bool
+        out_of_bounds: bool
+        items: tuple[KeyValue, ...]
+        next_page_token: bytes
+
+        def __getattr__(self, name: str) -> _Unchecked: ...
+
+else:
+    _ResultFields = Any
+
+PositionalResult: TypeAlias = _ResultFields | Any
+"""The static type of a result in a transaction or a batch, whose class depends on the operation at its index.
+
+A type checker cannot know that operation, so it accepts the fields of every result.
+"""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TxnResult:
@@ -289,8 +338,8 @@ class TxnResult:
 
     succeeded: bool
     """True if all comparisons held and the `then` branch ran, False if the `else_` branch ran."""
-    results: tuple[TxnOpResult, ...]
-    """The results of the branch that ran, in the order of its operations."""
+    results: tuple[PositionalResult, ...]
+    """The results of the branch that ran, in the order of its operations. Each is a `TxnOpResult`."""
     transaction_id: str
     """The id of a transaction that spans several shards. It is empty otherwise."""
     served: tuple[Served, ...]

@@ -27,6 +27,7 @@ CLIENT_MAY_IMPORT = {
         "google",
         "opentelemetry",
         "xxhash",
+        "typing_extensions",  # Only under TYPE_CHECKING. Type checkers include it.
         "cryptography",
     ),
     "kvctl": (

@@ -53,7 +53,11 @@ class Example(NamedTuple):
 
 def examples(name: str) -> list[Example]:
     """Return the examples of the page `docs/<name>`, in order."""
-    page = ROOT / "docs" / name
+    return examples_of(ROOT / "docs" / name)
+
+
+def examples_of(page: Path) -> list[Example]:
+    """Return the examples of any Markdown file, in order."""
     text = page.read_text(encoding="utf-8")
     return [
         Example(page, text.count("\n", 0, match.start(2)) + 1, bool(match[1]), match[2])

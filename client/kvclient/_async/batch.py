@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
+from typing import Any, TypeAlias
 
 from kvapi.v1 import kv_pb2
 from kvclient import _decoding as decoding
@@ -19,16 +19,13 @@ from kvclient.errors import DeadlineExceeded, KvError, Overloaded, QueueTimeout,
 from kvclient.types import (
     Consistency,
     ConsistencyLike,
-    DeleteResult,
     Duration,
-    IncrementResult,
-    PutResult,
+    PositionalResult,
     StrOrBytes,
-    Value,
     WriteConsistency,
 )
 
-Result = PutResult | DeleteResult | IncrementResult | Value | None | KvError
+Result: TypeAlias = PositionalResult | KvError
 """The outcome of one operation of a batch. A get of a missing key yields None."""
 
 
@@ -212,8 +209,8 @@ class AsyncBatch:
                 them.
 
         Returns:
-            For each operation, in the order in which they were added, its result or the `KvError` that it
-            failed with.
+            For each operation, in the order in which they were added, the result that the client's method
+            of the same name returns, or the `KvError` that the operation failed with.
 
         Raises:
             InvalidArgument: The batch was already run.

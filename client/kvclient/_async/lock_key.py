@@ -14,7 +14,6 @@ import os
 import socket
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any
 
 from kvapi.v1 import kv_pb2
 from kvclient import _retry
@@ -172,9 +171,9 @@ class LockKey:
             guard = self._prefix[:-1]
             txn.if_(Key(guard).revision == guard_revision)
             txn.then(Put(guard, value, lease=lease)).else_(Get(guard))
-        result: Any = await txn.commit(timeout=self.call_timeout)
+        result = await txn.commit(timeout=self.call_timeout)
         if not result.succeeded:
-            return int(result.results[0].revision) if result.results[0] is not None else 0
+            return result.results[0].revision if result.results[0] is not None else 0
         page, written = result.results[:2]
         own = kv_pb2.LeasedKey(lease=lease, key=written.key, revision=written.revision)
         with self.state.keepalive.mutex:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import os
 import time
-from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
+from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, ValuesView
 from copy import copy
 from typing import Self
 
@@ -124,6 +124,14 @@ class AsyncMirror(Subscription, Mapping[StrOrBytes, KeyValue]):
         self._check_opened()
         with self._mutex:
             return sum(map(len, self._rows.values()))
+
+    def keys(self) -> KeysView[bytes]:
+        """List the keys.
+
+        Returns:
+            The keys of a `copy`, which later changes do not affect.
+        """
+        return self.copy().keys()
 
     def items(self) -> ItemsView[bytes, KeyValue]:
         """List the keys and values.

@@ -28,11 +28,13 @@ from kvclient.types import (
     Duration,
     KeyValue,
     RangePage,
+    StrongConsistency,
     StrOrBytes,
     WriteConsistency,
 )
 
 T = TypeVar("T")
+AnyKey = TypeVar("AnyKey", bound=StrOrBytes)
 
 PAGE_ITEMS = 500
 """The number of keys that `range` fetches per page."""
@@ -139,6 +141,17 @@ class AsyncOperations:
         call = requests.get_call(self._namespace.full_key(key), resolved, max_staleness)
         return decoding.get_result_from(await self._execute(call, timeout), call.request.key, self.prefix)
 
+    @overload
+    async def get_many(
+        self,
+        keys: Iterable[AnyKey],
+        *,
+        consistency: ConsistencyLike | None = None,
+        max_staleness: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> dict[AnyKey, types.Value | None]: ...
+
+    @overload
     async def get_many(
         self,
         keys: Iterable[StrOrBytes],
@@ -146,7 +159,16 @@ class AsyncOperations:
         consistency: ConsistencyLike | None = None,
         max_staleness: Duration | None = None,
         timeout: Duration | None = None,
-    ) -> dict[StrOrBytes, types.Value | None]:
+    ) -> dict[StrOrBytes, types.Value | None]: ...
+
+    async def get_many(
+        self,
+        keys: Iterable[StrOrBytes],
+        *,
+        consistency: ConsistencyLike | None = None,
+        max_staleness: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> dict[Any, types.Value | None]:
         """Read several keys concurrently. The reads are independent and do not form a snapshot.
 
         Args:
@@ -338,12 +360,34 @@ class AsyncOperations:
 
         Example:
             current = await kv.get("config")
-            await kv.compare_and_set("config", "v2", current.revision)
+            await kv.compare_and_set("config", "v2", current.revision if current else 0)
         """
         expected = requests.revision_of("revision", revision)
         return await self.put(
             key, value, ttl=ttl, lease=lease, keep_ttl=keep_ttl, if_revision=expected, timeout=timeout
         )
+
+    @overload
+    async def delete(
+        self,
+        key: StrOrBytes,
+        *,
+        consistency: StrongConsistency = Consistency.STRONG,
+        if_revision: int | None = None,
+        acks: int | None = None,
+        timeout: Duration | None = None,
+    ) -> types.DeleteResult[bool]: ...
+
+    @overload
+    async def delete(
+        self,
+        key: StrOrBytes,
+        *,
+        consistency: WriteConsistency,
+        if_revision: int | None = None,
+        acks: int | None = None,
+        timeout: Duration | None = None,
+    ) -> types.DeleteResult: ...
 
     async def delete(
         self,
@@ -541,6 +585,36 @@ class AsyncOperations:
         """
         call = requests.ttl_call(self._namespace.full_key(key), 0)
         return bool((await self._execute(call, timeout)).found)
+
+    @overload
+    async def increment(
+        self,
+        key: StrOrBytes,
+        by: int = 1,
+        *,
+        min: int | None = None,
+        max: int | None = None,
+        ttl: Duration | None = None,
+        keep_ttl: bool | None = None,
+        consistency: StrongConsistency = Consistency.STRONG,
+        acks: int | None = None,
+        timeout: Duration | None = None,
+    ) -> types.IncrementResult[int]: ...
+
+    @overload
+    async def increment(
+        self,
+        key: StrOrBytes,
+        by: int = 1,
+        *,
+        min: int | None = None,
+        max: int | None = None,
+        ttl: Duration | None = None,
+        keep_ttl: bool | None = None,
+        consistency: WriteConsistency,
+        acks: int | None = None,
+        timeout: Duration | None = None,
+    ) -> types.IncrementResult: ...
 
     async def increment(
         self,
@@ -778,9 +852,9 @@ class AsyncOperations:
             OutcomeUnknown: The transaction may or may not have committed.
 
         Example:
-            async def double(t):
-                current = await t.get("n")
-                t.put("n", json=2 * current.json())
+            async def double(t: kvclient.AsyncOptimisticTransaction) -> None:
+                if current := await t.get("n"):
+                    t.put("n", json=2 * current.json())
 
             await kv.run_in_transaction(double)
         """

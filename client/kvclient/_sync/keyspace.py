@@ -5,14 +5,14 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterable
-from typing import Literal, Self
+from typing import Literal, Self, overload
 
 from kvapi.v1 import kv_pb2
 from kvclient._requests import invalid, quoted, read_consistency, token_bytes, watch_request
 from kvclient._sync.mirror import Mirror
 from kvclient._sync.operations import Operations
 from kvclient._sync.watch import Watch
-from kvclient.changes import ChangeKind
+from kvclient.changes import Change, ChangeKind
 from kvclient.types import ConsistencyLike, Duration, StrOrBytes
 
 KindLike = ChangeKind | Literal["put", "delete", "superseded"]
@@ -63,6 +63,46 @@ class Keyspace(Operations):
     def _watch_token(self, request: kv_pb2.WatchRequest) -> bytes:
         """Return the session token from which a watch starts. Only a session has one."""
         return b""
+
+    @overload
+    def watch(
+        self,
+        key: StrOrBytes | None = None,
+        *,
+        prefix: StrOrBytes | None = None,
+        start: StrOrBytes | None = None,
+        end: StrOrBytes | None = None,
+        snapshot: bool = False,
+        resume_token: bytes | None = None,
+        resync: Literal[False],
+        kinds: KindLike | Iterable[KindLike] | None = None,
+        with_previous: bool = False,
+        keys_only: bool = False,
+        include_superseded: bool = False,
+        consistency: ConsistencyLike | None = None,
+        max_staleness: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> Watch[Change]: ...
+
+    @overload
+    def watch(
+        self,
+        key: StrOrBytes | None = None,
+        *,
+        prefix: StrOrBytes | None = None,
+        start: StrOrBytes | None = None,
+        end: StrOrBytes | None = None,
+        snapshot: bool = False,
+        resume_token: bytes | None = None,
+        resync: bool = True,
+        kinds: KindLike | Iterable[KindLike] | None = None,
+        with_previous: bool = False,
+        keys_only: bool = False,
+        include_superseded: bool = False,
+        consistency: ConsistencyLike | None = None,
+        max_staleness: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> Watch: ...
 
     def watch(
         self,

@@ -29,11 +29,13 @@ from kvclient.types import (
     Duration,
     KeyValue,
     RangePage,
+    StrongConsistency,
     StrOrBytes,
     WriteConsistency,
 )
 
 T = TypeVar("T")
+AnyKey = TypeVar("AnyKey", bound=StrOrBytes)
 
 PAGE_ITEMS = 500
 """The number of keys that `range` fetches per page."""
@@ -140,6 +142,17 @@ class Operations:
         call = requests.get_call(self._namespace.full_key(key), resolved, max_staleness)
         return decoding.get_result_from(self._execute(call, timeout), call.request.key, self.prefix)
 
+    @overload
+    def get_many(
+        self,
+        keys: Iterable[AnyKey],
+        *,
+        consistency: ConsistencyLike | None = None,
+        max_staleness: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> dict[AnyKey, types.Value | None]: ...
+
+    @overload
     def get_many(
         self,
         keys: Iterable[StrOrBytes],
@@ -147,7 +160,16 @@ class Operations:
         consistency: ConsistencyLike | None = None,
         max_staleness: Duration | None = None,
         timeout: Duration | None = None,
-    ) -> dict[StrOrBytes, types.Value | None]:
+    ) -> dict[StrOrBytes, types.Value | None]: ...
+
+    def get_many(
+        self,
+        keys: Iterable[StrOrBytes],
+        *,
+        consistency: ConsistencyLike | None = None,
+        max_staleness: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> dict[Any, types.Value | None]:
         """Read several keys concurrently. The reads are independent and do not form a snapshot.
 
         Args:
@@ -339,12 +361,34 @@ class Operations:
 
         Example:
             current = kv.get("config")
-            kv.compare_and_set("config", "v2", current.revision)
+            kv.compare_and_set("config", "v2", current.revision if current else 0)
         """
         expected = requests.revision_of("revision", revision)
         return self.put(
             key, value, ttl=ttl, lease=lease, keep_ttl=keep_ttl, if_revision=expected, timeout=timeout
         )
+
+    @overload
+    def delete(
+        self,
+        key: StrOrBytes,
+        *,
+        consistency: StrongConsistency = Consistency.STRONG,
+        if_revision: int | None = None,
+        acks: int | None = None,
+        timeout: Duration | None = None,
+    ) -> types.DeleteResult[bool]: ...
+
+    @overload
+    def delete(
+        self,
+        key: StrOrBytes,
+        *,
+        consistency: WriteConsistency,
+        if_revision: int | None = None,
+        acks: int | None = None,
+        timeout: Duration | None = None,
+    ) -> types.DeleteResult: ...
 
     def delete(
         self,
@@ -542,6 +586,36 @@ class Operations:
         """
         call = requests.ttl_call(self._namespace.full_key(key), 0)
         return bool((self._execute(call, timeout)).found)
+
+    @overload
+    def increment(
+        self,
+        key: StrOrBytes,
+        by: int = 1,
+        *,
+        min: int | None = None,
+        max: int | None = None,
+        ttl: Duration | None = None,
+        keep_ttl: bool | None = None,
+        consistency: StrongConsistency = Consistency.STRONG,
+        acks: int | None = None,
+        timeout: Duration | None = None,
+    ) -> types.IncrementResult[int]: ...
+
+    @overload
+    def increment(
+        self,
+        key: StrOrBytes,
+        by: int = 1,
+        *,
+        min: int | None = None,
+        max: int | None = None,
+        ttl: Duration | None = None,
+        keep_ttl: bool | None = None,
+        consistency: WriteConsistency,
+        acks: int | None = None,
+        timeout: Duration | None = None,
+    ) -> types.IncrementResult: ...
 
     def increment(
         self,
@@ -779,9 +853,9 @@ class Operations:
             OutcomeUnknown: The transaction may or may not have committed.
 
         Example:
-            def double(t):
-                current = t.get("n")
-                t.put("n", json=2 * current.json())
+            def double(t: kvclient.OptimisticTransaction) -> None:
+                if current := t.get("n"):
+                    t.put("n", json=2 * current.json())
 
             kv.run_in_transaction(double)
         """

@@ -10,6 +10,7 @@ from __future__ import annotations
 import time
 from collections import Counter, deque
 from collections.abc import Iterator
+from typing import TYPE_CHECKING, Generic, cast
 
 from kvapi.v1 import kv_pb2
 from kvclient._decoding import change_from
@@ -20,16 +21,27 @@ from kvclient.changes import Change, Resync
 from kvclient.errors import ClientClosed
 from kvclient.types import Duration
 
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar  # `typing.TypeVar` accepts a default only from Python 3.13 on.
+
+    Event = TypeVar("Event", bound=Change | Resync, default=Change | Resync, covariant=True)
+else:
+    from typing import TypeVar
+
+    Event = TypeVar("Event", covariant=True)
+
 PROGRESS = kv_pb2.WATCH_STATE_MARK
 RESET = kv_pb2.WATCH_STATE_RESET
 SYNCED = kv_pb2.WATCH_STATE_SYNCED
 
 
-class Watch(Subscription):
+class Watch(Subscription, Generic[Event]):
     """An iterator over the changes of some keys. Create it with `kv.watch`.
 
     No change that happens after the watch was entered is missed, and the watch fails over to other nodes by
     itself. Iterating over a watch that was not entered opens it, and closes it when the loop ends.
+
+    The optional type argument is the type of the events. With `resync=False`, it is `Change`.
     """
 
     def __init__(  # noqa: DOC101, DOC103
@@ -60,7 +72,7 @@ class Watch(Subscription):
         tokens = self._tokens.copy()  # This needs no mutex, which a forked child may inherit locked.
         return self._request.resume if self._starting or not tokens else b"".join(tokens.values())
 
-    def __iter__(self) -> Iterator[Change | Resync]:
+    def __iter__(self) -> Iterator[Event]:
         is_own = not self._shard_watches
         if is_own:
             self.open()
@@ -71,7 +83,7 @@ class Watch(Subscription):
             if is_own:
                 self.close()
 
-    def next(self, wait_timeout: Duration | None = None) -> Change | Resync | None:
+    def next(self, wait_timeout: Duration | None = None) -> Event | None:
         """Wait for the next event. Cancelling this method loses no event.
 
         Args:
@@ -102,7 +114,7 @@ class Watch(Subscription):
             while not self._is_closed:
                 while self._unread:
                     if (change := self._take()) is not None:
-                        return change
+                        return cast("Event", change)
                 if self._error is not None:
                     raise self._error
                 if time.monotonic() >= until:

@@ -11,9 +11,9 @@ import asyncio
 import contextlib
 import time
 from collections import Counter
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
-from kvclient import AsyncClient, Get, Key, KvError, OutcomeUnknown, Put, PutResult, TxnResult, Value
+from kvclient import AsyncClient, Get, Key, KvError, OutcomeUnknown, Put, TxnResult
 from kvctl.demo.load import BUSY_TAG
 
 TELLERS = 4
@@ -173,9 +173,9 @@ class Transfers:
         """Read all balances in one read-only transaction."""
         gets = [Get(key) for pair in self.pairs for key in pair.keys]
         result = await self._client.txn().then(*gets).commit()
-        return [int(value.text) for value in cast("tuple[Value, ...]", result.results)]
+        return [int(value.text) for value in result.results]
 
 
 def revisions_of(result: TxnResult) -> list[int]:
     """Return the revisions written by a transaction that consists only of puts."""
-    return [put.revision for put in cast("tuple[PutResult, ...]", result.results)]
+    return [put.revision for put in result.results]
