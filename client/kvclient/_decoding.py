@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import fields
+from types import new_class
 from typing import Any, TypeVar
 
 from kvapi.v1 import kv_pb2
@@ -57,7 +58,9 @@ def _fast_constructor(frozen: type[T]) -> Callable[..., T]:
         "    self.__class__ = Frozen",
         "    return self",
     ]
-    namespace: dict[str, Any] = {"Mutable": type("Mutable", (), {"__slots__": names}), "Frozen": frozen}
+    bases = getattr(frozen, "__orig_bases__", ())  # The two classes need the same base, even `Generic`.
+    mutable = new_class("Mutable", bases, exec_body=lambda body: body.update(__slots__=names))
+    namespace: dict[str, Any] = {"Mutable": mutable, "Frozen": frozen}
     exec("\n".join(source), namespace)  # `dataclasses` generates its methods in the same way.
     constructor: Callable[..., T] = namespace["construct"]
     return constructor

@@ -151,8 +151,9 @@ class AsyncOperations:
         timeout: Duration | None = None,
     ) -> dict[AnyKey, types.Value | None]: ...
 
+    # mypy needs this overload for a list literal that mixes str and bytes.
     @overload
-    async def get_many(
+    async def get_many(  # type: ignore[overload-cannot-match]
         self,
         keys: Iterable[StrOrBytes],
         *,

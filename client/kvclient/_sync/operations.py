@@ -152,8 +152,9 @@ class Operations:
         timeout: Duration | None = None,
     ) -> dict[AnyKey, types.Value | None]: ...
 
+    # mypy needs this overload for a list literal that mixes str and bytes.
     @overload
-    def get_many(
+    def get_many(  # type: ignore[overload-cannot-match]
         self,
         keys: Iterable[StrOrBytes],
         *,

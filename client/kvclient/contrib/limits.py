@@ -281,11 +281,11 @@ class _SlidingWindow(NamedTuple):
     def keys(self) -> tuple[bytes, bytes]:
         return self.counter_key(-1), self.counter_key(0)
 
-    def capacity(self, limit: int, previous: int) -> int:
+    def capacity(self, limit: int, previous: int) -> int:  # noqa: DOC101, DOC103, DOC201
         """Return the part of the limit that the previous window's count leaves to the current window."""
         return limit - math.floor(previous * self.remaining_s / self.length_s)
 
-    def add(self, txn: _AnyTxn, amount: int, limit: int, previous: int) -> _AnyTxn:
+    def add(self, txn: _AnyTxn, amount: int, limit: int, previous: int) -> _AnyTxn:  # noqa: DOC101, DOC103, DOC201
         """Fill a transaction that succeeds if it adds `amount` to the current window's count.
 
         Without the comparisons, a burst at the end of a window could use the whole limit in both windows.
@@ -296,7 +296,7 @@ class _SlidingWindow(NamedTuple):
         txn.then(Increment(self.counter_key(0), amount, max=self.capacity(limit, previous), ttl=ttl))
         return txn.else_(Get(following))
 
-    def for_retry(self, failed: TxnResult) -> _SlidingWindow:
+    def for_retry(self, failed: TxnResult) -> _SlidingWindow:  # noqa: DOC101, DOC103, DOC201
         """Return the window for the attempt after a failed `add`: the following one, if it has begun."""
         if failed.results[0] is None:
             return self

@@ -11,6 +11,7 @@ import kvclient
 
 PACKAGE = Path(kvclient.__file__).parent
 ALLOWED = {"kvclient", "kvcommon", "kvapi", "kvwire", "grpc", "google", "opentelemetry", "xxhash"}
+FOR_TYPE_CHECKERS = {"typing_extensions"}
 
 
 def test_generated_blocking_client_is_up_to_date() -> None:
@@ -33,7 +34,7 @@ def test_package_imports_only_dependencies_of_the_client_wheel() -> None:
                 assert node.level == 0
                 roots.add((node.module or "").partition(".")[0])
         assert "kvcommon.certificates" not in path.read_text(encoding="utf-8"), path
-        assert roots - set(sys.stdlib_module_names) <= ALLOWED, path
+        assert roots - set(sys.stdlib_module_names) <= ALLOWED | FOR_TYPE_CHECKERS, path
 
 
 def test_package_has_py_typed_marker() -> None:
