@@ -108,6 +108,10 @@ def test_changes_include_all_recent_commits_and_the_working_tree(tmp_path: Path)
     assert changed_files(tmp_path, None) == ["new", "newest", "untracked"]
     assert changed_files(tmp_path, "HEAD~") == ["newest", "untracked"]
     assert changed_files(tmp_path, "0" * 40) is None
+    (tmp_path / "constraints.txt").write_text("kept==1\nraised==1\n")
+    commit("pins")
+    (tmp_path / "constraints.txt").write_text("kept==1\nraised==2\n")
+    assert changed_files(tmp_path, "HEAD") == ["constraints.txt", "constraints.txt:raised"]
 
 
 def test_groups_need_only_earlier_groups() -> None:
@@ -118,7 +122,8 @@ def test_groups_need_only_earlier_groups() -> None:
 
 
 def test_own_files_of_each_group_exist() -> None:
-    assert [name for group in GROUPS for name in group.own_files if not any(ROOT.glob(name))] == []
+    patterns = [pattern.partition(":")[0] for group in GROUPS for pattern in group.own_files]
+    assert [pattern for pattern in patterns if not any(ROOT.glob(pattern))] == []
 
 
 def test_files_that_the_groups_name_exist() -> None:

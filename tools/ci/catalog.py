@@ -129,7 +129,8 @@ REMAINING = (
         WHEEL | {"KVNODE_TRANSPORT": "grpcio"},
         smoke=f"{WHEEL_PYTEST} {BY_FILE} 3 {GRPCIO_SMOKE}",
         own_files=(
-            "constraints.txt",
+            "constraints.txt:grpcio*",
+            "constraints.txt:protobuf",
             "client/kvcommon/transport.py",
             "kvnode/api/listener.py",
             "kvnode/peer/grpc_transport.py",

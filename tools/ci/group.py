@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -70,15 +71,21 @@ def with_needs(groups: Sequence[Group], names: Sequence[str]) -> list[Group]:
 def changed_files(root: Path, base: str | None) -> list[str] | None:
     """Return the paths that differ from the commit `base`, or None if git does not have that commit.
 
-    By default, the changes are those of the last commit, of all recent commits, and of the working tree.
+    By default, the changes are those of the last commit, of all recent commits, and of the working tree. Each
+    changed pin is listed as well, in the form "constraints.txt:grpcio".
     """
     since = int(_git(root, "log", "-1", "--format=%ct") or 0) - RECENT_S
     base = base or _git(root, "rev-list", "-1", "--first-parent", f"--before=@{since}", "HEAD~")
     tracked = _git(root, "diff", "--name-only", "--no-renames", "-z", base, "--") if base else None
-    if tracked is None:
+    if base is None or tracked is None:
         return None
+    pins = re.findall(
+        r"^[+-]([\w.-]+)==", _git(root, "diff", base, "--", "constraints.txt") or "", re.MULTILINE
+    )
     untracked = _git(root, "ls-files", "--others", "--exclude-standard", "-z") or ""
-    return f"{tracked}{untracked}".split("\0")[:-1]
+    return f"{tracked}{untracked}".split("\0")[:-1] + [
+        f"constraints.txt:{name}" for name in sorted(set(pins))
+    ]
 
 
 def turn_of(root: Path) -> int:
