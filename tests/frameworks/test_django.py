@@ -10,12 +10,14 @@ import sys
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from types import SimpleNamespace
 from typing import Any
 
 import django
 import pytest
 from asgiref.sync import async_to_sync
 from django.conf import settings
+from django.contrib.sessions.backends import cached_db
 from django.contrib.sessions.backends.base import UpdateError
 from django.core.cache import caches
 from django.core.exceptions import ImproperlyConfigured
@@ -260,6 +262,44 @@ def test_entry_whose_chunks_were_cleared_can_be_added_again(cache: Any, kv: kvcl
     assert cache.get_or_set("k", "new") == cache.get("k") == "new"
 
 
+def test_every_method_treats_an_entry_without_its_chunks_as_missing(cache: Any, kv: kvclient.Client) -> None:
+    cache.set_many(dict.fromkeys(["has_key", "touch", "add", "add expired", "incr_version"], LARGE))
+    kv.delete_many([item.key for item in kv.range(keys_only=True) if item.key.endswith(b"}/1")])
+    assert not cache.has_key("has_key")
+    assert not cache.touch("touch")
+    assert cache.add("add", 1)
+    assert cache.add("add expired", 1, 0)
+    with pytest.raises(ValueError, match="not found"):
+        cache.incr_version("incr_version")
+    assert [item.key for item in kv.range()] == [b"django//:1:add"]
+
+
+def test_clear_leaves_no_chunks_of_a_concurrent_write(
+    url: str, kv: kvclient.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The write happens after the deletion has passed the chunks' shard, and before it reaches the others."""
+    cache = KvnodeCache(url, {})
+    cache.set("k", 1)
+    delete_prefix = kvclient.Client.delete_prefix
+
+    def delete_during_write(client: kvclient.Client, prefix: bytes) -> None:
+        monkeypatch.setattr(kvclient.Client, "delete_prefix", delete_prefix)
+        cache.set("k", LARGE, None)
+        keys = [item.key for item in client.range(prefix=prefix, keys_only=True)]
+        client.delete_many([key for key in keys if b"chunks/" not in key])
+
+    monkeypatch.setattr(kvclient.Client, "delete_prefix", delete_during_write)
+    cache.clear()
+    assert kv.count() == 0
+
+
+def test_clear_deletes_keys_with_any_start(new_cache: Callable[..., Any], kv: kvclient.Client) -> None:
+    cache = new_cache(KEY_FUNCTION=lambda key, *_: key)
+    cache.set_many(dict.fromkeys(["", "\0", "a", "ab", "b", "{", "{a}b", "é", "x" * 5_000], 1))
+    cache.clear()
+    assert kv.count() == 0
+
+
 def test_value_that_cannot_be_pickled_removes_the_old_one(cache: Any) -> None:
     cache.set_many(dict.fromkeys(["set", "before", "bad", "after", "add"], "old"))
     bad = (item for item in ())
@@ -294,6 +334,13 @@ def test_full_store_leaves_no_stale_entry_but_keeps_sessions() -> None:
         assert cache.get_many(["set", "aset", "many", "large"]) == {}
         assert SessionStore(session.session_key).load() == {"user": "ada"}
 
+        # Django's `cached_db` engine does not catch the error when it fills the cache from the database.
+        cached = cached_db.SessionStore("onlyinthedatabase")
+        cached._get_session_from_db = lambda: SimpleNamespace(session_data="", expire_date=600)
+        cached.decode = lambda _: {"upload": too_large}
+        with pytest.raises(kvclient.NoSpace):
+            cached.load()
+
 
 def test_pickling_and_unpickling_may_use_the_database(cache: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     query = async_unsafe(lambda *_: None)
@@ -323,7 +370,9 @@ def test_new_version_does_not_undo_a_concurrent_delete(url: str, monkeypatch: py
 
 
 @pytest.mark.parametrize("reads", [1, 10])
-def test_new_version_loses_no_concurrent_count(url: str, monkeypatch: pytest.MonkeyPatch, reads: int) -> None:
+def test_new_version_loses_no_concurrent_count(
+    url: str, kv: kvclient.Client, monkeypatch: pytest.MonkeyPatch, reads: int
+) -> None:
     cache = KvnodeCache(url, {})
     cache.set("n", 0)
     counts = []
@@ -332,6 +381,19 @@ def test_new_version_loses_no_concurrent_count(url: str, monkeypatch: pytest.Mon
             after_call(patch, kvclient.Client, "get", number, lambda: counts.append(cache.incr("n")))
         cache.incr_version("n")
     assert [cache.get("n"), cache.get("n", version=2)] == [None, counts[-1]]
+    assert kv.get("django//:2:n").ttl_remaining
+
+
+def test_new_version_of_a_busy_large_entry_survives_a_collection(
+    url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cache = KvnodeCache(url, {})
+    cache.set("k", LARGE)
+    monkeypatch.setattr("kvclient.contrib.django._MOVE_ATTEMPTS", 0)
+    for method in ("pop", "get"):
+        after_call(monkeypatch, kvclient.Client, method, 1, lambda: cache.set("other", LARGE))
+    assert cache.incr_version("k") == 2
+    assert [cache.get("k"), cache.get("k", version=2)] == [None, LARGE]
 
 
 @pytest.mark.parametrize("timeout", [0, -1])
@@ -525,6 +587,56 @@ def test_concurrent_logins_keep_the_session_until_a_logout(call: Callable[..., A
     first.flush()
     call(third, "cycle_key")
     assert SessionStore(third.session_key).load() == {}
+
+
+@pytest.mark.parametrize("logout", ["flush", "delete"])
+def test_logout_ends_the_sessions_that_concurrent_requests_have_given_new_keys(
+    call: Callable[..., Any], logout: str
+) -> None:
+    key = new_session(user="ada")
+    first, second, leaving, late = (loaded_session(key) for _ in range(4))
+    for session in (first, first, second):
+        call(session, "cycle_key")
+    call(leaving, logout)
+    for session in (first, second):
+        with pytest.raises(UpdateError):
+            call(session, "save")
+    call(late, "cycle_key")
+    assert SessionStore(late.session_key).load() == {}
+
+
+def test_logout_ends_a_session_that_gets_a_new_key_meanwhile(
+    url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with using(url):
+        key = new_session(user="ada")
+        first, second, leaving = (loaded_session(key) for _ in range(3))
+        first.cycle_key()
+        after_call(monkeypatch, kvclient.Client, "get", 1, second.cycle_key)
+        leaving.flush()
+        assert SessionStore(first.session_key).load() == SessionStore(second.session_key).load() == {}
+
+
+def test_new_key_keeps_the_data_after_another_request_has_changed_the_key_twice(
+    call: Callable[..., Any],
+) -> None:
+    key = new_session(cart="book")
+    first, second = loaded_session(key), loaded_session(key)
+    for session in (first, first, second):
+        call(session, "cycle_key")
+    assert SessionStore(second.session_key).load() == {"cart": "book"}
+
+
+@pytest.mark.parametrize("steps", ["flush", "keys flush", "cycle_key flush", "clear cycle_key flush"])
+def test_old_key_gives_no_power_over_the_new_session(call: Callable[..., Any], steps: str) -> None:
+    key = new_session(user="ada")
+    victim = loaded_session(key)
+    victim.cycle_key()
+    attacker = SessionStore(key)
+    for step in steps.split():
+        attacker.clear() if step == "clear" else call(attacker, step)
+    victim.cycle_key()
+    assert SessionStore(victim.session_key).load() == {"user": "ada"}
 
 
 def test_sessions_work_in_a_cache_of_another_backend(call: Callable[..., Any]) -> None:

@@ -149,3 +149,55 @@ def test_collector_keeps_an_upload_in_progress(
     after_call(monkeypatch, kvclient.Txn, "commit", commits, lambda: run(values.release([KEY])))
     run(values.put(KEY, LARGE))
     assert run(values.get(KEY)) == LARGE
+
+
+@pytest.mark.parametrize("junk", [b"junk", b"", b" " + b"k" * 5_000], ids=["no key", "empty", "long key"])
+def test_large_write_deletes_a_malformed_record(
+    values: LargeValues, kv: kvclient.Client, junk: bytes
+) -> None:
+    kv.put(b"app/{uploads}/00", junk)
+    run(values.put(KEY, LARGE))
+    assert kv.count() == KEYS_PER_LARGE_VALUE
+
+
+@pytest.mark.parametrize(("error", "attempts"), [(kvclient.PermissionDenied, 2), (kvclient.Unavailable, 1)])
+def test_large_write_succeeds_if_other_uploads_cannot_be_collected(
+    values: LargeValues,
+    kv: kvclient.Client,
+    monkeypatch: pytest.MonkeyPatch,
+    error: type[kvclient.KvError],
+    attempts: int,
+) -> None:
+    """An outage ends the collection, because each further attempt could take a whole timeout."""
+    failed = []
+
+    def fail(_: object, prefix: bytes) -> None:
+        failed.append(prefix)
+        raise error("the upload cannot be deleted")
+
+    kv.put_many({b"app/{uploads}/00": b" app/a", b"app/{uploads}/01": b" app/b"})
+    with monkeypatch.context() as patch:
+        patch.setattr(kvclient.Client, "delete_prefix", fail)
+        run(values.put(KEY, LARGE))
+    assert (run(values.get(KEY)), len(failed)) == (LARGE, attempts)
+
+
+def test_deleting_a_group_keeps_a_value_that_was_written_after_its_key_was_deleted(
+    kv: kvclient.Client,
+) -> None:
+    values = LargeValues(kv, b"app/", b"{group}/")
+    run(values.put_many({KEY: LARGE, b"app/old": LARGE}))
+    kv.delete(b"app/old")
+    run(values.delete_group())
+    assert run(values.get(KEY)) == LARGE
+    assert kv.count() == KEYS_PER_LARGE_VALUE
+
+
+def test_deleting_a_group_deletes_an_upload_that_has_just_stopped(kv: kvclient.Client) -> None:
+    values = LargeValues(kv, b"app/", b"{group}/")
+    steps = values.put(KEY, LARGE)
+    result = None
+    while kv.count() < 3:
+        result = steps.send(result)
+    run(values.delete_group())
+    assert kv.count() == 0

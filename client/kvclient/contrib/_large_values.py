@@ -32,7 +32,7 @@ from typing import Any, TypeAlias, TypeVar
 
 import kvclient
 from kvclient import Compare, Delete, Expire, Get, Key, Operation, Put
-from kvclient.contrib._shared import clamp_ttl, undecodable
+from kvclient.contrib._shared import OUTAGE_ERRORS, clamp_ttl, undecodable
 
 T = TypeVar("T")
 AnyClient: TypeAlias = kvclient.Client | kvclient.AsyncClient
@@ -132,17 +132,45 @@ class LargeValues:
             by "chunks/" or "{uploads}/".
         group: A key segment without spaces, which lets `delete_group` find the chunks of several values. If
             it has a hash tag, the chunks are in that tag's shard.
+        is_cache: If True, a value that has lost a chunk is deleted and counts as missing. Otherwise a read
+            raises `DataLoss`.
     """
 
-    def __init__(self, kv: AnyClient, prefix: bytes, group: bytes = b"") -> None:
+    def __init__(self, kv: AnyClient, prefix: bytes, group: bytes = b"", *, is_cache: bool = False) -> None:
         self.kv = kv
+        self._is_cache = is_cache
         self._chunks = prefix + b"chunks/"
         self._records = prefix + b"{uploads}/"
         self._group = group
 
     def get(self, key: bytes) -> Steps[bytes | None]:
         """Return the value of a key, or None if the key does not exist."""
-        return (yield from read(self.kv, (yield self.kv.get(key))))
+        return (yield from self.read((yield self.kv.get(key))))
+
+    def read(self, stored: Stored | None) -> Steps[bytes | None]:
+        """Return the whole value of a key that was just read, or None if the key does not exist any more."""
+        while stored is not None:
+            try:
+                return (yield from read(self.kv, stored))
+            except kvclient.DataLoss as error:
+                if not self._is_cache or error.reason != MISSING_CHUNK:
+                    raise
+            with suppress(kvclient.CompareFailed):
+                yield self.kv.delete(stored.key, if_revision=stored.revision)
+            yield from self.release([stored.key])
+            stored = yield self.kv.get(stored.key)
+        return None
+
+    def exists(self, key: bytes) -> Steps[bool]:
+        """Return True if `get` would return a value. A large value is read, and a small one is not."""
+        result = yield self.kv.txn().if_(Key(key).value < _MANIFEST).else_(Get(key)).commit()
+        return bool(result) or (yield from self.read(result.results[0])) is not None
+
+    def pop_small(self, key: bytes) -> Steps[kvclient.Value | None]:
+        """Delete a small value and return it. Return None if the key is missing or its value is large."""
+        result = yield self.kv.txn().if_(Key(key).value < _MANIFEST).then(Get(key), Delete(key)).commit()
+        popped: kvclient.Value | None = result.results[0] if result else None
+        return popped
 
     def put(self, key: bytes, value: bytes, ttl: float | None = None) -> Steps[None]:
         """Write a key, whether or not it exists."""
@@ -193,7 +221,7 @@ class LargeValues:
         value = change(None)
         while not (yield from self.replace(key, stored, value)):
             stored = yield self.kv.get(key)
-            value = change((yield from read(self.kv, stored)))
+            value = change((yield from self.read(stored)))
 
     def put_many(self, items: Mapping[bytes, bytes], ttl: float | None = None) -> Steps[None]:
         """Write several keys independently. The small values are sent in batches."""
@@ -211,7 +239,7 @@ class LargeValues:
             return True
         while True:
             stored = yield self.kv.get(key)
-            if (value := (yield from read(self.kv, stored))) is None:
+            if (value := (yield from self.read(stored))) is None:
                 return False
             if (yield from self.replace(key, stored, value, ttl)):
                 return True
@@ -230,13 +258,25 @@ class LargeValues:
         yield from self.release(keys)
 
     def delete_group(self) -> Steps[None]:
-        """Delete all uploads of the group. The caller has already deleted the keys of their values."""
+        """Delete the group's uploads that no key names. A write in progress starts again."""
         prefix = self._chunks + self._group
         chunks = yield from scan(self.kv, prefix=prefix, keys_only=True)
-        yield self.kv.delete_prefix(prefix)
-        names = {chunk.key.removeprefix(prefix + b"{").partition(b"}")[0] for chunk in chunks}
-        yield self.kv.delete_many([self._records + name for name in names])
+        names = sorted({chunk.key.removeprefix(prefix + b"{").partition(b"}")[0] for chunk in chunks})
+        yield self.kv.delete_many([chunk.key for chunk in chunks if chunk.key.endswith(_WRITER)])
+        records = yield self.kv.get_many([self._records + name for name in names])
+        for name in names:
+            if (record := records[self._records + name]) is None:
+                yield self.kv.delete_prefix(self._upload_prefix(self._group, name))
+            else:
+                yield from self._collect(record)
         yield from self._collect_sample()
+
+    def release_all(self) -> Steps[None]:
+        """Work like `release` for all keys, after a deletion that has left the chunks and records alone.
+
+        Deleting those by their prefix is not atomic, so it could remove a record and miss its chunks.
+        """
+        yield from self._try_collect((yield from scan(self.kv, prefix=self._records)))
 
     def release(self, keys: Collection[bytes]) -> Steps[None]:
         """Delete the uploads that some keys no longer name, after writes that may replace manifests."""
@@ -247,9 +287,8 @@ class LargeValues:
             records = yield from scan(
                 self.kv, prefix=self._records, start=min(prefixes), end=max(prefixes) + b"\xff"
             )
-            for record in records:
-                if record.key[: len(self._records) + _DIGEST_SIZE_BYTES] in prefixes:
-                    yield from self._collect(record)
+            length = len(self._records) + _DIGEST_SIZE_BYTES
+            yield from self._try_collect([record for record in records if record.key[:length] in prefixes])
 
     def _commit(
         self,
@@ -304,19 +343,33 @@ class LargeValues:
     def _collect_sample(self) -> Steps[None]:
         """Collect a few uploads from a random position, so that the cost does not grow with their number."""
         position = self._records + secrets.token_hex(16).encode()
-        records = yield from scan(self.kv, _SAMPLED_UPLOADS, prefix=self._records, start=position)
-        records += yield from scan(
-            self.kv, _SAMPLED_UPLOADS - len(records), prefix=self._records, end=position
-        )
-        for record in records:
-            yield from self._collect(record)
+        with suppress(kvclient.KvError):
+            records = yield from scan(self.kv, _SAMPLED_UPLOADS, prefix=self._records, start=position)
+            records += yield from scan(
+                self.kv, _SAMPLED_UPLOADS - len(records), prefix=self._records, end=position
+            )
+            yield from self._try_collect(records)
 
-    def _collect(self, record: kvclient.KeyValue) -> Steps[None]:
+    def _try_collect(self, records: Sequence[Stored]) -> Steps[None]:
+        """Collect uploads, and leave those that fail to a later sample. They must not fail another write."""
+        for record in records:
+            try:
+                yield from self._collect(record)
+            except OUTAGE_ERRORS:
+                return  # Each further attempt could take a whole timeout.
+            except kvclient.KvError:
+                continue
+
+    def _collect(self, record: Stored) -> Steps[None]:
         """Delete an upload, unless it is in progress or its key names it."""
         group, _, key = record.value.partition(b" ")
         upload = self._upload_prefix(group, record.key.removeprefix(self._records))
         # A commit deletes the writer key as it writes the manifest, so both must be read at the same moment.
-        result = yield self.kv.txn().if_(Key(upload + _WRITER).absent()).then(Get(key)).commit()
+        try:
+            result = yield self.kv.txn().if_(Key(upload + _WRITER).absent()).then(Get(key)).commit()
+        except kvclient.InvalidArgument:  # The record names no valid key, so no upload has written it.
+            yield self.kv.delete(record.key)
+            return
         if result and not ((owner := result.results[0]) and owner.value.startswith(_MANIFEST + upload)):
             yield self.kv.delete_prefix(upload)
             yield self.kv.delete(record.key)

@@ -20,6 +20,7 @@ TTL_S_MIN = 0.1
 TTL_S_MAX = 100 * 365 * 86_400
 NAME_SIZE_BYTES_MAX = 2_048
 """Longer names are hashed. The rest of a key's 4 KiB is left for the namespace and the adapter's prefix."""
+OUTAGE_ERRORS = (kvclient.DeadlineExceeded, kvclient.OutcomeUnknown, kvclient.Unavailable)
 UNDECODABLE_VALUE = "UNDECODABLE_VALUE"
 """The reason of the error for a stored value that an adapter cannot decode."""
 

@@ -7,6 +7,7 @@ import pickle
 import threading
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from itertools import count
 from typing import Any, Concatenate, ParamSpec, TypeVar
 from urllib.parse import quote
 
@@ -19,8 +20,9 @@ from django.db import InterfaceError, OperationalError
 
 import kvclient
 from kvclient import Delete, Get, Increment, Key, KvError, Put
-from kvclient.contrib._large_values import MISSING_CHUNK, AnyClient, LargeValues, Steps, read, run, run_async
+from kvclient.contrib._large_values import AnyClient, LargeValues, Steps, run, run_async, scan
 from kvclient.contrib._shared import (
+    OUTAGE_ERRORS,
     UNDECODABLE_VALUE,
     check_url,
     clamp_ttl,
@@ -37,7 +39,6 @@ _MISSING = object()
 _MOVE_ATTEMPTS = 3
 _SUCCESSOR_TTL_S = 300
 """How long a request may run and still learn that another request has changed the key of its session."""
-_OUTAGE_ERRORS = (kvclient.DeadlineExceeded, kvclient.OutcomeUnknown, kvclient.Unavailable)
 _OUTAGE_DELETE_TIMEOUT_S = 1
 """Limits the delete after a write that has already waited for the cluster in vain."""
 
@@ -99,6 +100,7 @@ class KvnodeCache(BaseCache):
         # caches "a" and "a/b" apart.
         self._prefix = f"django/{quote(self.key_prefix, safe='')}/".encode()
         self._internal_prefix = self._prefix + b"\xfe"  # No encoded name starts with this byte.
+        self._successors = self._internal_prefix + b"successors/"
 
     def get_backend_timeout(self, timeout: Any = DEFAULT_TIMEOUT) -> float | None:
         if timeout is DEFAULT_TIMEOUT:
@@ -111,10 +113,10 @@ class KvnodeCache(BaseCache):
         return self._prefix + encode_name(self.make_and_validate_key(key, version))
 
     def _values(self, kv: AnyClient) -> LargeValues:
-        return LargeValues(kv, self._internal_prefix)
+        return LargeValues(kv, self._internal_prefix, is_cache=True)
 
     def _get(self, kv: AnyClient, key: Any, default: Any = None, version: int | None = None) -> Steps[Any]:
-        return (yield from _load(kv, (yield kv.get(self._key(key, version))), default))
+        return (yield from _load(self._values(kv), (yield kv.get(self._key(key, version))), default))
 
     def _get_many(
         self, kv: AnyClient, keys: Iterable[Any], version: int | None = None
@@ -122,12 +124,12 @@ class KvnodeCache(BaseCache):
         names = {self._key(key, version): key for key in keys}
         entries = {}
         for stored, found in (yield kv.get_many(names)).items():
-            if (value := (yield from _load(kv, found, _MISSING))) is not _MISSING:
+            if (value := (yield from _load(self._values(kv), found, _MISSING))) is not _MISSING:
                 entries[names[stored]] = value
         return entries
 
     def _has_key(self, kv: AnyClient, key: Any, version: int | None = None) -> Steps[bool]:
-        return bool((yield kv.exists(self._key(key, version))))
+        return (yield from self._values(kv).exists(self._key(key, version)))
 
     def _set(
         self, kv: AnyClient, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -164,7 +166,7 @@ class KvnodeCache(BaseCache):
 
     def _delete_stale(self, kv: AnyClient, keys: Collection[bytes], error: Exception) -> Steps[None]:
         """Delete the entries of a failed set. Callers such as `cached_db` ignore the error and read on."""
-        timeout = _OUTAGE_DELETE_TIMEOUT_S if isinstance(error, _OUTAGE_ERRORS) else None
+        timeout = _OUTAGE_DELETE_TIMEOUT_S if isinstance(error, OUTAGE_ERRORS) else None
         try:
             yield from self._values(kv).delete_many(keys, timeout)
         except KvError as failure:
@@ -176,9 +178,14 @@ class KvnodeCache(BaseCache):
         self, kv: AnyClient, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> Steps[bool]:
         stored = self._key(key, version)
+        values = self._values(kv)
         if (ttl := self.get_backend_timeout(timeout)) == 0:
-            return not (yield kv.exists(stored))
-        return (yield from self._values(kv).replace(stored, None, (yield from _call(kv, _dumps, value)), ttl))
+            return not (yield from values.exists(stored))
+        data = yield from _call(kv, _dumps, value)
+        while not (yield from values.replace(stored, None, data, ttl)):
+            if (yield from values.exists(stored)):  # This deletes an entry that has lost a chunk.
+                return False
+        return True
 
     def _touch(
         self, kv: AnyClient, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -198,7 +205,8 @@ class KvnodeCache(BaseCache):
 
         # The key is missing, or the servers cannot compute the sum because it is not a 64-bit integer.
         def add(transaction: Any) -> Steps[Any]:
-            if (value := (yield from _load(kv, (yield transaction.get(stored)), _MISSING))) is _MISSING:
+            found = yield transaction.get(stored)
+            if (value := (yield from _load(self._values(kv), found, _MISSING))) is _MISSING:
                 raise ValueError(f"Key '{key}' not found. Create it with add() before incrementing it.")
             total = value + delta
             transaction.put(stored, _dumps(total))
@@ -222,7 +230,17 @@ class KvnodeCache(BaseCache):
         yield from self._values(kv).delete_many([self._key(key, version) for key in keys])
 
     def _clear(self, kv: AnyClient) -> Steps[None]:
-        yield kv.delete_prefix(self._prefix)
+        # The entries are deleted by their first byte, which spares the chunks of concurrent writes.
+        yield kv.delete(self._prefix)  # KEY_FUNCTION may return an empty name.
+        start = self._prefix + b"\0"
+        while found := (yield from scan(kv, 1, prefix=self._prefix, start=start, keys_only=True)):
+            first = found[0].key[len(self._prefix)]
+            prefix = self._prefix + bytes([first])
+            yield kv.delete_prefix(self._successors if prefix == self._internal_prefix else prefix)
+            if first == 0xFF:
+                break
+            start = self._prefix + bytes([first + 1])
+        yield from self._values(kv).release_all()
 
     def _set_existing(self, kv: AnyClient, key: str, value: Any, timeout: float) -> Steps[bool]:
         """Write an entry and return True, unless it does not exist. After an error, the old value stays."""
@@ -231,15 +249,30 @@ class KvnodeCache(BaseCache):
             return (yield from self._values(kv).delete(stored))
         return (yield from self._values(kv).put_existing(stored, (yield from _call(kv, _dumps, value)), ttl))
 
+    # The successors of an entry form a chain. A link is added only while the last entry exists, and a logout
+    # deletes each entry before it reads its link. So a logout either finds a new successor or prevents it.
     def _record_successor(self, kv: AnyClient, old_key: str, new_key: str) -> Steps[bool]:
-        """Record that one entry succeeds another. Return False if that one and its successor are deleted."""
-        old = self._key(old_key, None)
-        record = self._internal_prefix + b"successors/" + old.removeprefix(self._prefix)
-        put = Put(record, self._key(new_key, None), ttl=_SUCCESSOR_TTL_S)
-        if result := (yield kv.txn().if_(Key(old).exists()).then(put).else_(Get(record)).commit()):
-            return True
-        successor = result.results[0]
-        return successor is not None and bool((yield kv.exists(successor.value)))
+        """Append an entry to the successors of another. Return False if the last of them is deleted."""
+        entry = self._key(old_key, None)
+        while True:
+            link = self._link(entry)
+            txn = kv.txn().if_(Key(entry).exists(), Key(link).absent())
+            txn.then(Put(link, self._key(new_key, None), ttl=_SUCCESSOR_TTL_S)).else_(Get(link))
+            if result := (yield txn.commit()):
+                return True
+            if result.results[0] is None:
+                return False
+            entry = result.results[0].value
+
+    def _delete_successors(self, kv: AnyClient, key: str) -> Steps[None]:
+        """Delete the successors of an entry that was just deleted."""
+        entry = self._key(key, None)
+        while (link := (yield kv.get(self._link(entry)))) is not None:
+            entry = link.value
+            yield from self._values(kv).delete(entry)
+
+    def _link(self, entry: bytes) -> bytes:
+        return self._successors + entry.removeprefix(self._prefix)
 
     # The inherited `get_or_set`, `decr` and `decr_version` write only through these methods.
     get, aget = _methods(_get)
@@ -257,6 +290,7 @@ class KvnodeCache(BaseCache):
     # Only the session engine needs these.
     set_existing, aset_existing = _methods(_set_existing)
     record_successor, _ = _methods(_record_successor)
+    delete_successors, adelete_successors = _methods(_delete_successors)
 
 
 class SessionStore(CacheSessionStore):
@@ -268,6 +302,8 @@ class SessionStore(CacheSessionStore):
     """
 
     _session_key: str | None
+    _is_key_verified = False
+    """False while the key is only a cookie's claim. A replaced key must give no access to its successors."""
 
     def load(self) -> Any:
         data = None
@@ -282,6 +318,7 @@ class SessionStore(CacheSessionStore):
         return self._loaded(data)
 
     def _loaded(self, data: Any) -> Any:
+        self._is_key_verified = True
         if data is not None:
             return data
         self._session_key = None  # Adopting an unknown key from a cookie would allow session fixation.
@@ -290,6 +327,7 @@ class SessionStore(CacheSessionStore):
     def save(self, must_create: bool = False) -> None:
         if must_create or self.session_key is None or not isinstance(self._cache, KvnodeCache):
             super().save(must_create)
+            self._is_key_verified = True
             return
         data = self._get_session()  # This resets the key if the session does not exist.
         if not (self.session_key and self._cache.set_existing(self.cache_key, data, self.get_expiry_age())):
@@ -298,22 +336,40 @@ class SessionStore(CacheSessionStore):
     async def asave(self, must_create: bool = False) -> None:
         if must_create or self.session_key is None or not isinstance(self._cache, KvnodeCache):
             await super().asave(must_create)
+            self._is_key_verified = True
             return
         data = await self._aget_session()
         age = await self.aget_expiry_age()
         if not (self.session_key and await self._cache.aset_existing(await self.acache_key(), data, age)):
             raise UpdateError
 
+    # `flush` and `aflush` call these methods.
+    def delete(self, session_key: str | None = None) -> None:
+        super().delete(session_key)
+        if session_key in (None, self.session_key) and (entry := self._verified_entry()):
+            self._cache.delete_successors(entry)
+
+    async def adelete(self, session_key: str | None = None) -> None:
+        await super().adelete(session_key)
+        if session_key in (None, self.session_key) and (entry := self._verified_entry()):
+            await self._cache.adelete_successors(entry)
+
+    def _verified_entry(self) -> str | None:
+        """Return the session's key in a `KvnodeCache`, if this object has loaded or created the session."""
+        if self._is_key_verified and self.session_key and isinstance(self._cache, KvnodeCache):
+            return f"{self.cache_key_prefix}{self.session_key}"
+        return None
+
     # A missing old key does not prove a logout. If a user submits a login form twice, both requests change
     # the key, and the second one must keep the data too.
     def cycle_key(self) -> None:
         self._get_session()
         old_key = self.session_key
+        old_entry = self._verified_entry()
         self.create()
         if old_key is None:
             return
-        old = self.cache_key_prefix + old_key
-        if isinstance(self._cache, KvnodeCache) and not self._cache.record_successor(old, self.cache_key):
+        if old_entry and not self._cache.record_successor(old_entry, self.cache_key):
             self.clear()
             self.save()
         self.delete(old_key)
@@ -336,24 +392,26 @@ def _ignoring_undecodable() -> Iterator[None]:
 
 def _move(values: LargeValues, source: bytes, target: bytes) -> Steps[bool]:
     """Give an entry another key and keep its TTL. Return False if the entry does not exist."""
-    kv = values.kv
     if source == target:
-        return bool((yield kv.exists(source)))
-    for attempt in range(_MOVE_ATTEMPTS + 1):
-        # A busy counter could fail the comparison for ever, so the last attempt deletes the entry first.
-        is_last = attempt == _MOVE_ATTEMPTS
-        found = yield (kv.pop(source) if is_last else kv.get(source))
-        if (data := (yield from read(kv, found))) is None:
-            return False
-        ttl = None if found.ttl_remaining is None else clamp_ttl(found.ttl_remaining)
-        if is_last:
-            yield from values.put(target, data, ttl)
+        return (yield from values.exists(source))
+    for attempt in count():
+        # A busy counter could fail the comparison for ever, so it is deleted first. A large value never is,
+        # because any client may collect its chunks from then on.
+        if attempt >= _MOVE_ATTEMPTS and (popped := (yield from values.pop_small(source))) is not None:
+            yield from values.put(target, popped.value, _remaining_ttl(popped))
             break
+        found = yield values.kv.get(source)
+        if (data := (yield from values.read(found))) is None:
+            return False
         is_unchanged = Key(source).revision == found.revision
-        if (yield from values.put_if(target, data, ttl, [is_unchanged], [Delete(source)])):
+        if (yield from values.put_if(target, data, _remaining_ttl(found), [is_unchanged], [Delete(source)])):
             break
     yield from values.release([source])
     return True
+
+
+def _remaining_ttl(found: kvclient.Value) -> float | None:
+    return None if found.ttl_remaining is None else clamp_ttl(found.ttl_remaining)
 
 
 def _is_counter(value: Any) -> bool:
@@ -385,17 +443,8 @@ def _loads(key: bytes, data: bytes) -> Any:
         raise undecodable(key, "an integer or a pickle", error) from error
 
 
-def _load(kv: AnyClient, found: kvclient.Value | None, default: Any) -> Steps[Any]:
+def _load(values: LargeValues, found: kvclient.Value | None, default: Any) -> Steps[Any]:
     """Return the object in a key that was just read, or `default` if the key does not exist."""
-    if found is None:
+    if found is None or (data := (yield from values.read(found))) is None:
         return default
-    try:
-        data = yield from read(kv, found)
-    except kvclient.DataLoss as error:
-        if error.reason != MISSING_CHUNK:
-            raise
-        # A `clear` has overlapped the write. The entry is deleted, because it would make every `add` fail.
-        with suppress(kvclient.CompareFailed):
-            yield kv.delete(found.key, if_revision=found.revision)
-        return default
-    return default if data is None else (yield from _call(kv, _loads, found.key, data))
+    return (yield from _call(values.kv, _loads, found.key, data))

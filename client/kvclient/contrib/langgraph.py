@@ -360,7 +360,7 @@ def _list_keys(
 
 
 def _delete_thread(kv: AnyClient, thread_id: str) -> Steps[None]:
-    # The chunks go last, so that no manifest names a deleted chunk.
+    # The chunks go last, because only those that no manifest names are deleted.
     for kind in (_CHECKPOINTS, _WRITES):
         yield kv.delete_prefix(_thread_prefix(kind, thread_id))
     yield from _values(kv, thread_id).delete_group()
