@@ -265,6 +265,14 @@ def test_undecodable_value_is_reported_with_its_key(
         limiter.test(limit)
 
 
+@pytest.mark.parametrize(("strategy", "cost"), [(FIXED, 2**63), (FIXED, -(2**64)), (SLIDING, -(2**64))])
+async def test_cost_beyond_64_bits_fails_only_its_own_hit(url: str, strategy: str, cost: int) -> None:
+    limiter = limits.aio.strategies.STRATEGIES[strategy](storage_from_string(f"async+{url}"))
+    hits = (limiter.hit(parse("3/hour"), cost=one) for one in (1, cost, 1))
+    before, huge, after = await asyncio.gather(*hits, return_exceptions=True)
+    assert (before, type(huge), after) == (True, kvclient.InvalidArgument, True)
+
+
 def test_reset_deletes_only_limits(url: str, kv: kvclient.Client) -> None:
     kv.put("other", "data")
     for reset in (

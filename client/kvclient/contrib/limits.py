@@ -44,6 +44,8 @@ _PREFIX = b"limits/"
 _ENTRY = struct.Struct(">dq")
 _ENTRIES_MAX = 1_000
 """The size to which the log of a moving window is bounded, because every hit rewrites it."""
+_COMBINED_COST_MAX = 2**40
+"""The sum of millions of such costs still fits into a counter's 64 bits."""
 
 _AnyTxn = TypeVar("_AnyTxn", Txn, AsyncTxn)
 
@@ -85,7 +87,8 @@ class KvnodeStorage(
             result = kv.increment(_counter_key(key), sum(amounts), ttl=clamp_ttl(expiry))
             return _counts_after_each(amounts, result.value)
 
-        return combine((kv, "fixed", key, expiry), _cost(key, amount), add)
+        cost = _cost(key, amount)
+        return combine((kv, "fixed", key, expiry, _batch_of(cost)), cost, add)
 
     def get(self, key: str) -> int:
         return _count(self._kv.get(_counter_key(key)))
@@ -128,7 +131,8 @@ class KvnodeStorage(
                     return allowed
                 window = window.for_retry(result)
 
-        return combine((kv, "sliding", key, limit, expiry), _cost(key, amount), acquire)
+        cost = _cost(key, amount)
+        return combine((kv, "sliding", key, limit, expiry, _batch_of(cost)), cost, acquire)
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         window = _SlidingWindow.now(key, expiry)
@@ -184,7 +188,8 @@ class AsyncKvnodeStorage(
             result = await kv.increment(_counter_key(key), sum(amounts), ttl=clamp_ttl(expiry))
             return _counts_after_each(amounts, result.value)
 
-        return await combine_async((kv, "fixed", key, expiry), _cost(key, amount), add)
+        cost = _cost(key, amount)
+        return await combine_async((kv, "fixed", key, expiry, _batch_of(cost)), cost, add)
 
     async def get(self, key: str) -> int:
         kv = await shared_async_client(self._url)
@@ -230,7 +235,8 @@ class AsyncKvnodeStorage(
                     return allowed
                 window = window.for_retry(result)
 
-        return await combine_async((kv, "sliding", key, limit, expiry), _cost(key, amount), acquire)
+        cost = _cost(key, amount)
+        return await combine_async((kv, "sliding", key, limit, expiry, _batch_of(cost)), cost, acquire)
 
     async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         kv = await shared_async_client(self._url)
@@ -325,6 +331,11 @@ def _cost(key: str, amount: int) -> int:
     if not isinstance(amount, int):
         raise InvalidArgument(f"the cost of a hit of the limit {key!r} is {amount!r}; pass an integer")
     return int(amount)  # The SDK rejects a bool.
+
+
+def _batch_of(cost: int) -> object:
+    """Return a part of the key for `combine` that keeps a huge cost from failing the hits of others."""
+    return None if abs(cost) <= _COMBINED_COST_MAX else object()
 
 
 # Each strategy has its own keys, because limits gives all strategies the same name for a limit.
