@@ -5,7 +5,7 @@ This is the recipe of Hunt et al. 2010, "ZooKeeper", section 2.4. The newest key
 predecessors are the keys after it, the nearest first. No key is ever added there, so a predecessor that a
 read finds gone stays gone. Revoking the lease removes the key, and makes the cluster reject a request to
 create it that is still in flight. Each renewal of the lease checks that no other client has deleted or
-overwritten the key.
+overwritten the key. An overwritten key may have lost its lease, so the callers behind it give it a TTL.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from kvclient._sync.keyspace import Keyspace
 from kvclient._sync.lease import Lease
 from kvclient._sync.session import Session
 from kvclient.errors import KvError, LeaseExpired, LockLost, LockTimeout, SessionInvalid
-from kvclient.expressions import Get, Key, Put, Range
+from kvclient.expressions import Expire, Get, Key, Put, Range
 from kvclient.types import Consistency, KeyValue, StrOrBytes
 
 logger = logging.getLogger("kvclient")
@@ -156,6 +156,7 @@ class LockKey:
         while guard_revision is not None:
             queue, _ = read_queue(self._context, self._prefix, b"", limit, None, self.call_timeout)
             if len(queue) >= limit:
+                self._expire_permanent(queue)
                 return False
             guard_revision = self._join(value, limit, guard_revision)
         return True
@@ -210,6 +211,7 @@ class LockKey:
 
         Return a session token that covers the change. Raise `LockLost` if the key's lease has ended.
         """
+        self._expire_permanent(self.predecessors)
         with Keyspace(self._context).watch(
             prefix=self._prefix[:-1],
             start=start,
@@ -222,6 +224,17 @@ class LockKey:
                 self.check()
                 self.report(self.state.renewal_error)
             return watch.resume_token
+
+    def _expire_permanent(self, queue: list[KeyValue]) -> None:
+        """Give this entry's TTL to the keys without a lease and a TTL, which no release would remove.
+
+        They are not deleted, because their holders may still be running.
+        """
+        for other in queue:
+            if not other.lease and other.ttl_remaining is None:
+                txn = Keyspace(self._context).txn().if_(Key(other.key).revision == other.revision)
+                txn.then(Expire(other.key, self.state.ttl + self.state.delay))
+                txn.commit(timeout=self.call_timeout)
 
     def confirm(self) -> bool:
         """Make the lease one that a holder can rely on. After an outage, that waits for a renewal.

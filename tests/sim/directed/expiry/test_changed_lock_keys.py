@@ -92,6 +92,31 @@ async def test_overwritten_key_blocks_the_lock_only_until_its_holder_has_had_tim
     assert await kv.lock("job").acquire(wait_timeout=5)
 
 
+@pytest.mark.parametrize("change", [CHANGES["persist"], CHANGES["put"]], ids=["persist", "put"])
+@pytest.mark.parametrize("caller", ["waits already", "waits later", "tries"])
+@on_simulated_cluster(nodes=1)
+async def test_key_that_lost_its_lease_just_before_its_release_blocks_the_lock_for_one_ttl(
+    cluster: SimulatedCluster, kv: AsyncClient, change: Change, caller: str
+) -> None:
+    holder = kv.lock("job", ttl=TTL_S)
+    successor = kv.lock("job", ttl=TTL_S)
+    await holder.acquire()
+    if caller == "waits already":
+        waiting = asyncio.create_task(successor.acquire(wait_timeout=TTL_S + 5))
+        await asyncio.sleep(1)
+    await change(kv, (await kv.lock_queue("job"))[0])
+    await holder.release()
+    if caller == "waits already":
+        assert await waiting
+    elif caller == "waits later":
+        assert await successor.acquire(wait_timeout=TTL_S + 5)
+    else:
+        for _ in range(2):
+            assert not await successor.acquire(blocking=False)
+            await asyncio.sleep(TTL_S / 2 + 2)
+        assert await successor.acquire(blocking=False)
+
+
 @on_simulated_cluster(nodes=1)
 async def test_holders_of_a_semaphore_may_overwrite_the_guard_key(
     cluster: SimulatedCluster, kv: AsyncClient
