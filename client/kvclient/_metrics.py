@@ -51,7 +51,10 @@ class DurationMetric:
 
     def _find_histogram(self) -> metrics.Histogram | None:
         if self._histogram is None:
-            provider = self._provider or metrics.get_meter_provider()
+            try:
+                provider = self._provider or metrics.get_meter_provider()
+            except Exception:  # OTEL_PYTHON_METER_PROVIDER is unusable, which OpenTelemetry has logged.
+                provider = self._provider = metrics.NoOpMeterProvider()
             # The API does not export the class of its placeholder for a provider that is set later.
             if type(provider).__name__ in ("_ProxyMeterProvider", "NoOpMeterProvider"):
                 self._idle_until = time.monotonic() + PROVIDER_CHECK_INTERVAL_S

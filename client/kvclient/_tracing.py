@@ -126,9 +126,12 @@ class Tracing:
         if self._cached_tracer is None:
             self._lookups += 1
             if self._lookups % PROVIDER_CHECK_INTERVAL == 1:
-                provider = self._provider or trace.get_tracer_provider()
-                if not isinstance(provider, (trace.ProxyTracerProvider, trace.NoOpTracerProvider)):
-                    self._cached_tracer = provider.get_tracer("kvclient")
+                try:
+                    provider = self._provider or trace.get_tracer_provider()
+                    if not isinstance(provider, (trace.ProxyTracerProvider, trace.NoOpTracerProvider)):
+                        self._cached_tracer = provider.get_tracer("kvclient")
+                except Exception:  # An OTEL_PYTHON_*_PROVIDER is unusable, which OpenTelemetry has logged.
+                    self._provider = trace.NoOpTracerProvider()
         return self._cached_tracer
 
 

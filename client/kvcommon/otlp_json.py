@@ -19,9 +19,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from opentelemetry.sdk.trace import ReadableSpan
-from opentelemetry.sdk.trace.export import SpanExporter, SpanExportResult
 from opentelemetry.trace import Link, SpanContext
+
+from kvcommon.otel_sdk import ReadableSpan, SpanExporter, SpanExportResult
 
 _log = logging.getLogger(__name__)
 

@@ -21,11 +21,10 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from opentelemetry.sdk.resources import OTELResourceDetector, Resource
-from opentelemetry.sdk.trace import ReadableSpan
-from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, SpanExportResult
 from opentelemetry.util.re import parse_env_headers
 
 from kvcommon.addresses import redact_address
+from kvcommon.otel_sdk import BatchSpanProcessor, ReadableSpan, SpanExporter, SpanExportResult
 from kvcommon.otlp_json import JsonLinesExporter
 from kvnode import __version__
 from kvnode.config.fields import headers
@@ -48,8 +47,15 @@ _SUPPORTED = re.compile(
     r"|EXPORTER_OTLP_(TRACES_)?"
     r"(ENDPOINT|PROTOCOL|HEADERS|INSECURE|CERTIFICATE|CLIENT_CERTIFICATE|CLIENT_KEY|COMPRESSION|TIMEOUT))"
 )
+_NUMERIC = re.compile(r"OTEL_(BSP_\w+|EXPORTER_OTLP_\w*TIMEOUT)")
+_NUMBER = re.compile(r"[1-9][0-9]{0,8}")
+"""Larger numbers can overflow the SDK's queue and timers."""
 _SECRET_WORD = re.compile(r"[\w.~+-]{4,}", re.ASCII)
 """Matches the parts of a secret that survive quoting and escaping. Shorter ones occur in any message."""
+_AMBIGUOUS_URL = (
+    "the reason is hidden, because it may quote a password; percent-encode the special characters in the "
+    "endpoint's credentials, and any @ in its path or query"
+)
 
 logger = get_logger("tracing")
 
@@ -100,13 +106,17 @@ def batch_processor(exporter: SpanExporter) -> BatchSpanProcessor:
 
 
 def _check_variables(settings: TracingSettings) -> None:
-    """Remove the empty variables, and log those that have no effect."""
+    """Log the variables that have no effect, and remove those that OpenTelemetry's code must not read."""
     for name in sorted(name for name in os.environ if name.startswith("OTEL_")):
         # The specification treats an empty variable as unset, but the exporters do not.
         if not os.environ[name].strip():
             del os.environ[name]
         elif not _SUPPORTED.fullmatch(name):
             logger.info("ignoring a variable", variable=name, reason="kvnode does not support it")
+            del os.environ[name]
+        elif _NUMERIC.fullmatch(name) and not _NUMBER.fullmatch(os.environ[name].strip()):
+            _ignore(name, "it must be a whole number from 1 to 999,999,999")
+            del os.environ[name]
     if SAMPLER in os.environ:
         wanted = sampler_settings(os.environ)
         if not wanted:
@@ -218,12 +228,7 @@ def _http_exporter(endpoint: str, sent_headers: dict[str, str]) -> SpanExporter:
 
 def _timeout() -> Seconds:
     """Return the time limit of an export. The exporters would read the variable as seconds."""
-    variable, timeout_ms = _otlp_variable("TIMEOUT")
-    if timeout_ms.isdecimal() and int(timeout_ms) > 0:
-        return int(timeout_ms) / 1000
-    if timeout_ms:
-        _ignore(variable, f"it must be a positive number of milliseconds, not {timeout_ms}")
-    return TIMEOUT_MS / 1000
+    return int(_otlp_variable("TIMEOUT")[1] or TIMEOUT_MS) / 1000
 
 
 def _environment_headers() -> Mapping[str, str]:
@@ -255,11 +260,15 @@ class _CollectorLog(logging.Handler):
 
     def __init__(self, endpoint: str, sent_headers: Mapping[str, str]) -> None:
         super().__init__(logging.WARNING)
-        address, _, query = endpoint.partition("?")
-        self.endpoint = redact_address(address) or "localhost"
+        address = re.split("[?#]", endpoint)[0]
+        query = endpoint.removeprefix(address)
+        user = endpoint.rpartition("@")[0].split("://", 1)[-1]
+        # With such a character before an "@", any part may be a secret, and parsers take it for the host.
+        self._is_ambiguous = re.search(r"[/?#\\]", user) is not None
+        self.endpoint = "***" if self._is_ambiguous else redact_address(address) or "localhost"
         """The endpoint without its credentials."""
-        user = address.rpartition("@")[0].split("://")[-1]
         words = set(_SECRET_WORD.findall(" ".join((user, query, *sent_headers.values()))))
+        words.update(part for part in (user and f"{user}@", query[1:] and query) if part)
         self._secrets = sorted(words, key=len, reverse=True)
         self._warned_at = -math.inf
         self._is_failing = False
@@ -274,6 +283,8 @@ class _CollectorLog(logging.Handler):
             self._is_failing = True
             for secret in self._secrets:
                 reason = reason.replace(secret, "***")
+            if self._is_ambiguous:
+                reason = _AMBIGUOUS_URL
             logger.warning("cannot export spans", endpoint=self.endpoint, error=reason)
 
     def on_success(self) -> None:

@@ -15,11 +15,10 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from opentelemetry import trace
-from opentelemetry.sdk.trace import ReadableSpan
-from opentelemetry.sdk.trace.export import SpanExporter
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 from opentelemetry.util.types import AttributeValue
 
+from kvcommon.otel_sdk import ReadableSpan, SpanExporter
 from kvcommon.otlp_json import as_line
 from kvnode import __version__
 from kvnode.config.settings import Tracing as TracingSettings

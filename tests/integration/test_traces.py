@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -273,3 +274,37 @@ def test_node_exports_as_the_standard_variables_say(tmp_path: Path, monkeypatch:
         store.add(spans_of(cluster))
         ((trace, _),) = store.slowest("operation = 'put' and node = 'n1'")
     assert [node.span.name for node in trace.follow_ups] == ["kvnode.wal_batch"]
+
+
+def test_invalid_variables_stop_neither_a_node_nor_kvctl(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """OpenTelemetry reads some variables at its import, so this needs new processes."""
+    for name in (
+        "SPAN_ATTRIBUTE_COUNT_LIMIT",
+        "PYTHON_METER_PROVIDER",
+        "PYTHON_TRACER_PROVIDER",
+        "PROPAGATORS",
+    ):
+        monkeypatch.setenv(f"OTEL_{name}", "abc")
+    monkeypatch.setenv("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", "-1")
+    spans = tmp_path / "bench.jsonl"
+    with create_cluster(tmp_path / "cluster", 1, 1, {"tracing.file": "spans.jsonl"}) as cluster:
+        for arguments in (
+            ["put", "k", "v"],
+            [
+                "bench",
+                "--duration",
+                "200ms",
+                "--warmup",
+                "0s",
+                "--keys",
+                "1",
+                "--sample-ratio",
+                "1",
+                "--traces",
+                str(spans),
+            ],
+        ):
+            subprocess.run([sys.executable, "-m", "kvctl", *arguments, "-e", *cluster.endpoints], check=True)
+    assert spans.read_text()

@@ -7,26 +7,25 @@ cannot keep up.
 
 from __future__ import annotations
 
+import os
 import random
 from pathlib import Path
 from typing import Any
 
 from opentelemetry.context import Context
 from opentelemetry.sdk.resources import Resource
-from opentelemetry.sdk.trace import TracerProvider
-from opentelemetry.sdk.trace.export import BatchSpanProcessor
-from opentelemetry.sdk.trace.sampling import Decision, Sampler, SamplingResult
 from opentelemetry.trace import get_current_span
 
+from kvcommon.otel_sdk import BatchSpanProcessor, TracerProvider, sampling, without_variables
 from kvcommon.otlp_json import JsonLinesExporter
 from kvctl.bench.plan import Plan
 
 SPAN_QUEUE_SIZE_MAX = 8_192
-_DROPPED = SamplingResult(Decision.DROP)
-_SAMPLED = SamplingResult(Decision.RECORD_AND_SAMPLE)
+_DROPPED = sampling.SamplingResult(sampling.Decision.DROP)
+_SAMPLED = sampling.SamplingResult(sampling.Decision.RECORD_AND_SAMPLE)
 
 
-class _RatioSampler(Sampler):
+class _RatioSampler(sampling.Sampler):
     """Samples a fraction of the operations while it is enabled. Child spans follow their parent."""
 
     def __init__(self, ratio: float, rng: random.Random) -> None:
@@ -36,7 +35,7 @@ class _RatioSampler(Sampler):
 
     def should_sample(
         self, parent_context: Context | None, trace_id: int, name: str, *_: Any, **__: Any
-    ) -> SamplingResult:
+    ) -> sampling.SamplingResult:
         parent = get_current_span(parent_context).get_span_context()
         if parent.is_valid:
             return _SAMPLED if parent.trace_flags.sampled else _DROPPED
@@ -53,9 +52,12 @@ class Traces:
         """Set up tracing. Raise OSError if the span file cannot be opened."""
         self._sampler = _RatioSampler(plan.sample_ratio, random.Random(f"{plan.seed}/{index}/traces"))
         identity = {"service.name": "kvctl bench", "service.instance.id": str(index)}
-        self.provider = TracerProvider(self._sampler, Resource.create(identity), shutdown_on_exit=False)
+        resource = Resource.create(identity)
         exporter = JsonLinesExporter(Path(plan.traces))
-        self.provider.add_span_processor(BatchSpanProcessor(exporter, SPAN_QUEUE_SIZE_MAX))
+        os.environ.pop("OTEL_PYTHON_METER_PROVIDER", None)  # Each new tracer would load it, and might fail.
+        with without_variables():  # They are meant for applications, and the SDK raises for invalid ones.
+            self.provider = TracerProvider(self._sampler, resource, shutdown_on_exit=False)
+            self.provider.add_span_processor(BatchSpanProcessor(exporter, SPAN_QUEUE_SIZE_MAX))
 
     def begin(self) -> None:
         """Start sampling operations."""

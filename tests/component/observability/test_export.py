@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import re
 import socket
 from collections.abc import Iterator
 from pathlib import Path
@@ -186,6 +187,10 @@ def test_values_that_the_specification_allows_work(
         ("EXPORTER_OTLP_COMPRESSION", "zip"),
         ("EXPORTER_OTLP_HEADERS", f"Bearer {SECRET}"),
         ("BSP_MAX_EXPORT_BATCH_SIZE", "-1"),
+        ("BSP_MAX_QUEUE_SIZE", "9" * 20),
+        ("BSP_SCHEDULE_DELAY", "9" * 20),
+        ("EXPORTER_OTLP_TIMEOUT", "9" * 20),
+        ("PYTHON_METER_PROVIDER", "missing"),
         ("TRACES_EXPORTER", "zipkin"),
         ("TRACES_SAMPLER", "xray"),
         ("PROPAGATORS", "b3"),
@@ -257,6 +262,17 @@ def test_unreachable_collector_is_logged_without_the_credentials_in_its_url(
         node.run()
     assert node.logged("cannot export spans", "endpoint") == [f"http://***@{address}"]
     assert SECRET not in node.log
+
+
+@pytest.mark.parametrize("protocol", COLLECTORS)
+@pytest.mark.parametrize(
+    "rest", [*(f"me:Zq{mark}Xj@127.0.0.1:9" for mark in "?#/@\\"), "127.0.0.1:9?k=Zq@Xj", "127.0.0.1:9#ZqXj"]
+)
+def test_credentials_with_unescaped_delimiters_are_not_logged(node: Node, protocol: str, rest: str) -> None:
+    node.set_otlp(TRACES_ENDPOINT=f"http://{rest}", PROTOCOL=protocol, TIMEOUT="50")
+    node.run()
+    assert node.logged("cannot export spans", "error")
+    assert not re.search("zq|xj", node.log, re.IGNORECASE)
 
 
 def test_invalid_endpoint_does_not_prevent_the_start(node: Node) -> None:
