@@ -63,6 +63,15 @@ def create_app(url: str, directory: Path) -> Celery:
             time.sleep(0.01)
         return [value, state]
 
+    @app.task(name="replace", bind=True, shared=False)
+    def replace(self: Task, replacement: dict[str, Any]) -> Any:
+        return self.replace(app.signature(replacement))
+
+    @app.task(name="extend", bind=True, shared=False)
+    def extend(self: Task, addition: dict[str, Any], value: Any) -> Any:
+        self.add_to_chord(app.signature(addition))
+        return value
+
     @app.task(name="wait_for_file", shared=False)
     def wait_for_file(path: str, value: Any) -> Any:
         while not os.path.exists(path):

@@ -16,7 +16,9 @@ from typing import Any
 
 import pytest
 from celery import Celery, chord, group
-from kombu.exceptions import DecodeError, EncodeError
+from celery.app.task import Context
+from celery.exceptions import ChordError
+from kombu.exceptions import DecodeError
 
 import kvclient
 import kvtesting
@@ -27,6 +29,7 @@ from tests.support.doc_examples import Example, examples
 from tests.support.source_files import ROOT
 
 WAIT = {"timeout": 120, "interval": 0.05}
+LARGE = "é" * kvclient.VALUE_SIZE_BYTES_MAX
 UNREACHABLE = "kv://127.0.0.1:1?timeout=0.1"
 
 
@@ -87,15 +90,27 @@ def test_each_state_overwrites_the_previous_one(kvnode_url: str) -> None:
     assert backend.get_state("id") == "PENDING"
 
 
-@pytest.mark.parametrize("reads", [1, 2])
-def test_late_retry_does_not_replace_a_success(
-    kvnode_url: str, monkeypatch: pytest.MonkeyPatch, reads: int
+@pytest.mark.parametrize("state", ["STARTED", "RETRY", "FAILURE", "REVOKED", "SUCCESS"])
+def test_late_state_does_not_replace_a_success(
+    kvnode_url: str, monkeypatch: pytest.MonkeyPatch, state: str
 ) -> None:
-    """In Celery 5.7, the next attempt can succeed between the check for a success and the write of RETRY."""
+    """In Celery 5.7, another attempt can succeed between the check for a success and the write."""
     backend = backend_of(patient(kvnode_url))
-    after_call(monkeypatch, kvclient.Client, "get", reads, lambda: backend.mark_as_done("id", "result"))
-    backend.mark_as_retry("id", ValueError())
+    backend.mark_as_started("id")
+    after_call(monkeypatch, kvclient.Client, "get", 1, lambda: backend.mark_as_done("id", "result"))
+    backend.store_result("id", None, state)
     assert (backend.get_state("id"), backend.get_result("id")) == ("SUCCESS", "result")
+
+
+@pytest.mark.parametrize(("retries", "state"), [(0, "FAILURE"), (1, "RETRY")])
+def test_retry_replaces_a_failure_unless_a_later_attempt_has_failed(
+    kvnode_url: str, retries: int, state: str
+) -> None:
+    """A worker sends a retry before it stores RETRY. An attempt that is redelivered may still be retried."""
+    backend = backend_of(patient(kvnode_url))
+    backend.mark_as_failure("id", ValueError(), request=Context(retries=1))
+    backend.mark_as_retry("id", ValueError(), request=Context(retries=retries))
+    assert backend.get_state("id") == state
 
 
 def test_failed_write_raises() -> None:
@@ -130,36 +145,28 @@ def test_threads_share_a_backend(kvnode_url: str) -> None:
 
     def finish(number: int) -> int:
         backend.store_result(f"id-{number}", number, "SUCCESS")
-        assert backend.get_result(f"id-{number}") == number
-        return backend.incr(b"chord")
+        return backend.get_result(f"id-{number}")
 
     with ThreadPoolExecutor(8) as pool:
-        assert sorted(pool.map(finish, range(100))) == list(range(1, 101))
+        assert list(pool.map(finish, range(100))) == list(range(100))
 
 
 @pytest.mark.parametrize("never", [0, None])
 def test_zero_and_none_mean_never(kvnode_url: str, kv: kvclient.Client, never: int | None) -> None:
-    """In Celery 5.7, a chord passes both values to `expire`, and must not lose its results."""
     backend = backend_of(patient(kvnode_url), result_expires=never)
-    backend.set(b"result", "value")
-    backend.incr(b"counter")
-    kv.put("expiring", "value", ttl=1000)
-    backend.expire(b"expiring", never)
+    backend.set(b"group", "value")
+    backend.mark_as_done("done", 1)
+    backend.mark_as_failure("failed", ValueError())
     assert [item.ttl_remaining for item in kv.range()] == [None] * 3
 
 
-def test_results_failures_and_chords_expire_as_configured(
+def test_results_and_failures_expire_as_configured(
     kvnode_url: str, kv: kvclient.Client, advance_time: Callable[[float], None]
 ) -> None:
-    backend = backend_of(
-        patient(kvnode_url), result_expires=1000, result_chord_expires=2000, result_failure_expires=3000
-    )
+    backend = backend_of(patient(kvnode_url), result_expires=1000, result_failure_expires=2000)
     backend.mark_as_done("done", 1)
-    backend.incr(b"chord")
     backend.mark_as_failure("failed", ValueError())
-    backend.mark_as_done("extended", 1)
-    backend.expire(backend.get_key_for_task("extended"), 4000)
-    for key in ("celery-task-meta-done", "chord", "celery-task-meta-failed", "celery-task-meta-extended"):
+    for key in ("celery-task-meta-done", "celery-task-meta-failed"):
         assert kv.exists(key)
         advance_time(1001)
         assert not kv.exists(key)
@@ -168,19 +175,45 @@ def test_results_failures_and_chords_expire_as_configured(
 def test_ttl_below_the_minimum_is_rounded_up(
     kvnode_url: str, kv: kvclient.Client, advance_time: Callable[[float], None]
 ) -> None:
-    backend = backend_of(patient(kvnode_url), result_expires=0.001, result_chord_expires=0.001)
-    backend.set(b"result", "value")
-    backend.incr(b"counter")
-    kv.put("permanent", "value")
-    backend.expire(b"permanent", 0.001)
+    backend = backend_of(patient(kvnode_url), result_expires=0.001)
+    backend.mark_as_done("id", 1)
+    backend.set_chord_size("chord", 1)
     advance_time(1)
     assert kv.count() == 0
 
 
-def test_compression_lets_a_large_result_fit(kvnode_url: str) -> None:
-    text = "é" * kvclient.VALUE_SIZE_BYTES_MAX
-    backend_of(patient(kvnode_url), result_compression="gzip").mark_as_done("id", text)
-    assert backend_of(patient(kvnode_url)).get_result("id") == text
+def test_compression_keeps_a_large_result_in_one_key(kvnode_url: str, kv: kvclient.Client) -> None:
+    backend_of(patient(kvnode_url), result_compression="gzip").mark_as_done("id", LARGE)
+    assert backend_of(patient(kvnode_url)).get_result("id") == LARGE
+    assert kv.count() == 1
+
+
+def test_large_states_replace_each_other_and_leave_no_chunks(kvnode_url: str, kv: kvclient.Client) -> None:
+    backend = backend_of(patient(kvnode_url))
+    for state, result in [("STARTED", LARGE), ("PROGRESS", "small"), ("SUCCESS", LARGE + "!")]:
+        backend.store_result("id", result, state)
+        assert backend.get_task_meta("id", cache=False)["result"] == result
+    assert [meta["result"] for _, meta in backend.get_many(["id"])] == [LARGE + "!"]
+    backend.forget("id")
+    assert kv.count() == 0
+
+
+def test_large_results_and_groups_expire_with_their_chunks(
+    kvnode_url: str, kv: kvclient.Client, advance_time: Callable[[float], None]
+) -> None:
+    backend = backend_of(patient(kvnode_url), result_expires=1000)
+    backend.mark_as_done("id", LARGE)
+    backend.save_group("group", backend.app.GroupResult("group", [backend.app.AsyncResult(LARGE)]))
+    assert backend.restore_group("group")[0].id == LARGE
+    advance_time(2000)
+    assert kv.count() == 0
+
+
+def test_global_key_prefix_applies_to_chunks_and_chords(kvnode_url: str, kv: kvclient.Client) -> None:
+    backend = backend_of(patient(kvnode_url), result_backend_transport_options={"global_keyprefix": "shop:"})
+    backend.mark_as_done("id", LARGE)
+    backend.set_chord_size("chord", 1)
+    assert kv.count() == kv.count(prefix="shop:")
 
 
 def test_task_ids_may_contain_separators_but_must_fit_in_a_key(kvnode_url: str) -> None:
@@ -201,21 +234,67 @@ def test_worker_stores_results_and_failures(app: Celery) -> None:
         app.tasks["invert"].delay(0).get(**WAIT)
 
 
-def test_chord_of_retried_tasks_is_counted_and_not_polled(app: Celery) -> None:
-    """Without `implements_incr`, Celery 5.7 polls the header with the task `celery.chord_unlock`."""
-    assert app.backend.implements_incr
+def test_chord_counts_retried_tasks_when_they_succeed(app: Celery) -> None:
     result = chord(app.tasks["flaky"].s(number) for number in range(5))(app.tasks["identity"].s())
     assert result.get(**WAIT) == [[number, "RETRY"] for number in range(5)]
 
 
-def test_result_that_is_too_large_fails_its_task_and_its_chord(app: Celery) -> None:
-    header = [app.tasks["repeat"].s("x", count) for count in (1, kvclient.VALUE_SIZE_BYTES_MAX)]
-    result = chord(header)(app.tasks["identity"].s())
-    error = result.get(propagate=False, **WAIT)
-    assert result.failed()
-    assert "exceed kvnode's limit" in str(error)
-    with pytest.raises(EncodeError, match="exceed kvnode's limit"):
-        result.parent.results[1].get(**WAIT)
+def test_worker_stores_a_large_result_of_a_chord(app: Celery) -> None:
+    counts = (1, kvclient.VALUE_SIZE_BYTES_MAX)
+    result = chord([app.tasks["repeat"].s("x", count) for count in counts])(app.tasks["identity"].s())
+    assert result.get(**WAIT) == result.parent.get(**WAIT) == ["x" * count for count in counts]
+
+
+def canvas(app: Celery, source: str) -> Any:
+    """Build signatures from an expression, in which `value(x)` returns x and `fail()` raises an error."""
+    names = {name: app.tasks[name].si for name in ("replace", "extend")}
+    names |= {"value": app.tasks["identity"].si, "collect": app.tasks["identity"].s}
+    return eval(source, {"chord": chord, "group": group, "fail": lambda: app.tasks["invert"].si(0), **names})
+
+
+@pytest.mark.parametrize(
+    ("header", "expected"),
+    [
+        ("value(0) | group(value(1), value(2)), value(0) | value(3)", [[1, 2], 3]),
+        ("value(0) | group(value(1), value(0) | group(value(2), value(3))), value(4)", [[1, [2, 3]], 4]),
+        ("group(value(1), value(1)), value(2)", [1, 1, 2]),
+        ("chord([value(1), value(2)], collect()), value(3)", [[1, 2], 3]),
+        ("chord([value(1)], group(collect(), value(2))), value(3)", [[[1], 2], 3]),
+        ("value(1).set(ignore_result=True), value(0) | group(value(2), value(3))", [1, [2, 3]]),
+        (
+            "replace(value(1)), replace(value(0) | value(2)), replace(group(value(3), value(4)))",
+            [1, 2, [3, 4]],
+        ),
+        ("value(0) | group(replace(group(value(1), value(2))), value(3)), value(4)", [[[1, 2], 3], 4]),
+        ("extend(extend(value(1), 1), 1), value(2)", [1, 1, 1, 2]),
+        ("extend(value(4), 1), value(0) | group(value(2), value(3))", [1, [2, 3], 4]),
+    ],
+)
+def test_body_receives_the_results_in_the_structure_of_the_header(
+    app: Celery, header: str, expected: list[Any]
+) -> None:
+    assert canvas(app, f"chord([{header}], collect())").delay().get(**WAIT) == expected
+
+
+@pytest.mark.parametrize(
+    "entry",
+    [
+        "fail()",
+        "fail() | value(1)",
+        "value(1) | group(value(2), fail())",
+        "fail() | group(value(1), value(2))",
+        "fail() | group(value(1), value(2) | value(3))",
+        "fail() | chord([value(1), value(2)], collect())",
+        "chord([value(1), fail()], collect())",
+        "chord([value(1), fail()], group(collect(), collect()))",
+        "replace(group(value(1), fail()))",
+        "extend(fail(), 1)",
+    ],
+)
+def test_failure_anywhere_in_the_header_fails_the_body(app: Celery, entry: str) -> None:
+    result = canvas(app, f"chord([{entry}, value(0)], collect())").delay()
+    with pytest.raises(ChordError, match="ZeroDivisionError"):
+        result.get(follow_parents=False, **WAIT)
 
 
 def test_no_result_or_chord_count_is_lost_when_the_leader_is_killed(
@@ -225,30 +304,14 @@ def test_no_result_or_chord_count_is_lost_when_the_leader_is_killed(
     header = [app.tasks["identity"].s(number) for number in range(10)]
     header += [app.tasks["wait_for_file"].s(str(gate), number) for number in range(10, 30)]
     result = chord(header)(app.tasks["identity"].s())
-    counter = app.backend.get_key_for_chord(result.parent.id)
     try:
-        wait_until(lambda: app.backend.get(counter) == b"10")
-        cluster.kill_leader(b"celery/" + counter)
+        wait_until(lambda: result.parent.completed_count() == 10)
+        cluster.kill_leader(f"{{{result.parent.id}}}")
         gate.touch()
         assert result.get(**WAIT) == list(range(30))
         assert result.parent.get(**WAIT) == list(range(30))
     finally:
         gate.touch()
-        cluster.restart()
-
-
-def test_counts_in_flight_are_exact_when_the_leader_is_killed(cluster: kvtesting.Cluster) -> None:
-    backend = backend_of(patient(cluster.url))
-
-    def count(number: int) -> int:
-        if number == 50:
-            cluster.kill_leader("counter")
-        return backend.incr(b"counter")
-
-    try:
-        with ThreadPoolExecutor(8) as pool:
-            assert sorted(pool.map(count, range(2_000))) == list(range(1, 2_001))
-    finally:
         cluster.restart()
 
 

@@ -16,8 +16,8 @@ CACHE = ROOT / "build" / "sdists"
 SUITES = Path(__file__).with_name("suites")
 
 
-def upstream_tests(name: str) -> Path:
-    """Return the directory `tests` of the source distribution of an installed package.
+def upstream_tests(name: str, folder: str = "tests") -> Path:
+    """Return the directory `folder` of the source distribution of an installed package.
 
     Nothing else is extracted, so that the suite imports the installed package.
     """
@@ -28,15 +28,15 @@ def upstream_tests(name: str) -> Path:
             download = ["download", "--quiet", "--no-deps", f"--no-binary={name}", f"--dest={directory}"]
             subprocess.run([sys.executable, "-m", "pip", *download, f"{name}=={version(name)}"], check=True)
             with tarfile.open(next(Path(directory).glob("*.tar.gz"))) as archive:
-                members = [member for member in archive if member.name.startswith(f"{release}/tests/")]
+                members = [member for member in archive if member.name.startswith(f"{release}/{folder}/")]
                 # Python has the filters only since 3.11.4.
                 archive.extraction_filter = getattr(tarfile, "data_filter", None)
                 archive.extractall(directory, members)
             Path(directory, release).rename(CACHE / release)
-    return CACHE / release / "tests"
+    return CACHE / release / folder
 
 
-def run_suite(arguments: list[str], directory: Path, url: str) -> str:
+def run_suite(arguments: list[str], directory: Path, url: str, **more_variables: str) -> str:
     """Run Python in `directory` with the modules of `suites/` on its path, and return its output.
 
     The suites need their own process, because their modules have the same names as ours.
@@ -45,7 +45,7 @@ def run_suite(arguments: list[str], directory: Path, url: str) -> str:
     done = subprocess.run(
         [sys.executable, *arguments],
         cwd=directory,
-        env=os.environ | variables,
+        env=os.environ | variables | more_variables,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,

@@ -3,15 +3,26 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+import logging
+import sys
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-from celery import states
+from celery import current_task, states
+from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
-from kombu.exceptions import DecodeError, EncodeError
+from celery.canvas import maybe_signature
+from celery.exceptions import ChordError
+from celery.result import GroupResult
+from kombu.exceptions import DecodeError
+from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 import kvclient
+from kvclient.contrib._chords import Chord, Contents, Status
+from kvclient.contrib._large_values import LargeValues, read, run
 from kvclient.contrib._shared import clamp_ttl, shared_client, undecodable
+
+logger = logging.getLogger("kvclient")
 
 _TRANSIENT_ERRORS = (
     kvclient.DeadlineExceeded,
@@ -36,7 +47,6 @@ class KvnodeBackend(KeyValueStoreBackend):
         InvalidArgument: The URL is invalid.
     """
 
-    implements_incr = True
     supports_autoexpire = True
     supports_failure_expires = True
     supports_native_join = True
@@ -53,6 +63,10 @@ class KvnodeBackend(KeyValueStoreBackend):
     @property
     def _kv(self) -> kvclient.Client:
         return shared_client(self.url)
+
+    @property
+    def _values(self) -> LargeValues:
+        return LargeValues(self._kv, self.task_keyprefix.removesuffix(b"task-meta-"))
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
@@ -84,7 +98,7 @@ class KvnodeBackend(KeyValueStoreBackend):
     def exception_safe_to_retry(self, exc: BaseException) -> bool:
         """Select the errors after which `result_backend_always_retry` repeats an operation.
 
-        An unknown outcome is among them, because Celery repeats only idempotent operations and never `incr`.
+        An unknown outcome is among them, because all operations of this backend are idempotent.
 
         Args:
             exc: The error of the operation.
@@ -103,8 +117,7 @@ class KvnodeBackend(KeyValueStoreBackend):
         Returns:
             The value, or None if the key does not exist.
         """
-        found = self._kv.get(key)
-        return None if found is None else found.value
+        return run(self._values.get(key))
 
     def mget(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Read several keys concurrently.
@@ -115,8 +128,9 @@ class KvnodeBackend(KeyValueStoreBackend):
         Returns:
             The value of each key, or None if the key does not exist.
         """
-        found = self._kv.get_many(keys)
-        return [None if (item := found[key]) is None else item.value for key in keys]
+        kv = self._kv
+        found = kv.get_many(keys)
+        return [run(read(kv, found[key])) for key in keys]
 
     def set(self, key: bytes, value: str | bytes) -> None:
         """Write or overwrite a key, which expires after `result_expires`.
@@ -126,27 +140,37 @@ class KvnodeBackend(KeyValueStoreBackend):
             value: The serialized state.
 
         Raises:
-            EncodeError: The value exceeds the size limit.
             KvError: The write failed. Celery ignores return values, so every failure raises.
         """
-        self._kv.put(key, _checked(key, value), ttl=_ttl(self.expires))
+        run(self._values.put(key, ensure_bytes(value), _ttl(self.expires)))
 
-    def _set_with_state(self, key: bytes, value: str | bytes, state: str) -> None:
-        if state == states.SUCCESS:
-            self.set(key, value)
-            return
-        # Celery checks for a stored success before it calls this method, but not atomically. A worker sends a
-        # retry before it stores RETRY, so that state could replace the result of the next attempt.
-        data = _checked(key, value)
+    def _store_result(
+        self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **_: Any
+    ) -> Any:
+        """Store a state with a compare-and-set. Celery's own check for a success is not atomic."""
+        meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
+        meta["task_id"] = bytes_to_str(task_id)
+        retries = getattr(request, "retries", None) or 0
+        if state == states.FAILURE and retries:
+            meta["retries"] = retries
+        key = self.get_key_for_task(task_id)
+        value = ensure_bytes(self.encode(meta))
         ttl = _ttl(self._failure_expires if state == states.FAILURE else self.expires)
-        while (old := self._kv.get(key)) is None or self._state_of(old) != states.SUCCESS:
-            with contextlib.suppress(kvclient.CompareFailed):
-                self._kv.compare_and_set(key, data, old.revision if old else 0, ttl=ttl, keep_ttl=False)
-                return
+        # Most tasks store one state, so the first attempt does not read, unless it could waste an upload.
+        old = self._kv.get(key) if len(value) > kvclient.VALUE_SIZE_BYTES_MAX else None
+        while self._may_replace(old, state, retries) and not run(self._values.replace(key, old, value, ttl)):
+            old = self._kv.get(key)
+        return result
 
-    def _state_of(self, found: kvclient.Value) -> Any:
-        with _naming_key(found.key):
-            return self.decode(found.value)["status"]
+    def _may_replace(self, old: kvclient.Value | None, state: str, retries: int) -> bool:
+        if old is None or (value := run(read(self._kv, old))) is None:
+            return True
+        with _naming_key(old.key):
+            meta = self.decode(value)
+            if meta["status"] == states.FAILURE and state == states.RETRY:
+                # A worker sends a retry before it stores RETRY, so the next attempt may have failed already.
+                return retries >= (meta.get("retries") or 0)
+            return bool(meta["status"] != states.SUCCESS)
 
     def _get_task_meta_for(self, task_id: str) -> Any:
         with _naming_key(self.get_key_for_task(task_id)):
@@ -160,34 +184,185 @@ class KvnodeBackend(KeyValueStoreBackend):
         """Delete a key, which need not exist.
 
         Args:
-            key: The key of a task, a group or a chord.
+            key: The key of a task or a group.
         """
-        self._kv.delete(key)
+        run(self._values.delete(key))
 
-    def incr(self, key: bytes) -> int:
-        """Count a finished task of a chord exactly once, even if the leader fails during the call.
+    def apply_chord(self, header_result_args: tuple[str, Iterable[Any]], body: Any, **options: Any) -> None:
+        """Create a chord before its first task is sent.
 
         Args:
-            key: The key of the chord.
+            header_result_args: The id of the header and the results of its entries.
+            body: Ignored, because the message of each task contains the body.
+            **options: Ignored. They configure the backends that poll.
+        """
+        group_id, entries = header_result_args
+        structure = None
+        # A header that is a generator must not be consumed here. Its body receives a flat list, as on Redis.
+        if type(entries) in (list, tuple) and any(isinstance(entry, GroupResult) for entry in entries):
+            structure = ensure_bytes(self.encode(_nested_ids(entries)))
+        self._ensure_retryable(self._chord(group_id).start, structure)
+
+    def set_chord_size(self, group_id: str, chord_size: int) -> None:
+        """Record how many tasks a chord waits for.
+
+        Args:
+            group_id: The id of the header.
+            chord_size: The number of final tasks in the header, including those of nested groups.
+        """
+        self._ensure_retryable(self._chord(group_id).set_size, chord_size)
+
+    def add_to_chord(self, chord_id: str, result: Any) -> None:
+        """Make a chord wait for a task that the current task adds to it.
+
+        Args:
+            chord_id: The id of the header.
+            result: The `AsyncResult` of the new task.
+        """
+        index = current_task.request.group_index if current_task else None  # The new task inherits it.
+        self._ensure_retryable(self._chord(chord_id).add, index, str(result.id))
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **options: Any) -> None:
+        """Count a finished task once, and send or fail the body if all tasks of its chord have finished.
+
+        Args:
+            request: The request of the task.
+            state: The final state of the task.
+            result: The return value or the exception of the task.
+            **options: Ignored.
+        """
+        # Celery also passes a group that follows a failed task. `_fail_chain` counts that group's tasks.
+        if request.id and request.group and getattr(request, "subtask_type", None) != "group":
+            outcome = self.encode([str(request.id), state, self.encode_result(result, state)])
+            self._ensure_retryable(self._count, request, ensure_bytes(outcome))
+
+    def chord_error_from_stack(self, callback: Any, exc: BaseException | None = None) -> Any:
+        """Fail the body of a chord, and count it as failed in the chord that contains it.
+
+        Args:
+            callback: The body.
+            exc: The error. None selects the exception that is being handled.
 
         Returns:
-            The number of finished tasks.
+            Celery's information about the exception.
         """
-        count = self._kv.increment(key, ttl=_ttl(self.chord_expires)).value
-        assert count is not None  # Only an eventual increment has no value.
-        return count
+        error = exc or sys.exception()
+        information = super().chord_error_from_stack(callback, error)
+        self._count_as_failed([callback], states.FAILURE, error)
+        return information
 
-    def expire(self, key: bytes, value: float | None) -> None:
-        """Replace the TTL of a key. A missing key is not created.
+    def _fail_chain(
+        self,
+        chain: Any,
+        exc: Any,
+        traceback: Any = None,
+        store_result: bool = True,
+        state: str = states.FAILURE,
+    ) -> None:
+        super()._fail_chain(chain, exc, traceback, store_result=store_result, state=state)
+        # Celery leaves out the tasks of groups. It also leaves out a task with a stored failure, which has
+        # not been counted if it was revoked, or if a worker died after storing the failure.
+        if isinstance(chain, Iterable):
+            self._count_as_failed(chain, state, exc)
 
-        Args:
-            key: The key of a task, a group or a chord.
-            value: Seconds from now. With 0 or None, the key never expires.
-        """
-        if value:
-            self._kv.expire(key, clamp_ttl(value))
-        else:
-            self._kv.persist(key)
+    def _count_as_failed(self, signatures: Iterable[Any], state: str, error: Any) -> None:
+        """Count the tasks that will never run because of an error, so that their chords do not wait."""
+        for signature in signatures:
+            for options in _final_task_options(signature):
+                if options.get("chord"):
+                    request = Context(options, id=options.get("task_id"), group=options.get("group_id"))
+                    self.on_chord_part_return(request, state, error)
+
+    def _chord(self, group_id: str) -> Chord:
+        return Chord(self._kv, self.chord_keyprefix, str(group_id), _ttl(self.chord_expires))
+
+    def _count(self, request: Any, outcome: bytes) -> None:
+        chord = self._chord(request.group)
+        status = chord.count(request.group_index, str(request.id), outcome)
+        while status in (Status.COMPLETE, Status.EXPIRED):
+            # A redelivered task waits here too, and takes over if the holder has died before sending.
+            with chord.lock() as lock:
+                if (status := chord.status()) in (Status.RUNNING, Status.ENDED):
+                    return
+                contents = chord.contents() if status is Status.COMPLETE else None
+                if lock.lost:
+                    continue
+                self._send_body(request, contents)
+                try:
+                    chord.end()
+                except kvclient.KvError as error:
+                    # Celery would count the task again as a failure, which would send the body again.
+                    logger.warning(
+                        "chord %s has ended, but a redelivered task may send its body again: %s",
+                        request.group,
+                        error,
+                    )
+                return
+
+    def _send_body(self, request: Any, contents: Contents | None) -> None:
+        """Send the body with the results of the header, or fail it with a `ChordError`."""
+        body = maybe_signature(request.chord, app=self.app)
+        try:
+            if contents is None:
+                raise ChordError(
+                    f"the state of chord {request.group} has expired or was deleted; set "
+                    "result_chord_expires to more than the longest time in which no task of a chord finishes"
+                )
+            with _as_chord_error("Join error"):
+                results = self._join(contents)
+            with _as_chord_error("Callback error"):
+                self.app.amqp._retry_publish(body.delay, results)
+        except ChordError as error:
+            logger.exception("chord %s failed", request.group)
+            self.chord_error_from_stack(body, error)
+
+    def _join(self, contents: Contents) -> list[Any]:
+        """Return the argument of the body, or raise the `ChordError` for the first task that has failed."""
+        outcomes = [self.decode(outcome) for outcome in contents.results]
+        for task_id, state, value in outcomes:
+            if state in states.PROPAGATE_STATES:
+                cause = self.exception_to_python(value)
+                raise ChordError(f"Dependency {task_id} raised {cause!r}") from cause
+        if contents.structure is None:
+            return [value for _, _, value in outcomes]
+        values = {task_id: value for task_id, _, value in outcomes}
+        added = dict(values)
+
+        def arrange(entry: str | list[Any]) -> Any:
+            if not isinstance(entry, str):
+                return [arrange(child) for child in entry]
+            added.pop(entry, None)
+            return values[entry]
+
+        header = arrange(self.decode(contents.structure))
+        return [*header, *added.values()]
+
+
+def _nested_ids(results: Iterable[Any]) -> list[Any]:
+    return [_nested_ids(entry) if isinstance(entry, GroupResult) else str(entry.id) for entry in results]
+
+
+def _final_task_options(signature: Any) -> list[dict[str, Any]]:
+    """Return the options of the tasks with which a signature ends. A chord counts only these tasks."""
+    match signature.get("subtask_type"):
+        case "group":
+            return [options for task in signature["kwargs"]["tasks"] for options in _final_task_options(task)]
+        case "chain":
+            return next(filter(None, map(_final_task_options, signature["kwargs"]["tasks"][::-1])), [])
+        case "chord":
+            return _final_task_options(signature["kwargs"].get("body") or {})
+    return [signature.get("options", {})]
+
+
+@contextlib.contextmanager
+def _as_chord_error(step: str) -> Iterator[None]:
+    """Convert an error to the `ChordError` with which Celery's own backends report it."""
+    try:
+        yield
+    except ChordError:
+        raise
+    except Exception as error:
+        raise ChordError(f"{step}: {error!r}") from error
 
 
 @contextlib.contextmanager
@@ -202,16 +377,3 @@ def _naming_key(key: bytes) -> Iterator[None]:
 def _ttl(expires: float | None) -> float | None:
     """Convert Celery's expiry, in which 0 means "never", to a TTL."""
     return clamp_ttl(expires) if expires else None
-
-
-def _checked(key: bytes, value: str | bytes) -> bytes:
-    """Return a value as bytes, if it is within the size limit."""
-    data = value.encode() if isinstance(value, str) else value
-    if len(data) > kvclient.VALUE_SIZE_BYTES_MAX:
-        # A worker treats an EncodeError like an error of the task: it stores the failure and fails the chord.
-        raise EncodeError(
-            f"cannot store {key.decode()!r}: its {len(data)} bytes exceed kvnode's limit of "
-            f"{kvclient.VALUE_SIZE_BYTES_MAX} bytes; set result_compression, or store the data elsewhere and "
-            "return a reference to it"
-        )
-    return data
