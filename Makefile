@@ -26,7 +26,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help demo run test test-all check fmt generate sim bench docs setup tools wheel-venv lock upgrade newest sim-replay mutants nemesis endurance fuzz fuzz-wire properties etcd-differential etcd-compat coverage docs-serve pictures compiled interpreted dist deb clean
+.PHONY: help demo run test test-all check fmt generate sim bench docs setup tools wheel-venv lock upgrade newest sim-replay mutants nemesis endurance fuzz fuzz-wire properties etcd-differential etcd-compat celery-suite coverage docs-serve pictures compiled interpreted dist deb clean
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -145,6 +145,10 @@ etcd-differential: wheel-venv
 
 etcd-compat: wheel-venv
 	NO_SKIPS=1 $(WHEEL_PYTEST) -q tests/etcd_compat
+
+celery-suite: setup
+	$(BIN)/python tools/dependencies.py frameworks
+	NO_SKIPS=1 .venv-frameworks/bin/python -m pytest -q tests/frameworks/celery_suite.py
 
 coverage: export COVERAGE_DIRECTORY = $(CURDIR)/build/coverage
 coverage: $(VENV)/.extra-test-slow

@@ -45,6 +45,7 @@ jobs:
         target:
           - test-all
           - etcd-compat
+          - celery-suite
           - etcd-differential SEEDS=200
     steps:
       - uses: actions/checkout@v5

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
+import signal
 import time
 from pathlib import Path
 from typing import Any
 
-from celery import Celery, Task
+from celery import Celery, Task, signals
 from kombu.transport import filesystem
 from kombu.utils import json
 
@@ -70,6 +71,18 @@ def create_app(url: str, directory: Path) -> Celery:
     @app.task(name="extend", bind=True, shared=False)
     def extend(self: Task, addition: dict[str, Any], value: Any) -> Any:
         self.add_to_chord(app.signature(addition))
+        return value
+
+    @app.task(name="die_once", acks_late=True, reject_on_worker_lost=True, ignore_result=True, shared=False)
+    def die_once(path: str, value: Any) -> Any:
+        """In the first attempt, create a file and kill this process when it next publishes a task."""
+
+        def die(**_: Any) -> None:
+            Path(path).touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+
+        if not os.path.exists(path):
+            signals.before_task_publish.connect(die, weak=False)
         return value
 
     @app.task(name="wait_for_file", shared=False)

@@ -297,6 +297,16 @@ def test_failure_anywhere_in_the_header_fails_the_body(app: Celery, entry: str) 
         result.get(follow_parents=False, **WAIT)
 
 
+def test_body_runs_if_the_pool_process_dies_before_sending_it(
+    app: Celery, cluster: kvtesting.Cluster, tmp_path: Path
+) -> None:
+    death = tmp_path / "death"
+    result = chord([app.tasks["die_once"].s(str(death), 1)])(app.tasks["identity"].s())
+    wait_until(death.exists)
+    cluster.advance_time(10)  # This shortens the wait for the lock of the dead process.
+    assert result.get(**WAIT) == [1]
+
+
 def test_no_result_or_chord_count_is_lost_when_the_leader_is_killed(
     app: Celery, cluster: kvtesting.Cluster, tmp_path: Path
 ) -> None:

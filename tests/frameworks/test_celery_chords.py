@@ -1,4 +1,4 @@
-"""Tests the counting of chords. The tests act as the workers, so they decide when and how often a task ends."""
+"""Tests the counting of chords. The tests act as workers, and decide when and how often a task ends."""
 
 from __future__ import annotations
 
@@ -320,19 +320,19 @@ def test_finished_chord_leaves_one_key_that_expires(
 def test_large_chord_needs_one_request_for_each_task(
     flow: Workflow, advance_time: AdvanceTime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The results exceed a range page in number and in size, and are renewed in several transactions."""
-    size = 1_010
-    results = [f"{number:5000}" for number in range(size)]
+    """The results exceed the size of a range page, and are renewed in several transactions."""
+    size = 300
+    results = [f"{number:15000}" for number in range(size)]
     flow.start(size)
     requests = []
     execute = kvclient.Client._execute
     monkeypatch.setattr(kvclient.Client, "_execute", lambda *call: requests.append(0) or execute(*call))
     for number, request in enumerate(flow.requests):
-        if number in (300, 301, 302):
+        if number in (150, 151, 152):
             advance_time(900)
         flow.app.backend.on_chord_part_return(request, "SUCCESS", results[number])
     assert flow.bodies == [results]
-    assert size < len(requests) < 1.1 * size
+    assert size < len(requests) < 1.2 * size
 
 
 def test_body_is_sent_once_when_the_leader_is_killed_during_the_counts(

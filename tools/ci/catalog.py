@@ -251,5 +251,6 @@ REMAINING = (
 """The groups that `.ci/run` runs after `make test`."""
 
 NEVER_RUN = (
-    "Not run: `make etcd-compat`, the other mutants, and the randomized targets that tests/README.md lists."
+    "Not run: `make etcd-compat`, `make celery-suite`, the other mutants, and the randomized targets that "
+    "tests/README.md lists."
 )

@@ -172,7 +172,7 @@ class Chord:
 
     def _on_progress(self, outcome: kvclient.TxnResult) -> Status:
         """Derive the status from the results of `_progress`, and renew the data if it is this task's turn."""
-        counters: list[Any] = outcome.results[:4]
+        counters: tuple[Any, ...] = outcome.results[:4]
         finished, size, added, since_renewal = (counter.value for counter in counters)
         if size and finished >= size + added:
             return Status.COMPLETE

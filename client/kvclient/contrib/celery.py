@@ -15,7 +15,6 @@ from celery.canvas import maybe_signature
 from celery.exceptions import ChordError
 from celery.result import GroupResult
 from kombu.exceptions import DecodeError
-from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 import kvclient
 from kvclient.contrib._chords import Chord, Contents, Status
@@ -142,19 +141,19 @@ class KvnodeBackend(KeyValueStoreBackend):
         Raises:
             KvError: The write failed. Celery ignores return values, so every failure raises.
         """
-        run(self._values.put(key, ensure_bytes(value), _ttl(self.expires)))
+        run(self._values.put(key, _as_bytes(value), _ttl(self.expires)))
 
     def _store_result(
-        self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **_: Any
+        self, task_id: Any, result: Any, state: str, traceback: Any = None, request: Any = None, **_: Any
     ) -> Any:
         """Store a state with a compare-and-set. Celery's own check for a success is not atomic."""
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
-        meta["task_id"] = bytes_to_str(task_id)
+        meta["task_id"] = task_id.decode() if isinstance(task_id, bytes) else task_id
         retries = getattr(request, "retries", None) or 0
         if state == states.FAILURE and retries:
             meta["retries"] = retries
         key = self.get_key_for_task(task_id)
-        value = ensure_bytes(self.encode(meta))
+        value = _as_bytes(self.encode(meta))
         ttl = _ttl(self._failure_expires if state == states.FAILURE else self.expires)
         # Most tasks store one state, so the first attempt does not read, unless it could waste an upload.
         old = self._kv.get(key) if len(value) > kvclient.VALUE_SIZE_BYTES_MAX else None
@@ -198,9 +197,10 @@ class KvnodeBackend(KeyValueStoreBackend):
         """
         group_id, entries = header_result_args
         structure = None
-        # A header that is a generator must not be consumed here. Its body receives a flat list, as on Redis.
+        # Celery wraps a generator in a subclass of list, which must not be consumed here. The body of such a
+        # header receives a flat list, as with Redis.
         if type(entries) in (list, tuple) and any(isinstance(entry, GroupResult) for entry in entries):
-            structure = ensure_bytes(self.encode(_nested_ids(entries)))
+            structure = _as_bytes(self.encode(_nested_ids(entries)))
         self._ensure_retryable(self._chord(group_id).start, structure)
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
@@ -234,7 +234,7 @@ class KvnodeBackend(KeyValueStoreBackend):
         # Celery also passes a group that follows a failed task. `_fail_chain` counts that group's tasks.
         if request.id and request.group and getattr(request, "subtask_type", None) != "group":
             outcome = self.encode([str(request.id), state, self.encode_result(result, state)])
-            self._ensure_retryable(self._count, request, ensure_bytes(outcome))
+            self._ensure_retryable(self._count, request, _as_bytes(outcome))
 
     def chord_error_from_stack(self, callback: Any, exc: BaseException | None = None) -> Any:
         """Fail the body of a chord, and count it as failed in the chord that contains it.
@@ -377,3 +377,7 @@ def _naming_key(key: bytes) -> Iterator[None]:
 def _ttl(expires: float | None) -> float | None:
     """Convert Celery's expiry, in which 0 means "never", to a TTL."""
     return clamp_ttl(expires) if expires else None
+
+
+def _as_bytes(payload: str | bytes) -> bytes:
+    return payload.encode() if isinstance(payload, str) else payload
