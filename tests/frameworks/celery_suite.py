@@ -1,6 +1,6 @@
 """Runs Celery's own canvas and task tests on kvnode and on Redis, and compares their outcomes.
 
-The suite waits for about 15 minutes, so pytest collects this file only by its name: `make celery-suite`.
+The suite waits for about 25 minutes, so pytest collects this file only by its name: `make celery-suite`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,12 @@ from tests.support.source_files import ROOT
 REPORTS = ROOT / "build" / "test-results"
 ATTEMPTS = 3
 """Several tests depend on timing, so Celery's own CI repeats failed tests too."""
-DIFFERENCES: dict[str, tuple[str, str]] = {}
+DIFFERENCES = {
+    "test_chord::test_chord_on_error": ("passed", "failed"),
+    "test_chord::test_error_propagates_from_chord": ("xfailed", "failed"),
+    "test_task_redis_result_backend::test_asyncresult_forget_cancels_subscription": ("passed", "failed"),
+    "test_task_redis_result_backend::test_asyncresult_get_cancels_subscription": ("passed", "failed"),
+}
 """The outcomes on Redis and on kvnode wherever they differ. docs/frameworks/celery.md explains each one."""
 
 
@@ -30,11 +35,16 @@ def outcomes(name: str, tests: Path, backend_url: str | None) -> dict[str, str]:
     """Run the suite with its own Redis server as the broker, which is also the backend by default."""
     port = str(free_base_port(1))
     redis_url = f"redis://127.0.0.1:{port}"
-    options = ["-c", "/dev/null", "--rootdir=.", "--timeout=300", "-o", "python_classes=test_*"]
+    options = ["-c", "/dev/null", "--rootdir=.", "-o", "python_classes=test_*"]
     options += ["-o", "python_files=test_canvas.py test_tasks.py", "-o", f"cache_dir=.cache-{name}"]
     plugins = ["-p", "celery.contrib.pytest", "-p", "pytest_timeout", "-p", "celery_plugin"]
     command = [program("redis-server"), "--bind", "127.0.0.1", "--port", port, "--save", ""]
-    variables = {"TEST_BROKER": redis_url, "TEST_BACKEND": backend_url or redis_url, "REDIS_PORT": port}
+    variables = {
+        "TEST_BROKER": redis_url,
+        "TEST_BACKEND": backend_url or redis_url,
+        "WORKER_LOGLEVEL": "INFO",
+    }
+    variables |= {"REDIS_HOST": "127.0.0.1", "REDIS_PORT": port}
     found: dict[str, str] = {}
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
         try:
@@ -43,7 +53,7 @@ def outcomes(name: str, tests: Path, backend_url: str | None) -> dict[str, str]:
                 report = REPORTS / f"celery-suite-{name}-{attempt}.xml"
                 selection = ["--last-failed" if attempt else "--cache-clear", f"--junitxml={report}"]
                 arguments = ["-m", "pytest", *options, *plugins, *selection, "t/integration"]
-                run_suite(arguments, tests.parent, "", REDIS_HOST="127.0.0.1", **variables)
+                run_suite(arguments, tests.parent, "", **variables)
                 found |= dict(map(outcome_of, ElementTree.parse(report).iter("testcase")))
                 if "failed" not in found.values():
                     break

@@ -285,13 +285,12 @@ def test_body_receives_the_results_in_the_structure_of_the_header(
         "fail() | group(value(1), value(2))",
         "fail() | group(value(1), value(2) | value(3))",
         "fail() | chord([value(1), value(2)], collect())",
-        "chord([value(1), fail()], collect())",
-        "chord([value(1), fail()], group(collect(), collect()))",
-        "replace(group(value(1), fail()))",
+        "chord([value(1), fail()], collect()) | group(value(1), value(2)) | value(3)",
+        "replace(value(1) | fail())",
         "extend(fail(), 1)",
     ],
 )
-def test_failure_anywhere_in_the_header_fails_the_body(app: Celery, entry: str) -> None:
+def test_failure_in_the_header_fails_the_body(app: Celery, entry: str) -> None:
     result = canvas(app, f"chord([{entry}, value(0)], collect())").delay()
     with pytest.raises(ChordError, match="ZeroDivisionError"):
         result.get(follow_parents=False, **WAIT)

@@ -234,6 +234,19 @@ def test_failed_task_fails_the_body_once_all_tasks_have_finished(flow: Workflow,
     assert (len(errors), flow.bodies) == (1, [])
 
 
+def test_get_raises_the_error_of_the_task_if_the_chord_fails_between_two_polls(flow: Workflow) -> None:
+    """Celery 5.7 raises the `ChordError` of the body in this case, but the task's own error with Redis."""
+    result = flow.start(1)
+    request = flow.requests[0]
+    with pytest.raises(ZeroDivisionError):
+        result.get(
+            interval=0.01,
+            on_interval=lambda _: flow.app.backend.mark_as_failure(
+                request.id, ZeroDivisionError(), request=request
+            ),
+        )
+
+
 def test_failure_counts_the_rest_of_its_chain_even_if_that_was_revoked(flow: Workflow) -> None:
     """Celery 5.7 assumes that a task with a stored failure or revocation has been counted."""
     result = chord([flow.part.s() | flow.part.s().set(task_id="last")])(flow.body.s())

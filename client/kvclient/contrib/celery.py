@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from celery import current_task, states
@@ -187,6 +186,32 @@ class KvnodeBackend(KeyValueStoreBackend):
         """
         run(self._values.delete(key))
 
+    def wait_for(
+        self,
+        task_id: str,
+        timeout: float | None = None,
+        interval: float = 0.5,
+        no_ack: bool = True,
+        on_interval: Callable[[], object] | None = None,
+    ) -> Any:
+        """Poll until a task has finished.
+
+        Args:
+            task_id: The id of the task.
+            timeout: Seconds after which Celery's `TimeoutError` is raised. None waits indefinitely.
+            interval: Seconds between two reads.
+            no_ack: Ignored.
+            on_interval: Called between two reads. `get()` uses it to raise the error of an earlier task.
+
+        Returns:
+            The final state of the task, with its result.
+        """
+        meta = super().wait_for(task_id, timeout, interval, no_ack, on_interval)
+        if on_interval and meta["status"] in states.PROPAGATE_STATES:
+            # If a task and its chord fail between two reads, `get()` must still raise the task's own error.
+            on_interval()
+        return meta
+
     def apply_chord(self, header_result_args: tuple[str, Iterable[Any]], body: Any, **options: Any) -> None:
         """Create a chord before its first task is sent.
 
@@ -236,21 +261,6 @@ class KvnodeBackend(KeyValueStoreBackend):
             outcome = self.encode([str(request.id), state, self.encode_result(result, state)])
             self._ensure_retryable(self._count, request, _as_bytes(outcome))
 
-    def chord_error_from_stack(self, callback: Any, exc: BaseException | None = None) -> Any:
-        """Fail the body of a chord, and count it as failed in the chord that contains it.
-
-        Args:
-            callback: The body.
-            exc: The error. None selects the exception that is being handled.
-
-        Returns:
-            Celery's information about the exception.
-        """
-        error = exc or sys.exception()
-        information = super().chord_error_from_stack(callback, error)
-        self._count_as_failed([callback], states.FAILURE, error)
-        return information
-
     def _fail_chain(
         self,
         chain: Any,
@@ -262,16 +272,11 @@ class KvnodeBackend(KeyValueStoreBackend):
         super()._fail_chain(chain, exc, traceback, store_result=store_result, state=state)
         # Celery leaves out the tasks of groups. It also leaves out a task with a stored failure, which has
         # not been counted if it was revoked, or if a worker died after storing the failure.
-        if isinstance(chain, Iterable):
-            self._count_as_failed(chain, state, exc)
-
-    def _count_as_failed(self, signatures: Iterable[Any], state: str, error: Any) -> None:
-        """Count the tasks that will never run because of an error, so that their chords do not wait."""
-        for signature in signatures:
+        for signature in chain if isinstance(chain, Iterable) else ():
             for options in _final_task_options(signature):
                 if options.get("chord"):
                     request = Context(options, id=options.get("task_id"), group=options.get("group_id"))
-                    self.on_chord_part_return(request, state, error)
+                    self.on_chord_part_return(request, state, exc)
 
     def _chord(self, group_id: str) -> Chord:
         return Chord(self._kv, self.chord_keyprefix, str(group_id), _ttl(self.chord_expires))

@@ -12,6 +12,12 @@ from celery.app.backends import BACKEND_ALIASES
 BACKEND_ALIASES["rediskv"] = "kvclient.contrib.celery:KvnodeBackend"
 
 
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Give all tests the same time limit. Some have none, and one has less than it needs with Redis."""
+    for item in items:
+        item.add_marker(pytest.mark.timeout(300), append=False)
+
+
 def pytest_sessionfinish(session: pytest.Session) -> None:
     """Let the caller judge the failed tests, which it reads from the report."""
     if session.exitstatus == pytest.ExitCode.TESTS_FAILED:
