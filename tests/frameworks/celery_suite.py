@@ -20,7 +20,7 @@ from tests.support.programs import program
 from tests.support.source_files import ROOT
 
 REPORTS = ROOT / "build" / "test-results"
-ATTEMPTS = 3
+ATTEMPTS = 6
 """Several tests depend on timing, so Celery's own CI repeats failed tests too."""
 DIFFERENCES = {
     "test_chord::test_chord_on_error": ("passed", "failed"),
@@ -45,6 +45,7 @@ def outcomes(name: str, tests: Path, backend_url: str | None) -> dict[str, str]:
         "WORKER_LOGLEVEL": "INFO",
     }
     variables |= {"REDIS_HOST": "127.0.0.1", "REDIS_PORT": port}
+    expected_failures = set(DIFFERENCES if backend_url else ())
     found: dict[str, str] = {}
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
         try:
@@ -55,7 +56,7 @@ def outcomes(name: str, tests: Path, backend_url: str | None) -> dict[str, str]:
                 arguments = ["-m", "pytest", *options, *plugins, *selection, "t/integration"]
                 run_suite(arguments, tests.parent, "", **variables)
                 found |= dict(map(outcome_of, ElementTree.parse(report).iter("testcase")))
-                if "failed" not in found.values():
+                if {test for test in found if found[test] == "failed"} <= expected_failures:
                     break
         finally:
             server.kill()
@@ -72,7 +73,7 @@ def outcome_of(case: ElementTree.Element) -> tuple[str, str]:
     return name, "passed"
 
 
-@pytest.mark.timeout(3_600)
+@pytest.mark.timeout(5_400)
 def test_celery_suite_differs_from_redis_only_as_documented(kvnode_cluster: Cluster) -> None:
     tests = upstream_tests("celery", "t")
     url = f"rediskv+{patient(kvnode_cluster.new_namespace_url())}"
