@@ -463,13 +463,12 @@ class Space:
             return False
         reserve_bytes = self.capacity.reserve_bytes
         excess_bytes = size_bytes - self._growth_room_bytes
-        left_bytes = 5 * reserve_bytes // 8 - excess_bytes
-        if left_bytes < 0:
-            return False  # No flush could store the entry.
+        if excess_bytes > 5 * reserve_bytes // 8 and size_bytes > self.report.allowance_bytes:
+            return False  # No flush could store the entry, even after the deletes that one flush can take.
         if excess_bytes > reserve_bytes // 4 and now < refused_at + REFUSAL_TIME:
             return False  # The last part of the reserve is not spent on a short outage.
         # The entries that follow must not wait one by one.
-        self._needed_bytes[shard] = min(self.report.allowance_bytes // 4, left_bytes)
+        self._needed_bytes[shard] = self.report.allowance_bytes // 4
         return True
 
     def _is_needed_for_majority(self, replica: Replica) -> bool:

@@ -6,6 +6,7 @@ import asyncio
 from contextlib import suppress
 from typing import Any
 
+import grpc
 import pytest
 
 from kvapi.v1 import kv_pb2
@@ -177,3 +178,27 @@ async def test_full_follower_does_not_spend_its_reserve_during_a_short_outage_of
     await asyncio.sleep(5)
     space = cluster.node("n3").storage.space
     assert space.used_bytes < space.capacity.limit_bytes + space.capacity.reserve_bytes // 2
+
+
+@on_simulated_cluster()
+async def test_small_puts_in_flight_do_not_block_deletes_after_the_followers_lose_their_reserves(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """Another program fills both disks."""
+    await shrink(cluster)
+    cluster.nodes["n1"].limit_disk(20 * DISK_SIZE_BYTES)
+    await asyncio.sleep(3)
+    for number in range(12):
+        await kv.put(f"key/{number}", bytes(100_000))
+        await asyncio.sleep(0.3)
+    await asyncio.sleep(2)
+    space = cluster.node("n3").storage.space
+    lost_bytes = space.capacity.size_bytes - space.used_bytes + 50_000
+    for number in range(400):
+        if number == 20:
+            for name in ("n2", "n3"):
+                cluster.nodes[name].limit_disk(DISK_SIZE_BYTES - lost_bytes)
+        with suppress(grpc.RpcError):
+            await cluster.stub("n1").Put(kv_pb2.PutRequest(key=b"small"), timeout=0.02)
+        await asyncio.sleep(0.003)
+    assert await kv.delete("key/0", timeout=40)
