@@ -31,6 +31,9 @@ CONSISTENCIES: Final[dict[int, str]] = {
     kv_pb2.CONSISTENCY_SESSION: "session",
     kv_pb2.CONSISTENCY_BOUNDED: "bounded",
 }
+_KV_METHODS: Final[dict[str, str]] = {
+    name.lower(): name for name in kv_pb2.DESCRIPTOR.services_by_name["KV"].methods_by_name
+}
 
 
 class Spans:
@@ -92,7 +95,7 @@ class Spans:
                 "network.peer.port": port,
             }
         if timeline.operation.isidentifier():
-            attributes |= {"db.system.name": "kvnode", "db.operation.name": timeline.operation.capitalize()}
+            attributes |= {"db.system.name": "kvnode", "db.operation.name": _name(timeline.operation)}
         if timeline.consistency:
             attributes["kvnode.consistency"] = CONSISTENCIES.get(
                 timeline.consistency, str(timeline.consistency)
@@ -199,12 +202,14 @@ class Spans:
 def method_of(timeline: Timeline) -> str:
     """Return a request's gRPC method name, such as "kvapi.v1.KV/Put" for the operation "put"."""
     service, _, method = timeline.operation.rpartition(".")
-    return f"kvapi.v1.{service.capitalize()}/{method}" if service else f"kvapi.v1.KV/{method.capitalize()}"
+    return f"kvapi.v1.{service.capitalize()}/{method}" if service else f"kvapi.v1.KV/{_name(method)}"
 
 
 def _name(operation: str) -> str:
     """Return the span name of a batch operation ("Put") or of a step of a transaction ("prepare")."""
-    return operation.rpartition("/")[2] if "/" in operation else operation.capitalize()
+    if "/" in operation:
+        return operation.rpartition("/")[2]
+    return _KV_METHODS.get(operation) or operation.capitalize()
 
 
 def _parse_peer(peer: str) -> tuple[str, int]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.codec.messages import AppendTiming
+from kvnode.observability.spans import method_of
 from kvnode.observability.stages import (
     APPLY,
     QUORUM,
@@ -211,3 +212,7 @@ def test_appends_of_returns_the_followers_that_acknowledged_the_index(clock: Man
     (found,) = clock.times.appends_of(SHARD, INDEX).items()
     assert found[0] == "n2"
     assert (found[1].sent, found[1].answered, found[1].fsync_us) == (1.0, 2, 700)
+
+
+def test_span_names_a_method_of_several_words_as_grpc_does() -> None:
+    assert method_of(Timeline(lambda: 0.0, "deleteprefix", 2, None, None)) == "kvapi.v1.KV/DeletePrefix"
