@@ -247,17 +247,21 @@ def on_append_result(r: Raft, peer: NodeName, result: ShardAppendResult, now: Se
             r.append_wanted[peer] = None
     elif result.out_of_space:
         _probe_later(r, progress, now + r.settings.probe_retry)
-    elif (
-        progress.mode is not Mode.SNAPSHOT
-        and result.index > progress.match
-        and (progress.mode is Mode.REPLICATE or result.index == progress.next - 1)
-    ):
-        # Back up a whole term at a time (section 3.5). The condition above ignores responses to older probes.
+    elif _needs_resend(progress, result.index):
+        # Back up a whole term at a time (section 3.5).
         index = result.hint_index
         if index > r.log.offset:
             index, _ = r.log.conflict_hint(index, result.hint_term)
         progress.probe(min(index, result.index - 1) + 1 if result.index else 1)
         r.append_wanted[peer] = None
+
+
+def _needs_resend(progress: Progress, previous_index: Index) -> bool:
+    """Return False if the rejection of the append after `previous_index` is out of date."""
+    if progress.mode is Mode.REPLICATE:
+        # If the append overtook its predecessor, the success of that one may have arrived first.
+        return previous_index > progress.match or previous_index == progress.match < progress.next - 1
+    return progress.mode is Mode.PROBE and progress.match < previous_index == progress.next - 1
 
 
 def on_snapshot_started(r: Raft, peer: NodeName, index: Index) -> None:

@@ -241,6 +241,22 @@ def test_replicate_mode_pipelines_appends() -> None:
     assert (first.previous_index, second.previous_index) == (1, 2)
 
 
+def test_append_that_overtook_its_predecessor_is_sent_again_if_the_responses_are_reordered_too() -> None:
+    """No later append would reveal the gap in an idle shard."""
+    raft = new_leader()
+    raft.write()
+    next_append(raft, "b")
+    raft.result("b", 1)
+    for _ in range(2):
+        leader.propose(raft.core, [b""])
+        next_append(raft, "b")
+    raft.result("b", 2)
+    raft.result("b", 2, success=False, hint_index=1, hint_term=raft.term)
+    append = next_append(raft, "b")
+    assert append is not None
+    assert (append.previous_index, len(append.entries)) == (2, 1)
+
+
 def test_replicate_mode_limits_the_entries_in_flight() -> None:
     raft = committed_in_term(append_ahead_entries_max=2, append_size_bytes_max=1)
     leader.propose(raft.core, [b"x"] * 9)
