@@ -177,7 +177,7 @@ def test_ttl_below_the_minimum_is_rounded_up(
 ) -> None:
     backend = backend_of(patient(kvnode_url), result_expires=0.001)
     backend.mark_as_done("id", 1)
-    backend.set_chord_size("chord", 1)
+    backend.apply_chord(("chord", []), None)
     advance_time(1)
     assert kv.count() == 0
 
@@ -212,7 +212,7 @@ def test_large_results_and_groups_expire_with_their_chunks(
 def test_global_key_prefix_applies_to_chunks_and_chords(kvnode_url: str, kv: kvclient.Client) -> None:
     backend = backend_of(patient(kvnode_url), result_backend_transport_options={"global_keyprefix": "shop:"})
     backend.mark_as_done("id", LARGE)
-    backend.set_chord_size("chord", 1)
+    backend.apply_chord(("chord", []), None)
     assert kv.count() == kv.count(prefix="shop:")
 
 

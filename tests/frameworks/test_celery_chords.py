@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import multiprocessing
 import os
 import signal
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,9 +21,14 @@ from kombu.exceptions import OperationalError
 
 import kvclient
 import kvtesting
+from kvclient.contrib import _chords
 from tests.frameworks.adapter_support import AWKWARD_IDENTIFIERS, after_call, patient
+from tests.support.cluster import create_cluster
+from tests.support.harness import SMALL_STORAGE, uri_of
+from tests.support.secured import SETTINGS, as_admin, certify, kvctl
 
 LARGE = "x" * 2 * kvclient.VALUE_SIZE_BYTES_MAX
+DAY_S = 86_400
 AdvanceTime = Callable[[float], None]
 
 
@@ -72,6 +80,19 @@ def chord_keys(kv: kvclient.Client) -> list[bytes]:
     return [item.key for item in kv.range(keys_only=True) if not item.key.startswith(b"celery-task-meta-")]
 
 
+def fail_calls(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, count: int) -> None:
+    """Let the next `count` calls of a method fail as in an outage."""
+    method = getattr(owner, name)
+    calls = itertools.count()
+
+    def failing(*arguments: Any, **options: Any) -> Any:
+        if next(calls) < count:
+            raise kvclient.Unavailable("no node responds")
+        return method(*arguments, **options)
+
+    monkeypatch.setattr(owner, name, failing)
+
+
 def test_body_receives_the_results_in_the_order_of_the_header(flow: Workflow) -> None:
     flow.start(12)
     flow.finish(*reversed(range(12)))
@@ -106,7 +127,7 @@ def test_repeated_completion_during_the_sending_does_not_send_again(
         def repeat() -> None:
             flow.before_body = lambda: None
             repeated = pool.submit(flow.finish, 0)
-            while kv.count(prefix="lock/") < 2 and not repeated.done():
+            while sum(b"lock/" in key for key in chord_keys(kv)) < 2 and not repeated.done():
                 pass
 
         flow.before_body = repeat
@@ -136,14 +157,112 @@ def test_outage_after_the_sending_does_not_fail_the_task(
     flow: Workflow, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Celery would report the failure to the chord, which would then send the body again."""
-
-    def unavailable(*_: object, **__: object) -> None:
-        raise kvclient.Unavailable("no node responds")
-
     flow.start(1)
-    flow.before_body = lambda: monkeypatch.setattr(kvclient.Client, "put", unavailable)
+    flow.before_body = lambda: fail_calls(monkeypatch, kvclient.Client, "_execute", 1_000)
     flow.finish(0)
     assert flow.bodies == [[0]]
+
+
+def test_always_retry_repeats_the_recording_of_the_end(
+    flow: Workflow, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    flow.app.conf.result_backend_always_retry = True
+    flow.start(1)
+    flow.before_body = lambda: fail_calls(monkeypatch, kvclient.Client, "_execute", 1)
+    flow.finish(0, 0)
+    assert flow.bodies == [[0]]
+
+
+def test_end_is_recorded_if_the_store_fills_during_the_sending(flow: Workflow) -> None:
+    settings = {**SMALL_STORAGE, "storage.store_size_bytes_max": 16 * 1024 * 1024}
+    with kvtesting.run_node(settings=settings) as node, kvclient.connect_sync(patient(node.url)) as kv:
+
+        def fill() -> None:
+            flow.before_body = lambda: None
+            for size in (500_000, 20_000, 1_000):
+                with contextlib.suppress(kvclient.NoSpace):
+                    for number in itertools.count():
+                        kv.put(f"fill/{size}/{number}", os.urandom(size))
+
+        flow.app.conf.result_backend = patient(node.url)
+        flow.app.conf.result_backend_always_retry = True
+        flow.start(1)
+        flow.before_body = fill
+        flow.finish(0)
+        kv.delete_prefix("fill/")
+        flow.finish(0)
+    assert flow.bodies == [[0]]
+
+
+def test_wait_for_the_lock_ends_in_an_outage(flow: Workflow, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_chords, "_LOCK_WAIT_S", 0.3)
+    with kvtesting.run_node() as node:
+        flow.app.conf.result_backend = f"{node.url}?timeout=2"
+        flow.start(1)
+        after_call(monkeypatch, kvclient.Client, "lock", 1, node.kill_leader)
+        with pytest.raises(kvclient.KvError) as raised:
+            flow.finish(0)
+        assert node.killed
+    assert not isinstance(raised.value, kvclient.LockTimeout)
+    assert flow.app.backend.exception_safe_to_retry(raised.value)
+
+
+def test_wait_for_the_lock_ends_if_its_holder_hangs(flow: Workflow, monkeypatch: pytest.MonkeyPatch) -> None:
+    def repeat() -> None:
+        monkeypatch.setattr(_chords, "_LOCK_WAIT_S", 0.01)
+        with pytest.raises(kvclient.LockTimeout, match=flow.requests[0].group) as raised:
+            flow.finish(0)
+        assert flow.app.backend.exception_safe_to_retry(raised.value)
+
+    flow.start(1)
+    flow.before_body = repeat
+    flow.finish(0)
+    assert flow.bodies == [[0]]
+
+
+def test_chord_needs_no_permission_outside_the_global_key_prefix(flow: Workflow, tmp_path: Path) -> None:
+    cluster = create_cluster(tmp_path / "cluster", 1, 1, SETTINGS, "kvwire")
+    with as_admin(authority := certify(cluster)), cluster:
+        kvctl(cluster, "role", "set", "shop", "--write", "shop_")
+        kvctl(cluster, "user", "set", "worker", "shop")
+        url = uri_of(",".join(cluster.endpoints))
+        flow.app.conf.result_backend = f"{url}&credentials={authority.issue('user', 'worker')}"
+        flow.app.conf.result_backend_transport_options = {"global_keyprefix": "shop_"}
+        flow.start(2)
+        flow.finish(0, 1, 1)
+    assert flow.bodies == [[0, 1]]
+
+
+def test_chord_ignores_its_tasks_for_a_day_after_its_results_have_expired(
+    flow: Workflow, advance_time: AdvanceTime
+) -> None:
+    result = flow.start(1)
+    flow.finish(0)
+    advance_time(DAY_S - 1_000)
+    flow.finish(0)
+    assert (result.state, flow.bodies) == ("PENDING", [[0]])
+
+
+@pytest.mark.parametrize("shape", ["task", "group", "chain"])
+def test_late_task_does_not_fail_a_body_that_has_succeeded(
+    flow: Workflow, advance_time: AdvanceTime, shape: str
+) -> None:
+    errors = []
+
+    @flow.app.task(name="errback", shared=False)
+    def errback(request: Context, error: Exception, traceback: str) -> None:
+        errors.append(error)
+
+    flow.app.conf.update(result_expires=None, result_chord_expires=100)
+    first = flow.body.s().set(task_id="first")
+    body = {"task": first, "group": group(first, flow.body.s()), "chain": first | flow.body.s()}[shape]
+    body.link_error(errback.s())
+    chord([flow.part.s()], body).apply_async(task_id="first" if shape == "task" else None)
+    flow.finish(0)
+    flow.app.backend.mark_as_done("first", None)
+    advance_time(DAY_S + 1)
+    flow.finish(0)
+    assert errors == []
 
 
 def test_always_retry_repeats_a_count_whose_outcome_is_unknown(
@@ -170,6 +289,35 @@ def test_tasks_may_finish_before_the_size_is_known(flow: Workflow) -> None:
     chord(header())(flow.body.s())
     flow.finish(*range(6))
     assert flow.bodies == [list(range(6))]
+
+
+def test_setting_the_size_renews_the_whole_chord(flow: Workflow, advance_time: AdvanceTime) -> None:
+    backend = flow.app.backend
+    flow.start(2)
+    flow.finish(0)
+    for _ in range(3):
+        advance_time(900)
+        backend.set_chord_size(flow.requests[0].group, 2)
+    flow.finish(1)
+    assert flow.bodies == [[0, 1]]
+
+
+def test_setting_the_size_does_not_revive_an_expired_chord(flow: Workflow, advance_time: AdvanceTime) -> None:
+    result = flow.start(2)
+    flow.finish(0)
+    advance_time(1_001)
+    flow.app.backend.set_chord_size(flow.requests[0].group, 2)
+    flow.finish(1)
+    assert result.state == "FAILURE"
+
+
+def test_group_at_the_end_of_a_chain_leaves_no_key(flow: Workflow, kv: kvclient.Client) -> None:
+    """Celery sets a size for the id of that group too, although it is not the header of a chord."""
+    chord([flow.part.s() | group(flow.part.s(), flow.part.s()), flow.part.s()])(flow.body.s())
+    flow.app.signature(flow.requests[0].chain[0]).delay()
+    flow.finish(1, 2, 3)
+    assert flow.bodies == [[[2, 3], 1]]
+    assert len(chord_keys(kv)) == 1
 
 
 def test_task_that_is_added_twice_counts_once(flow: Workflow) -> None:
@@ -281,6 +429,42 @@ def test_chord_outlasts_its_results_while_tasks_finish(
     assert flow.bodies == [[[7, 8], first, first, first, 4, 5, 6]]
 
 
+@pytest.mark.parametrize("successor", [1, 2], ids=["same task", "later task"])
+def test_failed_renewal_is_repeated(
+    flow: Workflow, advance_time: AdvanceTime, monkeypatch: pytest.MonkeyPatch, successor: int
+) -> None:
+    flow.start(6)
+    flow.finish(0)
+    advance_time(400)
+    flow.finish(5)
+    advance_time(900)
+    fail_calls(monkeypatch, kvclient.Client, "range", 1)
+    with pytest.raises(kvclient.Unavailable):
+        flow.finish(1)
+    if successor == 2:
+        advance_time(300)
+    flow.finish(successor)
+    advance_time(900)
+    flow.finish(2)
+    advance_time(900)
+    flow.finish(3, 4)
+    assert flow.bodies == [list(range(6))]
+
+
+def test_tasks_that_finish_during_a_renewal_do_not_renew(
+    flow: Workflow, advance_time: AdvanceTime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def finish_others() -> None:
+        fail_calls(monkeypatch, kvclient.Client, "range", 1)
+        flow.finish(1, 2)
+
+    flow.start(4)
+    advance_time(900)
+    after_call(monkeypatch, kvclient.Client, "range", 1, finish_others)
+    flow.finish(0)
+    assert flow.app.backend.get_state(flow.requests[2].id) == "SUCCESS"
+
+
 def test_chord_without_progress_fails_and_names_the_setting(
     flow: Workflow, advance_time: AdvanceTime
 ) -> None:
@@ -326,7 +510,7 @@ def test_finished_chord_leaves_one_key_that_expires(
         flow.app.backend.mark_as_done(request.id, LARGE, request, store_result=False)
     assert flow.bodies == [[LARGE, LARGE]]
     assert kv.count() == 1
-    advance_time(1_001)
+    advance_time(DAY_S + 1)
     assert kv.count() == 0
 
 

@@ -290,11 +290,11 @@ class KvnodeBackend(KeyValueStoreBackend):
                 if (status := chord.status()) in (Status.RUNNING, Status.ENDED):
                     return
                 contents = chord.contents() if status is Status.COMPLETE else None
-                if lock.lost:
+                if not chord.prepare_end() or lock.lost:
                     continue
                 self._send_body(request, contents)
                 try:
-                    chord.end()
+                    self._ensure_retryable(chord.end)
                 except kvclient.KvError as error:
                     # Celery would count the task again as a failure, which would send the body again.
                     logger.warning(
@@ -307,6 +307,8 @@ class KvnodeBackend(KeyValueStoreBackend):
     def _send_body(self, request: Any, contents: Contents | None) -> None:
         """Send the body with the results of the header, or fail it with a `ChordError`."""
         body = maybe_signature(request.chord, app=self.app)
+        if contents is None and any(self.get_state(task_id) == states.SUCCESS for task_id in _task_ids(body)):
+            return  # The chord has succeeded, and this task was redelivered after its marker had expired.
         try:
             if contents is None:
                 raise ChordError(
@@ -345,6 +347,17 @@ class KvnodeBackend(KeyValueStoreBackend):
 
 def _nested_ids(results: Iterable[Any]) -> list[Any]:
     return [_nested_ids(entry) if isinstance(entry, GroupResult) else str(entry.id) for entry in results]
+
+
+def _task_ids(signature: Any) -> Iterator[str]:
+    """Yield the ids of a signature and of the signatures that it contains."""
+    if task_id := signature.get("options", {}).get("task_id"):
+        yield str(task_id)
+    if signature.get("subtask_type"):
+        for name in ("tasks", "header", "body"):
+            parts = signature["kwargs"].get(name) or []
+            for part in [parts] if isinstance(parts, dict) else parts:
+                yield from _task_ids(part)
 
 
 def _final_task_options(signature: Any) -> list[dict[str, Any]]:
