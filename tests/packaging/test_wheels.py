@@ -131,13 +131,15 @@ def test_imports_of_each_package_are_declared_as_requirements(
     for file in python_files(*packages):
         if file.name == "otlp_json.py":
             continue  # This module is for applications that install OpenTelemetry's SDK. See docs/sdk.md.
-        if file == ROOT / "client/kvcommon/certificates.py":
-            continue  # Only kvctl and the server import this module, and both require `cryptography`.
-        if file == ROOT / "client/kvtesting/plugin.py":
-            continue  # Only pytest imports this module.
+        if file.match("kvcommon/certificates.py") or file.match("kvcommon/otel_sdk.py"):
+            continue  # Only kvctl and the server import these modules, and both require their libraries.
+        if file.match("kvtesting/plugin.py") or file.match("kvtesting/_existing.py"):
+            continue  # Only pytest imports these modules.
         if file.match("contrib/[a-z]*.py"):
             continue  # An adapter's framework is an extra, with which tests/frameworks imports it.
         for module, _ in imports(parse(file)):
+            if module.startswith("typing_extensions."):
+                continue  # Only type checkers import this package, and they include it.
             found = _providers(module, providers)
             if found and not found & declared:
                 missing.add(f"{file.relative_to(ROOT)} imports {module} of {' or '.join(sorted(found))}")
