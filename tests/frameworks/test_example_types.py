@@ -47,7 +47,8 @@ def run_checker(directory: Path, *arguments: str) -> subprocess.CompletedProcess
 
 def test_examples_pass_mypy(programs: Path) -> None:
     """As for an installed package, the errors inside the SDK are left to its own check."""
-    (programs / "mypy.ini").write_text(f"[mypy]\nmypy_path = {ROOT / 'client'}\nfollow_imports = silent\n")
+    settings = f"mypy_path = {ROOT / 'client'}\nfollow_imports = silent\nfollow_imports_for_stubs = true\n"
+    (programs / "mypy.ini").write_text(f"[mypy]\n{settings}")
     checked = run_checker(
         programs, "mypy", "--strict", f"--cache-dir={ROOT / 'build' / 'mypy-examples'}", "."
     )
