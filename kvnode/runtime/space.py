@@ -251,12 +251,15 @@ class Space:
         self._step_eventual()
         self._grant_allowances()
         self._grant_apply_room()
-        self._growth_room_bytes = limit_bytes + 3 * reserve_bytes // 8 - self.used_bytes - unapplied_bytes
+        promised_bytes = sum(
+            replica.raft.log.size_bytes_after(replica.applied) * _copies(replica) for replica in replicas
+        )
+        self._growth_room_bytes = limit_bytes + 3 * reserve_bytes // 8 - self.used_bytes - promised_bytes
         self._backlog_room_bytes = max(1, self._step_room_bytes - unapplied_bytes)
         room_bytes = min(self.headroom_bytes + reserve_bytes // 4, self._step_room_bytes)
         is_ample = self.headroom_bytes >= AMPLE_RESERVES * reserve_bytes
         self.report = SpaceReport(
-            headroom_bytes=0 if is_ample else max(1, self.headroom_bytes - unapplied_bytes),
+            headroom_bytes=0 if is_ample else max(1, self.headroom_bytes - promised_bytes),
             used_bytes=self.used_bytes,
             is_full=self.is_full or is_stuck,
             is_stuck=is_stuck,

@@ -202,3 +202,23 @@ async def test_small_puts_in_flight_do_not_block_deletes_after_the_followers_los
             await cluster.stub("n1").Put(kv_pb2.PutRequest(key=b"small"), timeout=0.02)
         await asyncio.sleep(0.003)
     assert await kv.delete("key/0", timeout=40)
+
+
+@on_simulated_cluster()
+async def test_follower_counts_the_history_of_the_entries_that_it_has_not_applied(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """A keyspace stores each value twice."""
+    cluster.nodes["n3"].limit_disk(DISK_SIZE_BYTES)
+    etcd = await create(cluster)
+    await asyncio.sleep(1)
+    storage = cluster.node("n3").storage
+    storage.flusher.tick = lambda: None  # type: ignore[method-assign]
+    storage.driver.pause_applying(True)
+    for number in range(20):
+        await etcd.call("Put", key=b"%02d" % number, value=VALUE)
+        await asyncio.sleep(0.2)
+    replica = cluster.node("n3").replicas[0]
+    capacity = storage.space.capacity
+    stored_bytes = 2 * replica.raft.log.size_bytes_after(replica.applied)
+    assert capacity.limit_bytes < stored_bytes < capacity.limit_bytes + capacity.reserve_bytes // 2
