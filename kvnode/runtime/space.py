@@ -337,7 +337,11 @@ class Space:
             name: size for name, size in self._peer_room_bytes.items() if name in self._peers
         }
         # A peer that has stopped reporting must not block writes. It may be unable to call this node.
-        self._reported_at = {name: at for name, at in self._reported_at.items() if now < at + SETTLE_TIME}
+        self._reported_at = {
+            name: at
+            for name, at in self._reported_at.items()
+            if name in self._peers and now < at + SETTLE_TIME
+        }
         self.nearly_full_peers = {
             name: peer for name, peer in self.nearly_full_peers.items() if name in self._reported_at
         }

@@ -126,6 +126,7 @@ EXEMPT: dict[str, tuple[str, ...]] = {
         "LEASE_TTL_MS_MIN",
         "LEASE_TTL_MS_MAX",
         "RENEW_LEASES_MAX",
+        "RENEW_KEYS_MAX",
         "KEYSPACE_OPERATIONS_MAX",
         "KEYSPACE_LEASE_TTL_S_MAX",
     ),
@@ -136,6 +137,7 @@ EXEMPT: dict[str, tuple[str, ...]] = {
         "LEASE_TTL_MS_DEFAULT",
         "RELAY_CALL_OVERHEAD_BYTES",
         "RENEW_CALL_WEIGHT",
+        "RENEW_KEY_WEIGHT",
     ),
     "It restricts the configuration, which the seed chooses.": ("SHARDS_MAX", "NODES_MAX", "NODE_NAME"),
     "It belongs to a part that is not simulated.": (
