@@ -38,9 +38,9 @@ T = TypeVar("T")
 _MISSING = object()
 _MOVE_ATTEMPTS = 3
 _SUCCESSOR_TTL_S = 300
-"""How long a request may run and still learn that another request has changed the key of its session."""
+"""The seconds for which a running request can learn that another one has changed its session's key."""
 _OUTAGE_DELETE_TIMEOUT_S = 1
-"""Limits the delete after a write that has already waited for the cluster in vain."""
+"""The timeout of the delete that follows a write which could not reach the cluster."""
 
 _logger = logging.getLogger("django.contrib.sessions")
 

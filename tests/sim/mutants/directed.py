@@ -51,7 +51,8 @@ def main(name: str, *tests: str) -> int:
     """Run the tests with the named mutant, and return the exit status."""
     hook = ImportHook(find(name))
     verdict = _Verdict()
-    pytest.main(["-qx", "--tb=short", "-p", "no:cacheprovider", *tests], plugins=[verdict])
+    # If a build has left kvnode.egg-info, pytest would rewrite the product's modules and bypass the hook.
+    pytest.main(["-qx", "--tb=short", "--assert=plain", "-p", "no:cacheprovider", *tests], plugins=[verdict])
     return 0 if verdict.is_killed and hook.loaded else 1
 
 
