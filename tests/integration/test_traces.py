@@ -148,9 +148,10 @@ async def test_forwarded_transaction_is_one_trace_across_all_its_nodes(cluster: 
         await node.kv.Txn(txn, timeout=30, metadata=(("traceparent", f"00-{trace_id}-{PARENT}-01"),))
 
     def complete_root() -> Node | None:
-        """Return the root once the last step has arrived and every span has found its parent."""
+        """Return the root once the last steps have arrived and every span has found its parent."""
         spans = [span for span in spans_of(cluster) if span.trace_id == trace_id]
-        roots = build(spans).roots if any(span.name == "resolve" for span in spans) else []
+        # These steps end after the response, on different nodes, and each node exports at its own times.
+        roots = build(spans).roots if {"decide", "resolve"} <= {span.name for span in spans} else []
         return roots[0] if len(roots) == 1 and roots[0].span.instance == entry else None
 
     def nodes_that_ran(step: str, parent: Node) -> set[str]:
