@@ -269,9 +269,9 @@ def _of_leases(events: Sequence[pb.EtcdEvent]) -> list[pb.EtcdEvent]:
 
 
 def _is_linearizable(call: Call) -> bool:
-    return call.method not in ("HashKV", "LeaseKeepAlive") and not getattr(
-        call.request, "serializable", False
-    )
+    """Return False if a stale replica may answer the call. It alone accepts or refuses an eventual write."""
+    is_local = call.method in ("HashKV", "LeaseKeepAlive", EVENTUAL)
+    return not is_local and not getattr(call.request, "serializable", False)
 
 
 def _without_headers(response: Any) -> Any:
