@@ -165,7 +165,9 @@ class Raft:
         """Return the hard state if the term or the vote has changed since the last call."""
         if self.term == self._hard_state_saved.term and self.vote == self._hard_state_saved.vote:
             return None
-        self._hard_state_saved = HardState(self.term, self.vote, self.commit)
+        # On a full disk, the hard state is written before the entries that replace a conflicting suffix. Its
+        # commit index must not cover that suffix, which a restart would apply (invariant 2).
+        self._hard_state_saved = HardState(self.term, self.vote, self.applicable)
         return self._hard_state_saved
 
     def entries_due(self) -> list[Entry]:

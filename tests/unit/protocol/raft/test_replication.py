@@ -75,6 +75,13 @@ def test_conflicting_append_replaces_the_log_suffix() -> None:
     assert [entry.index for entry in raft.entries_due()] == [2, 3]
 
 
+def test_hard_state_commits_no_entry_that_is_not_yet_durable() -> None:
+    """A full disk takes the hard state without its entries, so a restart would commit those they replace."""
+    raft = DrivenRaft((1, 1, 1), term=1)
+    raft.append("b", 2, (1, 1), (2, 2), commit=3)
+    assert raft.hard_state_due() == (2, "", 1)
+
+
 def test_late_duplicate_append_truncates_nothing() -> None:
     """Only a conflict truncates the log, and a shorter duplicate is not a conflict (invariant 9)."""
     raft = DrivenRaft((1,), term=1)
