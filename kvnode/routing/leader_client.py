@@ -162,7 +162,7 @@ class LeaderCall:
         client = self._client
         now: Seconds = client.loop.time()
         if now >= self._until:
-            reason = f"shard {self._shard}: {self._last_error}"
+            reason = self._naming_shard(self._last_error)
             self._step = client.loop.call_soon(
                 self.finish, InDoubt(reason) if self._retries.is_in_doubt else NotSent(reason)
             )
@@ -197,9 +197,14 @@ class LeaderCall:
         if delay is not None or is_retried(outcome):  # Without time left, `attempt` reports the last error.
             self._step = client.loop.call_later(delay or 0.0, self.attempt)
         elif self._retries.is_in_doubt:
-            self.finish(InDoubt(f"shard {self._shard}: {outcome.message}"))
+            self.finish(InDoubt(self._naming_shard(outcome.message)))
         else:
             self.finish(outcome)
+
+    def _naming_shard(self, message: str) -> str:
+        """Return the message with the shard as its prefix, which many errors of a leader have already."""
+        prefix = f"shard {self._shard}: "
+        return message if message.startswith(prefix) else prefix + message
 
 
 def is_retried(error: KvnodeError) -> bool:

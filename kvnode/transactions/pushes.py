@@ -209,5 +209,5 @@ def _as_unavailable(txn: Txn, anchor: Shard) -> Iterator[None]:
         yield
     except NotSent as error:
         raise Unavailable(
-            f"cannot resolve transaction {txn}, whose anchor is shard {anchor}: {error.reason}", shard=anchor
+            f"cannot resolve transaction {txn} (its anchor is shard {anchor}): {error.reason}", shard=anchor
         ) from error

@@ -141,6 +141,11 @@ def test_failed_request_is_in_doubt_if_any_attempt_may_have_been_logged(
     assert outcome.reason.startswith("shard 0: ")
 
 
+@pytest.mark.parametrize("errors", [[NoLeader("shard 0: why")], [LOST, Corrupt("shard 0: why")]])
+def test_reason_names_the_shard_once(errors: list[BaseException]) -> None:
+    assert Harness(*errors).ask().reason == "shard 0: why"
+
+
 def test_response_after_an_attempt_in_doubt_is_returned() -> None:
     assert Harness(LOST, OutcomeUnknown("n"), RESPONSE).ask() == RESPONSE
 
