@@ -133,7 +133,8 @@ def up(
         typer.Option(
             "--etcd/--no-etcd",
             help="Serve the keyspace `default` through etcd's API, on a second port of each node "
-            "(default: on for a new cluster).",
+            "(default: on for a new cluster). With the default base port, three nodes use 12401 to 12403 if "
+            "those are free. All etcd ports are in the range 10000 to 14999.",
         ),
     ] = None,
 ) -> Result:

@@ -7,6 +7,7 @@ import json
 import pytest
 
 from kvctl.cli.parser import wants_json
+from kvctl.playground.files import ETCD_PORTS, etcd_addresses_for, new_record
 from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.kvctl_runner import Run
 
@@ -134,6 +135,14 @@ def test_unknown_command_names_the_nearest(run: Run) -> None:
 def test_help_states_the_default_timeout_of_the_command(run: Run, command: str, default: str) -> None:
     words = run(*command.split(), "--help").out.replace("│", " ").split()
     assert f"(default: {default})" in " ".join(words).rpartition("--timeout")[2]
+
+
+def test_help_of_cluster_up_names_the_etcd_ports(run: Run) -> None:
+    record = new_record(3, 7401, 8)
+    ports = [next(etcd_addresses_for(record, name)).rpartition(":")[2] for name in record.nodes]
+    text = " ".join(run("cluster", "up", "--help").out.replace("│", " ").split())
+    assert f"{ports[0]} to {ports[-1]}" in text
+    assert f"{ETCD_PORTS[0]} to {ETCD_PORTS[-1]}" in text
 
 
 @pytest.mark.parametrize("command", ["", "get", "node", "node add", "txn"])
