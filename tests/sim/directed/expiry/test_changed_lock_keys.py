@@ -11,8 +11,10 @@ import pytest
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, Delete, KeyValue, LockLost, LockTimeout, Put
 from kvclient._async import keepalive
+from kvcommon.lease_ids import shard_of_lease
 from kvnode import limits
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.restores import Backup, in_cluster, in_restored_cluster, take_backup
 
 TTL_S = 30
 RENEWAL_S = 12
@@ -221,3 +223,82 @@ async def test_every_node_reports_changed_keys_of_all_shards(
         for node in cluster.nodes:
             response = await cluster.stub(node).Renew(request, timeout=5)
             assert (set(response.key_changed), response.ended) == ({keys[1].lease, keys[2].lease}, [])
+
+
+@pytest.mark.parametrize("fault", ["transfer", "kill", "cut off"])
+@on_simulated_cluster()
+async def test_new_leader_reports_only_the_key_that_changed_under_the_old_one(
+    cluster: SimulatedCluster, kv: AsyncClient, fault: str
+) -> None:
+    changed = kv.lock("changed", ttl=TTL_S)
+    kept = kv.lock("kept", ttl=TTL_S)
+    await changed.acquire()
+    await kept.acquire()
+    await kv.put((await kv.lock_queue("changed"))[0].key, "other", keep_ttl=True)
+    if fault == "transfer":
+        await cluster.transfer(0, "n2")
+    elif fault == "kill":
+        cluster.nodes["n1"].kill()
+    else:
+        cluster.cut_off("n1")
+    await cluster.until(lambda: any(cluster.node(name).replicas[0].is_leader for name in ("n2", "n3")))
+    assert changed.owned()
+    assert await changed.lost.wait(RENEWAL_S)
+    with pytest.raises(LockLost, match="deleted or overwritten"):
+        await changed.release()
+    assert not await kept.lost.wait(RENEWAL_S)
+
+
+def _renewal_of(entry: KeyValue) -> kv_pb2.RenewRequest:
+    key = kv_pb2.LeasedKey(lease=entry.lease, key=entry.key, revision=entry.revision)
+    return kv_pb2.RenewRequest(leases=[key.lease], keys=[key])
+
+
+@on_simulated_cluster()
+async def test_deposed_leader_does_not_confirm_a_key_that_its_successor_has_deleted(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The old leader still stores the key when the renewal arrives."""
+    lock = kv.lock("job", ttl=TTL_S)
+    await lock.acquire()
+    (entry,) = await kv.lock_queue("job")
+    cluster.cut_off("n1")
+    await cluster.until(lambda: any(cluster.node(name).replicas[0].is_leader for name in ("n2", "n3")))
+    await cluster.stub(cluster.leader().name).Delete(kv_pb2.DeleteRequest(key=entry.key), timeout=5)
+    with pytest.raises(grpc.RpcError):
+        await cluster.stub("n1").Renew(_renewal_of(entry), timeout=1)
+    assert await lock.lost.wait(RENEWAL_S)
+
+
+@pytest.mark.parametrize("shards", [1, 7])
+def test_restored_cluster_ends_old_locks_and_checks_the_keys_of_new_ones(shards: int) -> None:
+    """A restored key keeps its revision, so only its new lease shows that the old holder has lost it."""
+    names = [f"job {number}" for number in range(8)]
+
+    async def before(cluster: SimulatedCluster, kv: AsyncClient) -> tuple[Backup, list[KeyValue]]:
+        locks = [kv.lock(name, ttl=TTL_S) for name in names]
+        for lock in locks:
+            await lock.acquire()
+        return await take_backup(cluster), [entry async for entry in kv.range(prefix="lock/")]
+
+    backup, old_entries = in_cluster(before, shards=4)
+    assert len(old_entries) == len(names)
+
+    async def after(cluster: SimulatedCluster) -> None:
+        async with await cluster.client() as kv:
+            changed = kv.lock("changed", ttl=TTL_S)
+            await changed.acquire()
+            for entry in old_entries:
+                renewal = cluster.stub("n1").Renew(_renewal_of(entry), timeout=5)
+                if shard_of_lease(entry.lease) < shards:
+                    assert (await renewal).ended == [entry.lease]
+                else:  # The SDK gives up a lease after this error too.
+                    with pytest.raises(grpc.RpcError, match="INVALID_ARGUMENT"):
+                        await renewal
+            successor = kv.lock(names[0], ttl=TTL_S)
+            assert await successor.acquire(wait_timeout=TTL_S + 5)
+            await kv.delete((await kv.lock_queue("changed"))[0].key)
+            assert await changed.lost.wait(RENEWAL_S)
+            assert not await successor.lost.wait(RENEWAL_S)
+
+    in_restored_cluster(backup, after, shards=shards)
