@@ -92,6 +92,8 @@ def parse_uri(
     except InvalidAddress as error:
         raise invalid("uri", str(error)) from None
     settings: dict[str, Any] = {"namespace": _namespace(path)}
+    # A caller that appends "?timeout=60" to a configured URI cannot know whether it has settings already.
+    query = re.sub(rf"\?(?=(?:{'|'.join(_SETTINGS)})=)", "&", query)
     for name, text in parse_qsl(query, keep_blank_values=True):
         if name not in _SETTINGS:
             raise invalid(

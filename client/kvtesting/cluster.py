@@ -42,7 +42,10 @@ class Cluster:
 
     @property
     def url(self) -> str:
-        """The URL of all nodes, such as `kv://127.0.0.1:17401`. It has no path and no query."""
+        """The URL of all nodes, such as `kv://127.0.0.1:17401`.
+
+        Only the URL of an existing cluster has a path, and it may have settings.
+        """
         return self._playground.uri
 
     @property

@@ -152,7 +152,7 @@ def test_namespace(kv, round):
     assert os.environ["KVCLIENT_URL"].endswith("?timeout=60")
 
 def test_wipe(kvnode_server):
-    with kvclient.connect_sync(kvnode_server.url) as kv:
+    with kvclient.connect_sync(kvnode_server.url + "?timeout=50") as kv:
         assert kv.delete_prefix("", all_keys=True) == 2
         kv.put("left", "behind")
 

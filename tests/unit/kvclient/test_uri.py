@@ -26,6 +26,13 @@ def test_parse_uri_returns_endpoints_and_options(text: str, uri: ClusterUri) -> 
     assert parse_uri(text) == uri
 
 
+@pytest.mark.parametrize("settings", ["", "?", "?timeout=1", "?fail_fast=true&transport=grpcio"])
+def test_settings_can_be_appended_to_a_uri_that_has_some(settings: str) -> None:
+    """Tests append to the URL of a fixture, which has the settings of KVTESTING_URL."""
+    uri = f"kv://a:1/app{settings}"
+    assert parse_uri(f"{uri}?timeout=60") == parse_uri(uri)._replace(timeout=60)
+
+
 def test_uri_without_kv_scheme_suggests_the_correct_uri() -> None:
     """The suggestion keeps all endpoints and drops everything else."""
     with pytest.raises(InvalidArgument, match=r"write kv://127\.0\.0\.1:7401,b:7402 "):
