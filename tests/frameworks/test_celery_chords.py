@@ -194,8 +194,39 @@ def test_end_is_recorded_if_the_store_fills_during_the_sending(flow: Workflow) -
     assert flow.bodies == [[0]]
 
 
-def test_wait_for_the_lock_ends_in_an_outage(flow: Workflow, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("step", ["status", "contents", "prepare_end"])
+def test_outage_after_the_last_count_does_not_lose_the_body(
+    flow: Workflow, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    """Without `result_backend_always_retry`, no task would come back to this chord."""
+    flow.start(1)
+    fail_calls(monkeypatch, _chords.Chord, step, 2)
+    flow.finish(0)
+    assert flow.bodies == [[0]]
+
+
+def test_body_is_sent_when_the_cluster_returns_after_the_wait_for_the_lock_has_failed(
+    flow: Workflow, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def end_outage() -> None:
+        monkeypatch.setattr(_chords, "_LOCK_WAIT_S", 5.0)
+        node.restart()
+
     monkeypatch.setattr(_chords, "_LOCK_WAIT_S", 0.3)
+    with kvtesting.run_node() as node:
+        flow.app.conf.result_backend = f"{node.url}?timeout=2"
+        flow.start(1)
+        after_call(monkeypatch, kvclient.Client, "lock", 1, node.kill_leader)
+        after_call(monkeypatch, type(flow.app.backend), "_sleep", 1, end_outage)
+        flow.finish(0)
+    assert flow.bodies == [[0]]
+
+
+def test_wait_for_the_lock_ends_in_an_outage_after_max_retries(
+    flow: Workflow, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_chords, "_LOCK_WAIT_S", 0.3)
+    flow.app.conf.result_backend_max_retries = 1
     with kvtesting.run_node() as node:
         flow.app.conf.result_backend = f"{node.url}?timeout=2"
         flow.start(1)
@@ -342,6 +373,27 @@ def test_frozen_chord_runs_again_when_it_is_applied_again(flow: Workflow) -> Non
     assert flow.bodies == [[0, 1], [2, 3]]
 
 
+def test_late_retry_of_the_end_does_not_end_the_next_run(kv: kvclient.Client) -> None:
+    """The first worker has lost its lock, and the second one dies before it sends the body."""
+    first, second, third = (_chords.Chord(kv, b"chord-", "frozen", 1_000) for _ in range(3))
+
+    def run_until_sending(worker: _chords.Chord) -> None:
+        worker.start(None)
+        worker.set_size(1)
+        worker.count(0, "task", b"result")
+        assert worker.prepare_end()
+
+    run_until_sending(first)
+    first.end()
+    run_until_sending(second)
+    first.end()
+    assert third.count(0, "task", b"result") is _chords.Status.COMPLETE
+    assert third.contents() == _chords.Contents([b"result"], None)
+    assert third.prepare_end()
+    third.end()
+    assert third.status() is _chords.Status.ENDED
+
+
 def test_chord_that_is_applied_again_while_it_runs_keeps_its_count(flow: Workflow) -> None:
     """A redelivered task sends the next step of its chain again."""
     frozen = chord([flow.part.s(), flow.part.s()], flow.body.s())
@@ -451,6 +503,25 @@ def test_failed_renewal_is_repeated(
     assert flow.bodies == [list(range(6))]
 
 
+def test_results_outlast_a_failed_renewal_that_the_next_task_does_not_repeat(
+    flow: Workflow, advance_time: AdvanceTime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each task finishes nearly as late as it can. Task 2 finds the claim of task 1, and does not renew."""
+    flow.start(5)
+    flow.finish(0)
+    advance_time(450)
+    flow.finish(4)
+    advance_time(950)
+    fail_calls(monkeypatch, kvclient.Client, "range", 1)
+    with pytest.raises(kvclient.Unavailable):
+        flow.finish(1)
+    advance_time(80)
+    flow.finish(2)
+    advance_time(950)
+    flow.finish(3)
+    assert flow.bodies == [list(range(5))]
+
+
 def test_tasks_that_finish_during_a_renewal_do_not_renew(
     flow: Workflow, advance_time: AdvanceTime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -498,7 +569,7 @@ def test_abandoned_chord_expires(flow: Workflow, kv: kvclient.Client, advance_ti
     flow.start(3)
     flow.finish(0)
     flow.finish(1, result=LARGE)
-    advance_time(3_000)
+    advance_time(4_000)
     assert kv.count() == 0
 
 

@@ -1,6 +1,6 @@
 """Stores the progress of Celery's chords. A chord's keys share a hash tag, so they are in one shard.
 
-    CHORD                         marks the end of the chord, unless CHORD/unsent exists
+    CHORD                         marks the end of the chord, unless CHORD/unsent exists; holds a random id
     CHORD:lock/...                the lock of the worker that sends or fails the body
     CHORD/unsent                  is created with the marker, and deleted after the body was sent or failed
     CHORD/size                    the size of the header, or 0 while its tasks are still being sent
@@ -15,15 +15,17 @@ Invariant: a counter rises only in the transaction that creates the task's key, 
 A chord is open while its size exists. Only deletes record its end, because a full store still accepts them.
 
 A chord expires if no task finishes for one TTL. Each task renews the counters, but renewing all results each
-time would have a quadratic cost. The keys under data/ therefore live for two TTLs, and one task renews them
-when half a TTL has passed. They outlive the counters by half a TTL, which leaves time for that renewal.
-A task claims the renewal for a tenth of a TTL. If it fails, its own retry or a later task repeats it.
+time would have a quadratic cost. The keys under data/ therefore live for three TTLs, and one task renews them
+when half a TTL has passed. It claims the renewal for a tenth of a TTL. If it fails, its own retry or the
+first task after the claim repeats it. That task finishes within 0.5 + 1 + 0.1 + 1 TTLs of the last renewal,
+so the data outlasts one failed renewal.
 """
 
 from __future__ import annotations
 
 import contextlib
 import enum
+import secrets
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -75,7 +77,7 @@ class Chord:
     def __init__(self, kv: kvclient.Client, prefix: bytes, group_id: str, ttl: float | None) -> None:
         self._kv = kv
         self._ttl = ttl
-        self._data_ttl = ttl and clamp_ttl(2 * ttl)
+        self._data_ttl = ttl and clamp_ttl(3 * ttl)
         self._renewed_ttl = ttl and clamp_ttl(ttl / 2)
         self._claim_ttl = ttl and clamp_ttl(ttl / 10)
         self._ended_ttl = max(ttl or 0, _ENDED_TTL_S_MIN)
@@ -90,6 +92,8 @@ class Chord:
         self._structure = self._data + b"structure"
         self._values = LargeValues(kv, self._prefix)
         self._is_open = Key(self._size).exists()
+        self._marker_id = b""
+        """The value of the marker that `prepare_end` has written or found. Each run has its own."""
 
     def start(self, structure: bytes | None) -> None:
         """Create the chord before its first task is sent. A running chord keeps its state.
@@ -175,16 +179,18 @@ class Chord:
     def prepare_end(self) -> bool:
         """Write the marker, so that `end` needs no space. Return False if the chord has ended already."""
         keys = (self._unsent, self._ended)
+        new_id = secrets.token_hex(8).encode()
         txn = self._kv.txn().if_(Key(self._ended).absent())
-        txn.then(*(Put(key, b"", ttl=self._ended_ttl) for key in keys))
-        txn.else_(Get(self._unsent), Get(self._size), *(Expire(key, self._ended_ttl) for key in keys))
-        created = txn.commit()
+        txn.then(*(Put(key, new_id, ttl=self._ended_ttl) for key in keys))
+        txn.else_(Get(self._unsent), Get(self._size), Get(self._ended))
+        created = txn.else_(*(Expire(key, self._ended_ttl) for key in keys)).commit()
+        self._marker_id = new_id if created else created.results[2].value
         return bool(created) or any(created.results[:2])
 
     def end(self) -> None:
         """Delete all but the marker, which makes the chord ignore tasks that are redelivered later."""
-        # Without the marker, the chord has started again, and a retry of this method must not delete it.
-        txn = self._kv.txn().if_(Key(self._ended).exists())
+        # Without this marker, the chord has started again, and a retry of this method must not delete it.
+        txn = self._kv.txn().if_(Key(self._ended).value == self._marker_id)
         if txn.then(Delete(self._size), Delete(self._unsent)).commit():
             self._kv.delete_prefix(self._prefix)
 

@@ -13,6 +13,7 @@ from celery.backends.base import KeyValueStoreBackend
 from celery.canvas import maybe_signature
 from celery.exceptions import ChordError
 from celery.result import GroupResult
+from celery.utils.time import get_exponential_backoff_interval
 from kombu.exceptions import DecodeError
 
 import kvclient
@@ -283,14 +284,23 @@ class KvnodeBackend(KeyValueStoreBackend):
 
     def _count(self, request: Any, outcome: bytes) -> None:
         chord = self._chord(request.group)
-        status = chord.count(request.group_index, str(request.id), outcome)
-        while status in (Status.COMPLETE, Status.EXPIRED):
-            # A redelivered task waits here too, and takes over if the holder has died before sending.
-            with chord.lock() as lock:
-                if (status := chord.status()) in (Status.RUNNING, Status.ENDED):
-                    return
-                contents = chord.contents() if status is Status.COMPLETE else None
-                if not chord.prepare_end() or lock.lost:
+        if chord.count(request.group_index, str(request.id), outcome) in (Status.RUNNING, Status.ENDED):
+            return
+        failures = 0
+        while True:
+            with contextlib.ExitStack() as held:
+                try:
+                    # A redelivered task waits here too, and takes over if the holder has died before sending.
+                    lock = held.enter_context(chord.lock())
+                    if (status := chord.status()) in (Status.RUNNING, Status.ENDED):
+                        return
+                    contents = chord.contents() if status is Status.COMPLETE else None
+                    if not chord.prepare_end() or lock.lost:
+                        continue
+                except _TRANSIENT_ERRORS as error:
+                    held.close()
+                    failures += 1
+                    self._back_off_or_raise(request.group, error, failures)
                     continue
                 self._send_body(request, contents)
                 try:
@@ -303,6 +313,17 @@ class KvnodeBackend(KeyValueStoreBackend):
                         error,
                     )
                 return
+
+    def _back_off_or_raise(self, group_id: str, error: kvclient.KvError, failures: int) -> None:
+        """Wait before the next attempt to prepare a body, which no later task would send."""
+        # With `always_retry`, Celery repeats the whole count. After a LockTimeout, the holder sends the body.
+        if self.always_retry or isinstance(error, kvclient.LockTimeout) or failures > self.max_retries:
+            raise error
+        logger.warning("cannot prepare the body of chord %s, and will try again: %s", group_id, error)
+        delay_ms = get_exponential_backoff_interval(
+            self.base_sleep_between_retries_ms, failures, self.max_sleep_between_retries_ms, full_jitter=True
+        )
+        self._sleep(delay_ms / 1000)
 
     def _send_body(self, request: Any, contents: Contents | None) -> None:
         """Send the body with the results of the header, or fail it with a `ChordError`."""
