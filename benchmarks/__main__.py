@@ -29,6 +29,7 @@ BENCHMARKS = {
     "sdk": "the Python SDK compared with a grpcio stub for etcd",
     "security": "the cost of mutual TLS and of handshake storms",
     "start": "the start time and disk use of a kvtesting node",
+    "storage": "random writes on a large store and on a cloud volume, and catch-up, compared with etcd",
     "throughput": "throughput and latency through the async SDK",
     "transactions": "transactions over one, two and four shards",
     "watch": "the latency and cost of watches",

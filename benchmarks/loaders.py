@@ -69,9 +69,10 @@ def grpcload(target: str, path: str, connections: int, in_flight: int, seconds: 
     return found
 
 
-def replay(options: Sequence[Any], seconds: float, seed: int) -> dict[str, Any]:
-    """Run grpcload on a file of whole requests and return its report. Raise `Failed` if no call succeeds."""
-    output = _run([build_grpcload(), "-b", *options, "-s", seconds, "-w", WARM_UP_S, "-r", seed], seconds)
+def replay(options: Sequence[Any], seconds: float, seed: int, *, is_whole: bool = True) -> dict[str, Any]:
+    """Run grpcload on a file of whole requests, or else of keys. Raise `Failed` if no call succeeds."""
+    options = ["-b", *options] if is_whole else options
+    output = _run([build_grpcload(), *options, "-s", seconds, "-w", WARM_UP_S, "-r", seed], seconds)
     found: dict[str, Any] = json.loads(output)
     if not found["good"]:
         raise Failed(f"no call succeeded within {seconds} s: {output}")

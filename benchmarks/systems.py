@@ -42,6 +42,7 @@ PUT_EVENTUAL = "eventual put"
 GET_EVENTUAL = "eventual get"
 SETTLED_S = 8.0
 """The longest time after a start until every shard is led by its preferred node."""
+CATCH_UP_S_MAX = 600.0
 TARGET_NAME = ("grpc.ssl_target_name_override", ANY_NODE)
 
 
@@ -280,7 +281,7 @@ class Kvnode(System):
 
     def restart(self) -> None:
         self.playground.start(self._killed)
-        self.playground.wait_caught_up(self._killed)
+        self.playground.wait_caught_up(self._killed, CATCH_UP_S_MAX)
         self.playground.wait_serving()
         self._killed = ""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from kvnode.observability.recorder import Later
 from kvnode.observability.stages import Clock
@@ -13,6 +13,7 @@ from kvnode.observability.tracing import Tracing
 from kvnode.peer.transport import Transport
 from kvnode.runtime.worker import Worker
 from kvnode.storage.disk import Disk
+from kvnode.storage.io_budget import IoBudget
 from kvnode.storage.records import Record
 from kvnode.storage.store import Store
 from kvnode.types import Seconds
@@ -59,3 +60,5 @@ class Environment:
     """Returns the exact monotonic time, if the event loop caches its own time for a whole iteration."""
     cpu_time: Clock = lambda: 0.0
     """Returns the CPU seconds that the calling thread has used."""
+    io_budget: IoBudget = field(default_factory=IoBudget)
+    """The budget that the store shares with the node's other background work."""

@@ -192,6 +192,7 @@ def build_storage(
         on_watched=lambda shard: watches().on_watched(shard),
         on_settled=core.tracer.on_settled,
         on_disk_stall_ended=core.tracer.on_disk_stall_ended,
+        on_synced=env.io_budget.on_wal_sync,
     )
     event_log = ClusterEventLog(core.me, driver, env.store, recovered, env.wall_ms)
     space = Space(
@@ -219,10 +220,10 @@ def build_storage(
         config.replication.entries_retained,
         event_log,
         core.shard_map.shards,
-        _pacer(core.telemetry, FLUSH_SHARE),
+        _pacer(core, FLUSH_SHARE),
         space,
     )
-    pacer = _pacer(core.telemetry, COMPACTION_SHARE)
+    pacer = _pacer(core, COMPACTION_SHARE)
     return Storage(
         driver=driver,
         event_log=event_log,
@@ -307,7 +308,7 @@ def build_peers(
         storage.flusher,
         env.store_worker,
         transport,
-        _pacer(core.telemetry, SNAPSHOT_SHARE),
+        _pacer(core, SNAPSHOT_SHARE),
         lambda peer: peer in liveness.failed_nodes(),
         storage.space,
         core.tracer,
@@ -355,6 +356,7 @@ def build_peers(
         scrubber=Scrubber(
             me=me,
             bytes_per_s=config.storage.scrub_bytes_per_s,
+            budget=env.io_budget,
             driver=driver,
             store=env.store,
             store_worker=env.store_worker,
@@ -530,7 +532,7 @@ def build_serving(
         now,
         env.secrets,
     )
-    pacer = _pacer(core.telemetry, BACKUP_SHARE)
+    pacer = _pacer(core, BACKUP_SHARE)
     participant = BackupParticipant(
         me, driver, replicas, proposer, local.read_barrier, core.replica_set.tables, pacer
     )
@@ -659,8 +661,8 @@ def build_peer_handler(
     return handler
 
 
-def _pacer(telemetry: Telemetry, share: float) -> Pacer:
+def _pacer(core: Core, share: float) -> Pacer:
     """Return a pacer that limits background work to `share` of the time while requests or WAL writes run."""
-    times = telemetry.times
-    recorder = telemetry.recorder
-    return Pacer(times.clock, lambda: times.writes + recorder.ended, share)
+    times = core.telemetry.times
+    recorder = core.telemetry.recorder
+    return Pacer(times.clock, lambda: times.writes + recorder.ended, share, core.env.io_budget)

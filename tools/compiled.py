@@ -159,6 +159,7 @@ SERVER = (
     "kvnode/runtime/waiters.py",
     "kvnode/runtime/wal_batch.py",
     "kvnode/runtime/work_queue.py",
+    "kvnode/runtime/write_throttle.py",
     "kvnode/security/authenticator.py",
     "kvnode/shard/apply_result.py",
     "kvnode/shard/blocked_writes.py",

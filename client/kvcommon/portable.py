@@ -40,6 +40,8 @@ _ACL = "system.posix_acl_access"
 _OWN_DESCRIPTORS = PROC / "self/fd"
 _ZEROS_SIZE_BYTES = 1 << 20
 _UNSUPPORTED = (errno.EINVAL, errno.ENOTSUP, errno.ENOTTY, errno.EOPNOTSUPP)
+_WRITE_AND_WAIT = 7
+"""All three flags of sync_file_range(2)."""
 _M_ARENA_MAX = -8
 _PR_SET_PDEATHSIG = 1
 _PR_SET_TIMERSLACK = 29
@@ -89,10 +91,27 @@ def sync_directory(path: str | Path) -> None:
             sync_file(descriptor)
 
 
-def flush_drive_cache(directory: str | Path) -> None:
-    """Make earlier O_DSYNC writes to the drive of `directory` durable. Only macOS needs this."""
-    if hasattr(fcntl, "F_FULLFSYNC"):
-        sync_directory(directory)
+def write_back(descriptor: int, offset: int, size_bytes: int) -> None:
+    """Write a file's dirty pages in a range to the drive and wait, if the system can do that.
+
+    This makes nothing durable, but it shortens the next sync. Raises OSError for an I/O error, which that
+    sync would not report again.
+    """
+    import ctypes
+
+    function = _c_function("sync_file_range")
+    if function and function(descriptor, ctypes.c_int64(offset), ctypes.c_int64(size_bytes), _WRITE_AND_WAIT):
+        number = ctypes.get_errno()
+        if number not in (*_UNSUPPORTED, errno.ENOSYS, errno.EPERM):
+            raise OSError(number, os.strerror(number))
+
+
+def bytes_written_by_thread() -> int:
+    """Return the bytes that this thread has passed to write calls, or 0 if the system does not tell."""
+    try:
+        return int((PROC / "thread-self/io").read_bytes().partition(b"wchar:")[2].split()[0])
+    except (OSError, IndexError):
+        return 0
 
 
 def preallocate(descriptor: int, offset: int, size_bytes: int) -> None:

@@ -4698,15 +4698,22 @@ class ShardAppendResult(protobuf.Message):
 class AppendTiming(protobuf.Message):
     """The message `kvapi.v1.AppendTiming`."""
 
-    __slots__ = ("fsync_us", "total_us", "wal_queue_us", "wal_write_us")
+    __slots__ = ("fsync_us", "total_us", "wal_queue_us", "wal_write_us", "was_throttled")
 
     def __init__(
-        self, *, total_us: int = 0, wal_queue_us: int = 0, wal_write_us: int = 0, fsync_us: int = 0
+        self,
+        *,
+        total_us: int = 0,
+        wal_queue_us: int = 0,
+        wal_write_us: int = 0,
+        fsync_us: int = 0,
+        was_throttled: bool = False,
     ) -> None:
         self.total_us = total_us
         self.wal_queue_us = wal_queue_us
         self.wal_write_us = wal_write_us
         self.fsync_us = fsync_us
+        self.was_throttled = was_throttled
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -4718,6 +4725,8 @@ class AppendTiming(protobuf.Message):
             protobuf.write_uint32(out, 3, self.wal_write_us)
         if self.fsync_us:
             protobuf.write_uint32(out, 4, self.fsync_us)
+        if self.was_throttled:
+            protobuf.write_boolean(out, 5, self.was_throttled)
         return out.getvalue()
 
     @staticmethod
@@ -4743,6 +4752,8 @@ class AppendTiming(protobuf.Message):
                 decoded.wal_write_us = reader.uint32()
             elif tag == 32:
                 decoded.fsync_us = reader.uint32()
+            elif tag == 40:
+                decoded.was_throttled = reader.boolean()
             else:
                 raise UnusualEncoding
         reader.leave(end)

@@ -136,6 +136,8 @@ class Spans:
             "kvnode.append.wal_write_us": append.wal_write_us,
             "kvnode.append.fsync_us": append.fsync_us,
         }
+        if append.was_throttled:
+            attributes["kvnode.append.was_throttled"] = True
         return self._span("append", child_of(parent), parent, append.sent, append.answered, attributes)
 
     # ---- background work -----------------------------------------------------------------------------------

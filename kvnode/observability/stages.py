@@ -28,6 +28,8 @@ FORWARD: Final = "forward"
 """Another node serves the request."""
 WAL_QUEUE: Final = "wal_queue"
 """The proposal waits while the WAL writes an earlier batch."""
+WRITE_THROTTLE: Final = "write_throttle"
+"""The proposal waits for its turn, because the node accepts writes only as fast as it can flush them."""
 WAL_WRITE: Final = "wal_write"
 """This node writes and syncs the proposal's batch."""
 QUORUM: Final = "quorum"
@@ -197,7 +199,7 @@ class Timeline:
         if write is not None:
             # This holds even if the followers committed the entry first, because it is applied only once it
             # is durable on this node.
-            self._add(WAL_QUEUE, min(max(write.submitted, self.ended), now))
+            self._add(_wait_before(write), min(max(write.submitted, self.ended), now))
             durable = min(write.done or now, now)
             if durable > self.ended:
                 self._add(WAL_WRITE, durable, write)
@@ -218,7 +220,7 @@ class Timeline:
         if write is None:
             self.enter(REPLY)
             return
-        self._add(WAL_QUEUE, min(max(write.submitted, self.ended), now))
+        self._add(_wait_before(write), min(max(write.submitted, self.ended), now))
         self._add(WAL_WRITE, max(min(write.done or now, now), self.ended), write)
         self._current = REPLY
 
@@ -299,6 +301,10 @@ class Timeline:
     def is_recorded(self) -> bool:
         """False if the timeline discards everything."""
         return True
+
+
+def _wait_before(write: WalWrite) -> str:
+    return WRITE_THROTTLE if write.was_throttled else WAL_QUEUE
 
 
 class _Untimed(Timeline):

@@ -22,12 +22,13 @@ EVENTS_KEPT: Final = 256
 class WalWrite:
     """The timings of one WAL batch (a group commit)."""
 
-    __slots__ = ("began", "done", "fsync_s", "number", "records", "submitted", "write_s")
+    __slots__ = ("began", "done", "fsync_s", "number", "records", "submitted", "was_throttled", "write_s")
 
     def __init__(self, number: int, records: int, submitted: float) -> None:
         self.number = number
         self.records = records
         self.submitted = submitted
+        self.was_throttled = False
         self.began = 0.0
         """The time when the WAL thread started the write, or 0 if it has not started."""
         self.write_s = 0.0
@@ -70,6 +71,7 @@ class FollowerAppend(_Event):
         self.answered = 0.0
         self.total_us = 0
         self.wal_queue_us = 0
+        self.was_throttled = False
         self.wal_write_us = 0
         self.fsync_us = 0
 
@@ -206,6 +208,7 @@ class WalTimings:
             append.answered = self.clock()
             append.total_us = timing.total_us
             append.wal_queue_us = timing.wal_queue_us
+            append.was_throttled = timing.was_throttled
             append.wal_write_us = timing.wal_write_us
             append.fsync_us = timing.fsync_us
 

@@ -127,6 +127,7 @@ class FastPeerHandler:
                 # A resent append may find its entries on disk already. That earlier write does not count.
                 if write is not None and write.done > arrived_at:
                     timing.wal_queue_us = _us(write.began - arrived_at)
+                    timing.was_throttled = write.was_throttled
                     timing.wal_write_us = _us(write.write_s)
                     timing.fsync_us = _us(write.fsync_s)
                     break

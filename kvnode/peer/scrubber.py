@@ -24,6 +24,7 @@ from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import Worker
 from kvnode.shard.replica import Replica
+from kvnode.storage.io_budget import IoBudget
 from kvnode.storage.store import Store
 from kvnode.types import NodeName, Seconds, Shard
 
@@ -48,6 +49,7 @@ class Scrubber(Subsystem):
 
     me: NodeName
     bytes_per_s: int
+    budget: IoBudget
     driver: Driver
     store: Store
     store_worker: Worker
@@ -106,7 +108,7 @@ class Scrubber(Subsystem):
         while True:
             after, size = await self.store_worker.submit(self.store.scrub, after, SCRUB_SLICE_BYTES)
             self.scrubbed_bytes += size
-            await asyncio.sleep(size / self.bytes_per_s)
+            await asyncio.sleep(size / self.bytes_per_s * (1 + self.budget.rest_ratio))
             if not after:
                 break
         self._scrub_at = self._loop.time() + SCRUB_PAUSE

@@ -207,7 +207,7 @@ def build_parser() -> argparse.ArgumentParser:
         "directories",
         nargs="+",
         metavar="DIR",
-        help="the data directory of a stopped node; it is not modified",
+        help="the data directory of a stopped node; only a flush that a crash interrupted is undone",
     )
     salvage.add_argument(
         "--stop-before",

@@ -71,6 +71,7 @@ from kvnode.storage.directory import (
     lock_data_dir,
 )
 from kvnode.storage.disk import RealDisk
+from kvnode.storage.io_budget import IoBudget
 from kvnode.storage.store import LmdbStore
 from kvnode.types import Seconds
 
@@ -363,10 +364,11 @@ class Process:
         self._transport = GrpcTransport(
             config.peer_addresses, config.node.transport, loop, config.heartbeat_timeout_s, credentials
         )
+        io_budget = IoBudget(time.perf_counter)
         return Environment(
             loop=loop,
             disk=self._disk,
-            store=LmdbStore(directory / STORE_NAME, config.storage.store_size_bytes_max),
+            store=LmdbStore(directory / STORE_NAME, config.storage.store_size_bytes_max, io_budget),
             log_worker=ThreadWorker("log", loop),
             store_worker=ThreadWorker("store", loop),
             transport=self._transport,
@@ -383,6 +385,7 @@ class Process:
             watch_replay=partial(report_replay_progress, notifier=self._notifier),
             monotonic=time.monotonic,
             cpu_time=time.thread_time,
+            io_budget=io_budget,
         )
 
     def _build_metrics(self, listener: Listener) -> Metrics:

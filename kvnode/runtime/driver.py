@@ -28,6 +28,7 @@ from kvnode.runtime.waiters import resolve
 from kvnode.runtime.wal_batch import WalBatch
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK
 from kvnode.runtime.worker import Worker
+from kvnode.runtime.write_throttle import WriteThrottle
 from kvnode.shard.ready import Ready
 from kvnode.shard.replica import Replica
 from kvnode.storage.disk import OutOfSpace
@@ -79,6 +80,7 @@ class Driver:
         on_watched: Callable[[Shard], None],
         on_settled: Callable[[Shard, Sequence[Any]], None],
         on_disk_stall_ended: Callable[[Seconds], None],
+        on_synced: Callable[[Seconds, int], None],
     ) -> None:
         """Create a driver that is idle until a shard is woken.
 
@@ -94,6 +96,7 @@ class Driver:
             on_watched: Called when a watched shard may have applied an entry or accepted an eventual write.
             on_settled: Receives the eventual writes of a shard whose entries were just applied.
             on_disk_stall_ended: Receives the duration of a disk stall when it ends.
+            on_synced: Receives the duration and the approximate size of each sync of the WAL.
         """
         self.replicas = replicas
         self.loop = loop
@@ -105,9 +108,10 @@ class Driver:
         self._on_watched = on_watched
         self._on_settled = on_settled
         self._on_disk_stall_ended = on_disk_stall_ended
+        self._on_synced = on_synced
         self.batches_written = 0
         self.time_writing: Seconds = 0.0
-        """The total time that those batches took, as the event loop saw it."""
+        """The total time that those batches took as the event loop saw it, including the throttle."""
         self._log = log
         self._log_worker = log_worker
         self._on_fatal = on_fatal
@@ -117,6 +121,8 @@ class Driver:
         self._context = contextvars.copy_context()
         self._stopped = False
         self._next = WalBatch()
+        self.throttle = WriteThrottle()
+        self._has_throttle_timer = False
         self._writing: WalBatch | None = None
         self._writing_since: Seconds = 0.0
         self._deadlines: dict[Shard, Seconds] = {}
@@ -212,7 +218,8 @@ class Driver:
     @property
     def _has_work(self) -> bool:
         """True if records may be on their way to the WAL. The last of them always reaches `_complete`."""
-        return bool(self._writing or self._blocked or self._next.records or self._scheduled)
+        is_queued = bool(self._next.records) or self.throttle.is_holding
+        return bool(self._writing or self._blocked or is_queued or self._scheduled)
 
     @property
     def writing_blocked(self) -> bool:
@@ -361,12 +368,25 @@ class Driver:
         if self._writing is not None:
             return
         batch = self._next
+        throttle = self.throttle
+        if throttle.bytes_per_s or throttle.is_holding:
+            self._next = WalBatch()
+            now = self.time()
+            batch = throttle.exchange(batch, now, bool(self._idle_waiters))
+            if throttle.is_holding and not self._has_throttle_timer:
+                self._has_throttle_timer = True
+                delay = max(throttle.due - now, TIMER_RESOLUTION)
+                self.loop.call_later(delay, self._on_throttle_timer, context=self._context)
         if batch.is_empty and not self._idle_waiters:
             return
         self._next = WalBatch()
         if self._blocked is not None:
             batch = batch.set_aside(self._blocked)
         self._submit(batch)
+
+    def _on_throttle_timer(self) -> None:
+        self._has_throttle_timer = False
+        self._schedule()
 
     def _submit(self, batch: WalBatch) -> None:
         if not batch.records:
@@ -375,6 +395,7 @@ class Driver:
         self._writing = batch
         self._writing_since = self.time()
         write = self.times.on_submit(len(batch.records), batch.ends())
+        write.was_throttled = batch.throttled_for > 0
         self._log_worker.submit(self._write, batch.records, write).add_done_callback(
             lambda future: self._on_written(batch, write, future)
         )
@@ -400,8 +421,9 @@ class Driver:
         try:
             self._writing = None
             self.batches_written += 1
-            self.time_writing += self.time() - self._writing_since
+            self.time_writing += self.time() - self._writing_since + batch.throttled_for
             self.times.on_written(write)
+            self._on_synced(write.fsync_s, batch.growth_bytes())
             self._complete(batch)
             self._schedule()
         except (Exception, InvariantViolated) as violated:

@@ -21,6 +21,7 @@ from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.pacer import Pacer
 from kvnode.runtime.space import Space
 from kvnode.runtime.worker import Worker
+from kvnode.runtime.write_throttle import allowed_bytes_per_s
 from kvnode.shard.replica import Replica
 from kvnode.storage.disk import Disk, OutOfSpace
 from kvnode.storage.memtable import Change, Table
@@ -43,7 +44,13 @@ PARTS_MAX = 32
 """The approximate maximum number of transactions into which a flush of full memtables is split."""
 
 PAUSE_SIZE_BYTES_MIN = 64 * 1024 * 1024
-"""Applying pauses while the active memtables have twice their size limit, and at least this size."""
+"""Applying pauses while the active memtables have twice their size limit, and at least this size.
+
+Writes are throttled once the unflushed rows are halfway from the size limit to that size.
+"""
+
+RATE_MEMORY = 0.75
+"""The weight that earlier transactions keep in the measured flush rate when another one ends."""
 
 NO_REPLICA = 1 << 62
 """The flushed index for a shard without a replica here, which lets the WAL drop all its entries."""
@@ -90,6 +97,9 @@ class Flusher(Subsystem):
         """The size of the WAL when the last flush began, minus what that flush truncated."""
         self.durations = Histogram()
         """The durations of successful flushes in microseconds, with pacing but without WAL truncation."""
+        self._committed_bytes = 0.0
+        self._committing: Seconds = 0.0
+        """The decaying sums of the size and the duration of the transactions that were not paced."""
         self._flush_task: asyncio.Task[None] | None = None
         self._space_task: asyncio.Task[None] | None = None
 
@@ -121,16 +131,27 @@ class Flusher(Subsystem):
 
     @property
     def _is_urgent(self) -> bool:
-        return self.is_full or self._space.is_restricted or self._log.needs_truncation
+        is_behind = self.is_full or self._driver.throttle.bytes_per_s > 0
+        return is_behind or self._space.is_restricted or self._log.needs_truncation
 
     def tick(self) -> None:
         """Start a flush if one is due or the disk is full, unless the previous one is still running."""
-        is_behind = self._memtable_bytes >= max(2 * self.memtable_size_bytes, PAUSE_SIZE_BYTES_MIN)
-        # After a failed flush, only the entries that delete can make room for the next one.
-        self._driver.pause_applying(is_behind and not self._space.has_flush_failed)
+        self._limit_writes()
         is_idle = self._flush_task is None or self._flush_task.done()
         if is_idle and (self.due or self._driver.out_of_space):
             self._flush_task = self._driver.loop.create_task(self._maybe_flush(), name="flush")
+
+    def _limit_writes(self) -> None:
+        """Throttle writes while the flushes fall behind, and pause applying if that is not enough."""
+        pause_bytes = max(2 * self.memtable_size_bytes, PAUSE_SIZE_BYTES_MIN)
+        throttle_bytes = (self.memtable_size_bytes + pause_bytes) // 2
+        unflushed_bytes = sum(table.unflushed_bytes for table in self._tables.values())
+        excess = (unflushed_bytes - throttle_bytes) / (pause_bytes - throttle_bytes)
+        # After a failed flush, only the entries that delete can make room for the next one.
+        can_flush = not self._space.has_flush_failed
+        flush_bytes_per_s = self._committed_bytes / self._committing if self._committing and can_flush else 0
+        self._driver.throttle.bytes_per_s = allowed_bytes_per_s(flush_bytes_per_s, excess)
+        self._driver.pause_applying(self._memtable_bytes >= pause_bytes and can_flush)
 
     async def _maybe_flush(self) -> None:
         if self.due and not self.lock.locked():
@@ -177,6 +198,8 @@ class Flusher(Subsystem):
             # Keep only the text. The exception refers to this frame, and that cycle would retain the rows.
             failure: str | None = None
             for part in _split_transactions(rows, sizes, self.memtable_size_bytes // PARTS_MAX):
+                part_began = self._driver.loop.time()
+                is_measured = not paced or self._is_urgent
                 try:
                     await self._store_worker.submit(self._commit, part, paced)
                 except OutOfSpace as error:
@@ -185,6 +208,8 @@ class Flusher(Subsystem):
                 except BaseException as error:
                     self._driver.fatal(error)
                     raise
+                if is_measured:
+                    self._on_committed(sum(sizes.get(shard, 0) for shard in part), part_began)
                 for shard in part:
                     if shard in replicas:
                         tables[shard].thaw(flushed=True)
@@ -205,6 +230,12 @@ class Flusher(Subsystem):
             self._unpin_log()
             logger.debug("flushed", rows=sum(len(part) for part in rows.values()), segments_cut=cut)
             return True
+
+    def _on_committed(self, size_bytes: int, began: Seconds) -> None:
+        if size_bytes < self.memtable_size_bytes // PARTS_MAX:
+            return  # The duration of a small transaction is that of its syncs.
+        self._committed_bytes = self._committed_bytes * RATE_MEMORY + size_bytes
+        self._committing = self._committing * RATE_MEMORY + self._driver.loop.time() - began
 
     def _unpin_log(self) -> None:
         """Rewrite the entries of stalled shards, so that the next flush can truncate the WAL (invariant 31).

@@ -2,7 +2,8 @@
 
 The work runs in slices of about half a millisecond. While the node serves requests, each kind of work is
 limited to its share of the time. An idle node does not limit it. The pacer counts time instead of bytes,
-because the cost of a row depends on the machine and its load.
+because the cost of a row depends on the machine and its load. Time in which a slice waits for the disk is
+charged to the I/O budget instead.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from typing import TypeVar
 
 from kvnode.observability.stages import Clock
+from kvnode.storage.io_budget import IoBudget
 from kvnode.storage.store import YIELD_S
 from kvnode.types import Seconds
 
@@ -34,11 +36,14 @@ class Pacer:
     Two threads may use it without a lock. At worst, a slice is not charged.
     """
 
-    def __init__(self, clock: Clock, served: Callable[[], int], share: float) -> None:
+    def __init__(
+        self, clock: Clock, served: Callable[[], int], share: float, budget: IoBudget | None = None
+    ) -> None:
         """Create a pacer. `served` returns any counter that grows while the node serves requests."""
         self._clock = clock
         self._served = served
         self._share = share
+        self._budget = budget or IoBudget()
         self._seen = served()
         self._idle_at = 0.0
         self._free_at = 0.0
@@ -53,7 +58,8 @@ class Pacer:
         if now >= self._idle_at:
             return 0.0
         self._free_at = max(self._free_at, began) + min(now - began, COUNTED_MAX) / self._share
-        return max(0.0, self._free_at - now)
+        waited = now - began - COUNTED_MAX
+        return max(self._budget.rest_after(waited) if waited > 0 else 0.0, self._free_at - now)
 
     async def on_loop(self, slices: Iterable[T], *, is_urgent: bool = False) -> AsyncIterator[T]:
         """Yield the items of `slices` on the event loop, and pause after producing each one."""

@@ -12,14 +12,15 @@ from kvapi.v1 import election_pb2
 from kvnode.protocol.raft.messages import OutgoingResponse
 from kvnode.shard.ready import DurablePosition, Reply
 from kvnode.shard.replica import Replica
+from kvnode.storage.memtable import ROW_OVERHEAD_BYTES
 from kvnode.storage.records import EntryRecord, EventualRecord, Record
-from kvnode.types import Index, Shard
+from kvnode.types import Index, Seconds, Shard
 
 
 class WalBatch:
     """The records of one WAL write, in order, and everything that waits for them."""
 
-    __slots__ = ("accepted", "answers", "positions", "records", "waiters")
+    __slots__ = ("accepted", "answers", "positions", "records", "throttled_for", "waiters")
 
     def __init__(self) -> None:
         self.records: list[Record] = []
@@ -28,11 +29,34 @@ class WalBatch:
         self.accepted: list[Reply] = []
         self.waiters: list[tuple[Record, Any]] = []
         """The waiters for individual records."""
+        self.throttled_for: Seconds = 0.0
 
     @property
     def is_empty(self) -> bool:
         """True if the batch has nothing to write and nothing to deliver."""
         return not (self.records or self.positions or self.answers or self.accepted)
+
+    def growth_bytes(self) -> int:
+        """Estimate how much the records will add to the memtables."""
+        size_bytes = 0
+        for record in self.records:
+            if isinstance(record, EntryRecord | EventualRecord):
+                size_bytes += len(record.data) + ROW_OVERHEAD_BYTES
+        return size_bytes
+
+    def has_vote(self) -> bool:
+        """Return True if the batch has a new term, a vote, or a response to a candidate."""
+        return any(position.hard_term for _, position in self.positions) or any(
+            isinstance(answer.message, election_pb2.RequestVoteResponse) for answer in self.answers
+        )
+
+    def extend(self, later: WalBatch) -> None:
+        """Append the contents of a later batch."""
+        self.records.extend(later.records)
+        self.positions.extend(later.positions)
+        self.answers.extend(later.answers)
+        self.accepted.extend(later.accepted)
+        self.waiters.extend(later.waiters)
 
     def ends(self) -> list[tuple[Shard, Index, int]]:
         """Return each shard with its last entry index and this node's last eventual sequence number.

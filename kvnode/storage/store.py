@@ -4,9 +4,9 @@ Each LMDB key is a 2-byte shard number followed by the row's key. A key that is 
 several LMDB rows (see `long_keys`). The store does not otherwise interpret keys or values.
 
 Invariants:
-- A commit is atomic, even across a power failure, and is durable when `commit` returns.
+- A commit is atomic, even across a power failure, and is durable when `commit` returns (see `write_back`).
 - A corrupt row is never returned and never hides another row (see `checksums`).
-- Readers never wait for a commit, and see the last completed one.
+- Readers never wait for a commit. They see the last completed one, or the one that is being synced.
 - No read transaction outlives the next commit, unless a scan or snapshot still uses it. LMDB cannot reuse
   pages that an old reader may need.
 
@@ -32,10 +32,12 @@ from kvcommon import portable
 from kvnode.errors import RESTORE_ADVICE, Corrupt
 from kvnode.storage import checksums
 from kvnode.storage.disk import DiskFailed, OutOfSpace
+from kvnode.storage.io_budget import IoBudget
 from kvnode.storage.long_keys import LINK_SIZE_BYTES, children_prefix, path_of
 from kvnode.storage.read_ahead import ReadAhead
-from kvnode.storage.store_copy import DATA_NAME, CopyFailed, Pace, StoreCopy, remove_copies, used_bytes
+from kvnode.storage.store_copy import CopyFailed, Pace, StoreCopy, remove_copies, used_bytes
 from kvnode.storage.store_reader import StoreReader, is_empty, seek
+from kvnode.storage.write_back import DATA_NAME, Start, WriteBack, undo_interrupted_commit
 from kvnode.types import Shard
 
 CHUNK_ROWS = 64
@@ -158,8 +160,15 @@ class Store(Protocol):
 class LmdbStore:
     """A `Store` on LMDB (Chu 2012), a memory-mapped copy-on-write B+tree with lock-free readers."""
 
-    def __init__(self, directory: str | Path, map_size_bytes: int, *, is_read_only: bool = False) -> None:
-        """Open the store, creating it if necessary.
+    def __init__(
+        self,
+        directory: str | Path,
+        map_size_bytes: int,
+        budget: IoBudget | None = None,
+        *,
+        is_read_only: bool = False,
+    ) -> None:
+        """Open the store, creating it if necessary, and undo a commit that a crash has interrupted.
 
         With `is_read_only`, nothing is created and no lock is taken, so the node must not be running.
         """
@@ -169,6 +178,8 @@ class LmdbStore:
         self._directory = os.fspath(directory)
         self._failed: str | None = None
         self._copy: StoreCopy | None = None
+        self._used_bytes_before: int | None = None
+        """Set while a commit is being synced. Until it returns, its rows still count in a memtable."""
         # `ReadAhead` enables read-ahead while the file is small. The map is not writable, so that a full disk
         # causes an error and not a SIGBUS.
         self._open = partial(
@@ -176,9 +187,17 @@ class LmdbStore:
             map_size=map_size_bytes,
             readahead=False,
             writemap=False,
+            sync=False,
             max_readers=READERS_MAX,
             max_spare_txns=4,
         )
+        try:
+            undo_interrupted_commit(self._directory, may_be_in_use=is_read_only)
+        except OSError as error:
+            raise DiskFailed(
+                f"cannot undo the interrupted commit to the store in {self._directory}: {error}. "
+                "Check the disk, and that the directory is writable"
+            ) from error
         try:
             env = self._open(
                 self._directory, readonly=is_read_only, create=not is_read_only, lock=not is_read_only
@@ -211,7 +230,13 @@ class LmdbStore:
         # Deletes before the restart are unknown, so assume the worst.
         self._deleted_rows: int = self._env.stat()["entries"]
         if not is_read_only:
-            # LMDB syncs its files but not their directory entries, and WAL truncation relies on both.
+            try:
+                self._write_back = WriteBack(self._directory, self._page_bytes, budget or IoBudget())
+            except OSError as error:
+                env.close()
+                if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                    raise OutOfSpace(f"no space to create the store in {self._directory}") from error
+                raise
             portable.sync_directory(self._directory)
 
     @property
@@ -398,7 +423,9 @@ class LmdbStore:
         reused_from = env.info()["last_txnid"] - 1
         readers = (line.split()[-1] for line in env.readers().splitlines())
         has_old_reader = any(txn.isdigit() and int(txn) < reused_from for txn in readers)
-        return StoreUsage(self.size_bytes, used_bytes(env), env.stat()["psize"], has_old_reader)
+        used = self._used_bytes_before
+        used = used_bytes(env) if used is None else used
+        return StoreUsage(self.size_bytes, used, env.stat()["psize"], has_old_reader)
 
     @property
     def may_be_sparse(self) -> bool:
@@ -443,7 +470,7 @@ class LmdbStore:
 
     def begin_compaction(self) -> None:
         try:
-            self._copy = StoreCopy(self._directory, self._open)
+            self._copy = StoreCopy(self._directory, self._open, self._write_back)
         except (lmdb.Error, OSError) as error:
             raise CopyFailed(f"cannot create a copy in {self._directory}: {error}") from error
 
@@ -457,7 +484,7 @@ class LmdbStore:
         try:
             if not copy.step(self._env, size_bytes, pace):
                 return used_bytes(copy.env)
-        except lmdb.Error as error:
+        except (lmdb.Error, OSError) as error:
             raise CopyFailed(
                 f"cannot copy the store in {self._directory}: {error}; check the disk and its free space"
             ) from error
@@ -492,9 +519,8 @@ class LmdbStore:
         if self._failed is not None:
             raise DiskFailed(self._failed)
         try:
-            with self._env.begin(write=True) as txn, txn.cursor() as cursor:
+            with self._committing() as txn, txn.cursor() as cursor:
                 yield txn, cursor
-            self._flush_meta_page()
         except lmdb.Error as error:
             if self._is_full(error):
                 self._release_pages()
@@ -509,19 +535,27 @@ class LmdbStore:
             self._reader.release()
             self._read_ahead.on_written()
 
-    def _flush_meta_page(self) -> None:
-        """Make a commit durable before the WAL is truncated. LMDB writes its meta page with only O_DSYNC."""
-        try:
-            portable.flush_drive_cache(self._directory)
-        except OSError as error:
-            self._failed = (
-                f"cannot sync the store in {self._directory}: {error}. Stop the node and check the disk"
-            )
-            raise DiskFailed(self._failed) from error
+    @contextmanager
+    def _committing(self) -> Iterator[lmdb.Transaction]:
+        """Commit and sync on exit. After `OutOfSpace` or an error of LMDB, nothing has changed."""
+        with self._env.begin(write=True) as txn:
+            start = Start(os.path.join(self._directory, DATA_NAME))
+            yield txn
+            self._used_bytes_before = used_bytes(self._env)
+            try:
+                with self._write_back.atomically(start):
+                    txn.commit()
+            except OSError as error:
+                self._failed = (
+                    f"cannot sync the store in {self._directory}: {error}. Stop the node and check the disk"
+                )
+                raise DiskFailed(self._failed) from error
+            finally:
+                self._used_bytes_before = None
 
     def _release_pages(self) -> None:
         """Commit a no-op, because LMDB reuses the pages that a commit frees only after the next commit."""
-        with suppress(lmdb.Error), self._env.begin(write=True) as txn:
+        with suppress(lmdb.Error), self._committing() as txn:
             txn.put(*self._stored(_SCRATCH_KEY, b""))
 
     def _is_full(self, error: lmdb.Error) -> bool:

@@ -18,7 +18,8 @@ from typing import cast
 
 import lmdb
 
-DATA_NAME = "data.mdb"
+from kvnode.storage.write_back import DATA_NAME, Start, WriteBack
+
 _PREFIX = "copy-"
 
 Row = tuple[bytes, bytes]
@@ -57,9 +58,12 @@ def remove_copies(directory: str) -> None:
 class StoreCopy:
     """A compacted copy in progress. Only the thread that commits to the store may use it."""
 
-    def __init__(self, directory: str, open_env: Callable[..., lmdb.Environment]) -> None:
+    def __init__(
+        self, directory: str, open_env: Callable[..., lmdb.Environment], write_back: WriteBack
+    ) -> None:
         """Create an empty copy in the store's `directory`."""
         self._directory = directory
+        self._write_back = write_back
         # The lmdb package refuses to open a path twice, and the store may still be open under the path of an
         # earlier copy.
         self._path = os.path.join(directory, _PREFIX + os.urandom(8).hex())
@@ -77,7 +81,11 @@ class StoreCopy:
 
         Return True if the copy now equals `source`.
         """
-        with source.begin() as read, self.env.begin(write=True) as write:
+        with (
+            self._write_back.syncing(Start(self._path)),
+            source.begin() as read,
+            self.env.begin(write=True) as write,
+        ):
             for key, _ in pace((key, b"") for key in sorted(self._changed)):
                 if (current := read.get(key)) is None:
                     write.delete(key)
@@ -104,6 +112,7 @@ class StoreCopy:
 
     def install(self) -> None:
         """Rename the copy over the store's files. The caller must sync the directory before committing."""
+        self._write_back.erase()
         # The lock file holds no data: LMDB initializes it again whenever no process has it open.
         os.rename(f"{self._path}-lock", os.path.join(self._directory, "lock.mdb"))
         os.rename(self._path, os.path.join(self._directory, DATA_NAME))

@@ -17,6 +17,7 @@ from kvnode.api import kv_service
 from kvnode.etcd import encoding, validation
 from kvnode.etcd import watch as etcd_watch
 from kvnode.etcd import watcher as etcd_watcher
+from kvnode.runtime import flusher
 from kvnode.shard import client_sessions
 from kvnode.shard.keyspace import evaluate, view
 from kvnode.watch import scan, watcher
@@ -84,6 +85,7 @@ SMALL: Bounds = (
     Bound("EVENTUAL_BATCH_SIZE_BYTES_MAX", (256, 4 * KIB)),
     Bound("SNAPSHOT_CHUNK_SIZE_BYTES", (KIB, 4 * KIB)),
     Bound("SNAPSHOTS_SENT_AT_ONCE_MAX", (1,)),
+    Bound("PAUSE_SIZE_BYTES_MIN", (0, 128 * KIB), flusher),
     # The workloads' transactions read their ranges in one page.
     Bound("STEP_WORK_MAX", (64, 256)),
     Bound("ENTRY_WORK_MAX", (400,)),

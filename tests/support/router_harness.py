@@ -119,6 +119,7 @@ def make_driver(
         on_space_wanted=lambda: None,
         on_watched=lambda shard: None,
         on_settled=lambda shard, settled: None,
+        on_synced=lambda duration, size_bytes: None,
         on_disk_stall_ended=lambda seconds: None,
     )
 

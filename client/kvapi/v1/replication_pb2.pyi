@@ -83,16 +83,18 @@ class ShardAppendResult(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., success: bool = ..., index: _Optional[int] = ..., hint_index: _Optional[int] = ..., hint_term: _Optional[int] = ..., applied: _Optional[int] = ..., eventual_floor: _Optional[int] = ..., out_of_space: bool = ..., unplaced_life: _Optional[int] = ..., watched: bool = ..., wants_snapshot: bool = ...) -> None: ...
 
 class AppendTiming(_message.Message):
-    __slots__ = ("total_us", "wal_queue_us", "wal_write_us", "fsync_us")
+    __slots__ = ("total_us", "wal_queue_us", "wal_write_us", "fsync_us", "was_throttled")
     TOTAL_US_FIELD_NUMBER: _ClassVar[int]
     WAL_QUEUE_US_FIELD_NUMBER: _ClassVar[int]
     WAL_WRITE_US_FIELD_NUMBER: _ClassVar[int]
     FSYNC_US_FIELD_NUMBER: _ClassVar[int]
+    WAS_THROTTLED_FIELD_NUMBER: _ClassVar[int]
     total_us: int
     wal_queue_us: int
     wal_write_us: int
     fsync_us: int
-    def __init__(self, total_us: _Optional[int] = ..., wal_queue_us: _Optional[int] = ..., wal_write_us: _Optional[int] = ..., fsync_us: _Optional[int] = ...) -> None: ...
+    was_throttled: bool
+    def __init__(self, total_us: _Optional[int] = ..., wal_queue_us: _Optional[int] = ..., wal_write_us: _Optional[int] = ..., fsync_us: _Optional[int] = ..., was_throttled: bool = ...) -> None: ...
 
 class AppendResponse(_message.Message):
     __slots__ = ("message", "results", "timing")

@@ -115,7 +115,8 @@ def _add_follower(quorum: Node, append: Node) -> None:
     answered_ns = append.end_ns - network_ns // 2
     begun_ns = answered_ns - write_ns
     _add(follower, NETWORK, append.where, append.start_ns, arrived_ns)
-    _add(follower, "wal_queue", append.where, begun_ns - queue_ns, begun_ns)
+    wait = "write_throttle" if append.span.attributes.get("kvnode.append.was_throttled") else "wal_queue"
+    _add(follower, wait, append.where, begun_ns - queue_ns, begun_ns)
     write = _add(follower, "wal_write", append.where, begun_ns, answered_ns)
     if write is not None:
         _add(write, FSYNC, append.where, answered_ns - fsync_ns, answered_ns)

@@ -22,6 +22,7 @@ WAIT_DESCRIPTIONS = {
     "leader_wait": "waiting for a leader on {where}",
     "lock_wait": "waiting for a transaction's lock on {where}",
     "forward": "being forwarded to {where}",
+    "write_throttle": "throttled because the disk of {where} cannot keep up",
     "wal_queue": "waiting for an earlier WAL write on {where}",
     "wal_write": "writing the WAL on {where}",
     "fsync": "waiting for fsync on {where}",

@@ -201,6 +201,17 @@ async def test_response_is_sent_immediately_if_no_write_is_pending(harness: Harn
     assert answer.result() == "no"
 
 
+async def test_driver_is_drained_only_when_the_throttled_entries_are_durable(harness: Harness) -> None:
+    harness.driver.throttle.bytes_per_s = 1.0
+    await harness.turn(ready(1))
+    await harness.turn(ready(2))
+    drained = harness.driver.drained()
+    await harness.turn()
+    while not drained.done():
+        await harness.written()
+    assert [mark.index for mark in harness.replica.durable] == [1, 2]
+
+
 async def test_client_replies_are_sent_immediately(harness: Harness) -> None:
     """Their results are already committed and durable (step 4)."""
     reply = harness.future()

@@ -76,7 +76,7 @@ def test_compaction_keeps_commits_between_its_steps_and_survives_a_crash_at_each
         crashed = shutil.copytree(tmp_path / "store", tmp_path / f"crash-{steps}")
         with closing(LmdbStore(crashed, MAP_SIZE_BYTES)) as restarted:
             assert rows(restarted) == rows(store) == expected
-        assert sorted(path.name for path in crashed.iterdir()) == ["data.mdb", "lock.mdb"]
+        assert sorted(path.name for path in crashed.iterdir()) == ["data.mdb", "lock.mdb", "undo"]
     assert steps > 5
 
 
@@ -117,7 +117,7 @@ def test_copy_that_does_not_fit_leaves_the_store_unchanged(store: LmdbStore, tmp
     with pytest.raises(CopyFailed, match="cannot copy the store"):
         store.compact(MAP_SIZE_BYTES, iter)
     store.discard_compaction()
-    assert sorted(path.name for path in (tmp_path / "store").iterdir()) == ["data.mdb", "lock.mdb"]
+    assert sorted(path.name for path in (tmp_path / "store").iterdir()) == ["data.mdb", "lock.mdb", "undo"]
     compact(store)
     assert rows(store) == expected
 

@@ -220,11 +220,11 @@ def test_store_lmdb_syncs_its_directory_entries(tmp_path: Path, monkeypatch: pyt
         portable, "sync_directory", lambda path: synced.append((path, sorted(os.listdir(path))))
     )
     LmdbStore(tmp_path / "store", 1024**3).close()
-    assert synced == [(str(tmp_path / "store"), ["data.mdb", "lock.mdb"])]
+    assert synced == [(str(tmp_path / "store"), ["data.mdb", "lock.mdb", "undo"])]
     (tmp_path / "store" / "lock.mdb").unlink()
     LmdbStore(tmp_path / "store", 1024**3, is_read_only=True).close()
     assert len(synced) == 1
-    assert os.listdir(tmp_path / "store") == ["data.mdb"]
+    assert sorted(os.listdir(tmp_path / "store")) == ["data.mdb", "undo"]
 
 
 def test_store_without_space_is_unchanged_and_stays_usable(tmp_path: Path) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from itertools import count
+from itertools import count, pairwise
 from typing import Any
 from unittest.mock import patch
 
@@ -14,8 +14,10 @@ from kvapi.v1.members_pb2 import ClusterMap
 from kvclient import AsyncClient
 from kvnode.protocol.placement.cluster_map import receivers
 from kvnode.protocol.raft import leader
+from kvnode.runtime import flusher
 from kvnode.runtime.pacer import COUNTED_MAX, IDLE_AFTER, Pacer
 from kvnode.storage.disk import OutOfSpace
+from kvnode.storage.io_budget import IoBudget
 from kvnode.storage.store import YIELD_S
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.support.in_memory_cluster import InMemoryCluster, on_in_memory_cluster
@@ -32,6 +34,45 @@ def test_pacer_limits_work_to_its_share_only_while_requests_are_served() -> None
     assert pacer.pause(now - 60) == pytest.approx(0.019 + COUNTED_MAX * 10)
     now += IDLE_AFTER
     assert pacer.pause(now - 0.001) == 0
+
+
+def test_pacer_charges_a_wait_for_the_disk_to_the_io_budget() -> None:
+    budget = IoBudget()
+    pacer = Pacer(float, count().__next__, 1.0, budget)
+    assert pacer.pause(-1.0) <= COUNTED_MAX
+    for duration in (0.001, 0.1):
+        budget.on_wal_sync(duration)
+    assert pacer.pause(-1.0) > 4 * COUNTED_MAX
+
+
+@on_simulated_cluster(shards=8)
+async def test_writes_slow_down_evenly_while_the_flushes_fall_behind(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without the throttle, the writes would stop for most of each flush, which takes seconds."""
+    monkeypatch.setattr(flusher, "PAUSE_SIZE_BYTES_MIN", 4 << 20)
+    for name in cluster.nodes:
+        node = cluster.node(name)
+        node.storage.flusher.memtable_size_bytes = 1 << 20
+        worker = node.core.env.store_worker
+
+        async def slowly(*call: Any, submit: Any = worker.submit) -> Any:
+            await asyncio.sleep(0.5)
+            return await submit(*call)
+
+        monkeypatch.setattr(worker, "submit", slowly)
+    now = cluster.loop.time
+    times = [now()]
+
+    async def write(writer: int) -> None:
+        while now() < times[0] + 20:
+            await kv.put(f"{writer}/{len(times)}", bytes(16_000))
+            times.append(now())
+            await asyncio.sleep(0.03)
+
+    await asyncio.gather(*map(write, range(8)))
+    assert max(later - earlier for earlier, later in pairwise(times)) < 1.0
+    assert "write_throttle" in {stage for _, _, stage in cluster.node("n1").core.telemetry.recorder.latency}
 
 
 @pytest.mark.parametrize("is_urgent", [False, True])

@@ -91,7 +91,7 @@ async def test_compaction_is_abandoned_when_the_disk_fills_up(
         sim.limit_disk(64 * MIB - sim.disk.free_bytes())
         await cluster.until(lambda: not compaction.status.running)
         assert "the store is unchanged: the file system has filled up" in compaction.status.error
-        assert (store.usage(), sorted(os.listdir(tmp_path))) == (before, ["data.mdb", "lock.mdb"])
+        assert (store.usage(), sorted(os.listdir(tmp_path))) == (before, ["data.mdb", "lock.mdb", "undo"])
         await limit(cluster, 64 * MIB)
         compaction.compact()
         await cluster.until(lambda: not compaction.status.running)

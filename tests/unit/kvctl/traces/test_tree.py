@@ -124,6 +124,13 @@ def test_quorum_is_broken_into_follower_stages() -> None:
     assert append.end_ns == quorum.end_ns
 
 
+def test_wait_of_a_throttled_follower_is_named() -> None:
+    spans = Put(followers={"n2": Follower(wal_queue=30)}).scene().spans
+    (append,) = (span for span in spans if span.name == "append")
+    append.attributes["kvnode.append.was_throttled"] = True
+    assert find(build(spans), "write_throttle").where == "n2"
+
+
 def test_quorum_uses_follower_that_completed_it() -> None:
     """With five replicas the quorum needs two followers, and the later one completes it."""
     followers = {"n2": Follower(fsync=2), "n3": Follower(fsync=4), "n4": Follower(fsync=9, quorum=False)}
