@@ -33,6 +33,8 @@ class Environment:
     """The thread that writes and syncs the WAL."""
     store_worker: Worker
     """The thread that commits to the store."""
+    catch_up_worker: Worker
+    """The thread that reads the WAL for lagging followers. It changes nothing, so no stop waits for it."""
     transport: Transport
     wall_ms: Callable[[], int]
     """Returns the wall clock in Unix milliseconds."""

@@ -103,6 +103,7 @@ class Node:
             peers.liveness,
             membership.addresses,
             OnTick(storage.space.tick),
+            storage.catch_up,
             storage.compaction,
             membership.controller,
             membership.split_restore,

@@ -74,6 +74,7 @@ def build_metrics(node: Node, process_collectors: Sequence[collectors.Collector]
         ),
         partial(collectors.collect_wal, storage.driver, node.core.telemetry.times),
         partial(collectors.collect_shards, storage.driver, node.peers.snapshots),
+        partial(collectors.collect_catch_up, storage.catch_up),
         partial(collectors.collect_peers, core.detector, env.loop),
         partial(collectors.collect_clock, core.clock.hlc, env.wall_ms),
         partial(collectors.collect_transactions, node.replicas, serving.two_phase.pushes),

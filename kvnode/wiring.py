@@ -66,6 +66,7 @@ from kvnode.routing.responses import Responses
 from kvnode.routing.retries import ReplacedLeaders
 from kvnode.routing.router import Router
 from kvnode.routing.shard_map import ShardMap
+from kvnode.runtime.catch_up import CatchUp
 from kvnode.runtime.clock import NodeClock
 from kvnode.runtime.clock_bound import ClockBoundWriter
 from kvnode.runtime.compaction import COMPACTION_SHARE, Compaction
@@ -162,6 +163,7 @@ class Storage:
     event_log: ClusterEventLog
     space: Space
     flusher: Flusher
+    catch_up: CatchUp
     compaction: Compaction
     shard_gc: ShardGc
     clock_bound: ClockBoundWriter
@@ -229,6 +231,15 @@ def build_storage(
         event_log=event_log,
         space=space,
         flusher=flusher,
+        catch_up=CatchUp(
+            size_bytes_max=config.replication.wal_retention_bytes,
+            driver=driver,
+            wal=core.wal,
+            disk=env.disk,
+            space=space,
+            log_worker=env.log_worker,
+            read_worker=env.catch_up_worker,
+        ),
         compaction=Compaction(driver, env.disk, env.store, env.store_worker, space, flusher, pacer),
         shard_gc=ShardGc(driver, core.detector, space),
         clock_bound=ClockBoundWriter(core.clock, driver, event_log),
@@ -324,7 +335,7 @@ def build_peers(
         on_peer_stored=lambda shard: serving().local.on_eventual_ack(shard),
         on_replicated=core.tracer.on_replicated,
     )
-    outbox = PeerOutbox(make_client, peers, heartbeats, snapshots, env.loop)
+    outbox = PeerOutbox(make_client, peers, heartbeats, snapshots, storage.catch_up, env.loop)
     transfer = LeadershipTransfer(driver, replicas, core.detector, heartbeats, lambda: balancer.ranks())
     balancer: LeaderBalancer = LeaderBalancer(
         me=me,

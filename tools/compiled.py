@@ -205,6 +205,7 @@ SERVER = (
     "kvnode/storage/snapshot.py",
     "kvnode/storage/store_reader.py",
     "kvnode/storage/wal.py",
+    "kvnode/storage/wal_index.py",
     "kvnode/transactions/coordinators.py",
     "kvnode/transactions/decisions.py",
     "kvnode/transactions/participants.py",

@@ -363,6 +363,7 @@ SECTIONS: dict[str, Sequence[Panel]] = {
             "bytes",
             [
                 Query(f"kvnode_wal_size_bytes{{{SELECTED}}}", "{{instance}} WAL"),
+                Query(f"kvnode_wal_retained_bytes{{{SELECTED}}}", "{{instance}} WAL for lagging followers"),
                 Query(f"kvnode_store_size_bytes{{{SELECTED}}}", "{{instance}} store"),
                 Query(f"kvnode_store_used_bytes{{{SELECTED}}}", "{{instance}} store in use"),
             ],

@@ -194,7 +194,7 @@ class Message(protobuf.Message):
 class ShardHeartbeat(protobuf.Message):
     """The message `kvapi.v1.ShardHeartbeat`."""
 
-    __slots__ = ("commit", "match", "quorum_age_ms", "shard", "term", "without_lease")
+    __slots__ = ("commit", "match", "needed_after", "quorum_age_ms", "shard", "term", "without_lease")
 
     def __init__(
         self,
@@ -205,6 +205,7 @@ class ShardHeartbeat(protobuf.Message):
         match: int = 0,
         quorum_age_ms: int = 0,
         without_lease: bool = False,
+        needed_after: int = 0,
     ) -> None:
         self.shard = shard
         self.term = term
@@ -212,6 +213,7 @@ class ShardHeartbeat(protobuf.Message):
         self.match = match
         self.quorum_age_ms = quorum_age_ms
         self.without_lease = without_lease
+        self.needed_after = needed_after
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -227,6 +229,8 @@ class ShardHeartbeat(protobuf.Message):
             protobuf.write_uint64(out, 5, self.quorum_age_ms)
         if self.without_lease:
             protobuf.write_boolean(out, 6, self.without_lease)
+        if self.needed_after:
+            protobuf.write_uint64(out, 7, self.needed_after)
         return out.getvalue()
 
     @staticmethod
@@ -256,6 +260,8 @@ class ShardHeartbeat(protobuf.Message):
                 decoded.quorum_age_ms = reader.uint64()
             elif tag == 48:
                 decoded.without_lease = reader.boolean()
+            elif tag == 56:
+                decoded.needed_after = reader.uint64()
             else:
                 raise UnusualEncoding
         reader.leave(end)

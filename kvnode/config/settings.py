@@ -338,8 +338,14 @@ class Replication(Section):
     entries_retained: int = Field(default=4096, ge=1, le=10_000_000)
     """The number of log entries that each shard keeps in memory after a flush, for lagging followers.
 
-    A follower that lags further receives a snapshot. This costs entries * entry size per shard, and covers an
-    absence of entries / (writes per second) seconds.
+    A follower that lags further is served from the WAL on disk. This costs entries * entry size per shard.
+    """
+    wal_retention_bytes: Size = Field(default=2 * GIB, ge=0)
+    """The disk space for flushed WAL segments that lagging followers still need.
+
+    A follower that lags further receives a snapshot. The node retains little more than the size of its store,
+    and at most a quarter of its spare disk space. It deletes these segments whenever it needs the space.
+    With 0, every follower that lags beyond `entries_retained` receives a snapshot.
     """
 
 

@@ -115,6 +115,7 @@ class ReplicaSet:
             rebalance_after=election.rebalance_after_ms / 1000,
             leader_lease=election.leader_lease,
             clock_drift_max=self._config.clock.drift_max,
+            reads_wal=self._config.replication.wal_retention_bytes > 0,
         )
         replica = self.replicas[shard] = self.stored[shard] = Replica(
             shard=shard,

@@ -31,6 +31,7 @@ from kvnode.protocol.clock import HybridLogicalClock, physical_ms
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.failure_detection.degradation import Cause, delay_in
 from kvnode.routing.router import Router
+from kvnode.runtime.catch_up import CatchUp
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import Flusher
 from kvnode.runtime.node_status import NodeStatus
@@ -204,6 +205,12 @@ def collect_shards(driver: Driver, snapshots: Snapshots) -> Iterator[Sample]:
     yield Sample(families.SNAPSHOTS_SENT, ("failed",), snapshots.not_sent)
     yield Sample(families.SNAPSHOTS_INSTALLED, ("ok",), snapshots.installed)
     yield Sample(families.SNAPSHOTS_INSTALLED, ("failed",), snapshots.not_installed)
+
+
+def collect_catch_up(catch_up: CatchUp) -> Iterator[Sample]:
+    """Yield what the WAL retains and has supplied for lagging followers."""
+    yield Sample(families.CATCH_UP_ENTRIES, (), catch_up.entries_read)
+    yield Sample(families.WAL_RETAINED, (), catch_up.retained_bytes)
 
 
 def collect_peers(detector: FailureDetector, loop: asyncio.AbstractEventLoop) -> Iterator[Sample]:

@@ -164,6 +164,12 @@ REPLICATION_LAG = _gauge(
     "shard",
     "peer",
 )
+CATCH_UP_ENTRIES = _counter(
+    "kvnode_catch_up_entries", "Log entries that this node read from its WAL for lagging followers."
+)
+WAL_RETAINED = _gauge(
+    "kvnode_wal_retained_bytes", "Disk space of the flushed WAL segments that are kept for lagging followers."
+)
 SNAPSHOTS_SENT = _counter(
     "kvnode_snapshots_sent", 'Snapshots sent to peers. The outcome is "ok" or "failed".', "outcome"
 )

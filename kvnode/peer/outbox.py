@@ -9,6 +9,7 @@ from typing import Any
 from kvnode.peer.client import PeerClient
 from kvnode.peer.heartbeats import Heartbeats
 from kvnode.peer.snapshots import Snapshots
+from kvnode.runtime.catch_up import CatchUp
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.types import NodeName, Shard
 
@@ -22,11 +23,13 @@ class PeerOutbox:
         peers: Iterable[NodeName],
         heartbeats: Heartbeats,
         snapshots: Snapshots,
+        catch_up: CatchUp,
         loop: asyncio.AbstractEventLoop,
     ) -> None:
         self._make_client = make_client
         self._heartbeats = heartbeats
         self._snapshots = snapshots
+        self._catch_up = catch_up
         self._clients = {name: make_client(name) for name in peers}
         self._stopping = BackgroundTasks(loop)
         self._started = False
@@ -72,6 +75,10 @@ class PeerOutbox:
         """Start to send the peer a snapshot of the shard."""
         if to in self._clients:
             self._clients[to].want_snapshot(shard, self._snapshots.send)
+
+    def want_window(self, shard: Shard, to: NodeName) -> None:
+        """Start to read the entries that the peer needs from the WAL."""
+        self._catch_up.want_window(shard, to)
 
     def want_eventual(self, at_once: bool) -> None:
         """Schedule the replication of eventual writes to all peers."""

@@ -371,6 +371,7 @@ class Process:
             store=LmdbStore(directory / STORE_NAME, config.storage.store_size_bytes_max, io_budget),
             log_worker=ThreadWorker("log", loop),
             store_worker=ThreadWorker("store", loop),
+            catch_up_worker=ThreadWorker("catch-up", loop),
             transport=self._transport,
             wall_ms=system_wall_ms,
             rng=random.Random(),

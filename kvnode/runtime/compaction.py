@@ -22,7 +22,7 @@ from kvnode.runtime.pacer import Pacer
 from kvnode.runtime.space import Space, mib
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import Worker
-from kvnode.storage.disk import BALLAST_NAME, Disk, OutOfSpace
+from kvnode.storage.disk import BALLAST_NAME, Disk, OutOfSpace, release_retained
 from kvnode.storage.store import Store
 from kvnode.storage.store_copy import CopyFailed, Row
 
@@ -111,9 +111,11 @@ class Compaction(Subsystem):
         self._tasks.start(self._run(), "compact the store")
 
     def _make_room(self) -> None:
-        """Release the ballast if the copy needs its space. Raise `NoSpace` if that is not enough."""
-        disk = self._disk.usage()
+        """Release the retained WAL and the ballast if the copy needs their space, or raise `NoSpace`."""
         needed_bytes = self._store.usage().used_bytes + self._margin_bytes()
+        if self._disk.usage().free_bytes < needed_bytes:
+            release_retained(self._disk)
+        disk = self._disk.usage()
         free_bytes = disk.free_bytes + disk.sizes.get(BALLAST_NAME, 0)
         if free_bytes < needed_bytes:
             raise NoSpace(
@@ -147,7 +149,7 @@ class Compaction(Subsystem):
                 copied_bytes := await self._worker.submit(self._store.compact, STEP_SIZE_BYTES, self._pace)
             ) is not None:
                 status.copied_bytes = min(copied_bytes, status.total_bytes)
-                if self._disk.usage().free_bytes < self._margin_bytes():
+                if self._disk.usage().free_bytes < self._margin_bytes() and not release_retained(self._disk):
                     raise CopyFailed("the file system has filled up; delete keys or other files first")
         except (CopyFailed, NoSpace) as error:
             status.error = f"the compaction was abandoned, and the store is unchanged: {error}"

@@ -23,7 +23,7 @@ from kvnode.runtime.space import Space
 from kvnode.runtime.worker import Worker
 from kvnode.runtime.write_throttle import allowed_bytes_per_s
 from kvnode.shard.replica import Replica
-from kvnode.storage.disk import Disk, OutOfSpace
+from kvnode.storage.disk import Disk, OutOfSpace, release_retained
 from kvnode.storage.memtable import Change, Table
 from kvnode.storage.store import Store
 from kvnode.storage.wal import Wal
@@ -108,6 +108,18 @@ class Flusher(Subsystem):
         # Copy the tables, because the store thread calls this while the event loop may add a replica.
         return sum(table.size_bytes for table in list(self._tables.values()))
 
+    def _has_applied_entries(self, factor: int) -> bool:
+        """Return True if the applied entries that await a flush take `factor` times their share of memory.
+
+        Overwrites do not enlarge a memtable, and a follower may receive gigabytes of them within seconds.
+        """
+        size_bytes = sum(
+            r.raft.log.size_bytes_after(r.flushed) - r.raft.log.size_bytes_after(r.applied)
+            for r in self._replicas.values()
+            if r.machine.corruption is None
+        )
+        return size_bytes >= factor * max(4 * self.memtable_size_bytes, PAUSE_SIZE_BYTES_MIN)
+
     @property
     def is_full(self) -> bool:
         """True if the memtables have reached their size limit. Any thread may read this."""
@@ -120,6 +132,8 @@ class Flusher(Subsystem):
             return False
         logged_bytes = self._log.size_bytes - self._log_size_bytes
         if self.is_full or self._space.has_flush_failed or self._space.wants_flush(logged_bytes):
+            return True
+        if self._has_applied_entries(1):
             return True
         age = self._driver.loop.time() - self._flushed_at
         if age >= SHORT_INTERVAL and (self._log.needs_truncation or self._space.is_log_pinned):
@@ -151,7 +165,8 @@ class Flusher(Subsystem):
         can_flush = not self._space.has_flush_failed
         flush_bytes_per_s = self._committed_bytes / self._committing if self._committing and can_flush else 0
         self._driver.throttle.bytes_per_s = allowed_bytes_per_s(flush_bytes_per_s, excess)
-        self._driver.pause_applying(self._memtable_bytes >= pause_bytes and can_flush)
+        is_behind = self._memtable_bytes >= pause_bytes or self._has_applied_entries(2)
+        self._driver.pause_applying(is_behind and can_flush)
 
     async def _maybe_flush(self) -> None:
         if self.due and not self.lock.locked():
@@ -273,6 +288,7 @@ class Flusher(Subsystem):
         try:
             commit(lambda: self._is_urgent or not paced)
         except OutOfSpace:
+            release_retained(self._disk)
             commit(lambda: True)
 
     # ---- a full disk ---------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Worker threads for blocking I/O. A node has one for the WAL and one for the store."""
+"""Worker threads for blocking I/O. `kvnode.environment.Environment` lists those of a node."""
 
 from __future__ import annotations
 

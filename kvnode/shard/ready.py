@@ -67,6 +67,8 @@ class Ready:
         """The peers for which `next_append` may return an append."""
         self.snapshot_to: tuple[NodeName, ...] = ()
         """Peers that need a snapshot."""
+        self.window_for: tuple[NodeName, ...] = ()
+        """Peers that need entries from the WAL. The driver must answer each with `on_window_read`."""
         self.round_wanted = False
         """True if a heartbeat round should start now, because strong reads are waiting for one."""
         self.more = False

@@ -297,6 +297,11 @@ class Replica:
             result.out_of_space = result.success
             # A snapshot can replace only committed entries.
             result.wants_snapshot = result.success and self.raft.disk_full and append.commit > result.index
+        elif not append.entries and (self.awaits_repair or self.machine.corruption is not None):
+            # The leader is waiting for this replica to apply its backlog. It cannot before a repair, and the
+            # repair may need a majority that includes it.
+            result = self.raft.out_answers[-1].message
+            result.wants_snapshot = result.success and append.commit > result.index
 
     def _shorten(self, append: ShardAppend) -> bool:
         """Remove the new entries for which the node has no space. Return True if there were any."""
@@ -362,6 +367,7 @@ class Replica:
             match=progress.match,
             quorum_age_ms=max(0, int(quorum_age * 1000) + 1) if known else QUORUM_AGE_UNKNOWN,
             without_lease=not raft.settings.leader_lease,
+            needed_after=raft.needed_after,
         )
 
     def on_heartbeat(
@@ -539,6 +545,7 @@ class Replica:
         ready.answers = _drained(raft.out_answers)
         ready.send = _drained(raft.out_send)
         ready.snapshot_to = _drained(raft.out_snapshot_to)
+        ready.window_for = _drained(raft.out_window_for)
         ready.accepted = _drained(self._accepted)
         ready.replies = _drained(self._replies)
         ready.settled = _drained(self.machine.settled)

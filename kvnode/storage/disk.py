@@ -31,6 +31,8 @@ from kvnode.invariant import invariant
 SECTOR_SIZE_BYTES: Final = 512
 """The smallest unit that disks write atomically. Disks with larger sectors also satisfy the model."""
 BALLAST_NAME = "ballast"
+RETAINED_PREFIX: Final = "log-retained-"
+"""The prefix of the WAL segments that only lagging followers need. Any thread may delete them at any time."""
 
 
 class DiskFailed(Exception):
@@ -92,7 +94,8 @@ class Disk(Protocol):
         """Create or extend the file to at least `size_bytes`, reserving zero-filled space.
 
         The new length is durable, but a new file's name is not until `sync_directory`. Raises `OutOfSpace`
-        without changing anything. `ignore_quota` is for space that `runtime.space` has already granted.
+        without changing anything, but only after `release_retained` has not helped. `ignore_quota` is for
+        space that `runtime.space` has already granted.
         """
 
     def write(self, name: str, offset: int, data: bytes) -> None:
@@ -127,6 +130,14 @@ class Disk(Protocol):
 
     def random_bytes(self, size_bytes: int) -> bytes:
         """Return unpredictable bytes. The simulator derives them from its seed."""
+
+
+def release_retained(disk: Disk) -> bool:
+    """Delete all retained WAL segments, because their space is needed. Return True if there were any."""
+    names = [name for name in disk.names() if name.startswith(RETAINED_PREFIX)]
+    for name in names:
+        disk.remove(name)
+    return bool(names)
 
 
 class RealDisk:
@@ -175,6 +186,14 @@ class RealDisk:
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def preallocate(self, name: str, size_bytes: int, ignore_quota: bool = False) -> None:
+        try:
+            self._preallocate(name, size_bytes, ignore_quota)
+        except OutOfSpace:
+            if not release_retained(self):
+                raise
+            self._preallocate(name, size_bytes, ignore_quota)
+
+    def _preallocate(self, name: str, size_bytes: int, ignore_quota: bool) -> None:
         self._check()
         try:
             old_size_bytes = self.size(name)

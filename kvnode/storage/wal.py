@@ -15,8 +15,10 @@ Invariants:
   2018, section 3.3).
 - The next segment is preallocated as a spare file, so a full disk is detected before a write and not during
   one. While there is no spare, the end of the active segment is reserved for hard states and node records.
+- A truncated segment that a lagging follower needs is renamed to `log-retained-<number>`. Recovery deletes
+  such files without reading them, and they count toward none of the WAL's sizes.
 
-Only the WAL thread calls `write`, `reserve_spare` and `truncate`.
+Only the WAL thread calls `write`, `reserve_spare`, `truncate`, `trim_retained` and `index_of`.
 """
 
 from __future__ import annotations
@@ -30,8 +32,9 @@ from typing import Final
 from kvnode.errors import RESTORE_ADVICE, Corrupt
 from kvnode.invariant import invariant
 from kvnode.storage import data_format, frame, records
-from kvnode.storage.disk import Disk, OutOfSpace
+from kvnode.storage.disk import Disk, OutOfSpace, release_retained
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, NodeRecord, Record
+from kvnode.storage.wal_index import BLOCK_SIZE_BYTES, Block, ShardIndex, retained_name, segment_name
 from kvnode.types import Index, Shard
 
 SEGMENT_SIZE_BYTES_DEFAULT: Final = 64 * 1024 * 1024
@@ -52,7 +55,7 @@ class _Segment:
 
     def __init__(self, number: int, size_bytes: int) -> None:
         self.number = number
-        self.name = f"log-{number:016d}"
+        self.name = segment_name(number)
         self.size_bytes = size_bytes
         self.used_bytes = 0
         self.largest: dict[Shard, Index] = {}
@@ -90,7 +93,14 @@ class Wal:
         self._is_starting = False
         self.pinned_by: list[Shard] = []
         """The shards whose unflushed entries stopped the last truncation from deleting a segment."""
-        self._last_indexes: dict[Shard, Index] = {}
+        self.retention_bytes = 0
+        """The space that retained segments may take."""
+        self.needed_after: Mapping[Shard, Index] = {}
+        """For each shard, the index after which some replica may still need entries."""
+        self._retained: list[_Segment] = []
+        """The retained segments, which directly precede the others. A full disk may have deleted them."""
+        self._indexes: dict[Shard, ShardIndex] = {}
+        self._block = Block(0, 0)
 
     @property
     def active_segment(self) -> int:
@@ -175,7 +185,7 @@ class Wal:
         for before, number in pairwise(numbers):
             if number != before + 1:
                 raise self._corrupt(
-                    f"log-{before + 1:016d}", 0, f"the file is missing, but segment {number} exists"
+                    segment_name(before + 1), 0, f"the file is missing, but segment {number} exists"
                 )
         return numbers
 
@@ -215,8 +225,8 @@ class Wal:
             found = records.decode_all(data, payload + skipped_bytes, payload + header.payload_size_bytes)
         except Corrupt as error:
             raise self._corrupt(segment.name, segment.used_bytes, error.message) from error
-        self._account(segment, found)
         segment.used_bytes += header.frame_size_bytes
+        self._account(segment, found, header.frame_size_bytes)
         self._sequence = header.sequence + 1
         self._chain_crc = header.crc
         return found
@@ -244,6 +254,7 @@ class Wal:
         appear after a later frame.
         """
         self._disk.remove(SPARE_NAME)
+        release_retained(self._disk)
         segment = self._active
         if segment is None:
             self._log_id = int.from_bytes(self._disk.random_bytes(8), "little")
@@ -292,7 +303,7 @@ class Wal:
         segment = self._active
         assert segment is not None
         self._append(segment.name, segment, parts, size_bytes, frame.BATCH)
-        self._account(segment, batch)
+        self._account(segment, batch, frame.frame_size(size_bytes))
 
     def write_at_start(self, batch: Sequence[Record]) -> None:
         """Write records that the node needs to start. They may use the segment's reserve and the ballast."""
@@ -372,20 +383,33 @@ class Wal:
         self._sequence += 1
         self._chain_crc = crc
 
-    def _account(self, segment: _Segment, batch: Sequence[Record]) -> None:
-        """Track the records to carry over into new segments, and the indexes that pin this segment."""
+    def _account(self, segment: _Segment, batch: Sequence[Record], frame_size_bytes: int) -> None:
+        """Index the segment's last frame, and track the records to carry over and the indexes that pin it."""
+        block = self._block
+        if block.segment != segment.number or block.end - block.start >= BLOCK_SIZE_BYTES:
+            block = self._block = Block(segment.number, segment.used_bytes - frame_size_bytes)
+        block.end = segment.used_bytes
         largest = segment.largest
         for record in batch:
             if isinstance(record, EntryRecord):
                 shard = record.shard
                 index = record.index
-                if index <= self._last_indexes.get(shard, 0):
+                shard_index = self.index_of(shard)
+                if index <= shard_index.last_index:
                     self._supersede(shard, index)
-                largest[shard] = self._last_indexes[shard] = index
+                shard_index.add(record, block)
+                largest[shard] = index
             elif type(record) is HardStateRecord:
                 self._hard_states[record.shard] = record
             elif type(record) is NodeRecord and record.kind < records.NODE_KINDS_KEPT:
                 self._node_records[record.kind] = record
+
+    def index_of(self, shard: Shard) -> ShardIndex:
+        """Return the index of the shard's entries in the live and the retained segments."""
+        shard_index = self._indexes.get(shard)
+        if shard_index is None:
+            shard_index = self._indexes[shard] = ShardIndex(shard)
+        return shard_index
 
     def _supersede(self, shard: Shard, index: Index) -> None:
         """Unpin the shard's earlier entries from `index` on, because a later record replaces them."""
@@ -396,9 +420,9 @@ class Wal:
     # Truncation.
 
     def truncate(self, flushed: Mapping[Shard, Index], eventual_flushed_before_segment: int) -> int:
-        """Delete the oldest segments that are no longer needed, and return how many were deleted.
+        """Delete or retain the oldest segments that recovery no longer needs, and return their number.
 
-        Deletion stops at the first segment that must stay, and the active segment always stays. Both
+        Truncation stops at the first segment that must stay, and the active segment always stays. Both
         arguments must describe only flushes that have been synced.
 
         Args:
@@ -416,14 +440,49 @@ class Wal:
             if pinned_by:
                 break
             # Sync each removal separately, so that a crash cannot leave a gap between segments.
-            self._disk.remove(segment.name)
+            if segment.size_bytes <= self.retention_bytes and (self._retained or self._is_needed(segment)):
+                self._disk.rename(segment.name, retained_name(number))
+                self._retained.append(segment)
+            else:
+                while self._retained:  # No follower could get past the gap.
+                    self._disk.remove(retained_name(self._retained.pop().number))
+                self._disk.remove(segment.name)
             self._disk.sync_directory()
             del self._segments[number]
             removed += 1
         self.pinned_by = pinned_by
+        if removed:
+            while self._exceeds_retention():
+                self._disk.remove(retained_name(self._retained.pop(0).number))
+            self._forget_deleted()
         if removed and not self._spare_size_bytes:
             self.reserve_spare()  # Do this now, before the store or another program takes the space.
         return removed
+
+    @property
+    def has_retained(self) -> bool:
+        """True if there are retained segments. Any thread may read this."""
+        return bool(self._retained)
+
+    def trim_retained(self) -> bool:
+        """Delete the oldest retained segment if it is not needed or does not fit. Return True if so."""
+        if not self._retained or (self._is_needed(self._retained[0]) and not self._exceeds_retention()):
+            return False
+        self._disk.remove(retained_name(self._retained.pop(0).number))
+        self._forget_deleted()
+        return True
+
+    def _is_needed(self, segment: _Segment) -> bool:
+        needed_after = self.needed_after
+        return any(index > needed_after.get(shard, index) for shard, index in segment.largest.items())
+
+    def _exceeds_retention(self) -> bool:
+        return sum(segment.size_bytes for segment in self._retained) > self.retention_bytes
+
+    def _forget_deleted(self) -> None:
+        oldest = min(self._segments) - len(self._retained)
+        for shard_index in self._indexes.values():
+            shard_index.forget_before(oldest)
 
     def close(self) -> None:
         """Close the files. Everything that was written is already durable."""

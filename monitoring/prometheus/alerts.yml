@@ -227,9 +227,9 @@ groups:
         annotations:
           summary: "{{ $labels.peer }} is {{ $value | humanize }} log entries behind"
           description: >-
-            The follower is slow or unreachable, so its shards tolerate one failure fewer. If it falls more
-            than replication.entries_retained entries behind, it needs a snapshot. Check its disk, event loop
-            and network.
+            The follower is slow or unreachable, so its shards tolerate one failure fewer. If it misses more
+            than the retained WAL (replication.wal_retention_bytes), it needs a snapshot. Check its disk,
+            event loop and network.
           runbook: docs/operations.md#a-follower-is-lagging
 
       - alert: KvnodeReplicaStale

@@ -37,7 +37,7 @@ QUOTA_BYTES = 24 * MIB
 @pytest.fixture(scope="module")
 def shared_cluster() -> Iterator[Playground]:
     """Run a cluster that retains so little of its log that a follower needs a snapshot after downtime."""
-    with start_cluster(settings={**harness.SMALL_STORAGE, "replication.entries_retained": 16}) as cluster:
+    with start_cluster(settings={**harness.SMALL_STORAGE, **harness.EARLY_SNAPSHOTS}) as cluster:
         yield cluster
 
 
@@ -109,6 +109,24 @@ async def test_follower_behind_compacted_log_catches_up_by_snapshot(cluster: Pla
                 assert answer.served.node == "n3"
         await _check(client, written, "snap/away")
         await _check(client, before, "snap/before")
+
+
+async def test_follower_behind_compacted_log_catches_up_from_the_wal() -> None:
+    """The nodes retain segments while n3 is down, and delete them once it has caught up."""
+    with start_cluster(settings={**harness.SMALL_STORAGE, "replication.entries_retained": 16}) as cluster:
+
+        def retained() -> list[Path]:
+            return [path for name in cluster.names for path in cluster.node(name).data_path.glob("log-ret*")]
+
+        async with harness.connect(cluster) as client:
+            await asyncio.to_thread(harness.await_agreement, cluster)
+            await asyncio.to_thread(cluster.kill, "n3")
+            await _write(client, "wal/away", 600)
+        await asyncio.to_thread(harness.until, retained)
+        await asyncio.to_thread(cluster.start, "n3")
+        await asyncio.to_thread(harness.await_agreement, cluster)
+        await asyncio.to_thread(harness.until, lambda: not retained())
+        assert not [line for line in harness.log_lines(cluster, "n3") if "snapshot" in line["event"]]
 
 
 async def test_restart_after_flushes_and_wal_truncation_loses_nothing(cluster: Playground) -> None:

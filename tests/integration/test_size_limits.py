@@ -20,7 +20,7 @@ from tests.support.restored import create_replacement_cluster, read_all, restore
 from tests.support.secured import kvctl
 
 SHARDS = 2
-SETTINGS = {**harness.SMALL_STORAGE, "replication.entries_retained": 16}
+SETTINGS = {**harness.SMALL_STORAGE, **harness.EARLY_SNAPSHOTS}
 TAGS = [next(tag for tag in "abcdefgh" if shard_of(tag.encode(), SHARDS) == shard) for shard in range(SHARDS)]
 
 

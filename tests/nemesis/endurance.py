@@ -66,6 +66,7 @@ SETTINGS = {
     **secured.SETTINGS,
     "storage.flush_interval_s": 10.0,
     "replication.entries_retained": 256,
+    "replication.wal_retention_bytes": MIB,  # A long absence must still lead to snapshots.
     "watch.history_size_bytes": MIB,
     "tracing.sample_ratio": 0.2,
     "metrics.listen": "127.0.0.1:0",

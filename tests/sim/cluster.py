@@ -44,13 +44,16 @@ class DefaultWorld(World):
 class SimulatedCluster(DefaultWorld):
     """A cluster with accurate clocks, whose Raft logs retain only one flushed entry."""
 
+    wal_retention_bytes = 0
+    """With 0, a follower that misses a flush gets a snapshot."""
+
     def _random_config(self, nodes: int, shards: int, replication_factor: int) -> Config:
         config = super()._random_config(nodes, shards, replication_factor)
         storage = config.storage.model_copy(update={"segment_size_bytes": 1 << 20, "ballast_size_bytes": 0})
         election = config.election.model_copy(update={"rebalance_after_ms": 0})
-        return config.model_copy(
-            update={"replication": Replication(entries_retained=1), "election": election, "storage": storage}
-        )
+        replication = Replication(entries_retained=1, wal_retention_bytes=self.wal_retention_bytes)
+        update = {"replication": replication, "election": election, "storage": storage}
+        return config.model_copy(update=update)
 
     def monotonic_clock(self, name: str) -> tuple[float, float]:
         """Return a rate of 1 and an offset of 0 for every node."""

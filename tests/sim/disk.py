@@ -18,7 +18,14 @@ from collections.abc import Callable, Mapping
 
 from kvnode.invariant import invariant
 from kvnode.storage.directory import STORE_NAME
-from kvnode.storage.disk import BALLAST_NAME, SECTOR_SIZE_BYTES, DiskFailed, DiskUsage, OutOfSpace
+from kvnode.storage.disk import (
+    BALLAST_NAME,
+    SECTOR_SIZE_BYTES,
+    DiskFailed,
+    DiskUsage,
+    OutOfSpace,
+    release_retained,
+)
 
 
 class _File:
@@ -81,6 +88,8 @@ class SimulatedDisk:
         missing = size_bytes - (file.size if file else 0)
         if file is not None and missing <= 0:
             return
+        if missing > self.free_bytes():
+            release_retained(self)
         if missing > self.free_bytes():
             raise OutOfSpace(f"{name}: no space for {missing} more bytes")
         if file is None:

@@ -12,7 +12,14 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from .directories import Directories
 from .loop import SimulatedWorker
 from .machine import SimNode
-from .named_crash_points import ACCESS_POINTS, BACKUP_POINTS, COMMON, KEYSPACE_POINTS, PREFIX_POINTS
+from .named_crash_points import (
+    ACCESS_POINTS,
+    BACKUP_POINTS,
+    COMMON,
+    KEYSPACE_POINTS,
+    PREFIX_POINTS,
+    RETENTION_POINTS,
+)
 from .network import LinkQuality
 from .targeted_faults import (
     BUSY_LEADER_DIES,
@@ -139,6 +146,8 @@ class Faults:
         self._interval_s_mean = interval_s_mean
         self._without = without
         self._crash_points = COMMON + 5 * EXTRA_CRASH_POINTS.get(scenario, ())
+        if world.config.replication.wal_retention_bytes:
+            self._crash_points += RETENTION_POINTS
         self.directories = Directories(world, lambda: self.running)
         self.operators = Operators(world, lambda: self.running)
         self._actions: dict[str, Callable[[SimNode], Awaitable[None]]] = {

@@ -28,6 +28,7 @@ from kvnode.runtime.wal_replay import SNAPSHOT_MARK
 from kvnode.shard.superseded import operation_id
 from kvnode.shard.version import Version, decode_version
 from kvnode.storage.records import EntryRecord
+from kvnode.storage.wal_index import Block, Span, retained_name
 from kvnode.types import Entry, Hlc, Index, NodeName, Origin, Shard, Term
 
 from .coroutine_hooks import watch_backups, watch_deadlines
@@ -45,6 +46,7 @@ from .txn_invariants import TxnInvariants
 if TYPE_CHECKING:
     from kvnode.node import Node
     from kvnode.protocol.raft.configuration import Configuration
+    from kvnode.protocol.raft.log import RaftLog
     from kvnode.shard.replica import Replica
 
     from .machine import SimNode
@@ -166,6 +168,26 @@ class InvariantChecker:
             self._check_hash(sim, replica)
             self._watch_replica(sim, node, replica)
         self._watch_added_replicas(sim, node)
+        self._count_catch_up(sim, node)
+
+    def _count_catch_up(self, sim: SimNode, node: Node) -> None:
+        """Count the windows that the node reads from its WAL. The state hashes check their contents."""
+        read = node.storage.catch_up._read
+        counts = self._world.counts
+
+        def read_and_count(block: Block, spans: list[Span]) -> list[RaftLog | None]:
+            windows = read(block, spans)
+            is_retained = retained_name(block.segment) in sim.disk.names()
+            for span, window in zip(spans, windows, strict=True):
+                if window is not None:
+                    counts[f"windows from {'retained' if is_retained else 'live'} segments"] += 1
+                    if is_retained and self.leaders.get((span.shard, span.term), (sim.name,))[0] != sim.name:
+                        counts["retained windows of another leader"] += 1
+                    if is_retained and sim.life > 1:
+                        counts["retained windows after a restart"] += 1
+            return windows
+
+        node.storage.catch_up._read = read_and_count  # type: ignore[method-assign]
 
     def _watch_added_replicas(self, sim: SimNode, node: Node) -> None:
         """Install the checks in the replicas that are added while the node runs."""

@@ -168,7 +168,17 @@ COMMON = (
     *ROLES,
 )
 """The points from which every scenario draws. A change of this list changes the runs of the saved seeds."""
-CRASH_POINTS = (*COMMON, *BACKUP_POINTS, *ACCESS_POINTS, *PREFIX_POINTS, *KEYSPACE_POINTS, *REPAIR_POINTS)
+RETENTION_POINTS = tuple(_both(["rename log"]))
+"""These need a run that retains WAL segments."""
+CRASH_POINTS = (
+    *COMMON,
+    *BACKUP_POINTS,
+    *ACCESS_POINTS,
+    *PREFIX_POINTS,
+    *KEYSPACE_POINTS,
+    *REPAIR_POINTS,
+    *RETENTION_POINTS,
+)
 """All crash points. A run that reaches an unlisted one fails."""
 
 

@@ -510,6 +510,10 @@ class Simulation:
             bound = 4 * (config.storage.memtable_size_bytes + config.storage.segment_size_bytes) + 256 * 1024
             if sim.node.core.wal.size_bytes > bound:
                 return f"{sim.name}: {sim.node.core.wal.size_bytes} bytes of at most {bound}"
+            # The entries that a lost member lacks are retained until it is replaced.
+            is_complete = not any(other.lost or other.damage for other in self.world.nodes.values())
+            if is_complete and sim.node.core.wal.has_retained:
+                return f"{sim.name} retains WAL segments that no replica needs"
         return ""
 
     # ---- Final checks ----

@@ -84,6 +84,7 @@ PURPOSES: dict[tuple[str, str], tuple[str, ...]] = {
         "reservations that outlived a replay",
         "requests at a limit",
     ),
+    ("divergence", "4"): ("windows from live segments", "retained windows of another leader"),
     ("write-order", "1"): ("watch events checked against real time",),
     ("addresses", "8"): ("inbound calls blocked", "addresses change"),
 }

@@ -136,7 +136,12 @@ class World:
                 "flush_interval_s": rng.choice((0.5, 2.0, 5.0)),
             }
         )
-        replication = config.replication.model_copy(update={"entries_retained": rng.choice((1, 16, 64))})
+        replication = config.replication.model_copy(
+            update={
+                "entries_retained": rng.choice((1, 16, 64)),
+                "wal_retention_bytes": self.loop.random("retention").choice((0, 0, 32 * KIB, 4096 * KIB)),
+            }
+        )
         watch = config.watch.model_copy(update={"history_size_bytes": rng.choice((3, 12, 48, 4096)) * KIB})
         return config.model_copy(update={"storage": storage, "replication": replication, "watch": watch})
 

@@ -46,6 +46,11 @@ SMALL_STORAGE: Mapping[str, Any] = {
     "storage.ballast_size_bytes": 512 * 1024,
 }
 """Settings that make WAL segments and memtables so small that a test fills many of them."""
+EARLY_SNAPSHOTS: Mapping[str, Any] = {
+    "replication.entries_retained": 16,
+    "replication.wal_retention_bytes": 0,
+}
+"""Settings with which a follower that misses a flush needs a snapshot."""
 
 
 @contextmanager

@@ -127,7 +127,7 @@ class InMemoryCluster:
         config = Config(
             node=NodeConfig(name=name, listen=members[name], data_dir="nowhere"),  # type: ignore[arg-type]
             cluster=Cluster(id="unit", shards=SHARDS, replication_factor=3, members=members),
-            replication=Replication(entries_retained=1),
+            replication=Replication(entries_retained=1, wal_retention_bytes=0),
         )
         transport: Any = InMemoryTransport(self, name)
         disk: Any = SimulatedDisk(rng)
@@ -137,6 +137,7 @@ class InMemoryCluster:
             store=MemoryStore(rng),
             log_worker=self.loop.worker(),
             store_worker=self.loop.worker(),
+            catch_up_worker=self.loop.worker(),
             transport=transport,
             wall_ms=lambda: EPOCH_MS + int(self.loop.time() * 1000),
             rng=rng,

@@ -54,20 +54,22 @@ class SpaceReport(_message.Message):
     def __init__(self, used_bytes: _Optional[int] = ..., is_full: bool = ..., is_stuck: bool = ..., eventual_room_bytes: _Optional[int] = ..., has_pending_writes: bool = ..., allowance_bytes: _Optional[int] = ..., headroom_bytes: _Optional[int] = ...) -> None: ...
 
 class ShardHeartbeat(_message.Message):
-    __slots__ = ("shard", "term", "commit", "match", "quorum_age_ms", "without_lease")
+    __slots__ = ("shard", "term", "commit", "match", "quorum_age_ms", "without_lease", "needed_after")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
     MATCH_FIELD_NUMBER: _ClassVar[int]
     QUORUM_AGE_MS_FIELD_NUMBER: _ClassVar[int]
     WITHOUT_LEASE_FIELD_NUMBER: _ClassVar[int]
+    NEEDED_AFTER_FIELD_NUMBER: _ClassVar[int]
     shard: int
     term: int
     commit: int
     match: int
     quorum_age_ms: int
     without_lease: bool
-    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., commit: _Optional[int] = ..., match: _Optional[int] = ..., quorum_age_ms: _Optional[int] = ..., without_lease: bool = ...) -> None: ...
+    needed_after: int
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., commit: _Optional[int] = ..., match: _Optional[int] = ..., quorum_age_ms: _Optional[int] = ..., without_lease: bool = ..., needed_after: _Optional[int] = ...) -> None: ...
 
 class HeartbeatRequest(_message.Message):
     __slots__ = ("message", "round", "leads", "echo", "progress", "state", "lives", "address", "called_address", "avoids_leading")

@@ -59,6 +59,8 @@ class RaftSettings:
     append_size_bytes_max: int = 1024 * 1024
     append_ahead_entries_max: int = 4096
     """The maximum number of unacknowledged entries in flight to one follower."""
+    reads_wal: bool = False
+    """True if a leader asks its driver for compacted entries before it resorts to a snapshot."""
 
     @property
     def transfer_within(self) -> Seconds:
@@ -146,10 +148,12 @@ class Raft:
         self.wins = 0
         """The number of elections won since startup."""
         self.commit_broadcast_at: Seconds | None = None
+        self._needed_after: Index = 0
         self.out_send: list[OutgoingRequest] = []
         self.out_answers: list[OutgoingResponse] = []
         self.out_reads: list[leader.ReadReady] = []
         self.out_snapshot_to: list[NodeName] = []
+        self.out_window_for: list[NodeName] = []
         self.out_leaderships: list[leader_history.Leadership] = []
         self.append_wanted: dict[NodeName, None] = {}
         self.round_wanted = False
@@ -199,6 +203,21 @@ class Raft:
     def applicable(self) -> Index:
         """The highest index that may be applied: committed, and durable on this node (invariant 2)."""
         return min(self.commit, self.log.stable)
+
+    @property
+    def needed_after(self) -> Index:
+        """The index after which some replica may still need entries. Safety does not depend on it.
+
+        A follower has it from the leader's heartbeats. As a new leader, it assumes that index for the
+        replicas that have not responded yet.
+        """
+        if self.role is not Role.LEADER:
+            return self._needed_after
+        lowest = self.applicable
+        for progress in self.progress.values():
+            lowest = min(lowest, progress.snapshot_index or progress.match or self._needed_after)
+        self._needed_after = lowest
+        return lowest
 
     def replicates(self, peer: NodeName) -> bool:
         """Return True if the peer's log is known to match this leader's, so that appends can be pipelined."""
@@ -409,6 +428,7 @@ class Raft:
             return False
         self._follow(sender, lead.term, now)
         self.term_without_lease = lead.term if lead.without_lease else None
+        self._needed_after = lead.needed_after
         follower.on_commit(self, min(lead.commit, lead.match))
         return self.term_durable
 

@@ -15,6 +15,7 @@ from kvnode.codec.messages import LogEntry, ShardAppend, ShardAppendResult
 from kvnode.invariant import invariant
 from kvnode.protocol.raft import leader_history
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION
+from kvnode.protocol.raft.log import RaftLog
 from kvnode.protocol.raft.messages import OutgoingRequest
 from kvnode.protocol.raft.progress import Mode, Progress
 from kvnode.protocol.raft.quorum import majority, reached_by_majority
@@ -31,6 +32,8 @@ SHORT_RETRY: Final[Seconds] = 0.05
 """The pause before the next append after a broken connection or a partly accepted append."""
 COMMIT_BROADCAST_DELAY: Final[Seconds] = 0.01
 """The time a new commit index waits to be piggybacked on an append before an empty append carries it."""
+WINDOWS_UNAPPLIED_MAX: Final = 4
+"""The windows from the WAL that a follower may have received but not applied. This bounds its memory."""
 
 
 class ReadReady:
@@ -168,19 +171,21 @@ def next_append(r: Raft, peer: NodeName, now: Seconds) -> ShardAppend | None:
     is_repeated = progress.mode is Mode.PROBE and progress.waiting
     if is_repeated and now < progress.retry_at:
         return None
-    if progress.next <= r.log.offset:
-        # The entries that the follower needs have been compacted, so it needs a snapshot (chapter 5).
-        progress.mode = Mode.SNAPSHOT
-        r.out_snapshot_to.append(peer)
+    log = r.log
+    if progress.next > log.offset:
+        progress.window = None
+    elif (window := _window_for(r, peer, progress, now)) is not None:
+        log = window
+    else:
         return None
     entries: list[Entry] = []
     if (
-        progress.next <= r.log.last_index
+        progress.next <= log.last_index
         and progress.next - progress.match <= r.settings.append_ahead_entries_max
     ):
         # A peer that is down is probed repeatedly and falls further behind. One entry is enough for a
         # repeated probe.
-        entries = r.log.slice(progress.next, 0 if is_repeated else r.settings.append_size_bytes_max)
+        entries = log.slice(progress.next, 0 if is_repeated else r.settings.append_size_bytes_max)
     if (
         progress.mode is Mode.REPLICATE
         and not entries
@@ -192,7 +197,7 @@ def next_append(r: Raft, peer: NodeName, now: Seconds) -> ShardAppend | None:
         shard=r.shard,
         term=r.term,
         previous_index=previous,
-        previous_term=r.log.term(previous) or 0,
+        previous_term=log.term(previous) or 0,
         commit=r.commit,
         entries=[LogEntry(term=entry.term, kind=entry.kind, data=entry.data) for entry in entries],
     )
@@ -208,6 +213,59 @@ def next_append(r: Raft, peer: NodeName, now: Seconds) -> ShardAppend | None:
         if progress.next <= r.log.last_index:
             r.append_wanted[peer] = None
     return append
+
+
+def _window_for(r: Raft, peer: NodeName, progress: Progress, now: Seconds) -> RaftLog | None:
+    """Return the window from which to serve a follower whose next entry is compacted, or None to wait."""
+    # An empty replica always gets a snapshot, because a restored shard's state does not follow from its log.
+    if not r.settings.reads_wal or progress.next == 1:
+        _send_snapshot(r, peer, progress)
+        return None
+    if now > progress.acked_at + r.settings.election_timeout_max:  # The peer is down.
+        progress.window = None
+        _probe_later(r, progress, now + r.settings.probe_retry)
+        return None
+    window = progress.window
+    if window is not None and window.offset < progress.next <= window.last_index:
+        return window
+    progress.window_ends = [end for end in progress.window_ends if progress.applied < end < progress.next]
+    is_sent = window is not None and progress.next == window.last_index + 1
+    if is_sent and len(progress.window_ends) >= WINDOWS_UNAPPLIED_MAX:
+        # Only responses report the applied index, so poll with empty appends once none is in flight.
+        if progress.mode is Mode.PROBE:
+            return window
+        if progress.match + 1 == progress.next:
+            _probe_later(r, progress, now + SHORT_RETRY)
+    elif not progress.is_reading:
+        progress.is_reading = True
+        r.out_window_for.append(peer)
+    return None
+
+
+def on_window_read(r: Raft, peer: NodeName, index: Index, window: RaftLog | None) -> None:
+    """Take the committed entries around `index` from the driver, or None if the WAL does not have them."""
+    progress = r.progress.get(peer)
+    if progress is None:
+        return
+    progress.is_reading = False
+    if progress.mode is Mode.SNAPSHOT:
+        return
+    if window is None and progress.next == index:
+        _send_snapshot(r, peer, progress)
+        return
+    if window is not None:
+        progress.window = window
+        if window.last_index not in progress.window_ends:
+            progress.window_ends.append(window.last_index)
+    r.append_wanted[peer] = None
+
+
+def _send_snapshot(r: Raft, peer: NodeName, progress: Progress) -> None:
+    """Replace the entries that the follower needs with a snapshot (chapter 5)."""
+    progress.mode = Mode.SNAPSHOT
+    progress.window = None
+    progress.window_ends = []
+    r.out_snapshot_to.append(peer)
 
 
 def on_append_failed(r: Raft, peer: NodeName, now: Seconds) -> None:
@@ -239,19 +297,23 @@ def on_append_result(r: Raft, peer: NodeName, result: ShardAppendResult, now: Se
             _maybe_send_timeout_now(r, now)
             _maybe_send_commit_eagerly(r)
         if result.wants_snapshot and progress.mode is not Mode.SNAPSHOT:
-            progress.mode = Mode.SNAPSHOT
-            r.out_snapshot_to.append(peer)
+            _send_snapshot(r, peer, progress)
         elif result.out_of_space:
             _probe_later(r, progress, now + SHORT_RETRY)
         elif progress.next <= r.log.last_index:
             r.append_wanted[peer] = None
+    elif result.out_of_space and progress.window is not None:
+        _send_snapshot(r, peer, progress)  # It omits the keys that were deleted since, so it may fit.
     elif result.out_of_space:
         _probe_later(r, progress, now + r.settings.probe_retry)
     elif _needs_resend(progress, result.index):
         # Back up a whole term at a time (section 3.5).
         index = result.hint_index
+        window = progress.window
         if index > r.log.offset:
             index, _ = r.log.conflict_hint(index, result.hint_term)
+        elif window is not None and window.offset < index <= window.last_index:
+            index, _ = window.conflict_hint(index, result.hint_term)
         progress.probe(min(index, result.index - 1) + 1 if result.index else 1)
         r.append_wanted[peer] = None
 

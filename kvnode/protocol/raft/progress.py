@@ -7,9 +7,10 @@ REPLICATE pipelines appends optimistically. SNAPSHOT waits until the follower ha
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
+from kvnode.protocol.raft.log import RaftLog
 from kvnode.types import Index, Seconds
 
 
@@ -34,6 +35,12 @@ class Progress:
     """In PROBE mode, the time at which to retry if there has been no response."""
     snapshot_index: Index | None = None
     """In SNAPSHOT mode, the last index of the snapshot in flight. The log keeps the entries after it."""
+    window: RaftLog | None = None
+    """Committed entries that were read from the WAL, because the log in memory no longer has them."""
+    is_reading: bool = False
+    """True while the driver reads the next window."""
+    window_ends: list[Index] = field(default_factory=list)
+    """The last index of each window that the follower may not have applied yet."""
     commit_sent: Index = 0
     """The commit index that the last append carried."""
     heartbeat_commit: Index = 0
@@ -74,3 +81,4 @@ class Progress:
         self.mode = Mode.REPLICATE
         self.next = self.match + 1
         self.waiting = False
+        self.snapshot_index = None

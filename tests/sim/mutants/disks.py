@@ -92,6 +92,18 @@ MUTANTS = (
         ),
     ),
     Mutant(
+        "window-with-wrong-previous-term",
+        "Entries from the WAL are sent as if their predecessor had the same term.",
+        ("divergence", "partitions"),
+        (
+            Change(
+                "kvnode.storage.wal_index",
+                "found.term, found.previous_term, found.block)",
+                "found.term, found.term, found.block)",
+            ),
+        ),
+    ),
+    Mutant(
         "log-cut-to-its-end",
         "The WAL is truncated up to its last entry instead of the flushed index, which loses entries that "
         "are durable but not yet applied.",

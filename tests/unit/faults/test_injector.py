@@ -37,6 +37,7 @@ def make_injector(
         store=nothing,
         log_worker=nothing,
         store_worker=nothing,
+        catch_up_worker=nothing,
         transport=nothing,
         wall_ms=lambda: WALL_MS + round(loop.time() * 1000),
         rng=random.Random(1),

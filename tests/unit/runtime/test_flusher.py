@@ -41,7 +41,7 @@ def flusher_of(store: FullStore, clock: Any, node_rows: Callable[[], Any] = list
         before_freeze=lambda: 1, local_rows=list, machine=SimpleNamespace(corruption=None)
     )
     node: Any = SimpleNamespace(rows=node_rows)
-    disk: Any = SimpleNamespace(release_ballast=lambda: None)
+    disk: Any = SimpleNamespace(release_ballast=lambda: None, names=list)
     log = SimpleNamespace(active_segment=1, size_bytes=0)
     space = SimpleNamespace()
     space.on_flush_failed = lambda: setattr(space, "has_flush_failed", True)

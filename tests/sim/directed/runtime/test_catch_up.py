@@ -1,0 +1,171 @@
+"""Tests that lagging followers catch up from the WAL, and that its retained segments yield to other needs."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from kvclient import AsyncClient
+from kvnode.protocol.raft import leader
+from kvnode.runtime import flusher
+from kvnode.storage.disk import RETAINED_PREFIX
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+
+MIB = 1 << 20
+VALUE = b"v" * 100_000
+
+
+@pytest.fixture(autouse=True)
+def _retention(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(SimulatedCluster, "wal_retention_bytes", 64 * MIB)
+
+
+def retained(cluster: SimulatedCluster, name: str) -> list[str]:
+    return [file for file in cluster.nodes[name].disk.names() if file.startswith(RETAINED_PREFIX)]
+
+
+async def write(cluster: SimulatedCluster, kv: AsyncClient, count: int, prefix: str = "key") -> None:
+    """Write new keys, about ten for each segment, and flush all running nodes."""
+    for number in range(count):
+        await kv.put(f"{prefix}/{number}", VALUE)
+    await asyncio.sleep(0.5)
+    for sim in cluster.live():
+        assert sim.group is not None
+        assert await sim.group.create_task(cluster.node(sim.name).storage.flusher.flush(), name="flush")
+
+
+async def leave_n3_behind(cluster: SimulatedCluster, kv: AsyncClient, count: int = 30) -> None:
+    cluster.nodes["n3"].kill()
+    await write(cluster, kv, count)
+    assert retained(cluster, "n1")
+    assert retained(cluster, "n2")
+
+
+async def snapshots_to_catch_up(cluster: SimulatedCluster) -> int:
+    """Start n3, wait until it has caught up, and return how many snapshots it has installed."""
+    cluster.nodes["n3"].start()
+    await cluster.until(
+        lambda: all(
+            replica.applied >= cluster.node("n2").replicas[shard].applied
+            for shard, replica in cluster.node("n3").replicas.items()
+        )
+    )
+    return cluster.node("n3").peers.snapshots.installed
+
+
+@on_simulated_cluster()
+async def test_healthy_cluster_retains_nothing(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    await write(cluster, kv, 30)
+    assert not any(retained(cluster, name) for name in cluster.nodes)
+
+
+@on_simulated_cluster()
+async def test_follower_catches_up_from_retained_segments_which_are_then_deleted(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await leave_n3_behind(cluster, kv)
+    assert cluster.node("n1").storage.catch_up.entries_read == 0
+    assert await snapshots_to_catch_up(cluster) == 0
+    await cluster.until(lambda: not any(retained(cluster, name) for name in cluster.nodes))
+
+
+@on_simulated_cluster()
+async def test_successor_of_a_crashed_leader_serves_the_follower(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await leave_n3_behind(cluster, kv)
+    cluster.nodes["n1"].lose_power()
+    assert await snapshots_to_catch_up(cluster) == 0
+    assert cluster.counts["retained windows of another leader"]
+
+
+@on_simulated_cluster(shards=8)
+async def test_shards_share_the_reads_of_the_wal(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await leave_n3_behind(cluster, kv, 60)
+    disk = cluster.nodes["n1"].disk
+    read = disk.read
+    sizes: list[int] = []
+
+    def read_and_count(name: str, offset: int, size_bytes: int) -> bytes:
+        data = read(name, offset, size_bytes)
+        sizes.append(len(data))
+        return data
+
+    monkeypatch.setattr(disk, "read", read_and_count)
+    assert await snapshots_to_catch_up(cluster) == 0
+    assert sum(sizes) < 3 * 60 * len(VALUE)
+
+
+@on_simulated_cluster()
+async def test_corrupt_retained_segment_leads_to_a_snapshot(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await leave_n3_behind(cluster, kv)
+    cluster.nodes["n1"].disk.flip_bit(retained(cluster, "n1")[-1], 8 * 200_000)
+    assert await snapshots_to_catch_up(cluster) == 1
+
+
+@on_simulated_cluster()
+async def test_follower_that_cannot_apply_receives_only_a_few_windows(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await leave_n3_behind(cluster, kv, 80)
+    cluster.nodes["n3"].start()
+    driver = cluster.node("n3").storage.driver
+    replica = driver.replicas[0]
+    driver.pause_applying(True)
+    with monkeypatch.context() as patch:
+        patch.setattr(cluster.node("n3").storage.flusher, "tick", lambda: None)
+        await asyncio.sleep(5)
+        assert MIB < replica.raft.log.size_bytes_after(replica.applied) <= leader.WINDOWS_UNAPPLIED_MAX * MIB
+    assert await snapshots_to_catch_up(cluster) == 0
+
+
+@on_simulated_cluster()
+async def test_follower_that_awaits_a_repair_gets_a_snapshot(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await leave_n3_behind(cluster, kv, 80)
+    cluster.nodes["n3"].start()
+    cluster.node("n3").replicas[0].awaits_repair = True
+    await cluster.until(lambda: cluster.node("n3").peers.snapshots.installed)
+
+
+@on_simulated_cluster()
+async def test_overwrites_trigger_a_flush_although_the_memtable_stays_small(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(flusher, "PAUSE_SIZE_BYTES_MIN", 0)
+    node = cluster.node("n3")
+    node.storage.flusher.memtable_size_bytes = 3 * len(VALUE)
+    for _ in range(13):
+        await kv.put("key", VALUE)
+    await cluster.until(lambda: node.replicas[0].flushed, within=1.0)
+
+
+@pytest.mark.parametrize("need", ["flush", "segment", "compaction", "none"])
+@on_simulated_cluster()
+async def test_retained_segments_yield_when_another_program_fills_the_disk(
+    cluster: SimulatedCluster, kv: AsyncClient, need: str
+) -> None:
+    await leave_n3_behind(cluster, kv, 80)
+    for number in range(5):
+        await kv.put(f"unflushed/{number}", VALUE)
+    sim = cluster.nodes["n1"]
+    storage = cluster.node("n1").storage
+    assert sim.group is not None
+    size_bytes = sum(sim.disk.usage().sizes.values()) + sim.store.size_bytes
+    sim.limit_disk(size_bytes + (4 * MIB if need == "compaction" else 0))
+    if need == "flush":
+        assert await sim.group.create_task(storage.flusher.flush(), name="flush")
+    elif need == "segment":
+        sim.disk.preallocate("log-spare", 2 * MIB)
+    elif need == "compaction":
+        sim.group.run(storage.compaction.compact)
+    else:
+        await cluster.until(lambda: len(retained(cluster, "n1")) <= 1, within=1.0)
+    await kv.put("more", VALUE)
+    assert not storage.space.is_full
