@@ -38,7 +38,7 @@ from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import META, Position
 from kvnode.shard.row_validation import checked
 from kvnode.shard.state_machine import StateMachine
-from kvnode.storage.disk import Disk, OutOfSpace
+from kvnode.storage.disk import Disk, OutOfSpace, release_retained
 from kvnode.storage.memtable import Table
 from kvnode.storage.snapshot import Staging, encode_chunks
 from kvnode.storage.store import Store
@@ -89,8 +89,8 @@ class Snapshots:
         self._last_chunk_at: dict[Shard, Seconds] = {}
         """The arrival time of the latest chunk of each incoming snapshot."""
         self._sending = asyncio.Semaphore(limits.SNAPSHOTS_SENT_AT_ONCE_MAX)
-        self._wanted = 0
-        """The number of snapshots that are being sent or are waiting to be sent."""
+        self._transfers: dict[tuple[NodeName, Shard], asyncio.Event] = {}
+        """The snapshots that are being sent or are waiting to be sent. Each event is set at the end."""
         self._logged_errors: dict[tuple[NodeName, Shard], str] = {}
         """The last delivery error that was logged for each peer and shard."""
         self._delivered_index: dict[tuple[NodeName, Shard], Index] = {}
@@ -107,21 +107,24 @@ class Snapshots:
 
     async def send(self, to: NodeName, shard: Shard) -> None:
         """Send the peer a snapshot of the shard as of the last flush."""
-        self._wanted += 1
+        # A repair and Raft can both ask for one, and two transfers at once would abort each other.
+        while (other := self._transfers.get((to, shard))) is not None:
+            await other.wait()
+        self._transfers[to, shard] = asyncio.Event()
         try:
             async with self._sending:
                 replica = self.replicas.get(shard)
                 if replica is not None:  # The replica may have been removed during the wait.
                     await self._send(to, replica)
         finally:
-            self._wanted -= 1
+            self._transfers.pop((to, shard)).set()
 
     def _abort_if_blocking_others(self, to: NodeName) -> None:
         """Raise `PeerUnreachable` if the peer has failed and other snapshots are waiting.
 
         If none is waiting, the transfer continues: a peer that only paused should not lose hours of work.
         """
-        if self._wanted > limits.SNAPSHOTS_SENT_AT_ONCE_MAX and self.has_failed(to):
+        if len(self._transfers) > limits.SNAPSHOTS_SENT_AT_ONCE_MAX and self.has_failed(to):
             raise PeerUnreachable(f"{to} has failed, and other snapshots are waiting to be sent")
 
     async def _send(self, to: NodeName, replica: Replica) -> None:
@@ -255,7 +258,9 @@ class Snapshots:
             logger.warning("snapshot rejected", shard=request.shard, sender=sender, error=reason)
             self._pop_staging(request.shard)
             if isinstance(error, OutOfSpace):
-                self.space.on_snapshot_refused(replica, sender)
+                # If retained segments were in the way of the installation, the leader's next attempt may fit.
+                if not (request.done and await self.store_worker.submit(release_retained, self.disk)):
+                    self.space.on_snapshot_refused(replica, sender)
                 await self.store_worker.submit(staged[1].discard)
             return self._response(request, replica, success=False)
         return self._response(request, replica, success=True)

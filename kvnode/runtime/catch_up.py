@@ -23,7 +23,7 @@ from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import Worker
 from kvnode.shard.replica import Replica
 from kvnode.storage.capacity import retention_bytes
-from kvnode.storage.disk import RETAINED_PREFIX, Disk, DiskFailed
+from kvnode.storage.disk import Disk, DiskFailed
 from kvnode.storage.wal import Wal
 from kvnode.storage.wal_index import Block, Span, read_block
 from kvnode.types import Index, NodeName, Shard, Term
@@ -65,8 +65,7 @@ class CatchUp(Subsystem):
     @property
     def retained_bytes(self) -> int:
         """The disk space of the retained segments at the last measurement."""
-        sizes = self.space.disk_usage.sizes
-        return sum(size_bytes for name, size_bytes in sizes.items() if name.startswith(RETAINED_PREFIX))
+        return self.space.disk_usage.retained_bytes
 
     def tick(self) -> None:
         """Tell the WAL what to retain, and delete the segments that exceed it."""

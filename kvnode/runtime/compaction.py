@@ -111,12 +111,11 @@ class Compaction(Subsystem):
         self._tasks.start(self._run(), "compact the store")
 
     def _make_room(self) -> None:
-        """Release the retained WAL and the ballast if the copy needs their space, or raise `NoSpace`."""
+        """Release the ballast if the copy needs its space. Raise `NoSpace` if that is not enough."""
         needed_bytes = self._store.usage().used_bytes + self._margin_bytes()
-        if self._disk.usage().free_bytes < needed_bytes:
-            release_retained(self._disk)
         disk = self._disk.usage()
-        free_bytes = disk.free_bytes + disk.sizes.get(BALLAST_NAME, 0)
+        spare_bytes = disk.free_bytes + disk.retained_bytes
+        free_bytes = spare_bytes + disk.sizes.get(BALLAST_NAME, 0)
         if free_bytes < needed_bytes:
             raise NoSpace(
                 f"a compaction needs {mib(needed_bytes)} for a copy of the store, but the file system has "
@@ -124,8 +123,16 @@ class Compaction(Subsystem):
                 "system. Deleting keys makes the copy smaller, and new writes reuse their space without a "
                 "compaction"
             )
-        if disk.free_bytes < needed_bytes:
+        if spare_bytes < needed_bytes:
             self._disk.release_ballast()
+
+    async def _has_free(self, size_bytes: int) -> bool:
+        """Return True if this much space is free. Release the retained WAL unless a step fits as well."""
+        disk = self._disk.usage()
+        if disk.retained_bytes and disk.free_bytes < size_bytes + 2 * STEP_SIZE_BYTES:
+            await self._worker.submit(release_retained, self._disk)
+            disk = self._disk.usage()
+        return disk.free_bytes >= size_bytes
 
     def _margin_bytes(self) -> int:
         """Return the free space that the copy must leave to flushes."""
@@ -144,12 +151,13 @@ class Compaction(Subsystem):
             except NoSpace:
                 await self._repack()  # Partly empty pages count as in use, but the copy will not have them.
                 self._make_room()
+            await self._has_free(self._margin_bytes())
             await self._worker.submit(self._store.begin_compaction)
             while (
                 copied_bytes := await self._worker.submit(self._store.compact, STEP_SIZE_BYTES, self._pace)
             ) is not None:
                 status.copied_bytes = min(copied_bytes, status.total_bytes)
-                if self._disk.usage().free_bytes < self._margin_bytes() and not release_retained(self._disk):
+                if not await self._has_free(self._margin_bytes()):
                     raise CopyFailed("the file system has filled up; delete keys or other files first")
         except (CopyFailed, NoSpace) as error:
             status.error = f"the compaction was abandoned, and the store is unchanged: {error}"

@@ -25,7 +25,7 @@ from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
 from kvnode.shard.space_budget import Growth
 from kvnode.storage.capacity import capacity_of
-from kvnode.storage.disk import BALLAST_NAME, Disk, OutOfSpace, release_retained
+from kvnode.storage.disk import BALLAST_NAME, Disk, OutOfSpace
 from kvnode.storage.long_keys import LONG_KEY_FACTOR
 from kvnode.storage.memtable import Table
 from kvnode.storage.store import Store, StoreUsage
@@ -767,8 +767,6 @@ class Space:
 
     def on_snapshot_refused(self, replica: Replica, sender: NodeName) -> None:
         """Record that a snapshot did not fit, so that the leaders stop counting on this node."""
-        if release_retained(self._disk):
-            return  # The leader's next attempt may fit.
         if self._will_fit(replica, sender):
             self._disk.release_ballast()
         self._stuck_until = self._driver.time() + REFUSAL_TIME

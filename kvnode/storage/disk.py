@@ -53,6 +53,11 @@ class DiskUsage(NamedTuple):
     sizes: dict[str, int]
     """The disk space of each directory entry, including the ballast and whole subdirectories."""
 
+    @property
+    def retained_bytes(self) -> int:
+        """The disk space of the retained WAL segments."""
+        return sum(size_bytes for name, size_bytes in self.sizes.items() if name.startswith(RETAINED_PREFIX))
+
 
 def lock_directory(directory: str | Path) -> int:
     """Take an exclusive lock on `directory`, and return the file descriptor that holds it.
@@ -133,7 +138,10 @@ class Disk(Protocol):
 
 
 def release_retained(disk: Disk) -> bool:
-    """Delete all retained WAL segments, because their space is needed. Return True if there were any."""
+    """Delete all retained WAL segments, because their space is needed. Return True if there were any.
+
+    This can take seconds, so it must not run on the event loop.
+    """
     names = [name for name in disk.names() if name.startswith(RETAINED_PREFIX)]
     for name in names:
         disk.remove(name)

@@ -439,21 +439,20 @@ class Wal:
             pinned_by = [shard for shard, index in segment.largest.items() if index > flushed.get(shard, 0)]
             if pinned_by:
                 break
-            # Sync each removal separately, so that a crash cannot leave a gap between segments.
-            if segment.size_bytes <= self.retention_bytes and (self._retained or self._is_needed(segment)):
+            # Retained segments have no gaps, and `trim_retained` deletes any excess one file at a time.
+            if self._retained or (segment.size_bytes <= self.retention_bytes and self._is_needed(segment)):
                 self._disk.rename(segment.name, retained_name(number))
                 self._retained.append(segment)
             else:
-                while self._retained:  # No follower could get past the gap.
-                    self._disk.remove(retained_name(self._retained.pop().number))
                 self._disk.remove(segment.name)
+            # Sync each removal separately, so that a crash cannot leave a gap between segments.
             self._disk.sync_directory()
             del self._segments[number]
+            if self._exceeds_retention():
+                self.trim_retained()
             removed += 1
         self.pinned_by = pinned_by
         if removed:
-            while self._exceeds_retention():
-                self._disk.remove(retained_name(self._retained.pop(0).number))
             self._forget_deleted()
         if removed and not self._spare_size_bytes:
             self.reserve_spare()  # Do this now, before the store or another program takes the space.

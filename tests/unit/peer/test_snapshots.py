@@ -99,6 +99,23 @@ async def test_stalled_snapshot_is_aborted(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @in_virtual_time
+async def test_two_snapshots_of_one_shard_for_one_peer_take_turns() -> None:
+    """A repair and Raft can both ask for one, and the first chunk of each would abort the other."""
+    sender: Any = sender_to(Peer(0, 0.0))
+    steps: list[str] = []
+
+    async def send(*_: object) -> None:
+        steps.append("start")
+        await asyncio.sleep(1)
+        steps.append("end")
+
+    sender._send = send
+    sender.replicas = {0: "a replica"}
+    await asyncio.gather(sender.send("n2", 0), sender.send("n2", 0))
+    assert steps == ["start", "end"] * 2
+
+
+@in_virtual_time
 async def test_snapshots_to_a_failed_peer_yield_to_a_queued_snapshot() -> None:
     """Transfers to a dead host hang, and the queued follower may be needed for a quorum."""
     sender: Any = sender_to(Peer(0, 0.0))
@@ -110,8 +127,8 @@ async def test_snapshots_to_a_failed_peer_yield_to_a_queued_snapshot() -> None:
         sent.set()
 
     sender._send = send
-    sender.replicas = {0: "a replica"}
-    to_dead_peer = asyncio.gather(*(sender.send("dead", 0) for _ in range(limits.SNAPSHOTS_SENT_AT_ONCE_MAX)))
+    sender.replicas = dict.fromkeys(range(limits.SNAPSHOTS_SENT_AT_ONCE_MAX), "a replica")
+    to_dead_peer = asyncio.gather(*(sender.send("dead", shard) for shard in sender.replicas))
     done, _ = await asyncio.wait((to_dead_peer,), timeout=0.1)
     assert not done  # The transfers continue while no other snapshot is queued.
     await asyncio.wait_for(sender.send("n2", 0), 5)
