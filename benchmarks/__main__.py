@@ -17,6 +17,7 @@ BENCHMARKS = {
     "curves": "scaling with callers, value size, shards, nodes and keys",
     "degraded": "throughput and latency while one node is slow or half reachable",
     "django-cache": "Django's cache on kvnode compared with Valkey",
+    "engines": "the store compared with other layouts and storage engines",
     "etcd-api": "etcd's API on kvnode compared with etcd",
     "expensive": "a search for the valid requests that take the most time and memory",
     "failover": "the outage of strong writes after a leader is killed",
