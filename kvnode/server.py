@@ -134,6 +134,7 @@ def build_cluster_service(node: Node, authenticator: Authenticator, metrics: Met
             space=storage.space,
             compaction=storage.compaction,
             scrubber=node.peers.scrubber,
+            snapshot_progress=node.peers.snapshots.progress,
             split_restore=node.membership.split_restore,
             authenticator=authenticator,
         ),

@@ -13,6 +13,7 @@ from kvcommon.credential_expiry import Urgency
 from kvnode import __version__, is_compiled
 from kvnode.membership.split_restore import SplitRestoreDetector
 from kvnode.peer.scrubber import Scrubber
+from kvnode.peer.snapshot_progress import SnapshotProgress
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.routing.responses import ROLES
 from kvnode.routing.shard_map import ShardMap
@@ -45,6 +46,7 @@ class StatusHandlers:
     space: Space
     compaction: Compaction
     scrubber: Scrubber
+    snapshot_progress: SnapshotProgress
     split_restore: SplitRestoreDetector
     authenticator: Authenticator
 
@@ -79,6 +81,7 @@ class StatusHandlers:
             store_limit_bytes=self.space.capacity.limit_bytes,
             store_full=not self.space.has_room(self.me.node),
             compaction=self.compaction.status,
+            snapshots=self.snapshot_progress.statuses(),
             free_bytes=self.disk.free_bytes(),
             memory_bytes=portable.resident_memory_bytes(),
             out_of_space=self.driver.out_of_space,

@@ -25,6 +25,7 @@ from kvapi.v1 import replication_pb2
 from kvnode import limits
 from kvnode.errors import Corrupt, CorruptRow, KvnodeError
 from kvnode.observability.background_spans import BackgroundTracer
+from kvnode.peer.snapshot_progress import SnapshotProgress
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.raft import leader
 from kvnode.runtime.driver import Driver
@@ -85,6 +86,7 @@ class Snapshots:
         self.not_sent = 0
         self.installed = 0
         self.not_installed = 0
+        self.progress = SnapshotProgress(self.driver.loop.time)
         self._staging: dict[Shard, tuple[tuple[NodeName, int, int], Staging]] = {}
         self._last_chunk_at: dict[Shard, Seconds] = {}
         """The arrival time of the latest chunk of each incoming snapshot."""
@@ -146,6 +148,7 @@ class Snapshots:
                     header = StateMachine.position(self.store.get(shard, META))
                 index = header.index
                 leader.on_snapshot_started(replica.raft, to, index)
+                rows = stack.enter_context(self.progress.track(to, replica, rows))
                 requests = self._requests(replica, term, header, rows)
                 response = await self._deliver(to, requests, is_urgent=is_urgent)
             if success := response.success:

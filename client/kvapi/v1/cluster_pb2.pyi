@@ -168,7 +168,7 @@ class ShardStatus(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., role: _Optional[_Union[_kv_pb2.Role, str]] = ..., term: _Optional[int] = ..., leader: _Optional[str] = ..., last_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., flushed_index: _Optional[int] = ..., first_index: _Optional[int] = ..., state_hash: _Optional[int] = ..., pending_eventual: _Optional[int] = ..., superseded: _Optional[int] = ..., keys: _Optional[int] = ..., lag: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("node", "unreachable_peers", "version", "uptime_ms", "shards", "log_size_bytes", "store_size_bytes", "free_bytes", "memory_bytes", "out_of_space", "transport", "certificate_expires_s", "damaged_shards", "restoring", "split_restore", "certificate_warning", "certificate_critical", "store_used_bytes", "store_limit_bytes", "store_full", "compaction", "compiled")
+    __slots__ = ("node", "unreachable_peers", "version", "uptime_ms", "shards", "log_size_bytes", "store_size_bytes", "free_bytes", "memory_bytes", "out_of_space", "transport", "certificate_expires_s", "damaged_shards", "restoring", "split_restore", "certificate_warning", "certificate_critical", "store_used_bytes", "store_limit_bytes", "store_full", "compaction", "compiled", "snapshots")
     class UnreachablePeersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -198,6 +198,7 @@ class StatusResponse(_message.Message):
     STORE_FULL_FIELD_NUMBER: _ClassVar[int]
     COMPACTION_FIELD_NUMBER: _ClassVar[int]
     COMPILED_FIELD_NUMBER: _ClassVar[int]
+    SNAPSHOTS_FIELD_NUMBER: _ClassVar[int]
     node: Member
     unreachable_peers: _containers.ScalarMap[str, str]
     version: str
@@ -220,7 +221,28 @@ class StatusResponse(_message.Message):
     store_full: bool
     compaction: CompactionStatus
     compiled: bool
-    def __init__(self, node: _Optional[_Union[Member, _Mapping]] = ..., unreachable_peers: _Optional[_Mapping[str, str]] = ..., version: _Optional[str] = ..., uptime_ms: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., log_size_bytes: _Optional[int] = ..., store_size_bytes: _Optional[int] = ..., free_bytes: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., out_of_space: bool = ..., transport: _Optional[str] = ..., certificate_expires_s: _Optional[int] = ..., damaged_shards: _Optional[_Iterable[int]] = ..., restoring: bool = ..., split_restore: _Optional[str] = ..., certificate_warning: _Optional[str] = ..., certificate_critical: bool = ..., store_used_bytes: _Optional[int] = ..., store_limit_bytes: _Optional[int] = ..., store_full: bool = ..., compaction: _Optional[_Union[CompactionStatus, _Mapping]] = ..., compiled: bool = ...) -> None: ...
+    snapshots: _containers.RepeatedCompositeFieldContainer[SnapshotStatus]
+    def __init__(self, node: _Optional[_Union[Member, _Mapping]] = ..., unreachable_peers: _Optional[_Mapping[str, str]] = ..., version: _Optional[str] = ..., uptime_ms: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., log_size_bytes: _Optional[int] = ..., store_size_bytes: _Optional[int] = ..., free_bytes: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., out_of_space: bool = ..., transport: _Optional[str] = ..., certificate_expires_s: _Optional[int] = ..., damaged_shards: _Optional[_Iterable[int]] = ..., restoring: bool = ..., split_restore: _Optional[str] = ..., certificate_warning: _Optional[str] = ..., certificate_critical: bool = ..., store_used_bytes: _Optional[int] = ..., store_limit_bytes: _Optional[int] = ..., store_full: bool = ..., compaction: _Optional[_Union[CompactionStatus, _Mapping]] = ..., compiled: bool = ..., snapshots: _Optional[_Iterable[_Union[SnapshotStatus, _Mapping]]] = ...) -> None: ...
+
+class SnapshotStatus(_message.Message):
+    __slots__ = ("shard", "follower", "sent_rows", "total_rows", "sent_bytes", "elapsed_ms", "remaining_ms", "installing")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    FOLLOWER_FIELD_NUMBER: _ClassVar[int]
+    SENT_ROWS_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_ROWS_FIELD_NUMBER: _ClassVar[int]
+    SENT_BYTES_FIELD_NUMBER: _ClassVar[int]
+    ELAPSED_MS_FIELD_NUMBER: _ClassVar[int]
+    REMAINING_MS_FIELD_NUMBER: _ClassVar[int]
+    INSTALLING_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    follower: str
+    sent_rows: int
+    total_rows: int
+    sent_bytes: int
+    elapsed_ms: int
+    remaining_ms: int
+    installing: bool
+    def __init__(self, shard: _Optional[int] = ..., follower: _Optional[str] = ..., sent_rows: _Optional[int] = ..., total_rows: _Optional[int] = ..., sent_bytes: _Optional[int] = ..., elapsed_ms: _Optional[int] = ..., remaining_ms: _Optional[int] = ..., installing: bool = ...) -> None: ...
 
 class CompactRequest(_message.Message):
     __slots__ = ()

@@ -51,6 +51,8 @@ def status(
             *(degraded_text(status.node) for status in successes(nodes).values() if status.node.degraded),
             *interpreted_notes(nodes),
         ]
+        if any(status.snapshots for status in successes(nodes).values()):
+            parts += ["", snapshots_table(nodes)]
         return Result(
             data,
             [*parts, "", shards_table(nodes)] if shards else parts,
@@ -104,6 +106,29 @@ def interpreted_notes(nodes: Nodes) -> list[str]:
     statuses = successes(nodes).values()
     names = [status.node.name for status in statuses if status.HasField("compiled") and not status.compiled]
     return [f"not compiled, and therefore up to three times slower: {', '.join(names)}"] if names else []
+
+
+def snapshots_table(nodes: Nodes) -> Table:
+    """Return a table with one row per snapshot in flight."""
+    rows: list[list[object]] = []
+    for status in successes(nodes).values():
+        for snapshot in status.snapshots:
+            left = "installing" if snapshot.installing else "unknown"
+            if snapshot.HasField("remaining_ms"):
+                left = duration_text(snapshot.remaining_ms / 1000)
+            rows.append(
+                [
+                    f"shard {snapshot.shard}",
+                    status.node.name,
+                    snapshot.follower,
+                    f"{100 * snapshot.sent_rows // max(1, snapshot.total_rows)}%",
+                    size_text(snapshot.sent_bytes),
+                    duration_text(snapshot.elapsed_ms / 1000),
+                    left,
+                ]
+            )
+    headers = ["snapshot", "from", "to", "done", "sent", "elapsed", "left"]
+    return Table(headers, rows, right="done sent elapsed left")
 
 
 def shards_table(nodes: Nodes) -> Table:

@@ -15,6 +15,7 @@ from kvctl.cli import refresh
 from kvctl.cli.errors import CliError, ExitCode
 from kvctl.cli.table import layout
 from kvctl.commands.status import interpreted_notes, nodes_table
+from kvctl.remote.admin import Admin, Member
 from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.kvctl_runner import Run
 
@@ -62,6 +63,28 @@ def test_nodes_behind_forwarded_ports_are_queried_at_given_endpoints(
 def test_status_shards_lists_each_replica(run: Run, cluster: AdminCluster) -> None:
     out = run("status", "--shards").out
     assert len([line for line in out.splitlines() if line.split()[1:2] in (["n1"], ["n2"], ["n3"])]) == 12
+
+
+def test_status_shows_the_snapshots_in_flight(
+    run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert "SNAPSHOT" not in run("status").out
+    sent = {"follower": "n3", "sent_rows": 100, "sent_bytes": 50 << 20, "elapsed_ms": 10_000}
+    snapshots = [
+        {"shard": 2, "total_rows": 400, "remaining_ms": 30_000, **sent},
+        {"shard": 3, "total_rows": 101, **sent},
+        {"shard": 4, "total_rows": 100, "installing": True, **sent},
+    ]
+    answer = cluster_pb2.StatusResponse(node={"name": "n1"}, snapshots=snapshots)
+    monkeypatch.setattr(Admin, "statuses", lambda self: {Member("n1", "host:7401"): answer})
+    assert [" ".join(line.split()) for line in run("status").out.splitlines()[-4:]] == [
+        "SNAPSHOT FROM TO DONE SENT ELAPSED LEFT",
+        "shard 2 n1 n3 25% 50.0 MiB 10.0 s 30.0 s",
+        "shard 3 n1 n3 99% 50.0 MiB 10.0 s unknown",
+        "shard 4 n1 n3 100% 50.0 MiB 10.0 s installing",
+    ]
+    listed = run("status", "-o", "json").json["nodes"][0]["snapshots"]
+    assert [snapshot["remaining_ms"] for snapshot in listed] == [30_000, None, None]
 
 
 def test_status_fits_80_columns_and_wide_has_the_rest() -> None:

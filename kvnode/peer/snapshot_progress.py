@@ -1,0 +1,89 @@
+"""Measures how far the snapshots that a node sends have come, for `kvctl status`.
+
+The size of a shard is not stored, and measuring it would take a pass over its rows. Progress is therefore
+counted in rows, whose number follows from the counters of the state machine.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+from kvapi.v1 import cluster_pb2
+from kvnode import limits
+from kvnode.codec.messages import KeyspaceInfo
+from kvnode.shard.replica import Replica
+from kvnode.storage.store import Row
+from kvnode.types import NodeName, Seconds, Shard
+
+
+@dataclass(eq=False)
+class _Transfer:
+    """One snapshot in flight."""
+
+    shard: Shard
+    to: NodeName
+    began: Seconds
+    rows_estimated: int
+    rows: int = 0
+    size_bytes: int = 0
+    is_sent: bool = False
+
+    def count(self, rows: Iterable[Row]) -> Iterator[Row]:
+        for row in rows:
+            self.rows += 1
+            self.size_bytes += len(row[0]) + len(row[1])
+            yield row
+        self.is_sent = True
+
+    def status(self, now: Seconds) -> cluster_pb2.SnapshotStatus:
+        elapsed_ms = int((now - self.began) * 1000)
+        rows_left = self.rows_estimated - self.rows
+        can_estimate = self.rows > 0 and rows_left > 0 and not self.is_sent
+        return cluster_pb2.SnapshotStatus(
+            shard=self.shard,
+            follower=self.to,
+            sent_rows=self.rows,
+            total_rows=self.rows if self.is_sent else max(self.rows_estimated, self.rows + 1),
+            sent_bytes=self.size_bytes,
+            elapsed_ms=elapsed_ms,
+            remaining_ms=elapsed_ms * rows_left // self.rows if can_estimate else None,
+            installing=self.is_sent,
+        )
+
+
+class SnapshotProgress:
+    """The progress of the snapshots that this node is sending."""
+
+    def __init__(self, clock: Callable[[], Seconds]) -> None:
+        self._clock = clock
+        self._transfers: list[_Transfer] = []
+
+    @contextmanager
+    def track(self, to: NodeName, replica: Replica, rows: Iterable[Row]) -> Iterator[Iterable[Row]]:
+        """Report a snapshot until the context ends. Its progress is how far the returned rows were read."""
+        transfer = _Transfer(replica.shard, to, self._clock(), _estimate_rows(replica))
+        self._transfers.append(transfer)
+        try:
+            yield transfer.count(rows)
+        finally:
+            self._transfers.remove(transfer)
+
+    def statuses(self) -> list[cluster_pb2.SnapshotStatus]:
+        """Return the status of each snapshot in flight."""
+        return [transfer.status(self._clock()) for transfer in self._transfers]
+
+
+def _estimate_rows(replica: Replica) -> int:
+    """Estimate the number of a shard's rows. `shard.row_layout` lists their kinds."""
+    machine = replica.machine
+    changes = sum(_estimate_changes(keyspace.info) for keyspace in machine.keyspaces.by_name.values())
+    superseded = min(machine.superseded_total, limits.SUPERSEDED_WRITES_PER_SHARD_MAX)
+    return machine.keys + 2 * machine.tombstones + machine.expiry.keys + superseded + changes
+
+
+def _estimate_changes(info: KeyspaceInfo) -> int:
+    """Count one change for each revision, as far as the history's size allows. A restore skips revisions."""
+    key_bytes = max(1, info.size_bytes // max(1, info.keys))
+    return max(0, min(info.revision - info.oldest_revision, info.history_size_bytes // key_bytes))
