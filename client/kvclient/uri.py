@@ -133,7 +133,8 @@ def _namespace(path: str) -> bytes:
 
 def _reject_password(uri: str) -> None:
     """Reject a password before any other error can quote a part of it."""
-    uri = re.sub(r"(?<=[?&]credentials=)[^&]*", "DIR", uri)  # A directory's name may contain "@".
+    # A directory's name may contain "@".
+    uri = re.sub(r"(?<=[?&]credentials=)((?!\?\w+=)[^&])*", "DIR", uri)
     redacted = redact_address(uri)
     if redacted != uri:
         raise invalid(

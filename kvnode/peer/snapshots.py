@@ -261,10 +261,10 @@ class Snapshots:
             logger.warning("snapshot rejected", shard=request.shard, sender=sender, error=reason)
             self._pop_staging(request.shard)
             if isinstance(error, OutOfSpace):
+                await self.store_worker.submit(staged[1].discard)
                 # If retained segments were in the way of the installation, the leader's next attempt may fit.
                 if not (request.done and await self.store_worker.submit(release_retained, self.disk)):
                     self.space.on_snapshot_refused(replica, sender)
-                await self.store_worker.submit(staged[1].discard)
             return self._response(request, replica, success=False)
         return self._response(request, replica, success=True)
 
@@ -332,7 +332,7 @@ class Snapshots:
                 # An invalid row raises before the transaction commits, so the old state is kept.
                 rows = checked(staging.finish(), Position(request.last_index, request.last_term))
                 is_urgent = replica.applied == self._installed_index.get(shard)
-                rows = self.pacer.on_thread(rows, lambda: is_urgent or self.flusher.is_full)
+                rows = self.pacer.on_thread(rows, lambda: is_urgent or self.flusher.is_behind)
                 await self.store_worker.submit(lambda: self.store.replace(shard, LOCAL, rows))
                 await self.store_worker.submit(staging.discard)
                 self.flusher.replaced[shard] = request.last_index

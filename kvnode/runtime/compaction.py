@@ -151,7 +151,7 @@ class Compaction(Subsystem):
             except NoSpace:
                 await self._repack()  # Partly empty pages count as in use, but the copy will not have them.
                 self._make_room()
-            await self._has_free(self._margin_bytes())
+            await self._has_free(self._store.usage().used_bytes + self._margin_bytes())
             await self._worker.submit(self._store.begin_compaction)
             while (
                 copied_bytes := await self._worker.submit(self._store.compact, STEP_SIZE_BYTES, self._pace)

@@ -97,6 +97,7 @@ class Flusher(Subsystem):
         """The size of the WAL when the last flush began, minus what that flush truncated."""
         self.durations = Histogram()
         """The durations of successful flushes in microseconds, with pacing but without WAL truncation."""
+        self._is_near_pause = False
         self._committed_bytes = 0.0
         self._committing: Seconds = 0.0
         """The decaying sums of the size and the duration of the transactions that were not paced."""
@@ -116,7 +117,7 @@ class Flusher(Subsystem):
         size_bytes = sum(
             r.raft.log.size_bytes_after(r.flushed) - r.raft.log.size_bytes_after(r.applied)
             for r in self._replicas.values()
-            if r.machine.corruption is None
+            if r.machine.corruption is None and r.shard not in self.replaced
         )
         return size_bytes >= factor * max(4 * self.memtable_size_bytes, PAUSE_SIZE_BYTES_MIN)
 
@@ -124,6 +125,11 @@ class Flusher(Subsystem):
     def is_full(self) -> bool:
         """True if the memtables have reached their size limit. Any thread may read this."""
         return self._memtable_bytes >= self.memtable_size_bytes
+
+    @property
+    def is_behind(self) -> bool:
+        """True if writes may soon have to wait for a flush. Any thread may read this."""
+        return self.is_full or self._is_near_pause
 
     @property
     def due(self) -> bool:
@@ -145,8 +151,7 @@ class Flusher(Subsystem):
 
     @property
     def _is_urgent(self) -> bool:
-        is_behind = self.is_full or self._driver.throttle.bytes_per_s > 0
-        return is_behind or self._space.is_restricted or self._log.needs_truncation
+        return self.is_behind or self._space.is_restricted or self._log.needs_truncation
 
     def tick(self) -> None:
         """Start a flush if one is due or the disk is full, unless the previous one is still running."""
@@ -165,8 +170,9 @@ class Flusher(Subsystem):
         can_flush = not self._space.has_flush_failed
         flush_bytes_per_s = self._committed_bytes / self._committing if self._committing and can_flush else 0
         self._driver.throttle.bytes_per_s = allowed_bytes_per_s(flush_bytes_per_s, excess)
-        is_behind = self._memtable_bytes >= pause_bytes or self._has_applied_entries(2)
-        self._driver.pause_applying(is_behind and can_flush)
+        self._is_near_pause = excess > 0 or self._has_applied_entries(1)
+        must_pause = self._memtable_bytes >= pause_bytes or self._has_applied_entries(2)
+        self._driver.pause_applying(must_pause and can_flush)
 
     async def _maybe_flush(self) -> None:
         if self.due and not self.lock.locked():

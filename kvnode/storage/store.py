@@ -538,20 +538,26 @@ class LmdbStore:
     @contextmanager
     def _committing(self) -> Iterator[lmdb.Transaction]:
         """Commit and sync on exit. After `OutOfSpace` or an error of LMDB, nothing has changed."""
-        with self._env.begin(write=True) as txn:
+        # The `with` statement of lmdb 1.7.5 fails if the transaction was committed within its block.
+        txn = self._env.begin(write=True)
+        try:
             start = Start(os.path.join(self._directory, DATA_NAME))
             yield txn
             self._used_bytes_before = used_bytes(self._env)
-            try:
-                with self._write_back.atomically(start):
-                    txn.commit()
-            except OSError as error:
-                self._failed = (
-                    f"cannot sync the store in {self._directory}: {error}. Stop the node and check the disk"
-                )
-                raise DiskFailed(self._failed) from error
-            finally:
-                self._used_bytes_before = None
+            self._commit_durably(txn, start)
+        finally:
+            self._used_bytes_before = None
+            txn.abort()
+
+    def _commit_durably(self, txn: lmdb.Transaction, start: Start) -> None:
+        try:
+            with self._write_back.atomically(start):
+                txn.commit()
+        except OSError as error:
+            self._failed = (
+                f"cannot sync the store in {self._directory}: {error}. Stop the node and check the disk"
+            )
+            raise DiskFailed(self._failed) from error
 
     def _release_pages(self) -> None:
         """Commit a no-op, because LMDB reuses the pages that a commit frees only after the next commit."""

@@ -238,6 +238,22 @@ def test_wait_for_the_lock_ends_in_an_outage_after_max_retries(
     assert flow.app.backend.exception_safe_to_retry(raised.value)
 
 
+def test_body_is_sent_after_a_time_in_which_only_reads_succeed(
+    flow: Workflow, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A lock swallows the errors of its writes, so it times out although it has no holder."""
+    acquire = kvclient.Lock.acquire
+    refusals = [False] * _chords._LOCK_ATTEMPTS
+    flow.start(1)
+    monkeypatch.setattr(
+        kvclient.Lock,
+        "acquire",
+        lambda *args, **options: refusals.pop() if refusals else acquire(*args, **options),
+    )
+    flow.finish(0)
+    assert flow.bodies == [[0]]
+
+
 def test_wait_for_the_lock_ends_if_its_holder_hangs(flow: Workflow, monkeypatch: pytest.MonkeyPatch) -> None:
     def repeat() -> None:
         monkeypatch.setattr(_chords, "_LOCK_WAIT_S", 0.01)

@@ -160,6 +160,8 @@ class Chord:
                     lock.release()
                 return
             self._kv.exists(self._ended)  # A lock waits through an outage, but this read raises its error.
+        if not lock.locked():  # No holder will send the body.
+            raise kvclient.Unavailable("the chord's lock is free, but could not be acquired", key=self._ended)
         raise kvclient.LockTimeout(
             f"the chord's lock was not free within {_LOCK_ATTEMPTS * _LOCK_WAIT_S:g} s; check whether the "
             "worker that sends the body can reach the broker, or enable result_backend_always_retry",
