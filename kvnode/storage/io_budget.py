@@ -18,7 +18,7 @@ LATE_BY: Seconds = 0.015
 """A WAL sync is late if it takes this much longer than twice the usual one, and its transfer."""
 TRANSFER_BYTES_PER_S = 50e6
 REST_RATIO_MAX = 6.0
-"""Background work keeps at least a seventh of the time, because a flush must finish for writes to go on."""
+"""Background work keeps at least a seventh of the time, because writes depend on the flushes."""
 REST_RATIO_STEP = 1.0
 DECAY: Seconds = 5.0
 """The time constant with which the ratio decays."""

@@ -516,6 +516,7 @@ class Network:
         if call.future is not None and not call.future.done():
             message = f"{call.target} is unreachable from {call.source}: {reason}"
             call.future.set_exception(PeerUnreachable(message, refused, lost))
+            call.future.exception()  # The caller's process may die before it retrieves the error.
 
     def _cancel_handlers(self, call: _Call) -> None:
         for task in call.handlers:
@@ -565,6 +566,7 @@ class Network:
             copy = type(error).__new__(type(error), error.message)
             copy.__dict__.update(error.__dict__, metadata=dict(error.metadata))
             call.future.set_exception(copy)
+            call.future.exception()  # The caller's process may die before it retrieves the error.
 
     # ---- Client requests ----
 

@@ -24,7 +24,7 @@ PURPOSES: dict[tuple[str, str], tuple[str, ...]] = {
     ("lost-disk", "41"): (),
     ("clocks", "53"): (),
     ("transactions", "68"): (),
-    ("disks", "3123"): (),
+    ("disks", "3123"): ("disk full",),
     ("mixed", "31c633.7"): (),
     ("bootstrap", "9"): (),
     ("members", "x108"): (),
@@ -64,7 +64,6 @@ PURPOSES: dict[tuple[str, str], tuple[str, ...]] = {
         "keys imported",
         "imports resumed",
         "bridge",
-        "disk full",
         "cluster power loss",
     ),
     ("keyspaces", "2"): (

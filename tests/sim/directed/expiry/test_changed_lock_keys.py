@@ -292,7 +292,7 @@ def test_restored_cluster_ends_old_locks_and_checks_the_keys_of_new_ones(shards:
                 renewal = cluster.stub("n1").Renew(_renewal_of(entry), timeout=5)
                 if shard_of_lease(entry.lease) < shards:
                     assert (await renewal).ended == [entry.lease]
-                else:  # The SDK gives up a lease after this error too.
+                else:  # The SDK abandons a lease after this error too.
                     with pytest.raises(grpc.RpcError, match="INVALID_ARGUMENT"):
                         await renewal
             successor = kv.lock(names[0], ttl=TTL_S)

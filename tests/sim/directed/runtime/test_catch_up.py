@@ -75,9 +75,10 @@ async def test_successor_of_a_crashed_leader_serves_the_follower(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     await leave_n3_behind(cluster, kv)
+    assert retained(cluster, "n2")
     cluster.nodes["n1"].lose_power()
     assert await snapshots_to_catch_up(cluster) == 0
-    assert cluster.counts["retained windows of another leader"]
+    assert cluster.node("n2").storage.catch_up.entries_read > 0
 
 
 @on_simulated_cluster(shards=8)
