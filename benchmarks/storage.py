@@ -1,8 +1,8 @@
 """Measure long runs of random writes on a large store beside etcd: on a cloud volume, and after a restart.
 
 The cloud volume is a control group for each node, with 3,000 operations and 125 MiB per second. It needs root
-and the blkio controller of control groups v1. Bytes written are those of the whole device, so the machine
-must be idle. The temporary directory must be on a block device.
+and the blkio and memory controllers of control groups v1. Bytes written are those of the whole device, so the
+machine must be idle. The temporary directory must be on a block device.
 
 Example:
     python -m benchmarks storage --only cloud-disk
@@ -13,18 +13,19 @@ from __future__ import annotations
 import argparse
 import hashlib
 import os
+import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import grpc
 
-from benchmarks.loaders import replay
+from benchmarks.loaders import build_grpcload, replay
 from benchmarks.measure import machine, process_memory_mib
 from benchmarks.systems import GET_STRONG, PUT_STRONG, Etcd, Kvnode, System, etcd_program, field
 from kvapi.v1 import kv_pb2
@@ -32,10 +33,13 @@ from kvapi.v1 import kv_pb2
 DEFAULTS = {"seconds": 40.0, "callers": 30}
 MIB = 1024 * 1024
 BLKIO = Path("/sys/fs/cgroup/blkio")
+MEMORY = Path("/sys/fs/cgroup/memory")
 CLOUD_VOLUME = {"read_iops": 3_000, "write_iops": 3_000, "read_bps": 125 * MIB, "write_bps": 125 * MIB}
 BATCH_KEYS = 100
 MISSED_PUTS = 100_000
 PATIENCE_S = 600.0
+DOWN_S = 30.0
+HOT_KEYS = 1_000
 
 Figures = Iterator[tuple[str, float]]
 
@@ -74,16 +78,27 @@ def fill(system: System, numbers: range, value: bytes) -> None:
         list(pool.map(lambda first: until_success(partial(write, first)), numbers[::BATCH_KEYS]))
 
 
-def put_randomly(system: System, keys: int, value_bytes: int, options: argparse.Namespace) -> dict[str, Any]:
-    """Overwrite random keys at their leaders, and return grpcload's report."""
+@contextmanager
+def random_calls(system: System, operation: str, keys: int, callers: int) -> Iterator[list[Any]]:
+    """Provide grpcload's arguments for calls with random keys at their leaders."""
     leaders = system.leaders(map(key, range(keys)))
     nodes = sorted(set(leaders.values()))
     with tempfile.NamedTemporaryFile("w", suffix=".keys") as file:
         file.writelines(f"{nodes.index(node)} {name.decode()}\n" for name, node in leaders.items())
         file.flush()
-        arguments: list[Any] = ["-i", "-t", ",".join(nodes), "-p", system.paths[PUT_STRONG], "-k", file.name]
-        arguments += ["-c", 6 // len(nodes), "-m", max(1, options.callers // 6), "-v", value_bytes]
-        return replay(arguments, options.seconds, 1, is_whole=False)
+        arguments: list[Any] = ["-i", "-t", ",".join(nodes), "-p", system.paths[operation], "-k", file.name]
+        yield [*arguments, "-c", 6 // len(nodes), "-m", max(1, callers // 6)]
+
+
+def put_randomly(system: System, keys: int, value_bytes: int, options: argparse.Namespace) -> dict[str, Any]:
+    """Overwrite random keys, and return grpcload's report."""
+    with random_calls(system, PUT_STRONG, keys, options.callers) as arguments:
+        return replay([*arguments, "-v", value_bytes], options.seconds, 1, is_whole=False)
+
+
+def failures_in(report: dict[str, Any]) -> int:
+    """Return the number of failed calls in a report of grpcload."""
+    return int(report["transport_errors"] + sum(report["bad"].values()))
 
 
 def device_of(system: System) -> str:
@@ -99,18 +114,36 @@ def written_bytes(system: System) -> int:
 
 
 @contextmanager
+def control_group(controller: Path, name: str, settings: dict[str, object]) -> Iterator[Path]:
+    """Provide the process list of a new control group. Its processes leave it at the end."""
+    group = controller / name
+    group.mkdir()
+    try:
+        for setting, value in settings.items():
+            (group / setting).write_text(str(value))
+        yield group / "cgroup.procs"
+    finally:
+        for pid in (group / "cgroup.procs").read_text().split():
+            (controller / "cgroup.procs").write_text(pid)
+        group.rmdir()
+
+
+def cloud_volume(system: System, name: object) -> AbstractContextManager[Path]:
+    """Return a control group with the limits of a cloud volume."""
+    device = device_of(system)
+    limits: dict[str, object] = {
+        f"blkio.throttle.{kind}_device": f"{device} {limit}" for kind, limit in CLOUD_VOLUME.items()
+    }
+    return control_group(BLKIO, f"{system.directory.name}-{name}", limits)
+
+
+@contextmanager
 def on_cloud_volumes(system: System) -> Iterator[None]:
     """Limit the I/O of each node."""
     os.sync()
     with ExitStack() as cleanup:
         for pid in system.pids:
-            group = BLKIO / f"{system.directory.name}-{pid}"
-            group.mkdir()
-            cleanup.callback(group.rmdir)
-            for name, limit in CLOUD_VOLUME.items():
-                (group / f"blkio.throttle.{name}_device").write_text(f"{device_of(system)} {limit}")
-            (group / "cgroup.procs").write_text(str(pid))
-            cleanup.callback((BLKIO / "cgroup.procs").write_text, str(pid))
+            cleanup.enter_context(cloud_volume(system, pid)).write_text(str(pid))
         yield
 
 
@@ -118,14 +151,40 @@ def cloud_disk(system: System, options: argparse.Namespace) -> Figures:
     """Overwrite random keys with values of 1 KiB on throttled disks."""
     keys = options.keys // 4
     fill(system, range(keys), os.urandom(1024))
+    terms = system.terms()
     with on_cloud_volumes(system):
         report = put_randomly(system, keys, 1024, options)
     yield "puts per second", report["per_second"]
     yield "p99.9 in ms", report["p999_us"] / 1000
     yield "slowest put in ms", report["max_us"] / 1000
     yield "seconds in 100 ms intervals without a put", report["per_100ms"].count(0) / 10
-    yield "failed puts", report["transport_errors"] + sum(report["bad"].values())
+    yield "failed puts", failures_in(report)
+    yield "elections", system.terms() - terms
     yield "private memory per node in MiB", max(process_memory_mib(pid)["private"] for pid in system.pids)
+    yield from rejoin_under_load(system, keys, options)
+
+
+def catch_up(system: System) -> float:
+    """Restart the third node, and return the seconds until it has caught up."""
+    began = time.monotonic()
+    system.restart()
+    with system.channel(system.addresses[2]) as channel:  # etcd answers once it has applied everything.
+        until_success(partial(channel.unary_unary(system.paths[GET_STRONG]), field(1, key(0)), timeout=5))
+    return time.monotonic() - began
+
+
+def rejoin_under_load(system: System, keys: int, options: argparse.Namespace) -> Figures:
+    """Keep a node down for a while, and let it catch up while the puts continue. No disk is throttled."""
+    system.kill(system.addresses[2])
+    time.sleep(3)
+    with random_calls(system, PUT_STRONG, keys, options.callers) as arguments:
+        command = [build_grpcload(), *arguments, "-v", 1024, "-s", PATIENCE_S]
+        with subprocess.Popen(list(map(str, command)), stdout=subprocess.DEVNULL) as load:
+            try:
+                time.sleep(DOWN_S - 3)
+                yield f"seconds to catch up after {DOWN_S:g} s, under load", catch_up(system)
+            finally:
+                load.kill()
 
 
 def large_store(system: System, options: argparse.Namespace) -> Figures:
@@ -141,15 +200,64 @@ def large_store(system: System, options: argparse.Namespace) -> Figures:
     system.kill(system.addresses[2])
     fill(system, range(options.keys, options.keys + MISSED_PUTS), value)
     before = written_bytes(system)
-    began = time.monotonic()
-    system.restart()
-    with system.channel(system.addresses[2]) as channel:  # etcd answers once it has applied everything.
-        until_success(partial(channel.unary_unary(system.paths[GET_STRONG]), field(1, key(0)), timeout=5))
-    yield f"seconds to catch up with {MISSED_PUTS:,} puts", time.monotonic() - began
+    yield f"seconds to catch up with {MISSED_PUTS:,} puts", catch_up(system)
     yield "MiB written meanwhile", (written_bytes(system) - before) / MIB
 
 
-SCENARIOS = {"cloud-disk": cloud_disk, "large-store": large_store}
+def small_memory(system: System, options: argparse.Namespace) -> Figures:
+    """Start nodes on cloud volumes with an empty page cache, and with a quarter of their store as memory."""
+    if not isinstance(system, Kvnode):
+        return
+    keys = options.keys // 4
+    fill(system, range(keys), os.urandom(1024))
+    system.kill_all()
+    os.sync()
+    for path in filter(Path.is_file, system.directory.rglob("*")):
+        with path.open("rb") as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    memory_bytes = max(path.stat().st_size for path in system.directory.rglob("data.mdb")) // 4
+    yield "memory limit in MiB", memory_bytes / MIB
+    with ExitStack() as cleanup:
+        began = time.monotonic()
+        for name in system.playground.names:  # A node inherits the control groups of this process.
+            limit: dict[str, object] = {"memory.limit_in_bytes": memory_bytes}
+            for group in (
+                cloud_volume(system, name),
+                control_group(MEMORY, f"{system.directory.name}-{name}", limit),
+            ):
+                cleanup.enter_context(group).write_text(str(os.getpid()))
+            system.playground.start(name)
+        for controller in (BLKIO, MEMORY):
+            (controller / "cgroup.procs").write_text(str(os.getpid()))
+        system.start_all()
+        yield "seconds for a cold start", time.monotonic() - began
+        system.wait_for_preferred_leaders()
+        yield from read_hot_and_cold_keys(system, keys, options)
+
+
+def read_hot_and_cold_keys(system: Kvnode, keys: int, options: argparse.Namespace) -> Figures:
+    """Read a few keys with six callers: alone, beside random gets, and beside random puts."""
+    terms = system.terms()
+    seconds = options.seconds / 2
+    with random_calls(system, GET_STRONG, HOT_KEYS, 6) as hot, ThreadPoolExecutor() as pool:
+        hot += ["-o", 1_000]
+        replay(hot, 8, 1, is_whole=False)
+        yield "hot gets alone, p99 in ms", replay(hot, 5, 2, is_whole=False)["p99_us"] / 1000
+        for name, operation, more in (("gets", GET_STRONG, []), ("puts", PUT_STRONG, ["-v", 1024])):
+            with random_calls(system, operation, keys, 4 * options.callers) as cold:
+                running = pool.submit(replay, [*cold, *more], seconds + 2, 3, is_whole=False)
+                time.sleep(1)
+                beside = replay(hot, seconds, 4, is_whole=False)
+                report = running.result()
+            yield f"random {name} per second", report["per_second"]
+            yield f"random {name}, p99 in ms", report["p99_us"] / 1000
+            yield "hot gets beside them, median in ms", beside["p50_us"] / 1000
+            yield "hot gets beside them, p99 in ms", beside["p99_us"] / 1000
+            yield "failed calls", failures_in(report) + failures_in(beside)
+    yield "elections", system.terms() - terms
+
+
+SCENARIOS = {"cloud-disk": cloud_disk, "large-store": large_store, "small-memory": small_memory}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

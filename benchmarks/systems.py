@@ -81,6 +81,10 @@ class System(ABC):
         """Return the address of the leader for each key."""
 
     @abstractmethod
+    def terms(self) -> int:
+        """Return a number that grows with every election."""
+
+    @abstractmethod
     def kill(self, address: str) -> None:
         """Kill the node at `address` with SIGKILL."""
 
@@ -225,7 +229,7 @@ class Kvnode(System):
                 self._start_with_tls(tls_prefix)
             else:
                 self.playground.up()
-            self._wait_for_preferred_leaders()
+            self.wait_for_preferred_leaders()
         except BaseException:
             self.close()
             raise
@@ -241,7 +245,8 @@ class Kvnode(System):
             kvctl(self.playground, "user", "set", "bench", "bench")
         self.credentials = authority.issue("user", "bench")
 
-    def _wait_for_preferred_leaders(self) -> None:
+    def wait_for_preferred_leaders(self) -> None:
+        """Wait up to `SETTLED_S` until the leaderships have stopped moving."""
         deadline = time.monotonic() + SETTLED_S
         while time.monotonic() < deadline:
             time.sleep(0.5)
@@ -427,6 +432,10 @@ class Etcd(System):
     def leaders(self, keys: Iterable[bytes]) -> dict[bytes, str]:
         """Return the same address for every key, because etcd has a single leader."""
         return dict.fromkeys(keys, self._leader())
+
+    def terms(self) -> int:
+        with self.channel(self._leader()) as channel:
+            return int(fields_of(channel.unary_unary("/etcdserverpb.Maintenance/Status")(b"", timeout=5))[6])
 
     def kill(self, address: str) -> None:
         self._killed = self.addresses.index(address)

@@ -35,6 +35,8 @@ class Environment:
     """The thread that commits to the store."""
     catch_up_worker: Worker
     """The thread that reads the WAL for lagging followers. It changes nothing, so no stop waits for it."""
+    new_prefetch_worker: Callable[[], Worker]
+    """Starts a thread that reads uncached pages of the store. No stop waits for it either."""
     transport: Transport
     wall_ms: Callable[[], int]
     """Returns the wall clock in Unix milliseconds."""

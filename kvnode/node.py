@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from functools import cache, partial
+from functools import cache
 
 import structlog
 
@@ -96,6 +96,7 @@ class Node:
         peers = self.peers
         serving = self.serving
         membership = self.membership
+        stall_after = self.config.election.timeout_ms_min / 1000
         return [
             # These two come first, because the others read the views that they update.
             OnClusterMap(self.core.on_cluster_map),
@@ -116,7 +117,8 @@ class Node:
             peers.scrubber,
             storage.shard_gc,
             peers.status_publisher,
-            OnTick(partial(storage.driver.check_disk_stall, self.config.election.timeout_ms_min / 1000)),
+            OnTick(storage.prefetcher.tick, storage.prefetcher.stop),
+            OnTick(lambda: storage.driver.check_disk_stall(stall_after, storage.prefetcher.disk_wait)),
             storage.clock_bound,
             storage.flusher,
             peers.delay_monitor,

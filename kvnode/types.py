@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
 from kvapi.v1 import kv_pb2
@@ -70,6 +70,34 @@ class Entry(Value):
 
     def _fields(self) -> tuple[object, ...]:
         return self.index, self.term, self.kind, self.data
+
+
+class Span:
+    """The first rows in [start, end) of a shard's table, which a scan is about to read."""
+
+    def __init__(
+        self,
+        start: bytes,
+        end: bytes,
+        rows_max: int,
+        work_max: int,
+        reverse: bool = False,
+        keys_only: bool = False,
+        refers_to: Callable[[bytes], bytes] | None = None,
+    ) -> None:
+        self.start = start
+        self.end = end
+        self.rows_max = rows_max
+        self.work_max = work_max
+        """The limit in the units of `shard.budget`: one for each row, and one for each KiB."""
+        self.reverse = reverse
+        self.keys_only = keys_only
+        self.refers_to = refers_to
+        """For the rows of an index, this maps a key to that of another row, which will be read too."""
+
+
+Extent = tuple[int, int]
+"""The offset and the size in bytes of a part of a file."""
 
 
 class HardState(NamedTuple):

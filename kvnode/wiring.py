@@ -77,6 +77,7 @@ from kvnode.runtime.flusher import Flusher
 from kvnode.runtime.incarnations import IncarnationTracker
 from kvnode.runtime.node_status import NodeStatus
 from kvnode.runtime.pacer import BACKUP_SHARE, FLUSH_SHARE, SNAPSHOT_SHARE, Pacer
+from kvnode.runtime.prefetch import Prefetcher
 from kvnode.runtime.shard_gc import ShardGc
 from kvnode.runtime.space import Space
 from kvnode.runtime.wal_replay import PEERS_RECORD, Identity, Recovered, replay
@@ -164,6 +165,7 @@ class Storage:
     space: Space
     flusher: Flusher
     catch_up: CatchUp
+    prefetcher: Prefetcher
     compaction: Compaction
     shard_gc: ShardGc
     clock_bound: ClockBoundWriter
@@ -239,6 +241,9 @@ def build_storage(
             space=space,
             log_worker=env.log_worker,
             read_worker=env.catch_up_worker,
+        ),
+        prefetcher=Prefetcher(
+            driver, env.store, replica_set.tables, replica_set.meter, env.new_prefetch_worker
         ),
         compaction=Compaction(driver, env.disk, env.store, env.store_worker, space, flusher, pacer),
         shard_gc=ShardGc(driver, core.detector, space),
@@ -490,6 +495,7 @@ def _build_routing(
         local=local,
         router=Router(me, shard_map, local, planner, forwarder, detector.routable),
         work_queue=WorkQueue(driver.loop, core.replica_set.meter),
+        prefetcher=storage.prefetcher,
     )
 
 
@@ -532,6 +538,7 @@ def build_serving(
         config.watch.history_size_bytes,
         env.rng,
         core.tracer.on_delivered,
+        storage.prefetcher,
     )
     lessor = Lessor(driver, replicas, proposer, storage.space, env.monotonic or env.loop.time)
     leases = LeaseRouter(services, lessor, storage.space, config.clock.drift_max)
@@ -545,7 +552,7 @@ def build_serving(
     )
     pacer = _pacer(core, BACKUP_SHARE)
     participant = BackupParticipant(
-        me, driver, replicas, proposer, local.read_barrier, core.replica_set.tables, pacer
+        me, driver, replicas, proposer, local.read_barrier, core.replica_set.tables, pacer, storage.prefetcher
     )
     return Serving(
         proposer=proposer,

@@ -15,7 +15,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -360,3 +360,32 @@ def set_read_ahead(maps: Iterable[tuple[int, int]], *, is_on: bool) -> None:
     for address, length in maps:
         advice = mmap.MADV_NORMAL if is_on else mmap.MADV_RANDOM
         _c_function("madvise")(ctypes.c_void_p(address), ctypes.c_size_t(length), advice)
+
+
+def residency_test() -> Callable[[int, int], bool]:
+    """Return a function that tells whether mapped pages, given by address and length, are all in memory.
+
+    The address must be the start of a page. The function keeps the GIL, because it never waits. It returns
+    False for an address that is not mapped.
+    """
+    import ctypes
+    import mmap
+
+    mincore = ctypes.PyDLL(None).mincore
+    mincore.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_void_p)
+    one_page = ctypes.c_ubyte()
+    one_page_address = ctypes.addressof(one_page)
+
+    def is_resident(address: int, length: int) -> bool:
+        if length <= mmap.PAGESIZE:
+            return not mincore(address, length, one_page_address) and one_page.value & 1 == 1
+        pages = (ctypes.c_ubyte * -(-length // mmap.PAGESIZE))()
+        return not mincore(address, length, pages) and all(state & 1 for state in bytes(pages))
+
+    return is_resident
+
+
+def disable_read_ahead(descriptor: int) -> None:
+    """Make reads of a file descriptor fetch only what they ask for, where the system allows that."""
+    if hasattr(os, "posix_fadvise"):
+        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_RANDOM)

@@ -18,6 +18,7 @@ from kvnode.protocol.raft import leader
 from kvnode.routing.proposer import Proposer
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.pacer import Pacer
+from kvnode.runtime.prefetch import Prefetcher
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.timeouts import wait_for_outcome
@@ -71,6 +72,7 @@ class BackupParticipant:
     read_barrier: Callable[[Replica, NodeName, RequestContext], Awaitable[Index]]
     tables: Mapping[Shard, Table]
     pacer: Pacer
+    prefetcher: Prefetcher
 
     def __post_init__(self) -> None:
         self._loop = self.driver.loop
@@ -238,6 +240,7 @@ class BackupParticipant:
         reader.slices = reader.slices or reader.snapshot.slices(commits)
         response = backup_pb2.ReadBackupResponse()
         size = 0
+        await self.prefetcher.load({shard: [reader.snapshot.next_rows(CHUNK_SLICES, CHUNK_SIZE_BYTES)]})
         began = self._clock()
         for count, part in enumerate(reader.slices, 1):
             append_slice(response.chunk, part)

@@ -20,7 +20,7 @@ from kvnode.shard.transaction_table import TxnOutcome
 from kvnode.shard.version import Version, decode_version
 from kvnode.storage.memtable import Table
 from kvnode.storage.store import successor
-from kvnode.types import Txn
+from kvnode.types import Span, Txn
 
 SLICE_ROWS = 64
 SLICE_LEASES = 256
@@ -82,7 +82,9 @@ class ShardSnapshot:
             and (keyspace.prefix.startswith(prefix) or prefix.startswith(keyspace.prefix))
         }
         self._dropped = [keyspace.prefix for keyspace in keyspaces if keyspace.info.state == DROPPING]
-        self._rows = table.view(DATA + prefix, successor(DATA + prefix) or b"")
+        self._position = DATA + prefix
+        self._end = successor(self._position) or b""
+        self._rows = table.view(self._position, self._end)
         self.missing = 0 if prefix else state.keys
         """The number of keys not read yet. If it is not 0 at the end, the store has lost rows."""
         self._staged = {
@@ -91,6 +93,11 @@ class ShardSnapshot:
             for succeeded, branch in ((True, vote.part.then), (False, vote.part.otherwise))
             if vote.matched or not succeeded
         }
+
+    def next_rows(self, slices: int, size_bytes: int) -> Span:
+        """Return the stored rows of the next slices, up to about `size_bytes`."""
+        rows_max = slices * SLICE_ROWS
+        return Span(self._position, self._end, rows_max, rows_max + (size_bytes + SLICE_SIZE_BYTES >> 10))
 
     def slices(self, commits: Iterable[CommittedTransaction]) -> Iterator[BackupChunk]:
         """Yield the keyspaces, and then the keys in order, with the transactions in `commits` applied.
@@ -109,6 +116,7 @@ class ShardSnapshot:
                 keys.append(key[1:])
                 versions.append(version)
             if count % SLICE_ROWS == 0 or size >= SLICE_SIZE_BYTES:
+                self._position = key
                 yield self._chunk(keys, versions)
                 keys = []
                 versions = []

@@ -197,7 +197,7 @@ class Handlers:
             response.header.revision = watcher.revision
             if batch is not None:
                 response.events = batch.changes
-            if batch is not None or loop.time() >= until or not (waits or watcher.is_readable):
+            if batch is not None or loop.time() >= until or not (waits or watcher.has_backlog):
                 return
             if watcher.is_readable:
                 await asyncio.sleep(0)

@@ -30,6 +30,8 @@ from kvnode.shard.keyspace import commands
 from kvnode.shard.keyspace.evaluate import Evaluation
 from kvnode.shard.keyspace.history import ACTIVE, FOLLOWING, Keyspace
 from kvnode.shard.replica import Replica
+from kvnode.shard.row_layout import RowSet
+from kvnode.shard.row_spans import rows_of_keys
 from kvnode.shard.transaction_table import Locked
 from kvnode.types import EVENTUAL, STRONG, Hlc, NodeName, Seconds, Shard
 
@@ -234,9 +236,14 @@ class ReadKeys(KeyspaceRead):
         """The size of the unfinished response."""
         return 0 if self._run is None else self._run.evaluation.size_bytes
 
+    def first_rows(self) -> RowSet:
+        """Return the rows of single keys. Those of scans are loaded slice by slice."""
+        return rows_of_keys(self.request, 0)
+
     def serve(self, replica: Replica) -> None:
         """Pin the current revision, and read the first slice."""
         self._run = _Run(replica, keyspace_of(replica, self.request), self.request)
+        self._run.evaluation.pauses_before_scans = self.services.prefetcher.is_cold
         if self._read_slice(self._run):
             self._large_reads.add(self)
 
@@ -263,8 +270,15 @@ class ReadKeys(KeyspaceRead):
             self.advance()  # The rows or the history that the read depends on are gone, so it starts again.
             return
         self._run = run
+        if self.services.prefetcher.is_cold and run.encoder is None:
+            if self.waits_for_disk({replica.shard: run.evaluation.next_rows()}, self._on_loaded):
+                self._large_reads.hold(self)
+                return
         if self._read_slice(run):
             self._large_reads.add(self)
+
+    def _on_loaded(self, _: object) -> None:
+        self._large_reads.add(self)
 
     def _read_slice(self, run: _Run) -> bool:
         """Read one slice, and respond if it is the last. Return True if more are needed."""
@@ -300,6 +314,7 @@ class ReadKeys(KeyspaceRead):
     def on_end(self, error: BaseException | None) -> None:
         """Free the unfinished response."""
         self._run = None
+        self._large_reads.release(self)
 
 
 class _Run:
@@ -330,12 +345,24 @@ class LargeReads:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._queue: deque[ReadKeys] = deque()
+        self._held: dict[ReadKeys, None] = {}
         self._is_scheduled = False
 
     def add(self, read: ReadKeys) -> None:
         """Queue a read for its next slice."""
+        self._held.pop(read, None)
         self._queue.append(read)
         self._schedule()
+
+    def hold(self, read: ReadKeys) -> None:
+        """Count the memory of a read that waits for the disk."""
+        self._held[read] = None
+
+    def release(self, read: ReadKeys) -> None:
+        """Stop counting a read that has ended."""
+        if read in self._held:
+            del self._held[read]
+            self._schedule()
 
     def _schedule(self) -> None:
         if self._queue and not self._is_scheduled:
@@ -346,8 +373,11 @@ class LargeReads:
         self._is_scheduled = False
         queue = self._queue
         read = queue[0]
-        if sum([queued.size_bytes for queued in queue]) > limits.KEYSPACE_RESPONSES_SIZE_BYTES_MAX:
-            read = max(queue, key=_size_of)
+        reads = [*queue, *self._held]
+        if sum([each.size_bytes for each in reads]) > limits.KEYSPACE_RESPONSES_SIZE_BYTES_MAX:
+            read = max(reads, key=_size_of)
+            if read in self._held:
+                return
         queue.remove(read)
         read.take_turn()
         self._schedule()

@@ -28,6 +28,8 @@ from kvnode.watch.watcher import no_replica_error
 from kvnode.watch.watcher_group import WatcherGroup
 
 NO_POSITION: Final = -1
+_HISTORY_WORK: Final = 2 * EXAMINED_PER_BATCH_MAX
+"""The work of the history that is loaded for one batch, if its changes are small."""
 
 
 def filter_of(keyspace: str, changes: KeyspaceChanges) -> Filter:
@@ -119,7 +121,14 @@ class KeyspaceWatcher:
     @property
     def is_readable(self) -> bool:
         """True if `read` has work to do."""
-        return self._error is not None or not (self in self._group.synced or self in self._watchers.paused)
+        watchers = self._watchers
+        is_idle = self in self._group.synced or self in watchers.paused or watchers.is_waiting_for_disk(self)
+        return self._error is not None or not is_idle
+
+    @property
+    def has_backlog(self) -> bool:
+        """True if `read` has work to do now, or once its rows are loaded."""
+        return self.is_readable or self._watchers.is_waiting_for_disk(self)
 
     def read(self, budget: Budget) -> Changes | None:
         """Return the next events, or None if none are ready. Raise `KvnodeError` if the watch must end."""
@@ -135,6 +144,8 @@ class KeyspaceWatcher:
             if key not in cache:
                 cache[key] = self._read_buffer(keyspace, budget)
             batch: Changes = cache[key]
+        elif self._watchers.waits_for_disk(self, keyspace.history_span(self._revision + 1, _HISTORY_WORK)):
+            return None
         else:
             batch = self._read_history(keyspace, budget)
         self._revision = max(self._revision, batch.revision)

@@ -70,7 +70,7 @@ from kvnode.storage.directory import (
     has_only_own_files,
     lock_data_dir,
 )
-from kvnode.storage.disk import RealDisk
+from kvnode.storage.disk import OutOfSpace, RealDisk
 from kvnode.storage.io_budget import IoBudget
 from kvnode.storage.store import LmdbStore
 from kvnode.types import Seconds
@@ -365,13 +365,22 @@ class Process:
             config.peer_addresses, config.node.transport, loop, config.heartbeat_timeout_s, credentials
         )
         io_budget = IoBudget(time.perf_counter)
+        open_store = partial(
+            LmdbStore, directory / STORE_NAME, config.storage.store_size_bytes_max, io_budget
+        )
+        try:
+            store = open_store()
+        except OutOfSpace:  # Undoing an interrupted flush needs space on a copy-on-write file system.
+            self._disk.release_ballast()
+            store = open_store()
         return Environment(
             loop=loop,
             disk=self._disk,
-            store=LmdbStore(directory / STORE_NAME, config.storage.store_size_bytes_max, io_budget),
+            store=store,
             log_worker=ThreadWorker("log", loop),
             store_worker=ThreadWorker("store", loop),
             catch_up_worker=ThreadWorker("catch-up", loop),
+            new_prefetch_worker=partial(ThreadWorker, "prefetch", loop),
             transport=self._transport,
             wall_ms=system_wall_ms,
             rng=random.Random(),

@@ -28,7 +28,7 @@ from kvnode.concurrency.contention_queue import ContentionQueue
 from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.errors import CompareFailed, CorruptRow, DeadlineExpired, KvnodeError, NotLeader, OutcomeUnknown
 from kvnode.invariant import InvariantViolated
-from kvnode.observability.stages import READ_INDEX, REPLY
+from kvnode.observability.stages import ADMISSION, DISK_READ, READ_INDEX, REPLY
 from kvnode.protocol.eventual.write import Ttl
 from kvnode.routing.forwarder import Forwarder
 from kvnode.routing.local_replicas import LocalReplicas
@@ -41,11 +41,13 @@ from kvnode.routing.router import LEADER_WAIT_MAX, Router
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.deadlines import Deadlines, Expiring
 from kvnode.runtime.driver import Driver
+from kvnode.runtime.prefetch import Prefetch, Prefetcher
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.tasks import deliver
 from kvnode.runtime.waiters import resolve
 from kvnode.runtime.work_queue import WorkQueue
 from kvnode.shard.replica import Replica
+from kvnode.shard.row_layout import RowSet
 from kvnode.types import Change, Index, NodeName, Seconds, Shard
 
 logger = structlog.get_logger(__name__)
@@ -81,6 +83,7 @@ class Services:
         local: LocalReplicas,
         router: Router,
         work_queue: WorkQueue,
+        prefetcher: Prefetcher,
     ) -> None:
         self.driver = driver
         self.deadlines = deadlines
@@ -95,6 +98,7 @@ class Services:
         self.local = local
         self.router = router
         self.work_queue = work_queue
+        self.prefetcher = prefetcher
 
 
 class Operation(Expiring):
@@ -123,6 +127,7 @@ class Operation(Expiring):
         """True if the client cannot retry, so that the operation also waits out this node's own troubles."""
         self.retries: Retries | None = None
         """The failed attempts, if there are any."""
+        self._has_prefetched = False
 
     # ---- for the owner -------------------------------------------------------------------------------------
 
@@ -224,6 +229,32 @@ class Operation(Expiring):
             error = DeadlineExpired(
                 "the deadline expired behind other expensive requests; nothing was stored"
             )
+            self.resume(None, error)
+
+    def waits_for_disk(self, rows: dict[Shard, RowSet], then: Callable[[Any], None] | None = None) -> bool:
+        """Return False if the rows may be read now. Otherwise load them, and then call `then` or `advance`.
+
+        Only call this while the prefetcher is cold. The first call after a wait returns False.
+        """
+        if self._has_prefetched:
+            self._has_prefetched = False
+            return False
+        until = max(self.deadline, self.context.caller_deadline)
+        prefetch = Prefetch(self.services.prefetcher, partial(self._on_prefetched, then, until), until)
+        if prefetch.is_ready(rows):
+            return False
+        self._step = prefetch
+        self.context.timeline.enter(DISK_READ)
+        return True
+
+    def _on_prefetched(self, then: Callable[[Any], None] | None, until: Seconds) -> None:
+        self._has_prefetched = True
+        self.context.timeline.enter(ADMISSION if self.is_write else REPLY)
+        if self.services.driver.time() < until:
+            self.resume(then, None)
+        else:
+            me = self.services.forwarder.me
+            error = DeadlineExpired(f"the deadline expired while {me} read from its disk; nothing was stored")
             self.resume(None, error)
 
     def wait_for_leader(self, plan: WaitForLeader) -> None:

@@ -6,6 +6,7 @@ covers and one more per shard, whatever its limit is.
 
 from __future__ import annotations
 
+import math
 from typing import Final
 
 from librt.strings import BytesWriter
@@ -17,7 +18,9 @@ from kvnode.codec.protobuf import write_blob
 from kvnode.shard.budget import read_cost
 from kvnode.shard.read import count_live, pending_keys, visible_version
 from kvnode.shard.replica import Replica
+from kvnode.shard.row_layout import RowSet, data_span
 from kvnode.shard.version import decode_version, plain_value, revisions_of
+from kvnode.types import Shard
 
 COUNT_STEP_KEYS = 2_500
 """The work of one step of a count, measured in stored keys. A step takes about a millisecond."""
@@ -79,6 +82,18 @@ def read_page(
         part.add_to(items)
         _advance(queue, part, reverse)
     return items.page(known_to)
+
+
+def rows_of_page(
+    request: RangeRequest, start: bytes, end: bytes | None, local: list[Replica]
+) -> dict[Shard, RowSet]:
+    """Return the rows that `read_page` will probably read, assuming that keys are spread evenly."""
+    shards = max(len(local), 1)
+    share = ((request.limit or limits.RANGE_LIMIT_DEFAULT) + shards - 1) // shards
+    # A shard's share rarely exceeds its mean by three standard deviations.
+    rows_max = share + (0 if shards == 1 else 3 * math.isqrt(share) + 1)
+    work_max = 2 * ((limits.RANGE_RESPONSE_SIZE_BYTES_MAX >> 10) // shards + rows_max)
+    return {replica.shard: [data_span(start, end, rows_max, work_max, request.reverse)] for replica in local}
 
 
 def count_keys(

@@ -15,11 +15,12 @@ from kvnode.observability.stages import REPLY, SHARD_READS
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing.operation import Callback, Operation, Services
 from kvnode.routing.planner import Forward, Read, Serve, WaitForLeader
-from kvnode.routing.range_page import Page, count_keys, read_page
+from kvnode.routing.range_page import COUNT_STEP_KEYS, Page, count_keys, read_page, rows_of_page
 from kvnode.routing.ranges import range_bounds
 from kvnode.routing.reads import ShardRead
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.replica import Replica
+from kvnode.shard.row_layout import counted_rows
 from kvnode.types import BOUNDED, EVENTUAL, SESSION, STRONG, Index, NodeName, Shard, Txn
 
 OPTIMISTIC_READS_MAX: Final = 3
@@ -132,6 +133,10 @@ class RangeRead(Operation):
         if self._uncounted:
             replica = self._uncounted[-1]
             self.services.local.check_hosted(replica)
+            if self.services.prefetcher.is_cold:
+                rows = counted_rows(self._count_from, self._wanted.end, COUNT_STEP_KEYS)
+                if self.waits_for_disk({replica.shard: rows}, self._count_step):
+                    return
             tentative = self._request.consistency in (EVENTUAL, SESSION)
             count, following = count_keys(replica, self._count_from, self._wanted.end, tentative)
             self._count += count
@@ -158,6 +163,9 @@ class RangeRead(Operation):
         request = self._request
         wanted = self._wanted
         local = self._local()
+        if self.services.prefetcher.is_cold:
+            if self.waits_for_disk(rows_of_page(request, wanted.start, wanted.end, local), self._read_page):
+                return
         page = read_page(request, wanted.start, wanted.end, local, self._remote())
         self._reads += 1
         for replica in local:

@@ -13,6 +13,7 @@ from kvnode.routing.planner import Forward, GetReadIndex, Read, Serve, WaitForLe
 from kvnode.routing.responses import add_text
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.replica import Replica
+from kvnode.shard.row_layout import DATA, RowSet
 from kvnode.types import SESSION, STRONG, NodeName
 
 SESSION_WAIT_SHARE: Final = 0.5
@@ -31,6 +32,10 @@ class ShardRead(Operation):
         """Read from the replica, which satisfies the requested consistency at this moment."""
         raise NotImplementedError
 
+    def first_rows(self) -> RowSet:
+        """Return the stored rows that `serve` reads."""
+        return []
+
     def forward_to(self, node: NodeName) -> None:
         """Forward the read."""
         raise NotImplementedError
@@ -42,7 +47,10 @@ class ShardRead(Operation):
         if isinstance(plan, Serve) and not services.work_queue.has_room:
             self.defer(type(self).__name__)
         elif isinstance(plan, Serve):
-            self.serve(plan.replica)
+            if not (
+                services.prefetcher.is_cold and self.waits_for_disk({self.read.shard: self.first_rows()})
+            ):
+                self.serve(plan.replica)
         elif isinstance(plan, GetReadIndex):
             self.get_read_index(plan.replica, plan.leader)
         elif isinstance(plan, Forward):
@@ -122,6 +130,10 @@ class Get(ShardRead):
     def _pass_queue(self, _: object) -> None:
         self._has_passed_queue = True
         self.advance()
+
+    def first_rows(self) -> RowSet:
+        """Return the key's row."""
+        return [DATA + self._request.key]
 
     def serve(self, replica: Replica) -> None:
         """Respond with the key's value."""

@@ -36,6 +36,8 @@ from kvnode.shard.client_sessions import TxnResult, WriteResult
 from kvnode.shard.counters import number_of
 from kvnode.shard.evaluate import keeps_ttl
 from kvnode.shard.replica import Replica
+from kvnode.shard.row_layout import DATA, RowSet
+from kvnode.shard.row_spans import rows_of
 from kvnode.shard.sequences import sequential_key
 from kvnode.shard.transaction_table import Locked
 from kvnode.types import EVENTUAL, STRONG, Change, Shard, Txn
@@ -82,6 +84,8 @@ class StrongWrite(Operation):
         if not self.services.work_queue.has_room:  # Finding the locks and admitting the write may read rows.
             self.defer("StrongWrite")
             return
+        if self.services.prefetcher.is_cold and self.waits_for_disk(self._rows_at_leader()):
+            return
         plan = self.services.planner.plan_write(self._shard, self.locks_in)
         if isinstance(plan, Serve):
             self.propose(plan.replica, self.command())
@@ -94,6 +98,13 @@ class StrongWrite(Operation):
             self._priority = self._priority or locks.new_priority()
             until_free = partial(locks.until_free, plan.replica, plan.wanted, self.context, self._priority)
             self.wait(until_free, partial(self._on_turn, plan.replica))
+
+    def _rows_at_leader(self) -> dict[Shard, RowSet]:
+        """Return the entry's rows. Loading them first keeps the entry from delaying those behind it."""
+        replica = self.services.local.replicas.get(self._shard)
+        if replica is None or not replica.is_leader:
+            return {}
+        return {self._shard: rows_of(replica.machine, self.command())}
 
     def _on_turn(self, replica: Replica, _: object) -> None:
         if not self.services.work_queue.has_room:  # One release may wake all the writes of a keyspace.
@@ -340,6 +351,8 @@ class EventualWrite(Operation):
             ttl = Ttl(request.ttl_ms, keeps_ttl(request))
         if isinstance(plan, Forward):
             self.forward(shard, plan.to, method, request.encode(), is_write=True)
+            return
+        if self.services.prefetcher.is_cold and self.waits_for_disk({shard: [DATA + request.key]}):
             return
         replica = plan.replica
         locks = self.services.locks

@@ -232,21 +232,20 @@ class Driver:
         """The time for which the current WAL write has been running, or 0 if there is none."""
         return self.time() - self._writing_since if self._writing else 0.0
 
-    def check_disk_stall(self, stall_after: Seconds) -> None:
+    def check_disk_stall(self, stall_after: Seconds, read_wait: Seconds = 0.0) -> None:
         """Check for a disk stall, so that a leader with a hung disk steps down (invariant 6).
 
-        Call this regularly.
+        Call this regularly. `read_wait` is the time for which no read of the store has ended.
         """
-        stalled = self.disk_wait > stall_after
+        waited = max(self.disk_wait, read_wait)
+        stalled = waited > stall_after
         if stalled != self._stalled:
             self._stalled = stalled
             if stalled:
-                self._stalled_since = self._writing_since
+                self._stalled_since = self.time() - waited
             else:
                 self._on_disk_stall_ended(self.time() - self._stalled_since)
-            logger.warning(
-                "disk stalled" if stalled else "disk stall ended", waited_ms=round(self.disk_wait * 1000)
-            )
+            logger.warning("disk stalled" if stalled else "disk stall ended", waited_ms=round(waited * 1000))
             for shard, replica in self.replicas.items():
                 replica.raft.on_disk_stalled(stalled, self.time())
                 self.wake(shard)

@@ -38,10 +38,15 @@ class Subsystem:
 
 
 class OnTick(Subsystem):
-    """An adapter that calls a function on every tick."""
+    """An adapter that calls a function on every tick, and optionally another one when the node stops."""
 
-    def __init__(self, callback: Callable[[], None]) -> None:
+    def __init__(self, callback: Callable[[], None], on_stop: Callable[[], None] = lambda: None) -> None:
         self._callback = callback
+        self._on_stop = on_stop
+
+    def stop(self) -> None:
+        """Call `on_stop`."""
+        self._on_stop()
 
     def tick(self) -> None:
         """Call the function."""

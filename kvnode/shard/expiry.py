@@ -197,6 +197,11 @@ class Expiry:
             return kept.expires, kept.lease
         return expiry(self.lease_time_ms, ttl_ms) if ttl_ms else 0, lease
 
+    @property
+    def first_due_row(self) -> bytes:
+        """The place in the expiry index before which there are no rows."""
+        return EXPIRING + _U64.pack(self._none_before)
+
     def has_due(self, lease_time_ms: int) -> bool:
         """Return True if an entry with lease time `lease_time_ms` would end a lease or delete a key."""
         return (
@@ -225,7 +230,7 @@ class Expiry:
         if not self.keys or lease_time_ms < self._none_before:
             return
         end = lease_time_ms + LOOKAHEAD_MS
-        start = max(resume_at, EXPIRING + _U64.pack(self._none_before))
+        start = max(resume_at, self.first_due_row)
         if start >= EXPIRING + _U64.pack(end):
             return
         is_first = not len(resume_at)

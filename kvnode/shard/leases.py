@@ -122,6 +122,22 @@ class Leases:
                 heapq.heapreplace(heap, (state.expires, lease))
         return 0
 
+    def some_due(self, lease_time_ms: int, count_max: int) -> list[int]:
+        """Return expired leases, from a search of the earliest `count_max` entries of the heap."""
+        heap = self._by_expiry
+        due: list[int] = []
+        frontier = [(heap[0][0], 0)] if heap else []
+        for _ in range(count_max):
+            if not frontier or frontier[0][0] > lease_time_ms:
+                break
+            at = heapq.heappop(frontier)[1]
+            state = self.active.get(heap[at][1])
+            if state is not None and state.expires <= lease_time_ms:
+                due.append(heap[at][1])
+            for child in range(2 * at + 1, min(2 * at + 3, len(heap))):
+                heapq.heappush(frontier, (heap[child][0], child))
+        return due
+
     def rows_due(self) -> list[tuple[int, bytes | None]]:
         """Return the number and content of each row changed since the last call. None deletes the row."""
         due: list[tuple[int, bytes | None]] = []

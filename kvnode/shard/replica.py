@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from kvapi.v1 import replication_pb2
 from kvnode import limits
@@ -36,7 +36,7 @@ from kvnode.protocol.raft.messages import OutgoingResponse
 from kvnode.protocol.raft.role import Role
 from kvnode.shard import gc
 from kvnode.shard.apply_result import ApplyResult, Retired, Sequenced
-from kvnode.shard.budget import Budget, WorkMeter
+from kvnode.shard.budget import Budget, WorkMeter, write_cost
 from kvnode.shard.failed_entry import MarkEntry, describe_failure
 from kvnode.shard.pending_rows import PendingWriteRows
 from kvnode.shard.placement import Table
@@ -59,6 +59,20 @@ QUORUM_AGE_UNKNOWN: Final = (1 << 64) - 1
 Such a leader's commit index may be behind its predecessor's, so it gives no bound on staleness.
 """
 _NOTHING: Final[tuple[Any, ...]] = ()
+
+
+class Lookahead(Protocol):
+    """Loads the rows of a replica's entries into the page cache. `runtime.prefetch` implements it."""
+
+    @property
+    def is_waiting(self) -> bool:
+        """True while rows are being loaded. The replica is woken afterwards."""
+
+    def advance(self) -> Index:
+        """Start loading for the next entries. Return the last index that needs no more disk reads."""
+
+    def is_cached(self, key: bytes) -> bool:
+        """Return True if the key's version can be read without waiting for the disk."""
 
 
 class Replica:
@@ -124,7 +138,7 @@ class Replica:
         self.awaits_repair = False
         """True after the replica has requested a snapshot for repair. It applies nothing until then."""
         self._deposed_at: Seconds | None = None
-        self._sequencer = Sequencer(self.pending_writes, self.machine, gather_for)
+        self._sequencer = Sequencer(self.pending_writes, self.machine, gather_for, self._work_of)
         self._has_new_pending = False
         self._replies: list[Reply] = []
         self._accepted: list[Reply] = []
@@ -146,6 +160,8 @@ class Replica:
         """The `Command.space_allowance` for an entry that is proposed now."""
         self.may_apply = True
         """False if `ready` must leave committed entries for a later call."""
+        self.lookahead: Lookahead | None = None
+        """None means that all rows are cached."""
 
     def _term_start(self) -> bytes:
         command = replication_pb2.Command(hlc=self.clock())
@@ -556,6 +572,12 @@ class Replica:
             raft.append_wanted.clear()
         return ready
 
+    def _work_of(self, write: Write) -> int:
+        """Return the work of applying an eventual write. An uncached old value counts as the largest one."""
+        if self.lookahead is None or self.lookahead.is_cached(write.key):
+            return self.machine.work_of(write)
+        return write_cost(write.key, len(write.value) + limits.VALUE_SIZE_BYTES_MAX, None)
+
     def _on_reads_released(self) -> None:
         for read in self.raft.out_reads:
             if read.index is None:
@@ -609,8 +631,11 @@ class Replica:
     def _apply(self) -> bool:
         machine = self.machine
         raft = self.raft
-        last = raft.applicable
-        if self.installing or self.awaits_repair or machine.corruption is not None or machine.applied >= last:
+        if self.installing or self.awaits_repair or machine.corruption is not None:
+            return False
+        lookahead = self.lookahead
+        last = raft.applicable if lookahead is None else min(raft.applicable, lookahead.advance())
+        if machine.applied >= last:
             return False
         if not self.may_apply:
             return True
@@ -637,6 +662,8 @@ class Replica:
         if room is not None:
             room.apply_room_bytes = flush_bytes_max - self._flush_bytes(page_bytes)
         self.staleness_tracker.on_applied(self.applied)
+        if lookahead is not None and not lookahead.is_waiting:
+            last = raft.applicable
         return has_room and machine.applied < last
 
     def _flush_bytes(self, page_bytes: int) -> int:

@@ -33,7 +33,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from kvnode.types import Index, Term
+from kvnode.types import Index, Span, Term
 
 DATA: Final = b"d"
 TOMBSTONE: Final = b"t"
@@ -48,6 +48,10 @@ HISTORY: Final = b"h"
 KEYSPACE: Final = b"j"
 CHANGE: Final = b"u"
 ALLOWANCE: Final = b"b"
+_AFTER_DATA: Final = b"e"
+
+RowSet = list[bytes | Span]
+"""The keys and the spans of rows that are about to be read."""
 
 
 class Position(NamedTuple):
@@ -55,3 +59,15 @@ class Position(NamedTuple):
 
     index: Index  # type: ignore[assignment]
     term: Term
+
+
+def data_span(start: bytes, end: bytes | None, rows_max: int, work_max: int, reverse: bool = False) -> Span:
+    """Return the span of the versions of the keys in [start, end). An `end` of None is unbounded."""
+    return Span(DATA + start, _AFTER_DATA if end is None else DATA + end, rows_max, work_max, reverse)
+
+
+def counted_rows(start: bytes, end: bytes | None, budget: int) -> RowSet:
+    """Return the rows of one step of `StateMachine.count`, which reads many keys or fewer whole rows."""
+    keys = data_span(start, end, budget, budget)
+    keys.keys_only = True
+    return [keys, data_span(start, end, budget // 3, budget)]

@@ -6,6 +6,8 @@ The sequencer waits briefly so that one entry carries many writes, and limits th
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from kvnode import limits
 from kvnode.protocol.eventual.pending import UNLIMITED, PendingWrites
 from kvnode.protocol.eventual.write import Write
@@ -20,7 +22,14 @@ class Sequencer:
     It runs only on a leader that has applied its term's first entry.
     """
 
-    def __init__(self, pending: PendingWrites, machine: StateMachine, gather_for: Seconds) -> None:
+    def __init__(
+        self,
+        pending: PendingWrites,
+        machine: StateMachine,
+        gather_for: Seconds,
+        work_of: Callable[[Write], int],
+    ) -> None:
+        self._work_of = work_of
         self._pending = pending
         self._machine = machine
         self._gather_for = gather_for
@@ -77,7 +86,7 @@ class Sequencer:
             limits.SEQUENCE_ENTRY_WRITES_MAX,
             limits.SEQUENCE_ENTRY_SIZE_BYTES_MAX,
             room_bytes,
-            self._machine.work_of,
+            self._work_of,
         )
         if writes:
             if room is not None:

@@ -1,7 +1,7 @@
 """Lets the kernel read ahead in the store's memory map while the file fits into the page cache.
 
-A page that is not cached blocks the event loop for one disk read. Read-ahead fills a cold cache in far fewer
-reads. For a file that exceeds the memory, it would instead multiply the I/O of random reads.
+Each page that is not cached takes one disk read. Read-ahead fills a cold cache in far fewer reads.
+For a file that exceeds the memory, it would instead multiply the I/O of random reads.
 
 py-lmdb sets read-ahead only when it opens a file, but a store grows while it is open. This module therefore
 calls `madvise` itself. If it cannot find the map, read-ahead stays off, as the store has opened it.
@@ -42,6 +42,11 @@ class ReadAhead:
         if self._maps and not self._is_small():
             portable.set_read_ahead(self._maps, is_on=False)
             self._maps = []
+
+    @property
+    def is_on(self) -> bool:
+        """True while the whole file is expected to fit into the page cache."""
+        return bool(self._maps)
 
     def _is_small(self) -> bool:
         try:

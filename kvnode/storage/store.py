@@ -10,8 +10,9 @@ Invariants:
 - No read transaction outlives the next commit, unless a scan or snapshot still uses it. LMDB cannot reuse
   pages that an old reader may need.
 
-`commit`, `replace`, `scrub`, `repack` and compaction run on the flush thread. `get`, `scan` and `count` run
-on the event loop's thread, and `snapshot` on any thread. `store_reader` implements the reads.
+`commit`, `replace`, `scrub`, `repack` and compaction run on the flush thread. `get`, `scan`, `count` and the
+tests of the page cache run on the event loop's thread, and `snapshot` and `load` on any thread.
+`store_reader` implements the reads.
 """
 
 from __future__ import annotations
@@ -34,11 +35,12 @@ from kvnode.storage import checksums
 from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.storage.io_budget import IoBudget
 from kvnode.storage.long_keys import LINK_SIZE_BYTES, children_prefix, path_of
+from kvnode.storage.page_cache import PageCache
 from kvnode.storage.read_ahead import ReadAhead
 from kvnode.storage.store_copy import CopyFailed, Pace, StoreCopy, remove_copies, used_bytes
 from kvnode.storage.store_reader import StoreReader, is_empty, seek
-from kvnode.storage.write_back import DATA_NAME, Start, WriteBack, undo_interrupted_commit
-from kvnode.types import Shard
+from kvnode.storage.write_back import DATA_NAME, NO_SPACE, Start, WriteBack, undo_interrupted_commit
+from kvnode.types import Extent, Shard, Span
 
 CHUNK_ROWS = 64
 """The number of rows written or deleted per batch, which takes up to half a millisecond."""
@@ -54,6 +56,9 @@ REPACK_AFTER_SHARE = 1 / 32
 """The share of rows that must be deleted before a repack is worth a pass over the whole store."""
 REUSED_ROWS_MAX = 250_000
 """The number of large rows that `replace` can leave in place. Their keys are held in memory."""
+COLD_FILE_BYTES_MIN = 32 * 1024 * 1024
+"""A smaller file counts as cached, because read-ahead loads all of it in a few hundred reads."""
+READ_AHEAD_BYTES = 128 * 1024
 
 _SCRATCH_KEY = b"\xff\xfescratch"
 """A key outside all shards. Writing it forces a commit that changes no shard."""
@@ -102,6 +107,19 @@ class Store(Protocol):
         The count may stop before `rows_max`, though not before the first row, because long keys take more
         work. A corrupt row is either counted as if it were intact, or raises `CorruptRow`.
         """
+
+    def uncached_share(self) -> float:
+        """Estimate the share of the file that is not in the page cache, from a small sample."""
+
+    def missing_pages(self, shard: Shard, rows: bytes | Span, work_max: int) -> tuple[list[Extent], int]:
+        """Return the uncached pages that reading a key or a span needs, and the work of that read.
+
+        This never waits for the disk, so it may find more pages once these are loaded. It stops at
+        `work_max`.
+        """
+
+    def load(self, pages: list[Extent]) -> None:
+        """Read pages into the page cache. An error is left for the read that needs them to report."""
 
     def commit(self, rows: Mapping[Shard, Iterable[tuple[bytes, bytes | None]]]) -> None:
         """Write rows in one atomic, synced transaction. A value of None deletes the key.
@@ -221,6 +239,7 @@ class LmdbStore:
             ) from error
         self._reader = StoreReader(env, self._directory)
         self._read_ahead = ReadAhead(os.path.join(self._directory, DATA_NAME))
+        self._page_cache = PageCache(env, os.path.join(self._directory, DATA_NAME))
         self.corrupt_shards = self._reader.corrupt_shards
         # Methods that delegate to the compiled reader would add an interpreted call to every read.
         self.get = self._reader.get
@@ -234,8 +253,8 @@ class LmdbStore:
                 self._write_back = WriteBack(self._directory, self._page_bytes, budget or IoBudget())
             except OSError as error:
                 env.close()
-                if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                    raise OutOfSpace(f"no space to create the store in {self._directory}") from error
+                if error.errno in NO_SPACE:
+                    raise OutOfSpace(f"no space to open the store in {self._directory}") from error
                 raise
             portable.sync_directory(self._directory)
 
@@ -247,6 +266,19 @@ class LmdbStore:
         """Make reads treat corrupt rows as absent. Return the dict that collects their keys by shard."""
         self._reader.skipped = {}
         return self._reader.skipped
+
+    def uncached_share(self) -> float:
+        return self._page_cache.sample(COLD_FILE_BYTES_MIN)
+
+    def missing_pages(self, shard: Shard, rows: bytes | Span, work_max: int) -> tuple[list[Extent], int]:
+        return self._reader.missing_pages(self._page_cache, shard, rows, work_max)
+
+    def load(self, pages: list[Extent]) -> None:
+        block_bytes = READ_AHEAD_BYTES if self._read_ahead.is_on else 1
+        with suppress(OSError):
+            for offset, size_bytes in pages:
+                start = offset - offset % block_bytes
+                self._page_cache.load(start, max(offset + size_bytes - start, block_bytes))
 
     def commit(self, rows: Mapping[Shard, Iterable[tuple[bytes, bytes | None]]]) -> None:
         deleted_rows = 0
@@ -491,6 +523,7 @@ class LmdbStore:
         try:
             copy.install()
             portable.sync_directory(self._directory)
+            self._page_cache = PageCache(copy.env, os.path.join(self._directory, DATA_NAME))
         except OSError as error:
             self._failed = (
                 f"cannot replace the store in {self._directory}: {error}. Stop the node and check the disk"
@@ -510,6 +543,7 @@ class LmdbStore:
         remove_copies(self._directory)
 
     def close(self) -> None:
+        self._page_cache.close()
         self._reader.release()
         self._env.close()
 

@@ -15,7 +15,8 @@ from kvnode.errors import Corrupt, CorruptRow
 from kvnode.storage import checksums
 from kvnode.storage.disk import DiskFailed
 from kvnode.storage.long_keys import LINK_SIZE_BYTES, child_of, end_of, path_of
-from kvnode.types import Shard
+from kvnode.storage.page_cache import PageCache, Probe
+from kvnode.types import Extent, Shard, Span
 
 Row = tuple[bytes, bytes]
 _LINK_SIZES: Final = frozenset([LINK_SIZE_BYTES] + [LINK_SIZE_BYTES ^ 1 << bit for bit in range(16)])
@@ -131,6 +132,18 @@ class StoreReader:
             count += 1
             budget -= 1 + len(key) // _KEY_BYTES_PER_COUNT + len(value) // _VALUE_BYTES_PER_COUNT
         return count, None
+
+    def missing_pages(
+        self, cache: PageCache, shard: Shard, rows: bytes | Span, work_max: int
+    ) -> tuple[list[Extent], int]:
+        """Implement `Store.missing_pages`."""
+        probe = Probe(cache, work_max)
+        root = self.prefix(shard)
+        if isinstance(rows, Span):
+            probe.span(root, rows)
+        else:
+            probe.row(path_of(root, rows)[1])
+        return probe.missing, probe.work
 
     def _verified_key(self, cursor: Any) -> bytes:
         key, stored = _row_at(cursor)

@@ -36,6 +36,8 @@ SCATTERED_SLICE_BYTES = 128 * 1024
 """The pages of one slice within the file, each of which may be one disk operation."""
 APPENDED_SLICE_BYTES = 512 * 1024
 
+NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
+
 _HEADER = struct.Struct("<II")
 """The size of the copy, which is 0 if there is none, and its CRC-32C."""
 
@@ -43,8 +45,11 @@ _HEADER = struct.Struct("<II")
 def undo_interrupted_commit(directory: str, *, may_be_in_use: bool) -> None:
     """Restore the meta pages if a crash has interrupted a commit. Call this before LMDB opens the file.
 
-    Nothing is opened for writing otherwise. With `may_be_in_use`, a running commit is not waited for. Raises
-    OSError.
+    Nothing is opened for writing otherwise. With `may_be_in_use`, a running commit is not waited for.
+
+    Raises:
+        OutOfSpace: A copy-on-write file system has no room for the meta pages.
+        OSError: A write or a sync failed.
     """
     with suppress(FileNotFoundError, BlockingIOError), open(os.path.join(directory, UNDO_NAME), "rb") as undo:
         fcntl.flock(undo, fcntl.LOCK_EX | (fcntl.LOCK_NB if may_be_in_use else 0))
@@ -53,15 +58,29 @@ def undo_interrupted_commit(directory: str, *, may_be_in_use: bool) -> None:
         # A torn copy means that LMDB had not begun to commit.
         if meta_pages and google_crc32c.value(meta_pages) == crc:
             _overwrite(os.path.join(directory, DATA_NAME), meta_pages)
-            _overwrite(undo.name, bytes(_HEADER.size))
+            _erase(undo.name)
 
 
 def _overwrite(path: str, data: bytes) -> None:
-    """Durably replace the start of a file that exists."""
-    with open(path, "r+b") as file:
-        file.write(data)
-        file.flush()
-        portable.sync_data(file.fileno())
+    """Durably replace the start of a file that exists. On Btrfs, even that may raise `OutOfSpace`."""
+    try:
+        with open(path, "r+b") as file:
+            file.write(data)
+            file.flush()
+            portable.sync_data(file.fileno())
+    except OSError as error:
+        if error.errno in NO_SPACE:
+            raise OutOfSpace(f"no space to write {path}; free some space on its file system") from error
+        raise
+
+
+def _erase(undo_path: str) -> None:
+    """Durably erase the copy. Without space for that, truncate the file, which frees space instead."""
+    try:
+        _overwrite(undo_path, bytes(_HEADER.size))
+    except OutOfSpace:
+        with open(undo_path, "wb") as undo:
+            portable.sync_file(undo.fileno())
 
 
 class Start:
@@ -105,19 +124,14 @@ class WriteBack:
             with open(start.path, "rb", buffering=0) as data:
                 meta_pages = os.pread(data.fileno(), self._meta_bytes, 0)
             header = _HEADER.pack(len(meta_pages), google_crc32c.value(meta_pages))
-            try:
-                _overwrite(self._undo_path, header + meta_pages)
-            except OSError as error:
-                if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                    raise OutOfSpace(f"no space to write {self._undo_path}; nothing was changed") from error
-                raise
+            _overwrite(self._undo_path, header + meta_pages)
             with self.syncing(start):
                 yield
             self.erase()
 
     def erase(self) -> None:
         """Durably erase the copy. That of a failed commit is harmless until the file is replaced."""
-        _overwrite(self._undo_path, bytes(_HEADER.size))
+        _erase(self._undo_path)
 
     @contextmanager
     def syncing(self, start: Start) -> Iterator[None]:

@@ -39,6 +39,7 @@ from kvnode.routing.operation import Callback, Operation, Services
 from kvnode.runtime.request_context import RequestContext, time_to_serve
 from kvnode.shard.evaluate import ReadSet, locks_of
 from kvnode.shard.replica import Replica
+from kvnode.shard.row_spans import rows_of, rows_of_part
 from kvnode.shard.transaction_requests import STEPS, Steps
 from kvnode.transactions.decisions import Decisions
 from kvnode.types import STRONG, NodeName, Seconds, Shard
@@ -232,6 +233,10 @@ class _Step(_ShardRequest):
             return
         if command.prepare is not None:
             self.services.local.check_hosted(replica)
+            if self.services.prefetcher.is_cold:
+                rows = {replica.shard: rows_of(replica.machine, command)}
+                if self.waits_for_disk(rows, partial(self._propose, replica, command)):
+                    return
         self.propose(replica, command)
 
     def _claim(self, replica: Replica, wanted: Locks) -> None:
@@ -298,6 +303,9 @@ class _Collect(_ShardRequest):
             self.defer("Collect", partial(self.on_result, replica))
             return
         self.services.local.check_hosted(replica)
+        if self.services.prefetcher.is_cold:
+            if self.waits_for_disk({self._shard: rows_of_part(self._part)}, partial(self.on_result, replica)):
+                return
         read_set = ReadSet(replica.machine)
         part = self._part
         matched = read_set.matches(part.compare, [])

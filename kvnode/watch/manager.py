@@ -29,6 +29,7 @@ from kvnode.routing.proposer import Proposer
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import Subsystem
+from kvnode.runtime.prefetch import Prefetcher
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.shard.event_buffer import last_complete_index
@@ -78,6 +79,7 @@ class WatchManager(Subsystem):
     history_size_bytes_max: int
     rng: random.Random
     on_traced: Callable[[Shard, str, float, int], None]
+    prefetcher: Prefetcher
 
     def __post_init__(self) -> None:
         self.loop = self.driver.loop
@@ -227,7 +229,7 @@ class WatchManager(Subsystem):
             for watcher in self._watcher_groups.pop(shard).watchers():
                 watcher.end(no_replica_error(self.me, shard))
         if replica is not None and shard not in self._watcher_groups:
-            self._watcher_groups[shard] = WatcherGroup(replica)
+            self._watcher_groups[shard] = WatcherGroup(replica, self.prefetcher)
         return self._watcher_groups.get(shard)
 
     def _other_replicas(self, shard: Shard) -> dict[NodeName, bool]:

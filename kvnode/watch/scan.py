@@ -17,9 +17,10 @@ from collections.abc import Iterator
 from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.shard.event_buffer import position_after
+from kvnode.shard.row_layout import data_span
 from kvnode.shard.state_machine import EVENTUAL, StateMachine
 from kvnode.shard.version import Version, decode_version
-from kvnode.types import Index
+from kvnode.types import Index, Span
 from kvnode.watch.event_batch import ENCODE_US, EXAMINED_PER_BATCH_MAX, VISIT_US, Budget, is_full
 from kvnode.watch.filter import Filter
 from kvnode.watch.watcher_group import Cursor
@@ -43,6 +44,10 @@ class Scan:
         """The events whose effects the scan contains."""
         self._next = watch_filter.start
         self.is_done = False
+
+    def next_rows(self) -> Span:
+        """Return the stored rows that the next `fill` will probably read."""
+        return data_span(self._next, self._filter.end, limits.WATCH_PAGE_EVENTS_MAX, EXAMINED_PER_BATCH_MAX)
 
     def fill(self, response: kv_pb2.WatchResponse, budget: Budget) -> None:
         """Add the next rows to the response. This may add none although the scan is not done."""

@@ -218,7 +218,7 @@ class Watcher:
             return True
         if self._scan is not None:
             # During an installation, the rows are not one consistent state.
-            return not self._replica.installing
+            return not (self._replica.installing or self._watchers.is_waiting_for_disk(self))
         return self._has_pending or not self._is_idle
 
     @property
@@ -296,6 +296,8 @@ class Watcher:
             self._scans = 0
             self._move_to(scan.cursor)
             return self._make_batch(kv_pb2.WatchResponse(state=SYNCED), scan.cursor)
+        if self._watchers.waits_for_disk(self, scan.next_rows()):
+            return None
         response = kv_pb2.WatchResponse(state=ROWS)
         scan.fill(response, budget)
         return self._make_batch(response, self._cursor) if response.events else None

@@ -16,9 +16,10 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from kvnode import limits
 from kvnode.errors import KvnodeError
 from kvnode.protocol.two_phase_commit.locks import Interval
+from kvnode.runtime.prefetch import Prefetch, Prefetcher
 from kvnode.shard.event_buffer import Position, last_complete_index, position_after
 from kvnode.shard.replica import Replica
-from kvnode.types import Hlc, Index, Origin, Seconds
+from kvnode.types import Hlc, Index, Origin, Seconds, Span
 from kvnode.watch.event_batch import SKIP_US, Budget, EventBatch
 from kvnode.watch.filter import Filter
 
@@ -87,8 +88,10 @@ BatchCache = dict[tuple[FilterGroup | None, Cursor], tuple[EventBatch, Cursor]]
 class WatcherGroup:
     """All watchers of one replica."""
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, prefetcher: Prefetcher) -> None:
         self.replica = replica
+        self._prefetcher = prefetcher
+        self._prefetches: dict[Member, Prefetch] = {}
         self.events = replica.machine.events
         self.applied: Index = replica.applied
         self.batch_cache: BatchCache = {}
@@ -130,8 +133,22 @@ class WatcherGroup:
         self.events.is_watched = True
         return group
 
+    def waits_for_disk(self, watcher: Member, span: Span) -> bool:
+        """Return False if the watcher may read the span now. Otherwise wake it when the rows are loaded."""
+        if not self._prefetcher.is_cold:
+            return False
+        if watcher not in self._prefetches:
+            self._prefetches[watcher] = Prefetch(self._prefetcher, watcher.wake)
+        return not self._prefetches[watcher].is_ready({self.replica.shard: [span]})
+
+    def is_waiting_for_disk(self, watcher: Member) -> bool:
+        """Return True while the rows of `waits_for_disk` are being loaded."""
+        return watcher in self._prefetches and self._prefetches[watcher].is_running
+
     def leave(self, watcher: Member, group: FilterGroup) -> None:
         """Remove a watcher, and its group if that becomes empty."""
+        if watcher in self._prefetches:
+            self._prefetches.pop(watcher).cancel()
         tables: tuple[dict[Any, None], ...] = (
             group.members,
             group.synced,

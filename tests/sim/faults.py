@@ -58,9 +58,11 @@ WRONG_DATE = "clock shows a wrong date"
 WRONG_DATE_MS = (300_000, 3_600_000, 86_400_000, 30 * 86_400_000, 300 * 86_400_000)
 LOST = ("disk lost",)
 CORRUPTION = ("bits flip",)
+COLD_CACHE = ("page cache is evicted",)
 ALWAYS = (
     *LOST,
     *CORRUPTION,
+    *COLD_CACHE,
     "node joins",
     "disk wiped",
     "stale data directory",
@@ -72,7 +74,14 @@ ALWAYS = (
 
 MEMBERS = ("node joins", "node leaves", "node is drained", "node is replaced", "replication factor changes")
 
-KEYSPACES = ("keyspaces", "keyspace-access", "keyspace-drops", "keyspace-restore", "keyspace-space")
+KEYSPACES = (
+    "keyspaces",
+    "keyspace-access",
+    "keyspace-drops",
+    "keyspace-restore",
+    "keyspace-space",
+    "keyspace-cold-cache",
+)
 """The scenarios that use etcd's API."""
 
 SCENARIOS: dict[str, Sequence[str]] = {
@@ -110,6 +119,8 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "keyspace-space": (*PROCESS, *NETWORK),
     "hostile-tenant": (*PROCESS, *NETWORK),
     "write-order": (*PROCESS, *NETWORK, "disk slow"),
+    "cold-cache": (*COLD_CACHE, *MEMBERS[:3], *PROCESS, *NETWORK),
+    "keyspace-cold-cache": (*COLD_CACHE, *PROCESS, *NETWORK),
     "failover": (BUSY_LEADER_DIES,),
     "lost-acks": (LEADER_LOSES_ACKS,),
     "divergence": (LEADER_DIVERGES,),
@@ -170,6 +181,7 @@ class Faults:
             "WAL hangs": self._wal_hangs,
             "store hangs": self._store_hangs,
             "disk slow": self._disk_slow,
+            "page cache is evicted": self._evict_page_caches,
             "write fails": self._write_fails,
             "sync fails": self._sync_fails,
             "commit fails": self._commit_fails,
@@ -369,6 +381,15 @@ class Faults:
             if worker is not None and self.rng.random() < 0.7:
                 worker.slow_s_mean = slow
                 self._later(0.2, 6.0, self._restore_speed, worker)
+
+    async def _evict_page_caches(self, _: SimNode) -> None:
+        """Evict the stored rows of random nodes, again and again for a few seconds."""
+        for _round in range(20):
+            self._later(0.0, 4.0, self._evict_page_cache, self.rng.choice(list(self.world.nodes.values())))
+
+    @staticmethod
+    def _evict_page_cache(node: SimNode) -> None:
+        node.store.evict()
 
     @staticmethod
     def _restore_speed(worker: SimulatedWorker) -> None:

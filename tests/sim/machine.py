@@ -188,6 +188,7 @@ class SimNode:
             log_worker=self.log_worker,
             store_worker=self.store_worker,
             catch_up_worker=loop.worker(),
+            new_prefetch_worker=loop.worker,
             transport=world.network.endpoint(self.name),
             wall_ms=self.wall_ms,
             rng=loop.random(f"node {self.name} {self.life}"),

@@ -123,6 +123,8 @@ MIXES = {
     "keyspaces": _KEYSPACE,
     "keyspace-access": _KEYSPACE,
     "keyspace-drops": _KEYSPACE,
+    "keyspace-cold-cache": _KEYSPACE,
+    "cold-cache": _MIGRATION._replace(transactions=True, sums=True, fault_time_s_max=10.0),
     "keyspace-restore": _KEYSPACE._replace(backup_pause_s_mean=0.5),
     "hostile-tenant": Mix(hostile_tenant=True, is_light=True, think_time_factor=5.0, fault_time_s_max=8.0),
     "write-order": Mix(write_order=True, is_light=True, think_time_factor=5.0, fault_time_s_max=8.0),

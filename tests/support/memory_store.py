@@ -9,12 +9,13 @@ import random
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from itertools import islice
 
 from kvnode.errors import CorruptRow
 from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.storage.store import StoreUsage
 from kvnode.storage.store_copy import Pace
-from kvnode.types import Shard
+from kvnode.types import Extent, Shard, Span
 
 
 class _CorruptValue(bytes):
@@ -56,6 +57,31 @@ class MemoryStore:
         self._fails_next_commit = False
         self._failed: str | None = None
         self._unknown: dict[Shard, _Rows] | None = None
+        self.uncached_reads: list[bytes] = []
+        """The keys that were read while they were not in the page cache."""
+        self._pages: list[tuple[Shard, bytes]] = []
+        self._uncached: dict[tuple[Shard, bytes], int] = {}
+        """The place in `_pages` of each row that is not cached. Each row counts as a page of its own."""
+
+    def evict(self) -> None:
+        """Remove all rows from the page cache."""
+        self._pages = [(shard, key) for shard, rows in self._shards.items() for key in rows.values]
+        self._uncached = {row: page for page, row in enumerate(self._pages)}
+
+    def uncached_share(self) -> float:
+        return 1.0 if self._uncached else 0.0
+
+    def missing_pages(self, shard: Shard, rows: bytes | Span, work_max: int) -> tuple[list[Extent], int]:
+        span = rows if isinstance(rows, Span) else Span(rows, rows + b"\0", 1, work_max)
+        stored = self._shards.get(shard) or _Rows({})
+        found = _scan(stored.values, stored.ordered(), span.start, span.end, span.reverse)
+        keys = [key for key, _ in islice(found, min(span.rows_max + 1, span.work_max, work_max))]
+        return [(self._uncached[shard, key], 1) for key in keys if (shard, key) in self._uncached], len(keys)
+
+    def load(self, pages: list[Extent]) -> None:
+        for page, _ in pages:
+            for row in self._pages[page : page + 1]:
+                self._uncached.pop(row, None)
 
     def get(self, shard: Shard, key: bytes) -> bytes | None:
         rows = self._shards.get(shard)
@@ -108,6 +134,8 @@ class MemoryStore:
         self._shards[shard].values[key] = _CorruptValue(self._shards[shard].values[key])
 
     def _checked(self, shard: Shard, key: bytes, value: bytes) -> tuple[bytes, bytes]:
+        if self._uncached and self._uncached.pop((shard, key), None) is not None:
+            self.uncached_reads.append(key)
         if type(value) is _CorruptValue:
             self.corrupt_shards[shard] = f"row {key!r} fails its checksum"
             raise CorruptRow(f"shard {shard}: a stored row is corrupt on this node", shard=shard)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from kvapi.v1 import election_pb2
@@ -49,6 +50,7 @@ from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.deadlines import Deadlines
 from kvnode.runtime.driver import Driver, Outbox
 from kvnode.runtime.incarnations import Incarnation, IncarnationTracker
+from kvnode.runtime.prefetch import Prefetcher
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.space import Space
 from kvnode.runtime.work_queue import WorkQueue
@@ -259,6 +261,7 @@ class RouterHarness:
             local=local,
             router=Router("1", self.map, local, planner, forwarder, self._is_healthy),
             work_queue=WorkQueue(self.loop, WorkMeter()),
+            prefetcher=Prefetcher(driver, MemoryStore(), {}, WorkMeter(), partial(InlineWorker, self.loop)),
         )
 
     def context(self, seconds: float = 5.0, hops: int = 0) -> RequestContext:

@@ -40,6 +40,7 @@ STAGES: Mapping[str, Colour] = {
     "lock_wait": Colour("#e07a5f", "#f09a82", "waiting for a transaction's lock on the key"),
     "read_index": Colour("#009e73", "#1fb98c", "confirming the read index with a quorum"),
     "session_wait": Colour("#7fcdb0", "#0d6b50", "waiting for the replica to catch up with the session"),
+    "disk_read": Colour("#6b3d00", "#f5c98a", "reading rows that are not in the page cache"),
     "write_throttle": Colour("#8a7a00", "#a39314", "throttled because the disk cannot keep up"),
     "wal_queue": Colour("#f2d45c", "#f2d45c", "waiting for an earlier WAL write"),
     "wal_write": Colour("#e69f00", "#e69f00", "writing the WAL, including fsync unless shown separately"),

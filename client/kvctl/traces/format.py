@@ -31,6 +31,7 @@ WAIT_DESCRIPTIONS = {
     "apply": "being applied on {where}",
     "read_index": "confirming the read index for {where} with a quorum",
     "session_wait": "waiting for {where} to catch up with the session",
+    "disk_read": "reading uncached rows from the disk of {where}",
     "ack_wait": "waiting for other replicas to acknowledge",
     "prepare": "waiting for votes on the transaction",
     "decide": "waiting for the transaction's decision",

@@ -50,6 +50,7 @@ STAGES = (
     "forward",
     "read_index",
     "session_wait",
+    "disk_read",
     "write_throttle",
     "wal_queue",
     "wal_write",

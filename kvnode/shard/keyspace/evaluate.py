@@ -54,6 +54,7 @@ from kvnode.shard.keyspace.history import Keyspace
 from kvnode.shard.keyspace.leases import usable_lease
 from kvnode.shard.keyspace.requests import NO_END, bounds_of
 from kvnode.shard.keyspace.view import SLICE_COST, Overlay, Rows, View, live
+from kvnode.shard.row_layout import RowSet
 from kvnode.shard.version import Version
 
 EQUAL: Final = 0
@@ -112,6 +113,11 @@ class Evaluation:
         self._budget = Budget(rows.meter, limits.ENTRY_WORK_MAX if is_applying else SLICE_COST)
         """The work of the entry, or for a read, that of the current slice."""
         self._selected: list[tuple[EtcdRequestOp, EtcdResponseOp]] = []
+        self.pauses_before_scans = False
+        """True if a read ends its slice before each scan, so that the caller can load `next_rows`."""
+        self._scanned: View | None = None
+        self._scanned_max = 0
+        """The most keys that are read from that view, or 0 if they are counted."""
 
     def run(self) -> Slices:
         """Evaluate the request. Raise `KeyspaceError` or `PermissionDenied` if it is refused."""
@@ -136,6 +142,19 @@ class Evaluation:
             return self._hash(request.hash.revision, self.response.hash)
         self.response.txn = EtcdTxnResponse(header=self.header)
         return self._txn(request.txn or EtcdTxnRequest(), self.response.txn)
+
+    def next_rows(self) -> RowSet:
+        """Return the stored rows that the next slice will probably read."""
+        view = self._scanned
+        if view is None or view.is_done:
+            return []
+        return view.next_rows(self._scanned_max, is_counting=not self._scanned_max)
+
+    def _should_pause(self, view: View, count_max: int) -> bool:
+        """Record the scan that begins now. Return True if the slice must end first."""
+        self._scanned = view
+        self._scanned_max = count_max
+        return self.pauses_before_scans and not view.is_lookup
 
     # ---- transactions --------------------------------------------------------------------------------------
 
@@ -179,6 +198,8 @@ class Evaluation:
         response.succeeded = True
         for compare in txn.compare:
             view = self._view(compare.key, compare.range_end, 0)
+            if self._should_pause(view, UNLIMITED):
+                yield from self._on_budget_spent()
             has_keys = False
             while response.succeeded and not view.is_done:
                 for _, version in view.read(UNLIMITED):
@@ -276,6 +297,10 @@ class Evaluation:
         is_sorted = request.sort_target != SORT_KEY or request.sort_order == DESCEND
         has_filter = _has_filter(request)
         kvs = response.kvs
+        if not request.count_only and self._should_pause(
+            view, UNLIMITED if is_sorted or has_filter else limit
+        ):
+            yield from self._on_budget_spent()
         # A sort or a filter has to look beyond the limit. Otherwise the count tells if there are more keys.
         while not request.count_only and not view.is_done and (is_sorted or len(kvs) < limit + has_filter):
             for key, version in view.read(UNLIMITED if is_sorted or has_filter else limit - len(kvs)):
@@ -319,6 +344,8 @@ class Evaluation:
         kvs = response.kvs
         has_all_read = len(kvs) == response.count
         total = counts.get((revision, request.key, view.end))
+        if total is None and self._should_pause(view, 0):
+            yield from self._on_budget_spent()
         while total is None and not view.is_done:
             response.count += view.count()
             if self._budget.left < 0:
@@ -336,6 +363,8 @@ class Evaluation:
         response.compact_revision = self._keyspace.info.compacted
         response.hash = HASH_SEED
         view = self._view(b"", NO_END, revision)
+        if self._should_pause(view, UNLIMITED):
+            yield from self._on_budget_spent()
         while not view.is_done:
             for key, version in view.read(UNLIMITED):
                 response.hash = zlib.crc32(self._keyspace.key_value(key, version).encode(), response.hash)

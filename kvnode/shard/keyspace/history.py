@@ -26,7 +26,7 @@ from kvnode.shard.budget import Budget, SpaceAllowance, WorkMeter, read_cost
 from kvnode.shard.placement import Table
 from kvnode.shard.row_layout import CHANGE, KEYSPACE
 from kvnode.shard.version import Version, decode_version, row_of
-from kvnode.types import Hlc
+from kvnode.types import Hlc, Span
 
 ACTIVE: Final = 1
 FOLLOWING: Final = 2
@@ -157,6 +157,11 @@ class Keyspace:
         row = self._table.get(self._change_key(revision, ordinal))
         self._meter.total += read_cost(b"", 0 if row is None else len(row))
         return None if row is None else Change(row)
+
+    def history_span(self, revision: int, work_max: int) -> Span:
+        """Return the span of the changes from `revision` on."""
+        first = self._change_key(min(revision, self.info.revision + 1), 0)
+        return Span(first, self._change_prefix + b"\xff", work_max, work_max)
 
     def _change_key(self, revision: int, ordinal: int) -> bytes:
         out = BytesWriter()

@@ -17,6 +17,7 @@ from typing import Final, Protocol
 from kvnode import limits
 from kvnode.shard.budget import Budget, SpaceAllowance, WorkMeter, copy_cost
 from kvnode.shard.keyspace.history import Keyspace
+from kvnode.shard.row_layout import RowSet, counted_rows, data_span
 from kvnode.shard.version import Version
 
 SLICE_COST = 1_000
@@ -68,6 +69,20 @@ class View:
     def is_done(self) -> bool:
         """True if the view has passed all its keys."""
         return self.next >= self.end
+
+    @property
+    def is_lookup(self) -> bool:
+        """True if the view has a single key, and needs no history."""
+        return self.end == self.next + b"\0" and self._revision == self._keyspace.info.revision
+
+    def next_rows(self, count_max: int, is_counting: bool) -> RowSet:
+        """Return the stored rows of the next call of `count`, or of the calls of `read` in one slice."""
+        rows: RowSet = [data_span(self.next, self.end, min(count_max, 2 * SLICE_COST), 2 * SLICE_COST)]
+        if is_counting:
+            rows = counted_rows(self.next, self.end, SLICE_COST * KEYS_COUNTED_PER_ROW)
+        if self._seen < self._keyspace.info.revision:
+            rows.append(self._keyspace.history_span(self._seen + 1, SLICE_COST + limits.APPLY_WORK_MAX))
+        return rows
 
     def read(self, count_max: int) -> list[Item]:
         """Return the next keys, at most `count_max`. There may be none although the view is not done.

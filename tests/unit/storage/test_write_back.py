@@ -130,6 +130,27 @@ def test_no_space_for_the_copy_is_not_fatal(store: LmdbStore, monkeypatch: pytes
     store.commit({0: version(2).items()})
 
 
+def test_commit_succeeds_if_the_disk_fills_up_before_the_copy_is_erased(
+    store: LmdbStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    syncs: list[int] = []
+
+    def fail_third(descriptor: int) -> None:
+        syncs.append(descriptor)
+        if len(syncs) == 3:
+            (tmp_path / "store" / write_back.UNDO_NAME).write_bytes(copy[0])
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        copy.append((tmp_path / "store" / write_back.UNDO_NAME).read_bytes())
+
+    copy: list[bytes] = []
+    monkeypatch.setattr(portable, "sync_data", fail_third)
+    store.commit({0: version(1).items()})
+    assert len(syncs) == 3
+    files = {name: (tmp_path / "store" / name).read_bytes() for name in NAMES}
+    assert rows_in(files, tmp_path / "restarted") == version(1)
+    store.commit({0: version(2).items()})
+
+
 def test_rows_count_as_used_only_when_their_commit_returns(
     store: LmdbStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:

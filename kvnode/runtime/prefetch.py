@@ -1,0 +1,311 @@
+"""Loads the store's uncached pages on threads, so that the event loop does not wait for the disk (ADR 33).
+
+While a part of the store is not cached, a request or a log entry first probes the rows that it will read. If
+all their pages are cached, it continues at once. Otherwise it waits while other work goes on.
+
+Prefetching only delays reads, and never changes their results. Every prefetch ends, even if its pages cannot
+be read or are evicted again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import math
+from collections import deque
+from collections.abc import Callable, Mapping
+from functools import partial
+from itertools import islice
+from typing import Final
+
+from kvnode import limits
+from kvnode.codec.messages import Command
+from kvnode.errors import KvnodeError
+from kvnode.runtime.driver import Driver
+from kvnode.runtime.waiters import resolve
+from kvnode.runtime.worker import Worker
+from kvnode.shard.budget import WorkMeter
+from kvnode.shard.replica import Replica
+from kvnode.shard.row_layout import DATA, RowSet
+from kvnode.shard.row_spans import depends_on_state, rows_of
+from kvnode.storage.memtable import Table
+from kvnode.storage.store import Store
+from kvnode.types import Extent, Index, Seconds, Shard, Span, Term
+
+THREADS_MAX: Final = 8
+"""The disk reads in flight. A WAL write queues behind at most this many."""
+JOB_PAGES_MAX: Final = 4
+JOB_SIZE_BYTES: Final = 128 * 1024
+"""A thread takes only a few pages at a time, so that small requests take turns with large ones."""
+ROUNDS_MAX: Final = 16
+"""A probe cannot see behind a missing page, so each level of the tree may take one round."""
+COLD_SHARE: Final = 0.05
+COLD_FOR: Final[Seconds] = 10.0
+"""Rows are probed for this long after a sample has found `COLD_SHARE` of its pages uncached."""
+LOOKAHEAD_ENTRIES: Final = 256
+LOOKAHEAD_ROWS: Final = 512
+
+
+class Prefetcher:
+    """The threads that load pages, and the queues in front of them."""
+
+    def __init__(
+        self,
+        driver: Driver,
+        store: Store,
+        tables: Mapping[Shard, Table],
+        meter: WorkMeter,
+        new_worker: Callable[[], Worker],
+    ) -> None:
+        self.is_cold = False
+        """True while reads must be probed. Otherwise the whole store is assumed to be cached."""
+        self.loaded_bytes = 0
+        self._driver = driver
+        self._store = store
+        self._tables = tables
+        self._meter = meter
+        self._new_worker = new_worker
+        self._context = contextvars.copy_context()
+        self._cold_until: Seconds = -math.inf
+        self._idle: list[Worker] = []
+        self._busy = 0
+        self._is_stopped = False
+        self._progress_at: Seconds = 0.0
+        self._urgent: deque[Prefetch] = deque()
+        self._normal: deque[Prefetch] = deque()
+        self._running: dict[Prefetch, None] = {}
+        self.tick()
+
+    @property
+    def disk_wait(self) -> Seconds:
+        """The time for which no read in flight has ended, or 0 if there is none."""
+        return self._driver.time() - self._progress_at if self._busy else 0.0
+
+    def tick(self) -> None:
+        """Sample the page cache, and end the prefetches whose time is up."""
+        now = self._driver.time()
+        if self._store.uncached_share() >= COLD_SHARE:
+            self._cold_until = now + COLD_FOR
+        self.is_cold = now < self._cold_until or len(self._running) > 0
+        for replica in self._driver.replicas.values():
+            if not self.is_cold and replica.lookahead is not None:
+                replica.lookahead = None
+            elif self.is_cold and replica.lookahead is None:
+                replica.lookahead = _Lookahead(self, replica, partial(self._driver.wake, replica.shard))
+        for prefetch in [each for each in self._running if each.until <= now]:
+            prefetch.finish()
+
+    def stop(self) -> None:
+        """Ignore the loads that end from now on, because the store is about to be closed."""
+        self._is_stopped = True
+
+    def load(self, wanted: Mapping[Shard, RowSet]) -> asyncio.Future[None]:
+        """Return a future that completes when the rows may be read."""
+        loaded: asyncio.Future[None] = self._driver.loop.create_future()
+        if not self.is_cold or Prefetch(self, partial(resolve, loaded, None)).is_ready(wanted):
+            loaded.set_result(None)
+        return loaded
+
+    def probe(self, wanted: Mapping[Shard, RowSet]) -> tuple[list[Extent], dict[Shard, RowSet]]:
+        """Return the missing pages of the rows, and the rows to probe again when those pages are loaded."""
+        pages: list[Extent] = []
+        remaining: dict[Shard, RowSet] = {}
+        work_left = limits.ENTRY_WORK_MAX
+        for shard, rows in wanted.items():
+            todo = list(rows)
+            referred_max = 0
+            at = 0
+            while at < len(todo) and work_left > 0:
+                each = todo[at]
+                at += 1
+                missing, work = self._store.missing_pages(shard, each, work_left)
+                work_left -= work
+                if missing:
+                    pages.extend(missing)
+                    remaining.setdefault(shard, []).append(each)
+                elif isinstance(each, Span) and each.refers_to is not None:
+                    # The indexes of one entry share its limit on deleted keys.
+                    referred_max = max(referred_max, len(rows) + 2 * each.rows_max)
+                    todo.extend(self._referred(shard, each, min(each.rows_max, referred_max - len(todo))))
+        self._meter.total += limits.ENTRY_WORK_MAX - work_left
+        return sorted(dict.fromkeys(pages)), remaining
+
+    def _referred(self, shard: Shard, index: Span, count_max: int) -> list[bytes]:
+        table = self._tables.get(shard)
+        refers_to = index.refers_to
+        if table is None or refers_to is None:
+            return []
+        try:
+            return [refers_to(key) for key, _ in islice(table.scan(index.start, index.end), count_max)]
+        except KvnodeError:  # Applying the entry reports the corrupt row.
+            return []
+
+    def enqueue(self, prefetch: Prefetch) -> None:
+        """Load the pages of a prefetch, in turns with the others."""
+        self._running[prefetch] = None
+        (self._urgent if prefetch.is_urgent else self._normal).append(prefetch)
+        self._dispatch()
+
+    def forget(self, prefetch: Prefetch) -> None:
+        """Stop tracking a prefetch that has ended."""
+        self._running.pop(prefetch, None)
+
+    def _dispatch(self) -> None:
+        while self._busy < THREADS_MAX and (self._urgent or self._normal):
+            queue = self._urgent or self._normal
+            prefetch = queue.popleft()
+            job = prefetch.take_job()
+            if prefetch.pages:
+                queue.append(prefetch)
+            if job:
+                if not self._busy:
+                    self._progress_at = self._driver.time()
+                self._busy += 1
+                self.loaded_bytes += sum([size_bytes for _, size_bytes in job])
+                worker = self._idle.pop() if self._idle else self._new_worker()
+                on_done = partial(self._driver.run, self._on_job_done, worker, prefetch)
+                worker.submit(self._store.load, job).add_done_callback(on_done, context=self._context)
+
+    def _on_job_done(self, worker: Worker, prefetch: Prefetch, job: asyncio.Future[None]) -> None:
+        if job.cancelled() or self._is_stopped:
+            return
+        job.result()
+        self._busy -= 1
+        self._progress_at = self._driver.time()
+        self._idle.append(worker)
+        self._dispatch()
+        prefetch.on_job_done()
+
+
+class Prefetch:
+    """Loads the rows of one reader, one step at a time. `on_end` is called when the reader may continue."""
+
+    def __init__(
+        self,
+        prefetcher: Prefetcher,
+        on_end: Callable[[], None],
+        until: Seconds = math.inf,
+        is_urgent: bool = False,
+    ) -> None:
+        self._prefetcher = prefetcher
+        self._on_end = on_end
+        self.until = until
+        """The time at which the prefetch ends even if pages are still missing."""
+        self.is_urgent = is_urgent
+        self.is_running = False
+        self.pages: deque[Extent] = deque()
+        """The missing pages that no thread has taken yet."""
+        self._remaining: dict[Shard, RowSet] = {}
+        self._jobs = 0
+        self._rounds = 0
+        self._has_ended = False
+
+    def is_ready(self, wanted: Mapping[Shard, RowSet]) -> bool:
+        """Return True if the rows may be read now. Otherwise load them, unless that has already begun.
+
+        The first call after `on_end` returns True without a probe, so that every reader makes progress.
+        """
+        if self.is_running:
+            return False
+        if self._has_ended:
+            self._has_ended = False
+            return True
+        self._rounds = 0
+        return not self._begin_round(wanted)
+
+    def cancel(self) -> None:
+        """Stop loading, without calling `on_end`."""
+        self.is_running = False
+        self.pages.clear()
+        self._prefetcher.forget(self)
+
+    def finish(self) -> None:
+        """Stop loading, and let the reader continue."""
+        if self.is_running:
+            self.cancel()
+            self._has_ended = True
+            self._on_end()
+
+    def take_job(self) -> list[Extent]:
+        """Remove the pages that one thread loads next, and return them."""
+        count = min(JOB_PAGES_MAX, 1 + len(self.pages) // THREADS_MAX)
+        job: list[Extent] = []
+        size_bytes = 0
+        while self.pages and len(job) < count and size_bytes < JOB_SIZE_BYTES:
+            job.append(self.pages.popleft())
+            size_bytes += job[-1][1]
+        self._jobs += 1 if job else 0
+        return job
+
+    def on_job_done(self) -> None:
+        """Probe again once all pages of the round are loaded."""
+        self._jobs -= 1
+        if self.is_running and not self._jobs and not self.pages:
+            if self._rounds >= ROUNDS_MAX or not self._begin_round(self._remaining):
+                self.finish()
+
+    def _begin_round(self, wanted: Mapping[Shard, RowSet]) -> bool:
+        pages, self._remaining = self._prefetcher.probe(wanted)
+        if pages:
+            self._rounds += 1
+            self.is_running = True
+            self.pages.extend(pages)
+            self._prefetcher.enqueue(self)
+        return len(pages) > 0
+
+
+class _Lookahead:
+    """Loads the rows of a replica's entries from the moment they are appended. See `Replica.lookahead`.
+
+    The loads overlap with the WAL write and the replication, and go before those of requests.
+    """
+
+    def __init__(self, prefetcher: Prefetcher, replica: Replica, wake: Callable[[], None]) -> None:
+        self._prefetcher = prefetcher
+        self._replica = replica
+        self._prefetch = Prefetch(prefetcher, wake, is_urgent=True)
+        self._term: Term = replica.raft.term
+        self._loaded: Index = 0
+        self._loading: Index = 0
+        """The last entry of the batch that is being loaded, or 0."""
+
+    @property
+    def is_waiting(self) -> bool:
+        return self._prefetch.is_running
+
+    def is_cached(self, key: bytes) -> bool:
+        return not self._prefetcher.probe({self._replica.shard: [DATA + key]})[0]
+
+    def advance(self) -> Index:
+        replica = self._replica
+        if self._loading and self._prefetch.is_ready({}):
+            self._loaded = self._loading
+            self._loading = 0
+        if not self._loading:
+            # A new leader may replace the entries that are not applied yet.
+            self._loaded = max(replica.applied, self._loaded if self._term == replica.raft.term else 0)
+            self._term = replica.raft.term
+            self._load_next()
+        return self._loaded
+
+    def _load_next(self) -> None:
+        replica = self._replica
+        rows: RowSet = []
+        last = self._loaded
+        end = min(replica.raft.log.last_index, replica.applied + LOOKAHEAD_ENTRIES)
+        while last < end and len(rows) < LOOKAHEAD_ROWS:
+            try:
+                command = Command.decode(replica.raft.log.entry(last + 1).data)
+                if last > replica.applied and depends_on_state(command):
+                    break
+                more = rows_of(replica.machine, command)
+            except Exception:  # Applying the entry reports the error, and names the entry.
+                more = []
+            rows.extend(more)
+            last += 1
+            if any(isinstance(each, Span) for each in more):  # A probe covers the work of only one entry.
+                break
+        if not rows or self._prefetch.is_ready({replica.shard: rows}):
+            self._loaded = last
+        else:
+            self._loading = last

@@ -1,0 +1,296 @@
+"""Finds the pages that a read of the store would have to wait for, without waiting for any (ADR 33).
+
+LMDB reads through a memory map, so a page that is not cached stops the reading thread. This module follows
+the same path through the B+tree, but asks the kernel whether a page is in memory before it looks at it.
+
+Its answers are only hints. A wrong one costs time, and never changes the result of a read. It therefore
+tolerates any content of a page, and reports nothing for a file whose format it does not know.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import struct
+from collections.abc import Iterator
+from typing import Any, Final
+
+from kvcommon import portable
+from kvnode.storage.long_keys import LINK_SIZE_BYTES, child_of, end_of
+from kvnode.types import Extent, Span
+
+SAMPLED_PAGES: Final = 32
+MISSING_SIZE_BYTES_MAX: Final = 32 * 1024 * 1024
+"""A probe ends when it has found this much to read."""
+
+# The format of LMDB 0.9 on 64-bit little-endian systems.
+_META: Final = struct.Struct("<16xII70xH32xQQQ")
+"""A meta page: magic number, version, depth, root, last page and transaction id."""
+_MAGIC_AND_VERSION: Final = (0xBEEFC0DE, 1)
+_PAGE_HEADER_BYTES: Final = 16
+_NODE_HEADER_BYTES: Final = 8
+_HAS_OVERFLOW_PAGES: Final = 1
+_DEPTH_MAX: Final = 32
+_LAST_KEY: Final = b"\xff" * LINK_SIZE_BYTES
+_GOLDEN_RATIO: Final = 0.6180339887
+"""Multiples of this fraction cover the file evenly, however many of them are taken."""
+
+
+class PageCache:
+    """The cached part of one LMDB file. Without /proc, all of the file counts as cached."""
+
+    def __init__(self, env: Any, path: str) -> None:
+        self._descriptor = -1
+        self._env = env
+        """This reference keeps the file mapped."""
+        self.page_bytes: int = env.stat()["psize"]
+        self._descriptor = os.open(path, os.O_RDONLY)
+        portable.disable_read_ahead(self._descriptor)
+        maps = portable.maps_of(os.path.realpath(path))
+        self._address: int = maps[0][0] if maps else 0
+        meta = os.pread(self._descriptor, _META.size, 0)
+        if len(meta) < _META.size or _META.unpack(meta)[:2] != _MAGIC_AND_VERSION:
+            self._address = 0
+        self._is_resident = portable.residency_test()
+        self._sampled_at = 0.0
+        self.depth = 0
+        self.root = 0
+        self.last_page = 0
+        """These three fields describe the tree as of the last `refresh`."""
+
+    def __del__(self) -> None:
+        # A thread may still be loading pages when the file is replaced or the store is closed.
+        if self._descriptor >= 0:
+            os.close(self._descriptor)
+
+    def refresh(self) -> None:
+        """Find the newest tree."""
+        if not self._address:
+            return
+        first = _META.unpack(ctypes.string_at(self._address, _META.size))
+        second = _META.unpack(ctypes.string_at(self._address + self.page_bytes, _META.size))
+        meta = first if first[5] > second[5] else second
+        self.depth = min(meta[2], _DEPTH_MAX)
+        self.root = meta[3] if self.depth else 0
+        self.last_page = meta[4]
+
+    def sample(self, file_bytes_min: int) -> float:
+        """Return the share of a few pages that is not cached, or 0 if the file is small.
+
+        Each call tests other pages.
+        """
+        file_bytes = os.fstat(self._descriptor).st_size if self._address else 0
+        if file_bytes < file_bytes_min:
+            return 0.0
+        pages = file_bytes // self.page_bytes
+        missing = 0
+        for _ in range(SAMPLED_PAGES):
+            self._sampled_at = (self._sampled_at + _GOLDEN_RATIO) % 1.0
+            missing += not self.has(int(self._sampled_at * pages), self.page_bytes)
+        return missing / SAMPLED_PAGES
+
+    def has(self, number: int, size_bytes: int) -> bool:
+        """Return True if this many bytes are cached, from the start of a page on."""
+        return self._is_resident(self._address + number * self.page_bytes, size_bytes)
+
+    def copy(self, number: int) -> bytes:
+        """Return the content of a cached page."""
+        return ctypes.string_at(self._address + number * self.page_bytes, self.page_bytes)
+
+    def load(self, offset: int, size_bytes: int) -> None:
+        """Read a part of the file into the cache. Any thread may call this. Raises OSError."""
+        os.pread(self._descriptor, size_bytes, offset)
+
+    def close(self) -> None:
+        """Stop probing, because the map is about to be closed."""
+        self._address = 0
+        self.depth = 0
+
+
+class Probe:
+    """One search for missing pages. It cannot see behind a missing page, so a later probe may find more.
+
+    `StoreReader` verifies the rows on both sides of a range or an absent key, so the probe covers them too.
+    """
+
+    def __init__(self, cache: PageCache, work_max: int) -> None:
+        cache.refresh()
+        self._cache = cache
+        self.missing: list[Extent] = []
+        self.work = 0
+        """The work of reading the rows that were found, in the units of `Span.work_max`."""
+        self._work_max = work_max
+        self._missing_bytes = 0
+        self._rows_left = 0
+        self._span_work_max = 0
+        self._keys_only = False
+
+    def row(self, key: bytes) -> None:
+        """Add the pages of the row with this LMDB key."""
+        self._begin(1, self._work_max, False)
+        try:
+            for number in self._leaves(self._cache.root, self._cache.depth, key, key, False):
+                leaf = self._page(number)
+                if leaf is None:
+                    return
+                slot = _search(leaf, key, 0)
+                if slot < _count(leaf) and _key(leaf, slot) == key:
+                    self._value(leaf, slot)
+                else:
+                    self._scan(b"", key, key, False)
+        except IndexError:  # The page is corrupt, which the read will report.
+            return
+
+    def span(self, root: bytes, span: Span) -> None:
+        """Add the pages of a span of the shard whose LMDB keys start with `root`."""
+        self._begin(span.rows_max, span.work_max, span.keys_only)
+        try:
+            self._scan(root, root + span.start, root + span.end, span.reverse)
+        except (IndexError, RecursionError):
+            return
+
+    def _begin(self, rows_max: int, work_max: int, keys_only: bool) -> None:
+        self._rows_left = rows_max + 2
+        self._span_work_max = min(self.work + work_max, self._work_max)
+        self._keys_only = keys_only
+
+    @property
+    def _is_spent(self) -> bool:
+        return (
+            self._rows_left <= 0
+            or self.work > self._span_work_max
+            or self._missing_bytes >= MISSING_SIZE_BYTES_MAX
+        )
+
+    def _scan(self, node: bytes, first: bytes, limit: bytes, reverse: bool) -> None:
+        """Visit the rows of [first, limit) in a node of `long_keys`. An empty node skips the children."""
+        cut_first = first[:LINK_SIZE_BYTES]
+        is_first = True
+        ends_at_edge = False
+        # Each missing leaf is assumed to have as many rows as the last one that was seen.
+        rows_per_leaf = self._rows_left
+        for number in self._leaves(self._cache.root, self._cache.depth, cut_first, limit, reverse):
+            leaf = self._page(number)
+            ends_at_edge = False
+            if leaf is None:
+                self._rows_left -= rows_per_leaf
+                self.work += min(rows_per_leaf, self._cache.page_bytes >> 4) + 1
+            else:
+                count = _count(leaf)
+                rows_per_leaf = max(count, 1)
+                low = _search(leaf, cut_first, 0)
+                high = _search(leaf, limit, 0)
+                if is_first and (high == count if reverse else low == 0):
+                    self._neighbor(limit if reverse else cut_first, not reverse)
+                ends_at_edge = low == 0 if reverse else high == count
+                slots = range(max(low - 1, 0), min(high + 1, count))
+                for slot in reversed(slots) if reverse else slots:
+                    self._value(leaf, slot)
+                    if len(node) and low <= slot < high and _key_size(leaf, slot) == LINK_SIZE_BYTES:
+                        self._child(node, _key(leaf, slot), first, limit, reverse)
+                    if self._is_spent:
+                        return
+            is_first = False
+        if ends_at_edge and not self._is_spent:
+            self._neighbor(cut_first if reverse else limit, reverse)
+
+    def _child(self, node: bytes, link: bytes, first: bytes, limit: bytes, reverse: bool) -> None:
+        child = child_of(node, link)
+        start = child + first[LINK_SIZE_BYTES:] if first.startswith(link) else child
+        end = child + limit[LINK_SIZE_BYTES:] if limit.startswith(link) else end_of(child)
+        self._rows_left += 3  # The link and the child's neighbors are not rows of the span.
+        self._scan(child, start, end, reverse)
+
+    def _neighbor(self, key: bytes, is_before: bool) -> None:
+        """Visit the nearest row of the leaf before or after the one that `key` leads to."""
+        first = b"" if is_before else key
+        last = key if is_before else _LAST_KEY
+        is_own_leaf = True
+        for number in self._leaves(self._cache.root, self._cache.depth, first, last, is_before):
+            if not is_own_leaf:
+                leaf = self._page(number)
+                if leaf is not None:
+                    self._value(leaf, _count(leaf) - 1 if is_before else 0)
+                return
+            is_own_leaf = False
+
+    def _leaves(self, number: int, depth: int, first: bytes, last: bytes, reverse: bool) -> Iterator[int]:
+        """Yield the numbers of the leaves under a page that the keys from `first` to `last` lead to."""
+        if depth <= 1:
+            if depth == 1:
+                yield number
+            return
+        branch = self._page(number)
+        if branch is None:
+            self._rows_left = 0
+            return
+        # The first key of a branch page is not stored, and stands for all smaller keys.
+        low = _search(branch, first + b"\0", 1) - 1
+        high = low if last == first else _search(branch, last + b"\0", 1) - 1
+        slots = range(low, high + 1)
+        for slot in reversed(slots) if reverse else slots:
+            at = _node(branch, slot)
+            child = _u16(branch, at) | _u16(branch, at + 2) << 16 | _u16(branch, at + 4) << 32
+            yield from self._leaves(child, depth - 1, first, last, reverse)
+            if self._is_spent:
+                return
+
+    def _value(self, leaf: bytes, slot: int) -> None:
+        self._rows_left -= 1
+        self.work += 1
+        if self._keys_only:
+            return
+        at = _node(leaf, slot)
+        size_bytes = _u16(leaf, at) | _u16(leaf, at + 2) << 16
+        self.work += size_bytes >> 10
+        if _u16(leaf, at + 4) & _HAS_OVERFLOW_PAGES:
+            at += _NODE_HEADER_BYTES + _u16(leaf, at + 6)
+            self._has(int.from_bytes(leaf[at : at + 6], "little"), _PAGE_HEADER_BYTES + size_bytes)
+
+    def _page(self, number: int) -> bytes | None:
+        return self._cache.copy(number) if self._has(number, self._cache.page_bytes) else None
+
+    def _has(self, number: int, size_bytes: int) -> bool:
+        """Return True if the bytes are cached. Otherwise record them, unless they are outside the tree."""
+        cache = self._cache
+        if number + (size_bytes - 1) // cache.page_bytes > cache.last_page:
+            self.work += 1
+            return False
+        if cache.has(number, size_bytes):
+            return True
+        self.missing.append((number * cache.page_bytes, size_bytes))
+        self._missing_bytes += size_bytes
+        return False
+
+
+def _u16(page: bytes, at: int) -> int:
+    return page[at] | page[at + 1] << 8
+
+
+def _count(page: bytes) -> int:
+    return max(0, _u16(page, 12) - _PAGE_HEADER_BYTES) >> 1
+
+
+def _node(page: bytes, slot: int) -> int:
+    return _u16(page, _PAGE_HEADER_BYTES + 2 * slot)
+
+
+def _key_size(page: bytes, slot: int) -> int:
+    return _u16(page, _node(page, slot) + 6)
+
+
+def _key(page: bytes, slot: int) -> bytes:
+    at = _node(page, slot) + _NODE_HEADER_BYTES
+    return page[at : at + _u16(page, at - 2)]
+
+
+def _search(page: bytes, key: bytes, low: int) -> int:
+    """Return the first slot from `low` on whose key is not less than `key`, or else the number of slots."""
+    high = _count(page)
+    while low < high:
+        middle = (low + high) >> 1
+        if _key(page, middle) < key:
+            low = middle + 1
+        else:
+            high = middle
+    return low

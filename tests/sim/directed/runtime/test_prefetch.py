@@ -1,0 +1,186 @@
+"""Tests that rows which are not in the page cache are loaded by threads, and never on the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+
+from kvapi.v1 import kv_pb2
+from kvclient import AsyncClient, Get, Put
+from kvnode.runtime import prefetch
+from kvnode.shard.row_layout import CHANGE, DATA
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.directed.etcd.caller import ALL, create
+from tests.sim.loop import SimulatedWorker
+from tests.support.keyspaces import put_op, range_op
+
+KEYS = [f"k{number:03}" for number in range(200)]
+
+
+async def evict(cluster: SimulatedCluster) -> None:
+    """Flush all nodes and empty their page caches."""
+    await asyncio.sleep(0.5)
+    for name, machine in cluster.nodes.items():
+        assert machine.group is not None
+        await machine.group.create_task(cluster.node(name).storage.flusher.flush())
+        machine.store.evict()
+        machine.store.uncached_reads.clear()
+    await asyncio.sleep(0.1)
+
+
+async def assert_only_threads_read(cluster: SimulatedCluster, work: Callable[[], Awaitable[Any]]) -> None:
+    await evict(cluster)
+    before = loaded_bytes(cluster)
+    await work()
+    await asyncio.sleep(0.5)
+    for machine in cluster.nodes.values():
+        assert [key for key in machine.store.uncached_reads if key.startswith(DATA)] == []
+        # Once a second, the leader looks at the oldest change of each keyspace.
+        assert len([key for key in machine.store.uncached_reads if key.startswith(CHANGE)]) <= 1
+    assert loaded_bytes(cluster) > before
+
+
+def loaded_bytes(cluster: SimulatedCluster) -> int:
+    return sum(cluster.node(name).storage.prefetcher.loaded_bytes for name in cluster.nodes)
+
+
+def slow_reads(cluster: SimulatedCluster, name: str) -> list[SimulatedWorker]:
+    """Give a node all its prefetch threads now, and return them."""
+    workers = [cluster.loop.worker() for _ in range(prefetch.THREADS_MAX)]
+    cluster.node(name).storage.prefetcher._idle[:] = workers
+    return workers
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_native_requests_read_no_uncached_rows_on_the_event_loop(nodes: int) -> None:
+    @on_simulated_cluster(nodes=nodes, shards=2)
+    async def check(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+        async def collect() -> None:
+            assert len([item async for item in kv.range(prefix="k")]) == len(KEYS)
+
+        async def watch() -> None:
+            async with kv.watch(prefix="k", snapshot=True) as watching:
+                events = aiter(watching)
+                for _ in KEYS:
+                    await anext(events)
+
+        await kv.put_many(dict.fromkeys(KEYS, "1"))
+        for work in (
+            lambda: kv.get(KEYS[1]),
+            lambda: kv.get(KEYS[1], consistency="eventual"),
+            lambda: kv.put(KEYS[2], "2"),
+            lambda: kv.put(KEYS[3], "2", consistency="eventual"),
+            lambda: cluster.stub(f"n{nodes}").Put(
+                kv_pb2.PutRequest(key=b"k004", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
+            ),
+            lambda: kv.increment(KEYS[5]),
+            lambda: kv.txn().then(*(Get(key) for key in KEYS[:8])).commit(),
+            lambda: kv.txn().then(*(Put(key, "3") for key in KEYS[:8])).commit(),
+            lambda: kv.count(prefix="k"),
+            collect,
+            watch,
+            lambda: kv.delete_prefix("k1"),
+        ):
+            await assert_only_threads_read(cluster, work)
+
+    check()
+
+
+@on_simulated_cluster()
+async def test_expiry_and_garbage_collection_read_no_uncached_keys_on_the_event_loop(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lease = (await cluster.stub("n1").Grant(kv_pb2.GrantRequest(ttl_ms=5_000, key=b"k"))).lease
+    for key in KEYS[:20]:
+        await kv.put(key, "v", ttl=5)
+        await cluster.stub("n1").Put(kv_pb2.PutRequest(key=b"leased" + key.encode(), lease=lease))
+    machine = cluster.node("n1").replicas[0].machine
+    await assert_only_threads_read(cluster, lambda: cluster.until(lambda: not machine.keys))
+    await cluster.until(lambda: not machine.tombstones)
+    monkeypatch.setattr(cluster.node("n1").storage.shard_gc, "every_second", lambda: None)
+    await kv.delete("k")
+
+    async def collect_tombstone() -> None:
+        monkeypatch.undo()
+        await cluster.until(lambda: not machine.tombstones)
+
+    await assert_only_threads_read(cluster, collect_tombstone)
+
+
+@on_simulated_cluster()
+async def test_keyspace_requests_read_no_uncached_rows_on_the_event_loop(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    async def watch() -> None:
+        for name in cluster.nodes:
+            machine = cluster.node(name).replicas[0].machine
+            machine.events.reset(machine.applied)
+        await (await etcd.watch(start_revision=2)).events(len(KEYS))
+
+    etcd = await create(cluster)
+    for key in KEYS:
+        await etcd.put(key.encode(), bytes(10_000))
+    for work in (
+        lambda: etcd.call("Range", key=b"k007"),
+        lambda: etcd.list(),
+        lambda: etcd.list(limit=3),
+        lambda: etcd.list(revision=20),
+        lambda: etcd.call("Txn", success=[range_op(key=b"k009"), range_op(key=b"k1", range_end=b"k2")]),
+        lambda: etcd.call("Txn", success=[put_op(b"k010"), range_op(**ALL, count_only=True)]),
+        watch,
+        lambda: etcd.call("DeleteRange", key=b"k1", range_end=b"k2"),
+    ):
+        await assert_only_threads_read(cluster, work)
+
+
+@on_simulated_cluster()
+async def test_cached_key_is_read_and_written_while_cold_reads_wait(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await kv.put_many(dict.fromkeys(KEYS, "1"))
+    await evict(cluster)
+    await kv.put(KEYS[0], "2")
+    workers = slow_reads(cluster, "n1")
+    for worker in workers:
+        worker.hang()
+    n1 = cluster.stub("n1")
+    cold = asyncio.gather(*(n1.Get(kv_pb2.GetRequest(key=key.encode())) for key in KEYS[1:]))
+    await asyncio.sleep(0.02)
+    await n1.Put(kv_pb2.PutRequest(key=KEYS[0].encode(), value=b"3"))
+    assert (await n1.Get(kv_pb2.GetRequest(key=KEYS[0].encode()))).value == b"3"
+    assert not cold.done()
+    for worker in workers:
+        worker.recover()
+    assert {response.value for response in await cold} == {b"1"}
+    assert "disk_read" in {stage for _, _, stage in cluster.node("n1").core.telemetry.recorder.latency}
+
+
+@on_simulated_cluster()
+async def test_leader_whose_reads_hang_steps_down_and_its_requests_end(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """Invariant 6. The write never reaches the WAL, so the WAL alone would not reveal the hung disk."""
+    await kv.put(KEYS[0], "1")
+    await evict(cluster)
+    for worker in slow_reads(cluster, "n1"):
+        worker.hang()
+    with pytest.raises(Exception, match="while n1 read from its disk"):
+        await cluster.stub("n1").Put(kv_pb2.PutRequest(key=KEYS[0].encode()), timeout=5)
+    assert cluster.leader().name != "n1"
+
+
+@on_simulated_cluster()
+async def test_reads_and_writes_finish_although_no_page_stays_cached(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await kv.put(KEYS[0], "1")
+    await evict(cluster)
+    for machine in cluster.nodes.values():
+        monkeypatch.setattr(machine.store, "load", lambda pages: None)
+    await kv.put(KEYS[0], "2")
+    await cluster.until(lambda: len({cluster.node(name).replicas[0].applied for name in cluster.nodes}) == 1)
+    await evict(cluster)
+    assert (await cluster.stub("n2").Get(kv_pb2.GetRequest(key=KEYS[0].encode()))).value == b"2"

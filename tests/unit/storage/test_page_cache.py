@@ -1,0 +1,140 @@
+"""Tests that the store finds exactly the uncached pages of a read, on a real file whose pages are evicted."""
+
+from __future__ import annotations
+
+import os
+import random
+import resource
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from itertools import islice
+from pathlib import Path
+
+import pytest
+
+from kvcommon import portable
+from kvnode.storage import read_ahead
+from kvnode.storage import store as store_module
+from kvnode.storage.store import LmdbStore
+from kvnode.storage.write_back import DATA_NAME
+from kvnode.types import Span
+
+MIB = 1024 * 1024
+WORK_MAX = 120_000
+Evict = Callable[[], LmdbStore]
+
+pytestmark = pytest.mark.skipif(not (portable.PROC / "self/maps").exists(), reason="needs Linux")
+
+
+def key(number: int) -> bytes:
+    """Return keys in order. Those from 3,000 on are too long for LMDB."""
+    return (b"k" if number < 3_000 else b"l" * 700) + b"%05d" % number
+
+
+@pytest.fixture(scope="module")
+def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return a store with three levels, in which some values have overflow pages."""
+    path = tmp_path_factory.mktemp("store")
+    rng = random.Random(1)
+    rows = [(key(number), bytes(rng.choice((20, 1_000, 1_000, 9_000)))) for number in range(0, 3_400, 2)]
+    rng.shuffle(rows)
+    with closing(LmdbStore(path, 64 * MIB)) as store:
+        store.commit({0: rows, 1: rows})
+    return path
+
+
+@pytest.fixture
+def evicted(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Evict]:
+    """Return a function that opens the store again, with none of its pages cached."""
+    monkeypatch.setattr(read_ahead, "MEMORY_SHARE", 0)
+    monkeypatch.setattr(store_module, "COLD_FILE_BYTES_MIN", 1)
+    opened: list[LmdbStore] = []
+
+    def evict() -> LmdbStore:
+        while opened:
+            opened.pop().close()
+        opened.append(LmdbStore(directory, 64 * MIB))
+        with open(directory / DATA_NAME, "rb") as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        return opened[0]
+
+    if evict().uncached_share() < 0.5:
+        pytest.skip("the temporary directory is in memory")
+    yield evict
+    opened.pop().close()
+
+
+def load(store: LmdbStore, rows: bytes | Span) -> int:
+    """Load the rows as the prefetcher does, and return the bytes that were read."""
+    loaded_bytes = 0
+    for _ in range(16):
+        pages, _ = store.missing_pages(1, rows, WORK_MAX)
+        if not pages:
+            return loaded_bytes
+        store.load(pages)
+        loaded_bytes += sum(size_bytes for _, size_bytes in pages)
+    raise AssertionError("pages are still missing after 16 rounds")
+
+
+def disk_reads() -> int:
+    return resource.getrusage(resource.RUSAGE_THREAD).ru_majflt
+
+
+def test_get_of_a_loaded_key_does_not_read_the_disk(evicted: Evict) -> None:
+    """Odd numbers are absent keys, whose neighbors are verified."""
+    for number in [0, 1, 3_398, 3_399, *random.Random(2).sample(range(3_400), 40)]:
+        store = evicted()
+        assert 0 < load(store, key(number)) < 64 * 1024
+        before = disk_reads()
+        assert (store.get(1, key(number)) is None) == bool(number % 2)
+        assert disk_reads() == before, number
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_scan_of_a_loaded_span_does_not_read_the_disk(evicted: Evict, reverse: bool) -> None:
+    rng = random.Random(3)
+    for first in [0, 2_990, 3_100, *rng.sample(range(3_000), 20)]:
+        span = Span(
+            key(first), key(first + rng.choice((1, 30, 900))), rng.choice((1, 100)), WORK_MAX, reverse
+        )
+        store = evicted()
+        assert load(store, span) < 2 * MIB
+        before = disk_reads()
+        list(islice(store.scan(1, span.start, span.end, reverse), span.rows_max))
+        assert disk_reads() == before, (first, span.end[-5:], span.rows_max)
+
+
+def test_count_needs_no_overflow_pages(evicted: Evict) -> None:
+    keys_bytes = load(evicted(), Span(key(0), key(1_000), 1_000, WORK_MAX, keys_only=True))
+    assert keys_bytes < load(evicted(), Span(key(0), key(1_000), 1_000, WORK_MAX)) / 2
+
+
+def test_probe_does_not_read_the_disk(evicted: Evict) -> None:
+    store = evicted()
+    before = disk_reads()
+    assert store.missing_pages(1, Span(b"", b"z", 1_000, WORK_MAX), WORK_MAX)[0]
+    assert store.missing_pages(1, key(2), WORK_MAX)[0]
+    assert disk_reads() == before
+
+
+def test_sample_tells_a_cached_file_from_an_evicted_one(evicted: Evict, directory: Path) -> None:
+    store = evicted()
+    (directory / DATA_NAME).read_bytes()
+    assert store.uncached_share() < 0.1
+
+
+def test_probe_ends_without_an_error_in_pages_of_random_bytes(directory: Path, tmp_path: Path) -> None:
+    """Only the probe looks at these pages. LMDB reads nothing but the meta pages, which are intact."""
+    intact = (directory / DATA_NAME).read_bytes()
+    page_bytes = os.sysconf("SC_PAGE_SIZE")
+    rng = random.Random(4)
+    for attempt in range(3):
+        pages = [intact[at : at + page_bytes] for at in range(0, len(intact), page_bytes)]
+        pages[2:] = [rng.randbytes(page_bytes) if rng.random() < 0.2 else page for page in pages[2:]]
+        (tmp_path / str(attempt)).mkdir()
+        (tmp_path / str(attempt) / DATA_NAME).write_bytes(b"".join(pages))
+        with closing(LmdbStore(tmp_path / str(attempt), 64 * MIB)) as store:
+            for number in range(0, 3_400, 17):
+                for rows in (key(number), Span(key(number), b"z", 100, WORK_MAX)):
+                    missing, _ = store.missing_pages(1, rows, 1_000)
+                    assert all(offset + size_bytes <= len(intact) for offset, size_bytes in missing)
