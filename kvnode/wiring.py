@@ -165,6 +165,7 @@ class Storage:
     space: Space
     flusher: Flusher
     catch_up: CatchUp
+    work_queue: WorkQueue
     prefetcher: Prefetcher
     compaction: Compaction
     shard_gc: ShardGc
@@ -228,6 +229,7 @@ def build_storage(
         space,
     )
     pacer = _pacer(core, COMPACTION_SHARE)
+    work_queue = WorkQueue(driver.loop, replica_set.meter)
     return Storage(
         driver=driver,
         event_log=event_log,
@@ -242,8 +244,9 @@ def build_storage(
             log_worker=env.log_worker,
             read_worker=env.catch_up_worker,
         ),
+        work_queue=work_queue,
         prefetcher=Prefetcher(
-            driver, env.store, replica_set.tables, replica_set.meter, env.new_prefetch_worker
+            driver, env.store, replica_set.tables, replica_set.meter, work_queue, env.new_prefetch_worker
         ),
         compaction=Compaction(driver, env.disk, env.store, env.store_worker, space, flusher, pacer),
         shard_gc=ShardGc(driver, core.detector, space),
@@ -494,7 +497,7 @@ def _build_routing(
         contention=ContentionQueue(driver.loop, proposer.check_serving),
         local=local,
         router=Router(me, shard_map, local, planner, forwarder, detector.routable),
-        work_queue=WorkQueue(driver.loop, core.replica_set.meter),
+        work_queue=storage.work_queue,
         prefetcher=storage.prefetcher,
     )
 

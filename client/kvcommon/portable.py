@@ -42,6 +42,9 @@ _ZEROS_SIZE_BYTES = 1 << 20
 _UNSUPPORTED = (errno.EINVAL, errno.ENOTSUP, errno.ENOTTY, errno.EOPNOTSUPP)
 _WRITE_AND_WAIT = 7
 """All three flags of sync_file_range(2)."""
+_GET_FILE_FLAGS = 0x80086601
+_SET_FILE_FLAGS = 0x40086602
+_NO_COPY_ON_WRITE = 0x00800000
 _M_ARENA_MAX = -8
 _PR_SET_PDEATHSIG = 1
 _PR_SET_TIMERSLACK = 29
@@ -124,6 +127,18 @@ def preallocate(descriptor: int, offset: int, size_bytes: int) -> None:
     end = offset + size_bytes
     while offset < end:
         offset += os.pwrite(descriptor, zeros[: end - offset], offset)
+
+
+def disable_copy_on_write(directory: Path) -> None:
+    """Make Btrfs overwrite the future files of a directory in place, as `chattr +C` does.
+
+    Other file systems reject the request, which is ignored.
+    """
+    with suppress(OSError), _opened(directory, os.O_RDONLY) as descriptor:
+        flags = int.from_bytes(fcntl.ioctl(descriptor, _GET_FILE_FLAGS, bytes(8))[:4], sys.byteorder)
+        if not flags & _NO_COPY_ON_WRITE:
+            wanted = (flags | _NO_COPY_ON_WRITE).to_bytes(4, sys.byteorder)
+            fcntl.ioctl(descriptor, _SET_FILE_FLAGS, wanted + bytes(4))
 
 
 def create_unnamed_file(directory: Path, mode: int) -> int | None:
@@ -365,8 +380,7 @@ def set_read_ahead(maps: Iterable[tuple[int, int]], *, is_on: bool) -> None:
 def residency_test() -> Callable[[int, int], bool]:
     """Return a function that tells whether mapped pages, given by address and length, are all in memory.
 
-    The address must be the start of a page. The function keeps the GIL, because it never waits. It returns
-    False for an address that is not mapped.
+    The function keeps the GIL, because it never waits. It returns False for an address that is not mapped.
     """
     import ctypes
     import mmap
@@ -377,6 +391,8 @@ def residency_test() -> Callable[[int, int], bool]:
     one_page_address = ctypes.addressof(one_page)
 
     def is_resident(address: int, length: int) -> bool:
+        length += address % mmap.PAGESIZE
+        address -= address % mmap.PAGESIZE
         if length <= mmap.PAGESIZE:
             return not mincore(address, length, one_page_address) and one_page.value & 1 == 1
         pages = (ctypes.c_ubyte * -(-length // mmap.PAGESIZE))()

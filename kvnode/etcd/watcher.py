@@ -144,7 +144,9 @@ class KeyspaceWatcher:
             if key not in cache:
                 cache[key] = self._read_buffer(keyspace, budget)
             batch: Changes = cache[key]
-        elif self._watchers.waits_for_disk(self, keyspace.history_span(self._revision + 1, _HISTORY_WORK)):
+        elif self._watchers.waits_for_disk(
+            self, keyspace.history_span(self._revision + 1, _HISTORY_WORK), budget
+        ):
             return None
         else:
             batch = self._read_history(keyspace, budget)

@@ -23,6 +23,7 @@ from typing import Any, Final
 
 import structlog
 
+from kvnode import limits
 from kvnode.codec.messages import Command
 from kvnode.concurrency.contention_queue import ContentionQueue
 from kvnode.concurrency.lock_wait_queue import LockWaitQueue
@@ -239,7 +240,9 @@ class Operation(Expiring):
         if self._has_prefetched:
             self._has_prefetched = False
             return False
-        until = max(self.deadline, self.context.caller_deadline)
+        # A long count goes on after `deadline`, but none of its waits may be longer than any other.
+        latest = self.services.driver.time() + limits.REQUEST_WAIT_S_MAX
+        until = min(max(self.deadline, self.context.caller_deadline), latest)
         prefetch = Prefetch(self.services.prefetcher, partial(self._on_prefetched, then, until), until)
         if prefetch.is_ready(rows):
             return False

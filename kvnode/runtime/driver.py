@@ -235,7 +235,7 @@ class Driver:
     def check_disk_stall(self, stall_after: Seconds, read_wait: Seconds = 0.0) -> None:
         """Check for a disk stall, so that a leader with a hung disk steps down (invariant 6).
 
-        Call this regularly. `read_wait` is the time for which no read of the store has ended.
+        Call this regularly. `read_wait` is the age of the store's oldest read in flight.
         """
         waited = max(self.disk_wait, read_wait)
         stalled = waited > stall_after

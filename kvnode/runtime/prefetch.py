@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import math
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import islice
@@ -23,6 +23,7 @@ from kvnode.codec.messages import Command
 from kvnode.errors import KvnodeError
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.waiters import resolve
+from kvnode.runtime.work_queue import WorkQueue
 from kvnode.runtime.worker import Worker
 from kvnode.shard.budget import WorkMeter
 from kvnode.shard.replica import Replica
@@ -37,7 +38,9 @@ THREADS_MAX: Final = 8
 JOB_PAGES_MAX: Final = 4
 JOB_SIZE_BYTES: Final = 128 * 1024
 """A thread takes only a few pages at a time, so that small requests take turns with large ones."""
-ROUNDS_MAX: Final = 16
+PROBE_COST: Final = 10
+"""Descending the tree takes about as long as reading this many rows."""
+ROUNDS_MAX: Final = 24
 """A probe cannot see behind a missing page, so each level of the tree may take one round."""
 COLD_SHARE: Final = 0.05
 COLD_FOR: Final[Seconds] = 10.0
@@ -55,6 +58,7 @@ class Prefetcher:
         store: Store,
         tables: Mapping[Shard, Table],
         meter: WorkMeter,
+        work_queue: WorkQueue,
         new_worker: Callable[[], Worker],
     ) -> None:
         self.is_cold = False
@@ -64,22 +68,23 @@ class Prefetcher:
         self._store = store
         self._tables = tables
         self._meter = meter
+        self._work_queue = work_queue
         self._new_worker = new_worker
         self._context = contextvars.copy_context()
         self._cold_until: Seconds = -math.inf
         self._idle: list[Worker] = []
-        self._busy = 0
+        self._busy: dict[Worker, Seconds] = {}
+        """The time at which each thread got its job, oldest first."""
         self._is_stopped = False
-        self._progress_at: Seconds = 0.0
-        self._urgent: deque[Prefetch] = deque()
-        self._normal: deque[Prefetch] = deque()
+        self._urgent: OrderedDict[Prefetch, None] = OrderedDict()
+        self._normal: OrderedDict[Prefetch, None] = OrderedDict()
         self._running: dict[Prefetch, None] = {}
         self.tick()
 
     @property
     def disk_wait(self) -> Seconds:
-        """The time for which no read in flight has ended, or 0 if there is none."""
-        return self._driver.time() - self._progress_at if self._busy else 0.0
+        """The age of the oldest read in flight, or 0 if there is none."""
+        return self._driver.time() - next(iter(self._busy.values())) if self._busy else 0.0
 
     def tick(self) -> None:
         """Sample the page cache, and end the prefetches whose time is up."""
@@ -127,6 +132,9 @@ class Prefetcher:
                     # The indexes of one entry share its limit on deleted keys.
                     referred_max = max(referred_max, len(rows) + 2 * each.rows_max)
                     todo.extend(self._referred(shard, each, min(each.rows_max, referred_max - len(todo))))
+            self._meter.total += PROBE_COST * at
+            if pages and at < len(todo):
+                remaining.setdefault(shard, []).extend(todo[at:])
         self._meter.total += limits.ENTRY_WORK_MAX - work_left
         return sorted(dict.fromkeys(pages)), remaining
 
@@ -143,38 +151,42 @@ class Prefetcher:
     def enqueue(self, prefetch: Prefetch) -> None:
         """Load the pages of a prefetch, in turns with the others."""
         self._running[prefetch] = None
-        (self._urgent if prefetch.is_urgent else self._normal).append(prefetch)
+        (self._urgent if prefetch.is_urgent else self._normal)[prefetch] = None
         self._dispatch()
 
     def forget(self, prefetch: Prefetch) -> None:
         """Stop tracking a prefetch that has ended."""
         self._running.pop(prefetch, None)
+        (self._urgent if prefetch.is_urgent else self._normal).pop(prefetch, None)
 
     def _dispatch(self) -> None:
-        while self._busy < THREADS_MAX and (self._urgent or self._normal):
+        while len(self._busy) < THREADS_MAX and (self._urgent or self._normal):
             queue = self._urgent or self._normal
-            prefetch = queue.popleft()
+            prefetch = queue.popitem(last=False)[0]
             job = prefetch.take_job()
             if prefetch.pages:
-                queue.append(prefetch)
-            if job:
-                if not self._busy:
-                    self._progress_at = self._driver.time()
-                self._busy += 1
-                self.loaded_bytes += sum([size_bytes for _, size_bytes in job])
-                worker = self._idle.pop() if self._idle else self._new_worker()
-                on_done = partial(self._driver.run, self._on_job_done, worker, prefetch)
-                worker.submit(self._store.load, job).add_done_callback(on_done, context=self._context)
+                queue[prefetch] = None
+            self.loaded_bytes += sum([size_bytes for _, size_bytes in job])
+            worker = self._idle.pop() if self._idle else self._new_worker()
+            self._busy[worker] = self._driver.time()
+            on_done = partial(self._driver.run, self._on_job_done, worker, prefetch)
+            worker.submit(self._store.load, job).add_done_callback(on_done, context=self._context)
 
     def _on_job_done(self, worker: Worker, prefetch: Prefetch, job: asyncio.Future[None]) -> None:
         if job.cancelled() or self._is_stopped:
             return
         job.result()
-        self._busy -= 1
-        self._progress_at = self._driver.time()
+        del self._busy[worker]
         self._idle.append(worker)
         self._dispatch()
-        prefetch.on_job_done()
+        if self._work_queue.has_room:
+            prefetch.on_job_done()
+        else:  # The next probe may be as much work as the read.
+            self._work_queue.defer("", "Prefetch", partial(self._on_turn, prefetch))
+
+    def _on_turn(self, prefetch: Prefetch) -> None:
+        if not self._is_stopped:
+            self._driver.run(prefetch.on_job_done)
 
 
 class Prefetch:
@@ -234,7 +246,7 @@ class Prefetch:
         while self.pages and len(job) < count and size_bytes < JOB_SIZE_BYTES:
             job.append(self.pages.popleft())
             size_bytes += job[-1][1]
-        self._jobs += 1 if job else 0
+        self._jobs += 1
         return job
 
     def on_job_done(self) -> None:

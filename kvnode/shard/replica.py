@@ -633,12 +633,12 @@ class Replica:
         raft = self.raft
         if self.installing or self.awaits_repair or machine.corruption is not None:
             return False
+        if not self.may_apply:
+            return machine.applied < raft.applicable
         lookahead = self.lookahead
         last = raft.applicable if lookahead is None else min(raft.applicable, lookahead.advance())
         if machine.applied >= last:
             return False
-        if not self.may_apply:
-            return True
         budget = Budget(machine.meter, limits.APPLY_WORK_MAX)
         room = self.room
         page_bytes = 0 if room is None else room.page_bytes

@@ -167,6 +167,8 @@ class RealDisk:
         self._fds: dict[str, int] = {}
         os.makedirs(self._path, exist_ok=True)
         self._directory_fd = os.open(self._path, os.O_RDONLY | os.O_DIRECTORY)
+        # Preallocated space and the reuse of free pages would not survive a full disk otherwise.
+        portable.disable_copy_on_write(Path(directory))
         self.restore_ballast()
 
     def names(self) -> list[str]:

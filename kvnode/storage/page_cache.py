@@ -31,6 +31,8 @@ _PAGE_HEADER_BYTES: Final = 16
 _NODE_HEADER_BYTES: Final = 8
 _HAS_OVERFLOW_PAGES: Final = 1
 _DEPTH_MAX: Final = 32
+_FANOUT_MIN: Final = 16
+"""A missing branch page is assumed to have this many children, which is too few unless keys are long."""
 _LAST_KEY: Final = b"\xff" * LINK_SIZE_BYTES
 _GOLDEN_RATIO: Final = 0.6180339887
 """Multiples of this fraction cover the file evenly, however many of them are taken."""
@@ -124,6 +126,8 @@ class Probe:
         self._rows_left = 0
         self._span_work_max = 0
         self._keys_only = False
+        self._rows_per_leaf = 0
+        """The rows of the last leaf that was seen, which stand for those of missing leaves."""
 
     def row(self, key: bytes) -> None:
         """Add the pages of the row with this LMDB key."""
@@ -153,6 +157,7 @@ class Probe:
         self._rows_left = rows_max + 2
         self._span_work_max = min(self.work + work_max, self._work_max)
         self._keys_only = keys_only
+        self._rows_per_leaf = 0
 
     @property
     def _is_spent(self) -> bool:
@@ -167,17 +172,14 @@ class Probe:
         cut_first = first[:LINK_SIZE_BYTES]
         is_first = True
         ends_at_edge = False
-        # Each missing leaf is assumed to have as many rows as the last one that was seen.
-        rows_per_leaf = self._rows_left
         for number in self._leaves(self._cache.root, self._cache.depth, cut_first, limit, reverse):
             leaf = self._page(number)
             ends_at_edge = False
             if leaf is None:
-                self._rows_left -= rows_per_leaf
-                self.work += min(rows_per_leaf, self._cache.page_bytes >> 4) + 1
+                self._skip(1)
             else:
                 count = _count(leaf)
-                rows_per_leaf = max(count, 1)
+                self._rows_per_leaf = max(count, 1)
                 low = _search(leaf, cut_first, 0)
                 high = _search(leaf, limit, 0)
                 if is_first and (high == count if reverse else low == 0):
@@ -193,6 +195,12 @@ class Probe:
             is_first = False
         if ends_at_edge and not self._is_spent:
             self._neighbor(cut_first if reverse else limit, reverse)
+
+    def _skip(self, leaves: int) -> None:
+        """Count the rows of leaves that cannot be seen. Without an estimate, end the span."""
+        rows = leaves * self._rows_per_leaf
+        self._rows_left = self._rows_left - rows if rows else 0
+        self.work += rows + leaves
 
     def _child(self, node: bytes, link: bytes, first: bytes, limit: bytes, reverse: bool) -> None:
         child = child_of(node, link)
@@ -222,7 +230,7 @@ class Probe:
             return
         branch = self._page(number)
         if branch is None:
-            self._rows_left = 0
+            self._skip(_FANOUT_MIN * (depth - 1))
             return
         # The first key of a branch page is not stored, and stands for all smaller keys.
         low = _search(branch, first + b"\0", 1) - 1

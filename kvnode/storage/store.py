@@ -52,6 +52,8 @@ A thread that releases the GIL without sleeping usually reacquires it before the
 READERS_MAX = 64
 FULL_SIZE_BYTES = 1024 * 1024
 """A disk with less free space counts as full, because a short write has used up what was left."""
+IO_ERRORS_MAX = 8
+"""The number of transactions in a row that may fail with EIO although the disk has space afterwards."""
 REPACK_AFTER_SHARE = 1 / 32
 """The share of rows that must be deleted before a repack is worth a pass over the whole store."""
 REUSED_ROWS_MAX = 250_000
@@ -195,6 +197,7 @@ class LmdbStore:
             remove_copies(os.fspath(directory))
         self._directory = os.fspath(directory)
         self._failed: str | None = None
+        self._io_errors = 0
         self._copy: StoreCopy | None = None
         self._used_bytes_before: int | None = None
         """Set while a commit is being synced. Until it returns, its rows still count in a memtable."""
@@ -555,6 +558,7 @@ class LmdbStore:
         try:
             with self._committing() as txn, txn.cursor() as cursor:
                 yield txn, cursor
+            self._io_errors = 0
         except lmdb.Error as error:
             if self._is_full(error):
                 self._release_pages()
@@ -601,17 +605,19 @@ class LmdbStore:
     def _is_full(self, error: lmdb.Error) -> bool:
         """Return True if a transaction failed for lack of space.
 
-        LMDB reports a short write on a full disk as EIO, not ENOSPC (`mdb_page_flush`). Mistaking a real I/O
-        error on a full disk for lack of space is harmless: the meta page still points to the old tree, which
-        a failed transaction never modifies, and the next transaction rewrites all its pages. If writing the
-        meta page itself fails, LMDB panics.
+        LMDB reports a short write on a full disk as EIO, not ENOSPC (`mdb_page_flush`), and another program
+        may have freed space since then. EIO therefore counts as a failure of the disk only if it repeats
+        while there is space. Mistaking a real I/O error for lack of space is harmless: the meta page still
+        points to the old tree, which a failed transaction never modifies, and the next transaction rewrites
+        all its pages. If writing the meta page itself fails, LMDB panics. A failed sync is always fatal.
         """
-        if isinstance(error, lmdb.MapFullError | lmdb.DiskError | lmdb.TxnFullError):
-            return True
-        if not any(os.strerror(number) in str(error) for number in (errno.EIO, errno.EDQUOT)):
-            return False
+        if os.strerror(errno.EIO) not in str(error):
+            self._io_errors = 0
+            is_over_quota = os.strerror(errno.EDQUOT) in str(error)
+            return is_over_quota or isinstance(error, lmdb.MapFullError | lmdb.DiskError | lmdb.TxnFullError)
         status = os.statvfs(self._directory)
-        return status.f_bavail * status.f_frsize < FULL_SIZE_BYTES or os.strerror(errno.EDQUOT) in str(error)
+        self._io_errors = 0 if status.f_bavail * status.f_frsize < FULL_SIZE_BYTES else self._io_errors + 1
+        return self._io_errors <= IO_ERRORS_MAX
 
 
 def successor(prefix: bytes) -> bytes | None:

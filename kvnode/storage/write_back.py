@@ -103,9 +103,13 @@ class WriteBack:
         self._undo_path = os.path.join(directory, UNDO_NAME)
         self._meta_bytes = 2 * page_bytes
         self._budget = budget
-        with open(self._undo_path, "ab") as undo:
-            undo.write(bytes(max(0, _HEADER.size + self._meta_bytes - undo.tell())))
-            undo.flush()
+        is_new = not os.path.exists(self._undo_path)
+        with open(self._undo_path, "ab", buffering=0) as undo:
+            try:
+                undo.write(bytes(max(0, _HEADER.size + self._meta_bytes - undo.tell())))
+            except OSError as error:  # A file that `_erase` has truncated can grow with the next commit.
+                if is_new or error.errno not in NO_SPACE:
+                    raise
             # After a kill, the last erasure may be only in the page cache, and the node will rely on it.
             portable.sync_data(undo.fileno())
 

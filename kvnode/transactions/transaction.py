@@ -22,6 +22,8 @@ from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.client_sessions import TxnResult
 from kvnode.shard.evaluate import ReadSet, locks_of
 from kvnode.shard.replica import Replica
+from kvnode.shard.row_layout import RowSet
+from kvnode.shard.row_spans import rows_of_part
 from kvnode.transactions.coordinators import CollectReads, Coordinate, Coordinators
 from kvnode.transactions.split import ShardedTxn
 from kvnode.types import STRONG, NodeName, Shard
@@ -172,6 +174,10 @@ class _ReadOneShard(ShardRead):
     def forward_to(self, node: NodeName) -> None:
         """Forward the transaction."""
         self.forward(self.read.shard, node, "Txn", self._request.encode(), is_write=False)
+
+    def first_rows(self) -> RowSet:
+        """Return the rows of both branches."""
+        return rows_of_part(self._part)
 
     def serve(self, replica: Replica) -> None:
         """Evaluate the transaction, and respond if it has seen a consistent state."""

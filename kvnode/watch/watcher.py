@@ -296,7 +296,7 @@ class Watcher:
             self._scans = 0
             self._move_to(scan.cursor)
             return self._make_batch(kv_pb2.WatchResponse(state=SYNCED), scan.cursor)
-        if self._watchers.waits_for_disk(self, scan.next_rows()):
+        if self._watchers.waits_for_disk(self, scan.next_rows(), budget):
             return None
         response = kv_pb2.WatchResponse(state=ROWS)
         scan.fill(response, budget)

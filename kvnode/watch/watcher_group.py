@@ -133,10 +133,11 @@ class WatcherGroup:
         self.events.is_watched = True
         return group
 
-    def waits_for_disk(self, watcher: Member, span: Span) -> bool:
+    def waits_for_disk(self, watcher: Member, span: Span, budget: Budget) -> bool:
         """Return False if the watcher may read the span now. Otherwise wake it when the rows are loaded."""
         if not self._prefetcher.is_cold:
             return False
+        budget.left_us -= SKIP_US * span.rows_max
         if watcher not in self._prefetches:
             self._prefetches[watcher] = Prefetch(self._prefetcher, watcher.wake)
         return not self._prefetches[watcher].is_ready({self.replica.shard: [span]})

@@ -247,6 +247,7 @@ class RouterHarness:
         local = LocalReplicas(
             "1", driver, self.replicas, proposer, read_indexes, responses, locks, lambda peer: True
         )
+        work_queue = WorkQueue(self.loop, WorkMeter())
         return Services(
             driver=driver,
             deadlines=self.deadlines,
@@ -260,8 +261,10 @@ class RouterHarness:
             contention=ContentionQueue(self.loop, proposer.check_serving),
             local=local,
             router=Router("1", self.map, local, planner, forwarder, self._is_healthy),
-            work_queue=WorkQueue(self.loop, WorkMeter()),
-            prefetcher=Prefetcher(driver, MemoryStore(), {}, WorkMeter(), partial(InlineWorker, self.loop)),
+            work_queue=work_queue,
+            prefetcher=Prefetcher(
+                driver, MemoryStore(), {}, WorkMeter(), work_queue, partial(InlineWorker, self.loop)
+            ),
         )
 
     def context(self, seconds: float = 5.0, hops: int = 0) -> RequestContext:

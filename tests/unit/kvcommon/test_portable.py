@@ -6,6 +6,7 @@ import errno
 import fcntl
 import os
 import signal
+import sys
 import time
 from contextlib import closing
 from pathlib import Path
@@ -113,3 +114,19 @@ def test_interrupt_is_deferred_without_signal_masks(monkeypatch: pytest.MonkeyPa
     finally:
         signal.signal(signal.SIGINT, before)
     assert events == ["end of block", "interrupt"]
+
+
+def test_copy_on_write_is_turned_off_without_changing_other_flags(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A full Btrfs disk otherwise fails writes to the WAL's preallocated space."""
+    flags = [0x80]
+
+    def ioctl(descriptor: int, request: int, argument: bytes) -> bytes:
+        if request == 0x40086602:
+            flags[0] = int.from_bytes(argument[:4], sys.byteorder)
+        return flags[0].to_bytes(4, sys.byteorder) + bytes(4)
+
+    monkeypatch.setattr(fcntl, "ioctl", ioctl)
+    portable.disable_copy_on_write(tmp_path)
+    assert flags == [0x00800080]

@@ -28,12 +28,12 @@ pytestmark = pytest.mark.skipif(not (portable.PROC / "self/maps").exists(), reas
 
 def key(number: int) -> bytes:
     """Return keys in order. Those from 3,000 on are too long for LMDB."""
-    return (b"k" if number < 3_000 else b"l" * 700) + b"%05d" % number
+    return (b"k" * 400 if number < 3_000 else b"l" * 700) + b"%05d" % number
 
 
 @pytest.fixture(scope="module")
 def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a store with three levels, in which some values have overflow pages."""
+    """Return a store with several levels, in which some values have overflow pages."""
     path = tmp_path_factory.mktemp("store")
     rng = random.Random(1)
     rows = [(key(number), bytes(rng.choice((20, 1_000, 1_000, 9_000)))) for number in range(0, 3_400, 2)]
@@ -102,6 +102,15 @@ def test_scan_of_a_loaded_span_does_not_read_the_disk(evicted: Evict, reverse: b
         before = disk_reads()
         list(islice(store.scan(1, span.start, span.end, reverse), span.rows_max))
         assert disk_reads() == before, (first, span.end[-5:], span.rows_max)
+
+
+def test_span_of_a_whole_shard_takes_few_rounds(evicted: Evict) -> None:
+    """It has more branch pages than `load` has rounds."""
+    store = evicted()
+    load(store, Span(b"", b"z", WORK_MAX, WORK_MAX))
+    before = disk_reads()
+    assert len(list(store.scan(1, b"", b"z"))) == 1_700
+    assert disk_reads() == before
 
 
 def test_count_needs_no_overflow_pages(evicted: Evict) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import random
+import resource
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
@@ -14,7 +15,7 @@ import pytest
 from kvcommon import portable
 from kvnode.storage import write_back
 from kvnode.storage.disk import SECTOR_SIZE_BYTES, DiskFailed, OutOfSpace
-from kvnode.storage.store import LmdbStore
+from kvnode.storage.store import IO_ERRORS_MAX, LmdbStore
 
 MIB = 1024 * 1024
 NAMES = (write_back.DATA_NAME, write_back.UNDO_NAME)
@@ -149,6 +150,26 @@ def test_commit_succeeds_if_the_disk_fills_up_before_the_copy_is_erased(
     files = {name: (tmp_path / "store" / name).read_bytes() for name in NAMES}
     assert rows_in(files, tmp_path / "restarted") == version(1)
     store.commit({0: version(2).items()})
+
+
+def test_short_write_is_fatal_only_if_it_repeats_while_the_disk_has_space(store: LmdbStore) -> None:
+    """lmdb 3.0.0 reports a short write as EIO. A file size limit causes one on a disk with space."""
+
+    def commit_too_much() -> None:
+        before = resource.getrlimit(resource.RLIMIT_FSIZE)
+        resource.setrlimit(resource.RLIMIT_FSIZE, (MIB + 100, before[1]))
+        try:
+            store.commit({0: [(b"large", bytes(MIB))]})
+        finally:
+            resource.setrlimit(resource.RLIMIT_FSIZE, before)
+
+    for _ in range(2):
+        store.commit({0: [(b"small", b"")]})
+        for _ in range(IO_ERRORS_MAX):
+            with pytest.raises(OutOfSpace, match=os.strerror(errno.EIO)):
+                commit_too_much()
+    with pytest.raises(DiskFailed):
+        commit_too_much()
 
 
 def test_rows_count_as_used_only_when_their_commit_returns(

@@ -79,6 +79,7 @@ def test_native_requests_read_no_uncached_rows_on_the_event_loop(nodes: int) -> 
             lambda: kv.increment(KEYS[5]),
             lambda: kv.txn().then(*(Get(key) for key in KEYS[:8])).commit(),
             lambda: kv.txn().then(*(Put(key, "3") for key in KEYS[:8])).commit(),
+            lambda: kv.txn().then(Get(KEYS[9])).commit(),
             lambda: kv.count(prefix="k"),
             collect,
             watch,
@@ -165,8 +166,7 @@ async def test_leader_whose_reads_hang_steps_down_and_its_requests_end(
     """Invariant 6. The write never reaches the WAL, so the WAL alone would not reveal the hung disk."""
     await kv.put(KEYS[0], "1")
     await evict(cluster)
-    for worker in slow_reads(cluster, "n1"):
-        worker.hang()
+    slow_reads(cluster, "n1")[-1].hang()
     with pytest.raises(Exception, match="while n1 read from its disk"):
         await cluster.stub("n1").Put(kv_pb2.PutRequest(key=KEYS[0].encode()), timeout=5)
     assert cluster.leader().name != "n1"
