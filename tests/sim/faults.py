@@ -58,11 +58,11 @@ WRONG_DATE = "clock shows a wrong date"
 WRONG_DATE_MS = (300_000, 3_600_000, 86_400_000, 30 * 86_400_000, 300 * 86_400_000)
 LOST = ("disk lost",)
 CORRUPTION = ("bits flip",)
-COLD_CACHE = ("page cache is evicted",)
+COLD_CACHE = ("cold-cache", "keyspace-cold-cache")
+"""The scenarios in which rows are evicted from the page cache all the time."""
 ALWAYS = (
     *LOST,
     *CORRUPTION,
-    *COLD_CACHE,
     "node joins",
     "disk wiped",
     "stale data directory",
@@ -119,8 +119,8 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "keyspace-space": (*PROCESS, *NETWORK),
     "hostile-tenant": (*PROCESS, *NETWORK),
     "write-order": (*PROCESS, *NETWORK, "disk slow"),
-    "cold-cache": (*COLD_CACHE, *MEMBERS[:3], *PROCESS, *NETWORK),
-    "keyspace-cold-cache": (*COLD_CACHE, *PROCESS, *NETWORK),
+    "cold-cache": (*MEMBERS[:3], *PROCESS, *NETWORK),
+    "keyspace-cold-cache": (*PROCESS, *NETWORK),
     "failover": (BUSY_LEADER_DIES,),
     "lost-acks": (LEADER_LOSES_ACKS,),
     "divergence": (LEADER_DIVERGES,),
@@ -156,6 +156,7 @@ class Faults:
         ]  # Membership changes get extra weight, so that they happen among the other faults.
         self._interval_s_mean = interval_s_mean
         self._without = without
+        self._is_cache_cold = scenario in COLD_CACHE
         self._crash_points = COMMON + 5 * EXTRA_CRASH_POINTS.get(scenario, ())
         if world.config.replication.wal_retention_bytes:
             self._crash_points += RETENTION_POINTS
@@ -181,7 +182,6 @@ class Faults:
             "WAL hangs": self._wal_hangs,
             "store hangs": self._store_hangs,
             "disk slow": self._disk_slow,
-            "page cache is evicted": self._evict_page_caches,
             "write fails": self._write_fails,
             "sync fails": self._sync_fails,
             "commit fails": self._commit_fails,
@@ -199,6 +199,8 @@ class Faults:
 
     async def run(self) -> None:
         """Inject faults at random intervals. Their effects overlap."""
+        if self._is_cache_cold:
+            self._evict_page_caches()
         while self.running and self.kinds:
             await self.world.sleep(self.rng.expovariate(1 / self._interval_s_mean))
             kind = self.rng.choice(self.kinds)
@@ -382,14 +384,11 @@ class Faults:
                 worker.slow_s_mean = slow
                 self._later(0.2, 6.0, self._restore_speed, worker)
 
-    async def _evict_page_caches(self, _: SimNode) -> None:
-        """Evict the stored rows of random nodes, again and again for a few seconds."""
-        for _round in range(20):
-            self._later(0.0, 4.0, self._evict_page_cache, self.rng.choice(list(self.world.nodes.values())))
-
-    @staticmethod
-    def _evict_page_cache(node: SimNode) -> None:
-        node.store.evict()
+    def _evict_page_caches(self) -> None:
+        """Evict the stored rows of a random node, and do so again soon."""
+        self.rng.choice(list(self.world.nodes.values())).store.evict()
+        self.world.faults["page cache is evicted"] += 1
+        self._later(0.0, 0.2, self._evict_page_caches)
 
     @staticmethod
     def _restore_speed(worker: SimulatedWorker) -> None:
